@@ -95,6 +95,20 @@ async def large_messages_cross(transport: Transport) -> None:
     await messages_arrive_whole_and_in_order(transport, LARGE, turns=3)
 
 
+async def messages_may_change_their_memory_and_size(transport: Transport) -> None:
+    channels = [transport.channel(peer, 34, 8192) for peer in others(transport)]
+    a, b = transport.storage(8192), transport.storage(8192)
+    for turn, (memory, nbytes) in enumerate([(a, 4096), (a, 4096), (a, 8192), (b, 8192), (b, 64), (b, 8192)], 1):
+        header(nbytes).write(memory.fill_(turn).numpy().data)
+        sends = [channel.send_written(memory, nbytes) for channel in channels]
+        for channel in channels:
+            channel.post()
+            assert await receive(transport, channel) == header(nbytes)
+            assert (payload(channel.incoming, nbytes) == turn).all()
+        while pending := [send for send in sends if not send.ready]:
+            await transport.wait(pending)
+
+
 async def messages_sent_ahead_wait_for_room(transport: Transport) -> None:
     """Several small messages to a peer that has not opened its end yet."""
     first, *rest = transport.peers
@@ -491,6 +505,7 @@ BODIES: list[Body] = [
     storage_is_zeroed_bytes,
     messages_arrive_whole_and_in_order,
     large_messages_cross,
+    messages_may_change_their_memory_and_size,
     messages_sent_ahead_wait_for_room,
     a_message_that_is_to_be_taken_waits_for_room,
     a_message_touches_its_own_bytes_alone,

@@ -1,8 +1,8 @@
 """The interface through which roles communicate, wait, read the clock and run background work.
 
-Roles are coroutines. Whatever takes time is awaited as an `Effect`, which is carried out by the `World` that runs the
-role: for real in `nnlo.comm.mpi_world`, on a simulated clock in `nnlo.comm.virtual`. A rank is identified by its peer
-id, the rank that it had in the first communicator, which never changes.
+Roles are coroutines, and await whatever takes time. A real rank waits in place (`nnlo.comm.mpi_world`). On a simulated
+clock (`nnlo.comm.virtual`), it hands an `Effect` to the `World`, which runs other ranks meanwhile. A rank is identified
+by its peer id, the rank that it had in the first communicator, which never changes.
 """
 
 from __future__ import annotations
@@ -155,7 +155,7 @@ class Transport(ABC):
     `id` is this rank's peer id, and `peers` are those of the whole group, in its order. `trace` records the rank's
     timeline. `starting`: whether training is still being set up, which needs all ranks. `direct`: whether ranks that
     share memory are to change each other's data there, if they can, rather than send messages. `survives`: whether the
-    others can go on after a rank is lost.
+    others can go on after a rank is lost. `spin`: whether this rank keeps its core while it waits.
     """
 
     id: int
@@ -164,6 +164,7 @@ class Transport(ABC):
     starting = False
     direct = False
     survives = True
+    spin = False
 
     @property
     def rank(self) -> int:

@@ -75,9 +75,9 @@ class Header:
 
     @classmethod
     def read(cls, memory: memoryview) -> Header:
-        magic, kind, flags, *numbers = FORMAT.unpack_from(memory, 0)
+        magic, kind, flags, version, samples, nbytes, epoch, first, count, busy_us = FORMAT.unpack_from(memory)
         if magic != MAGIC:
             raise ProtocolError(f"a message opens with {magic:#x}, not {MAGIC:#x}: do all ranks run the same nnlo?")
         if kind not in KINDS or flags > Flag.ALL:
             raise ProtocolError(f"a message that this nnlo does not know ({kind}, {flags}): update it on all ranks")
-        return cls(KINDS[kind], flags, *numbers)
+        return cls(KINDS[kind], flags, version, samples, nbytes, epoch, first, count, busy_us)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Protocol
 
-from nnlo.comm.base import Effect, Send, Source
+from nnlo.comm.base import Send, Source
 from nnlo.comm.node import LONGEST_AWAY, LONGEST_WAIT, Node
 from nnlo.comm.patience import Patience
 from nnlo.comm.watch import Failures, Watch
@@ -82,7 +83,7 @@ class Motion:
         self.began, self.node, self._comm = time.perf_counter(), node, comm
         self.goes_out = node is None or len(node.peers) < comm.size
         self.longest = LONGEST_AWAY if self.goes_out else LONGEST_WAIT
-        self.waits = self.left_behind = False
+        self._waits = self.left_behind = False
         self.direct = direct
         self.channels: list[End] = []
         self.requests: list[MpiRequest] = []
@@ -102,7 +103,7 @@ class Motion:
     @property
     def active(self) -> list[UnderWay]:
         """The pending operations of MPI."""
-        return [*(channel for channel in self.channels if channel.posted), *self.requests]
+        return [*[channel for channel in self.channels if channel.posted], *self.requests]
 
     @property
     def under_way(self) -> list[MpiRequest]:
@@ -122,25 +123,24 @@ class Motion:
 
     def _test(self, tries: int = 1) -> None:
         """Complete operations of MPI that have ended; if none has, look again until `tries` are over."""
-        if self.all_rings:
-            return
-        active = self.active
-        if active:
+        if active := self.active:
             self._test_some(active, tries)
-            self.requests = [request for request in self.requests if request.posted]
         elif self.goes_out:
             self._comm.Iprobe(self._comm.rank)  # lets MPI make progress; ANY_SOURCE would fail once a rank has died
 
     def _test_some(self, active: list[UnderWay], tries: int) -> None:
         requests = [item.request for item in active]
+        test = requests[0].Testsome
         try:
-            while not (done := requests[0].Testsome(requests)) and tries > 1:
+            while not (done := test(requests)) and tries > 1:
                 tries -= 1
         except self.watch.errors as error:
             self._sort_out(active, error)
-            return
-        for index in done or ():
-            active[index].complete()
+        else:
+            for index in done or ():
+                active[index].complete()
+        if self.requests:
+            self.requests = [request for request in self.requests if request.posted]
 
     def _sort_out(self, active: list[UnderWay], error: Exception) -> None:
         """After an error of MPI, find out which ranks are lost, and complete the operations that can be.
@@ -179,61 +179,43 @@ class Motion:
 
     # Waiting.
 
-    def rest(self, patience: Patience, rings: bool, left: float | None) -> None:
-        """Sleep a little, then test MPI's requests.
+    def wait(self, sources: Sequence[Source], deadline: float | None, spin: bool) -> list[Source]:
+        """Wait until a source is ready or the clock has passed `deadline`; sleeps meanwhile, unless `spin`."""
+        rings = self.node is not None and not spin and all(source.rings for source in sources)
+        patience = None if rings and self.all_rings else Patience(spin)
+        if patience:
+            self.progress()
+        self._waits = True  # from now on `wake` works; sources are checked again before the first sleep
+        try:
+            while not (ready := [source for source in sources if source.ready]):
+                left = math.inf if deadline is None else deadline - self.clock()
+                if left <= 0:
+                    break
+                if not self.watch.check():  # before a sleep, not when something has arrived
+                    self._rest(patience, rings, left)
+            return ready
+        finally:
+            self._waits = False
+
+    def _rest(self, patience: Patience | None, rings: bool, left: float) -> None:
+        """Sleep a little, then test MPI's requests; without `patience`, there can be none.
 
         If MPI has none pending and all awaited sources ring (`rings`), sleep until woken, for `left` seconds at most.
         """
-        if self.node is None:
-            patience.pause()
-        elif rings and not self.active and not patience.spin:
-            self.sleep(left)
-        else:
-            self.node.wait(patience.seconds())
-        self._test(SPINS if patience.spin else 1)
-
-    def sleep(self, left: float | None) -> None:
-        """Sleep until a message comes from this host or `wake` is called, for `left` seconds at most."""
-        assert self.node is not None
-        self.node.wait(self.longest if left is None else min(left, self.longest))
+        seconds = min(left, self.longest) if patience is None or (rings and not self.active) else patience.seconds()
+        if self.node is not None:
+            self.node.wait(seconds)
+        elif seconds:
+            time.sleep(seconds)
+        if patience:
+            self._test(SPINS if patience.spin else 1)
 
     def wake(self, *_: object) -> None:
         """Wake this rank if it waits: a task on another thread has ended."""
-        if self.waits and self.node is not None:
+        if self._waits and self.node is not None:
             self.node.wake()
 
     def close(self) -> None:
         self.watch.close()
         if self.node is not None:
             self.node.close()
-
-
-class Poll(Effect[list[Source]]):
-    """Wait until a source is ready or the clock has passed `deadline`; sleeps meanwhile, unless `spin`."""
-
-    def __init__(self, motion: Motion, spin: bool, sources: Sequence[Source], deadline: float | None) -> None:
-        self.motion, self.spin, self.sources, self.deadline = motion, spin, sources, deadline
-
-    def perform(self) -> list[Source]:
-        rings = all(source.rings for source in self.sources)
-        patience = None if rings and not self.spin and self.motion.all_rings else Patience(self.spin)
-        if patience:
-            self.motion.progress()
-        self.motion.waits = True  # from now on `wake` works; sources are checked again before the first sleep
-        try:
-            return self._wait(patience, rings)
-        finally:
-            self.motion.waits = False
-
-    def _wait(self, patience: Patience | None, rings: bool) -> list[Source]:
-        while not (ready := [source for source in self.sources if source.ready]):
-            left = None if self.deadline is None else self.deadline - self.motion.clock()
-            if left is not None and left <= 0:
-                break
-            if self.motion.watch.check():  # before a sleep, not when something has arrived
-                continue
-            if patience:
-                self.motion.rest(patience, rings, left)
-            else:
-                self.motion.sleep(left)
-        return ready

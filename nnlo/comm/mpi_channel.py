@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
@@ -10,11 +12,26 @@ from torch import Tensor
 from nnlo.comm.base import Channel, Send, Source
 from nnlo.comm.begun import Begun
 from nnlo.comm.messages import Header
-from nnlo.comm.motion import Motion
+from nnlo.comm.motion import Motion, MpiRequest
+from nnlo.comm.shared import SENT
 from nnlo.errors import PeerLost, ProtocolError
+from nnlo.flat import HEADER_BYTES
 
 if TYPE_CHECKING:
     from nnlo.comm.mpi_transport import MpiTransport
+
+#: Messages of up to this many bytes are sent by a persistent request, which starts sooner but holds on to its memory.
+SHORT = 1 << 20
+
+
+@dataclass(slots=True)
+class Persistent:
+    """A request of MPI that sends `nbytes` bytes of `memory` each time it is started, and the `last` such send."""
+
+    memory: Tensor
+    nbytes: int
+    request: Any
+    last: Send = SENT
 
 
 class MpiChannel(Channel):
@@ -28,6 +45,8 @@ class MpiChannel(Channel):
         rank = transport.peers.index(peer)
         self._received = self.incoming.numpy().data
         self.request = transport.comm.Recv_init(self._received, rank, tag)
+        self._send_init = partial(transport.comm.Send_init, dest=rank, tag=tag)
+        self._persistent: Persistent | None = None
 
     @property
     def ready(self) -> bool:
@@ -52,7 +71,25 @@ class MpiChannel(Channel):
         return Header.read(self._received)
 
     def send_written(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> Send:
-        return self._transport.start_send(memory.numpy().data[:nbytes], self.peer, self._tag, until_taken)
+        kept = self._persistent
+        if until_taken or not HEADER_BYTES < nbytes <= SHORT or self.gone or (kept and not kept.last.ready):
+            return self._transport.start_send(memory.numpy().data[:nbytes], self.peer, self._tag, until_taken)
+        if kept is None or kept.memory is not memory or kept.nbytes != nbytes:
+            self._free_send()
+            kept = self._persistent = Persistent(memory, nbytes, self._send_init(memory.numpy().data[:nbytes]))
+        kept.request.Start()
+        kept.last = self._transport.motion.begin(MpiRequest(kept.request, self.peer))
+        return kept.last
+
+    def _free_send(self) -> None:
+        if self._persistent:
+            self._persistent.request.Free()
+            self._persistent = None
+
+    def free(self) -> None:
+        """Free the requests of MPI."""
+        self.request.Free()
+        self._free_send()
 
 
 class MpiGroup:

@@ -17,7 +17,7 @@ from nnlo.comm.begun import Begun
 from nnlo.comm.ending import end_without_mpi
 from nnlo.comm.gathered import Gathered
 from nnlo.comm.huge_pages import zeros
-from nnlo.comm.motion import Motion, MpiRequest, Poll
+from nnlo.comm.motion import Motion, MpiRequest
 from nnlo.comm.mpi import MPI, end_all
 from nnlo.comm.mpi_blocking import gathered, settle
 from nnlo.comm.mpi_channel import MpiChannel, MpiGroup
@@ -106,7 +106,7 @@ class MpiTransport(Transport):
         return ThreadTask(future, rings=self.motion.node is not None)
 
     async def wait(self, sources: Sequence[Source], deadline: float | None = None) -> list[Source]:
-        return await Poll(self.motion, self.spin, sources, deadline)
+        return self.motion.wait(sources, deadline, self.spin)
 
     def progress(self) -> None:
         self.motion.progress()
@@ -118,7 +118,7 @@ class MpiTransport(Transport):
         if peer in self.motion.watch.lost:
             return SENT
         start = self.comm.Issend if until_taken else self.comm.Isend
-        return self.motion.begin(MpiRequest(start([memory, MPI.BYTE], self.peers.index(peer), tag), peer))
+        return self.motion.begin(MpiRequest(start(memory, self.peers.index(peer), tag), peer))
 
     @property
     def _near(self) -> bool:
@@ -223,7 +223,7 @@ class MpiTransport(Transport):
             if channel.posted:
                 channel.request.Cancel()
                 channel.request.Wait()
-            channel.request.Free()
+            channel.free()
         if not self.motion.watch.lost:
             for one in self._graphs:
                 one.graph.Free()
@@ -244,7 +244,7 @@ class MpiTransport(Transport):
             return
         settle(self.comm.Ibarrier())
         for channel in self._channels:
-            channel.request.Free()
+            channel.free()
         for one in self._graphs:
             one.graph.Free()
         self.comm.Free()

@@ -29,17 +29,12 @@ LONG = 30.0
 
 
 def drive(coroutine: Any) -> Any:
-    """Run a role to its end and return its result; carries out each effect, and raises its errors at the `await`."""
-    go_on, value = coroutine.send, None
-    while True:
-        try:
-            effect = go_on(value)
-        except StopIteration as stop:
-            return stop.value
-        try:
-            go_on, value = coroutine.send, effect.perform()
-        except BaseException as error:
-            go_on, value = coroutine.throw, error
+    """Run a role to its end and return its result. A rank has only one, so it waits in place and is never suspended."""
+    try:
+        awaited = coroutine.send(None)
+    except StopIteration as stop:
+        return stop.value
+    raise TypeError(f"a role may await only its transport, not {awaited!r}")
 
 
 class MpiWorld(World):

@@ -52,6 +52,10 @@ def body_messages_arrive_whole_and_in_order(comm: MPI.Intracomm) -> None:
     run(comm, bodies.messages_arrive_whole_and_in_order)
 
 
+def body_messages_may_change_their_memory_and_size(comm: MPI.Intracomm) -> None:
+    run(comm, bodies.messages_may_change_their_memory_and_size)
+
+
 def body_large_messages_cross(comm: MPI.Intracomm) -> None:
     run(comm, bodies.large_messages_cross)
 
