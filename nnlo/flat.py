@@ -137,6 +137,7 @@ class Arena:
             for start, count, dtype in sections(layout, sums, encoded)
         ]
         self.sums, self.counters, self.buffers, self.payload = views
+        self.has_buffers = bool(self.buffers.numel() or self.counters.numel())
         if encoded is None:
             self.vector, self.payload = self.payload, self.payload.view(torch.uint8)
 
@@ -144,6 +145,11 @@ class Arena:
     def memory(self) -> memoryview:
         """The whole message as a memoryview, for packing and unpacking headers."""
         return self.storage.numpy().data
+
+    @cached_property
+    def totals(self) -> memoryview[float]:
+        """The sums as a memoryview, which is faster to read than a tensor."""
+        return self.memory[HEADER_BYTES : HEADER_BYTES + self.sums.nbytes].cast("d")
 
     @staticmethod
     def nbytes(layout: Layout, sums: int, encoded: int | None = None) -> int:

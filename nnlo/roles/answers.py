@@ -141,31 +141,35 @@ class Answers:
             outbox.setdefault((self._links[peer], STOP), {})[peer] = Header(Kind.STOP)
             return True
         outstanding = self._dealer.outstanding(peer)
-        dealt = self._dealer.grant(peer) if outstanding < self._low_water + self._dealer.ahead(peer) else None
+        dealt = self.deal(peer, outstanding)
         if not outstanding and dealt is None and not (self._algorithm.lockstep and self._dealer.busy):
             return False
+        outbox.setdefault((self._links[peer], answer), {})[peer] = self.header(answer, self._clock, dealt or NOTHING)
+        return True
+
+    def deal(self, peer: int, left: int) -> Range | None:
+        """More batches for a worker that has `left`, if it needs some and there are any."""
+        dealer, spare = self._dealer, left - self._low_water
+        dealt = dealer.grant(peer) if spare < dealer.most_ahead and spare < dealer.ahead(peer) else None
         if dealt:
             LOG.debug("worker %d: epoch %d, batches %d to %d", peer, dealt.epoch + 1, dealt.first, dealt.stop - 1)
-        outbox.setdefault((self._links[peer], answer), {})[peer] = self._header(answer, dealt or NOTHING)
-        return True
+        return dealt
 
     def _show(self, peer: int, answer: Answer, outbox: Outbox) -> None:
         """Ask a worker for its state. One without batches gets the weights later, as they are when it is dealt some."""
         if self._algorithm.catches_up and not answer.pinned and not self._dealer.outstanding(peer):
             self.owed[peer], answer = answer, self._range
-        header = replace(self._header(answer, NOTHING), flags=Flag.SAVE)
+        header = replace(self.header(answer, self._clock, NOTHING), flags=Flag.SAVE)
         outbox.setdefault((self._links[peer], answer), {})[peer] = header
 
     def shown(self, peer: int) -> None:
         """A worker has sent its state: it waits for the weights that it is owed, or only for batches."""
         self.parked[peer] = self.owed.pop(peer, self._range)
 
-    def _header(self, answer: Answer, dealt: Range) -> Header:
-        clock = self._clock if answer.clock is None else answer.clock
-        return Header(
-            answer.kind, version=self._stepper.version, samples=clock, nbytes=answer.nbytes,
-            epoch=dealt.epoch, first=dealt.first, count=dealt.count,
-        )  # fmt: skip
+    def header(self, answer: Answer, clock: int, dealt: Range) -> Header:
+        """The header of an answer that is sent at `clock`."""
+        version, samples = self._stepper.version, clock if answer.clock is None else answer.clock
+        return Header(answer.kind, Flag.NONE, version, samples, answer.nbytes, dealt.epoch, dealt.first, dealt.count)
 
     def _send(self, link: Link, answer: Answer, headers: Mapping[int, Header], flags: int) -> None:
         """Send one answer to workers behind one link, as one message."""

@@ -61,7 +61,7 @@ class CentreWorker(Worker):
         self.merge_buffers(arrived, weight)
 
     def merge_buffers(self, arrived: Sequence[Arrived], weight: float) -> None:
-        if self.has_buffers:
+        if self.up.has_buffers:
             merge_buffers(self.weights, [[one] for one in arrived], weight)
 
     def receive(self, w: Tensor) -> None:

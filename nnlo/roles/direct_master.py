@@ -93,7 +93,7 @@ class DirectMaster(Master):
                 self.recorder.replied(peer, self._reply_bytes - HEADER_BYTES)
             return answers
         if good:
-            self.stepper.scale(self.job.factor(clock, self._samples))
+            self.schedule(clock)
             self.stepper.version += 1
             self.trace(good, self.transport.trace.now())
         for one in good:

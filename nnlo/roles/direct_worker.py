@@ -118,7 +118,7 @@ class DirectWorker(CentreWorker):
             self._step(Arrived(lineage, header, self.up, []))
         elif again:
             self.start_again()
-        self.shared.note(header, self.up.sums.tolist(), applied)
+        self.shared.note(header, list(self.up.totals), applied)
         if again or (applied and not algorithm.pull_first):
             self.catch_up()
 

@@ -112,7 +112,7 @@ class JointWorker(CentreWorker):
     def _arrived(self, peer: int) -> Arrived:
         arena = self.arenas[peer]
         header = Header.read(arena.memory)
-        return Arrived(Lineage(peer, header.version, 0, header.samples), header, arena, arena.sums.tolist())
+        return Arrived(Lineage(peer, header.version, 0, header.samples), header, arena, list(arena.totals))
 
     def _take_up(self) -> None:
         """Take over the centre's weights, which do not change before this worker has sent another update."""

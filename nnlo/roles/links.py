@@ -25,15 +25,12 @@ class Link:
     def __init__(self, channel: Channel, wires: Wires, workers: Sequence[int], updates: Tensor | None = None) -> None:
         self.channel, self.workers = channel, list(workers)
         self._arena = wires.update(channel.incoming if updates is None else updates)
-        self._sums = self._arena.sums.numpy()
         self._unsettled: set[int] = set()
-        self.nbytes = 0  # size of the last message
 
-    def take(self) -> dict[int, Header]:
-        """The headers in the message that has arrived, by worker. Raises PeerLost."""
-        header = self.channel.take()
+    def take(self, header: Header) -> dict[int, Header]:
+        """The headers, by worker, in the message that has arrived and opens with `header`."""
         headers = self.read(header)
-        self._unsettled, self.nbytes = set(headers), header.nbytes
+        self._unsettled = set(headers)
         return headers
 
     def read(self, header: Header) -> dict[int, Header]:
@@ -60,8 +57,7 @@ class Link:
 
     def sums(self, worker: int) -> list[float]:
         """The sums of loss and metrics over the samples behind the worker's update."""
-        found: list[float] = self._sums.tolist()
-        return found
+        return list(self._arena.totals)
 
     def opening(self, headers: Mapping[int, Header], flags: int) -> Opening:
         """The opening of a message that brings these headers to their workers; `flags` are for a master in between."""

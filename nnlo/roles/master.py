@@ -13,6 +13,7 @@ from nnlo.logs import LOG
 from nnlo.roles.account import Account
 from nnlo.roles.answers import QUESTIONS, Answer, Answers
 from nnlo.roles.checkpoints import Checkpoints, preempted
+from nnlo.roles.express import Express, suits
 from nnlo.roles.judge import Judge
 from nnlo.roles.links import Link, links_of
 from nnlo.roles.losses import Losses
@@ -81,6 +82,7 @@ class Master:
             with understood(self.restored.saved.folder):
                 self._began -= self.restored.master["seconds"]
                 self.saving.load_state_dict(self.restored)
+        self.express = Express(self) if suits(job, setup) else None
         self.pending: dict[int, Header] = {}
         self.afterwards: dict[int, Header] = {}
         self.strangers = set(workers)
@@ -159,7 +161,8 @@ class Master:
         if link is None:
             self.milestones.collect()
             return
-        self.take(link)
+        if not self.take(link):
+            return
         while self.pending and (step := self.next_step()):
             await self.apply(step)
             if self.afterwards:
@@ -169,20 +172,24 @@ class Master:
         self.serve()
         link.put_aside()
 
-    def take(self, link: Link) -> None:
-        """Process the message that has arrived on a link, or the loss of its peer."""
+    def take(self, link: Link) -> bool:
+        """Process the message that has arrived on a link, or the loss of its peer; False if nothing follows from it."""
         try:
-            headers = link.take()
+            opening = link.channel.take()
         except PeerLost as lost:
             self.turns.lost(link.channel)
             self.lose(list(link.workers), lost)
-            return
+            return True
         self.turns.takes(link.channel)
+        if self.express and self.express.serves(link, opening):
+            return False
+        headers = link.take(opening)
         speaking = [peer for peer, header in headers.items() if header.kind is not Kind.BYE]
         if speaking:
-            self.recorder.received(speaking[0], link.nbytes)
+            self.recorder.received(speaking[0], opening.nbytes)
         for peer, header in headers.items():
             self.hear(peer, header)
+        return True
 
     def hear(self, peer: int, header: Header) -> None:
         """Process what one worker has sent."""
@@ -298,12 +305,16 @@ class Master:
         if not good:
             return {peer: self.answers.unmoved(header) for peer, header in headers.items()}
         began = self.transport.trace.now()
-        self.stepper.scale(self.job.factor(clock, self._samples))
+        self.schedule(clock)
         taking = headers if len(good) == len(headers) or self.algorithm.lockstep else {one.peer for one in good}
         pinned = self.stepper.step(good, len(self.links), len(self.links.keys() & taking))
         self.trace(good, began)
         moved, unmoved = self.answers.moved(pinned, clock), self.answers.unmoved
         return {peer: moved if peer in taking else unmoved(header) for peer, header in headers.items()}
+
+    def schedule(self, clock: int) -> None:
+        """Set the learning rate that is scheduled for `clock`."""
+        self.stepper.scale(self.job.factor(clock, self._samples))
 
     def trace(self, good: Sequence[Arrived], began: float) -> None:
         """Add a step with these updates to the timeline."""

@@ -104,6 +104,15 @@ class Stepper:
         self.version += 1
         return self._encoded(reply, arena, owed) if self._joint_reply else kept
 
+    def step_alone(self, one: Arrived, workers: int) -> None:
+        """The same for one asynchronous update, whose sender is to get the centre weights."""
+        arena, algorithm = self.centre.writable(), self._algorithm
+        merged = algorithm.merge([Update(self._vector(one), one.lineage)], arena.vector, self.state)
+        algorithm.step(arena.vector, merged, [one.lineage], self.state)
+        if arena.has_buffers:
+            merge_buffers(arena, [[one]], 1 / workers)
+        self.version += 1
+
     def finish(self) -> None:
         """Apply the last step to the centre weights, if that is still to be done."""
         if self._rest:

@@ -71,7 +71,6 @@ class Worker:
         self.state = self.algorithm.init(self.x, self.update, place)
         self._factor = partial(job.factor, samples=setup.intake.samples)
         self.version, self.factor = 0, 1.0
-        self.has_buffers = bool(self.up.buffers.numel() or self.up.counters.numel())
 
     def lies_there(self, setup: Setup) -> bool:
         """Whether replies arrive in the memory of x."""
@@ -131,8 +130,8 @@ class Worker:
     async def exchange(self, header: Header) -> Header:
         """Send a message; returns its reply."""
         began = self.transport.trace.now()
-        self.channel.post()
         message = UnderWay(header, self.leave(header), began)
+        self.channel.post()
         self.computing.prefetch.prepare()
         return await self.answer(message)
 
@@ -211,7 +210,7 @@ class Worker:
     def take_buffers(self, kind: Kind) -> None:
         """Take over the centre's buffers, except from a reply to a worker that has weights or buffers of its own."""
         algorithm = self.algorithm
-        if not self.has_buffers:
+        if not self.up.has_buffers:
             return
         if kind is Kind.WEIGHTS or not (algorithm.pull_first or algorithm.answers_before or algorithm.in_place):
             body = self.weights if kind is Kind.WEIGHTS else self.reply
