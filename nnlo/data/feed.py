@@ -196,7 +196,7 @@ def copied(array: Any, dtype: torch.dtype) -> Tensor:
 
 def cast(tensor: Tensor, dtype: torch.dtype) -> Tensor:
     """Floats in the model's dtype; integers unchanged."""
-    return tensor.to(dtype) if tensor.is_floating_point() else tensor
+    return tensor.to(dtype) if tensor.dtype is not dtype and tensor.is_floating_point() else tensor
 
 
 def joined(parts: list[Tensors]) -> Tensors:

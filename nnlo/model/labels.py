@@ -86,7 +86,7 @@ def misfit(output: Tensors, target: Tensors, wanted: str) -> LabelsError:
 
 def at_hand(target: Tensor) -> bool:
     """Whether values can be looked at without waiting for a device."""
-    return target.device.type == "cpu"
+    return target.is_cpu
 
 
 def single_logit(output: Tensor) -> bool:
@@ -118,7 +118,7 @@ class ClassLabels:
         if target.shape != flat:
             raise misfit(output, target, f"one-hot labels {tuple(output.shape)} or class numbers {flat} are wanted")
         numbers = target.long()
-        if at_hand(target) and target.is_floating_point() and not torch.equal(numbers.to(target.dtype), target):
+        if target.is_floating_point() and at_hand(target) and not torch.equal(numbers.to(target.dtype), target):
             self.inspect(output, target)
         return numbers
 

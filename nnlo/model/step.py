@@ -136,8 +136,14 @@ def changed(output: Tensors, change: Callable[[Tensor], Tensor]) -> Tensors:
 
 
 def _count(sums: Tensor, value: Tensor, output: Tensors, y: Tensors, metrics: Sequence[Metric]) -> None:
-    sums[0].add_(value.detach(), alpha=first(y).shape[0])
-    if metrics:
-        scored = changed(output, Tensor.detach)
+    """Add [loss * N, sum of each metric] to `sums`; on a CPU without torch, which takes far longer for one number."""
+    samples, scored = first(y).shape[0], changed(output, Tensor.detach) if metrics else output
+    if sums.is_cpu:
+        totals = sums.numpy().data.cast("B").cast("d")
+        totals[0] += value.item() * samples
+        for place, metric in enumerate(metrics, 1):
+            totals[place] += float(metric(scored, y))
+    else:
+        sums[0].add_(value.detach(), alpha=samples)
         for place, metric in enumerate(metrics, 1):
             sums[place].add_(metric(scored, y))
