@@ -15,12 +15,15 @@ def own_place() -> Place:
 
 
 def fair_threads(rank: int, places: Sequence[Place], masters: Collection[int] = (0,)) -> int:
-    """The number of threads for a rank: 1 for masters; workers share each core with all workers that may use it."""
-    if rank in masters:
-        return 1
+    """The number of threads for a rank: 1 for masters, and one for each whole core of a worker."""
+    return 1 if rank in masters else max(1, whole_cores(rank, places, masters))
+
+
+def whole_cores(rank: int, places: Sequence[Place], masters: Collection[int]) -> int:
+    """A worker's share of cores, rounded down: each core is shared by all workers that may use it."""
     host, cores = places[rank]
     beside = [set(others) for other, (name, others) in enumerate(places) if name == host and other not in masters]
-    return max(1, int(sum(1 / sum(core in others for others in beside) for core in cores) + 1e-9))
+    return int(sum(1 / sum(core in others for others in beside) for core in cores) + 1e-9)
 
 
 def about_binding(rank: int, places: Sequence[Place], masters: Collection[int], cores: int) -> str | None:

@@ -33,10 +33,11 @@ from nnlo.roles.relay import Relay
 from nnlo.roles.release import release
 from nnlo.roles.setup import Setup, prepare
 from nnlo.roles.sharing import Member
+from nnlo.roles.time_slice import TimeSlice
 from nnlo.roles.turns import turns_of
 from nnlo.roles.watchdog import Watchdog
 from nnlo.roles.worker import Worker
-from nnlo.threads import Place, about_binding, own_place, set_threads
+from nnlo.threads import Place, about_binding, own_place, set_threads, whole_cores
 from nnlo.topology import Role
 from nnlo.training.callbacks import Callbacks
 from nnlo.training.checkpoint.contents import Restored
@@ -91,6 +92,7 @@ class Run:
             transport.starting = False
             transport.trace.add("setup", 0.0)
             if transport.rank:
+                setup = replace(setup, time_slice=TimeSlice(self._takes_turns(transport, places)))
                 await self._work(transport, job, setup, places[transport.rank][0])
                 return None
             LOG.info("%s", self._begin_line(setup))
@@ -140,10 +142,20 @@ class Run:
     def _threads(self, transport: Transport, places: Sequence[Place]) -> int:
         if isinstance(self._manager.world, VirtualWorld):
             return torch.get_num_threads()
-        masters = [node.rank for node in self._manager.job.topology.nodes if not node.worker]
+        masters = self._masters()
         if warning := about_binding(transport.rank, places, masters, os.cpu_count() or 1):
             LOG.warning(warning, extra={"rank": transport.id})
         return set_threads(transport.rank, places, masters)
+
+    def _masters(self) -> list[int]:
+        return [node.rank for node in self._manager.job.topology.nodes if not node.worker]
+
+    def _takes_turns(self, transport: Transport, places: Sequence[Place]) -> bool:
+        """Whether this is a worker with less than a core, whose long turns there would keep nobody waiting."""
+        manager, masters = self._manager, self._masters()
+        if isinstance(manager.world, VirtualWorld) or manager.job.algorithm.synchronous or transport.spin:
+            return False
+        return transport.rank not in masters and whole_cores(transport.rank, places, masters) == 0
 
     async def _checkpointed(self, transport: Transport, job: Job, setup: Setup) -> Setup:
         """`setup` with the checkpoint to resume from, if there is one. Raises the same error on every rank."""
@@ -216,6 +228,7 @@ class Run:
             release(role)
         finally:
             watchdog.stop()
+            setup.time_slice.close()
             if setup.team:
                 setup.team.close()
         LOG.info("done", extra=whose)

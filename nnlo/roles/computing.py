@@ -61,7 +61,7 @@ class Computing:
         )
         self.kept = up.buffers.clone()
         self.waited = 0.0
-        self._watchdog, self._delay = setup.watchdog, job.delay
+        self._watchdog, self._time_slice, self._delay = setup.watchdog, setup.time_slice, job.delay
         self._skips = job.survival.on_bad_file == "skip"
         self.prefetch = Prefetch(transport, setup.intake.feed(setup.layout.dtype), self._skips)
 
@@ -149,3 +149,4 @@ class Computing:
         before(batch.samples)
         self._step(batch.x, batch.y, self._sums)
         after(batch.samples)
+        self._time_slice.count()

@@ -27,6 +27,7 @@ from nnlo.roles.inspect import Sample
 from nnlo.roles.intake import Intake, Validation, training_intake, validation_intake
 from nnlo.roles.shared_centre import SharedCentre, shared_centre
 from nnlo.roles.team import Team, form_crew, form_team
+from nnlo.roles.time_slice import TimeSlice
 from nnlo.roles.turns import Turns
 from nnlo.roles.watchdog import Watchdog
 from nnlo.training.checkpoint.contents import Restored, fingerprint
@@ -44,7 +45,8 @@ class Setup:
     only one. `centre`: what the crew shares if workers apply their updates themselves. `keeps`: whether rank 0 and the
     workers exchange states for checkpoints; `restores`: whether training resumes from one, which is `restored` on rank
     0. `signals`: those that tell the job to leave. `turns`: the order in which rank 0 takes messages. `watchdog`: ends
-    this rank if it hangs. `replica`: the model's copy on this rank's GPU, None without one.
+    this rank if it hangs. `replica`: the model's copy on this rank's GPU, None without one. `time_slice`: its turns on
+    a core.
     """
 
     module: nn.Module
@@ -62,6 +64,7 @@ class Setup:
     turns: Turns = field(default_factory=Turns)
     watchdog: Watchdog = field(default_factory=Watchdog)
     replica: Replica | None = None
+    time_slice: TimeSlice = field(default_factory=TimeSlice)
 
     def fingerprint(self, job: Job) -> dict[str, Any]:
         """What a checkpoint or a record tells of the job that wrote it."""
