@@ -5,7 +5,8 @@
 The limit is a ping-pong of the same number of bytes with plain MPI calls and the same step, in place. `auto`, `shm` and
 `mpi` are the exchanges of one worker in a training with that `--transport`: from the moment that its update is complete
 until it has the new weights. With `auto`, it updates the weights in shared memory itself. `mpi spin`
-adds `--wait spin`: MPI itself never sleeps, as in the limit.
+adds `--wait spin`: MPI itself never sleeps, as in the limit. `plain MPI, training` is the limit with a backward pass
+and a new gradient before each exchange, which are not timed but displace MPI from the caches, as in any training.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from nnlo.comm.trace import Trace
 from nnlo.flat import HEADER_BYTES
 
 SIZES = (10**4, 10**5, 10**6, 10**7, 10**8)
-LIMIT = "limit"
+LIMIT, COLD = "limit", "plain MPI, training"
 #: Transports, each perhaps with a way to wait, and what they are in words.
 WAYS = {
     "auto": "in shared memory",
@@ -88,11 +89,14 @@ class Batches(Data):
             yield np.zeros((1, 1), np.float32), np.zeros((1, 1), np.float32)
 
 
-def limit(comm: Any, parameters: int) -> list[float]:
+def limit(comm: Any, parameters: int, trains: bool) -> list[float]:
     """The seconds of each round trip, on rank 1."""
     mine, other = torch.zeros(parameters), torch.zeros(parameters)
-    seconds = []
+    model, x, seconds = Vector(parameters), torch.zeros(1, 1), []
     for _ in range(WARM_UP + turns(parameters)):
+        if trains and comm.rank == 1:
+            nn.functional.mse_loss(model(x), x).backward()
+            other.zero_()
         began = time.perf_counter()
         if comm.rank == 1:
             comm.Send(other.numpy(), 0)
@@ -137,7 +141,7 @@ def rank(way: str, parameters: int) -> None:
     from mpi4py import MPI
 
     comm = MPI.COMM_WORLD
-    seconds = limit(comm, parameters) if way == LIMIT else trained(comm, parameters, way)
+    seconds = trained(comm, parameters, way) if way in WAYS else limit(comm, parameters, trains=way == COLD)
     if comm.rank == 1:
         print(statistics.median(seconds[WARM_UP:]), flush=True)
 
@@ -158,7 +162,7 @@ def main() -> None:
         rank(way, int(parameters))
         return
     found: dict[str, Any] = {}
-    ways = (LIMIT, *WAYS)
+    ways = (LIMIT, COLD, *WAYS)
     lines = [f"| parameters | {' | '.join(ways)} |", "| --- " * (1 + len(ways)) + "|"]
     for size in map(int, arguments.sizes):
         figures = interleaved({way: partial(measured, way, size) for way in ways}, arguments.rounds)

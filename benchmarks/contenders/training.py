@@ -7,32 +7,33 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from turns import Counter
 
-from nnlo import Callback
 from nnlo.comm import world_comm
+from nnlo.comm.base import Transport
+from nnlo.comm.trace import Trace
 from nnlo.drivers.TrainingDriver import command, manager_of
 
 
-class Counting(Callback):
-    """Counts the samples behind the centre's updates."""
+class Counting(Trace):
+    """Counts the samples that this rank has computed; the master may learn of them a tenth of a second later."""
 
-    def __init__(self, counter: Counter) -> None:
-        self.counter = counter
+    def __init__(self, folder: Path) -> None:
+        self.counter = Counter(folder)
 
-    def on_train_batch_end(self, batch: int, logs: dict[str, Any]) -> None:
-        self.counter.set(logs["samples"])
+    def add(self, name: str, began: float, *values: int) -> None:
+        if name == "compute":
+            self.counter.add(values[0])
 
 
 def main() -> None:
     *flags, folder = sys.argv[1:]
     line = command()
-    counting = Counting(Counter(Path(folder)))
-    manager_of(line, line.parse(flags), world_comm(), callbacks=[counting], output=None).train()
+    Transport.trace = Counting(Path(folder))
+    manager_of(line, line.parse(flags), world_comm(), output=None).train()
 
 
 if __name__ == "__main__":

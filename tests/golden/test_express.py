@@ -12,11 +12,11 @@ import pytest
 from nnlo import Callback
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.errors import Preempted
+from nnlo.errors import Preempted, TrainingError
 from nnlo.roles.express import Express
 from tests.golden.test_preemption import Told
 from tests.golden.test_restoring import algo_of, kept_in, network, sgd
-from tests.jobs import Rows, labelled, train_here
+from tests.jobs import Batches, Delays, Rows, labelled, train_here
 
 
 class Stops(Callback):
@@ -80,3 +80,14 @@ def test_both_ways_come_to_the_same(way: str, tmp_path: Path, monkeypatch: pytes
     monkeypatch.setattr(Express, "serves", lambda *_: False)
     assert short == outcome(tmp_path / "long", options, **more)
     assert sum(served) > len(served) / 2
+
+
+def test_a_generator_that_yields_far_too_much_is_stopped_at_once() -> None:
+    class TooMany(Batches):
+        def count_data(self) -> int:
+            return 8
+
+    seen = Delays()
+    with pytest.raises(TrainingError, match="far more than count_data"):
+        train_here(VirtualWorld(2), TooMany([labelled(4)] * 50), algo_of(sgd()), network, callbacks=[seen])
+    assert len(seen.seen) == 5
