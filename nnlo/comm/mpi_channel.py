@@ -47,6 +47,7 @@ class MpiChannel(Channel):
         self.request = transport.comm.Recv_init(self._received, rank, tag)
         self._send_init = partial(transport.comm.Send_init, dest=rank, tag=tag)
         self._persistent: Persistent | None = None
+        self._short = 0 if transport.survives else SHORT  # a request that has failed is never started again
 
     @property
     def ready(self) -> bool:
@@ -72,7 +73,7 @@ class MpiChannel(Channel):
 
     def send_written(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> Send:
         kept = self._persistent
-        if until_taken or not HEADER_BYTES < nbytes <= SHORT or self.gone or (kept and not kept.last.ready):
+        if until_taken or not HEADER_BYTES < nbytes <= self._short or (kept and not kept.last.ready):
             return self._transport.start_send(memory.numpy().data[:nbytes], self.peer, self._tag, until_taken)
         if kept is None or kept.memory is not memory or kept.nbytes != nbytes:
             self._free_send()
