@@ -112,7 +112,7 @@ def running_script(place: str) -> ModuleType | None:
     own = getattr(script, "__file__", None)
     if own is None or place in sys.modules:
         return None
-    if not place.endswith(".py"):
+    if not (place.endswith(".py") or os.path.isfile(place)):
         spec = importlib.util.find_spec(place)
         place = (spec and spec.origin) or ""
     return script if os.path.realpath(place) == os.path.realpath(own) else None

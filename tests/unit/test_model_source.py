@@ -190,7 +190,8 @@ def test_missing_file_is_named(folder):
         assert refusal(load_model, spec).startswith(f"model file '{spec}' is not there: give the path of a .py file")
 
 
-def test_a_file_that_is_no_python_source(folder):
+def test_a_file_that_is_no_python_source(folder, monkeypatch):
+    monkeypatch.setattr(sys.modules["__main__"], "__file__", "TrainingDriver", raising=False)  # xdist's has none
     (folder / "own.txt").write_text("hello")
     assert "own.txt' is no Python source" in refusal(load_model, folder / "own.txt")
 
