@@ -33,7 +33,7 @@ class Cifar10Net(nn.Module):
     def forward(self, pictures: Tensor) -> Tensor:
         maps = pictures.permute(0, 3, 1, 2)
         for convolution in self.convolutions:
-            maps = F.max_pool2d(F.relu(convolution(maps)), 2)
+            maps = F.relu(F.max_pool2d(convolution(maps), 2))  # they commute, and this way ReLU has less to do
         hidden = self.dropout(F.relu(self.dense1(maps.flatten(1))))
         return self.output(self.dropout(F.relu(self.dense2(hidden))))
 
