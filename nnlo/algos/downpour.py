@@ -30,7 +30,7 @@ from typing import Any
 
 from torch import Tensor
 
-from nnlo.algos.base import Lineage, Place, ServerAlgorithm, State, Update
+from nnlo.algos.base import Lineage, Place, ServerAlgorithm, State, Update, mean
 from nnlo.algos.downpour_options import DIVISORS, DownpourOptions
 from nnlo.algos.mean_gradient import MeanGradient
 from nnlo.compress import Codec
@@ -99,7 +99,7 @@ class Downpour(MeanGradient, ServerAlgorithm):
         return self.most_late is None or lineage.delay <= self.most_late
 
     def merge(self, updates: Sequence[Update], w: Tensor, state: State) -> Tensor:
-        merged, lineage = super().merge(updates, w, state), updates[0].lineage
+        merged, lineage = mean(updates), updates[0].lineage
         if self.options.delay_compensation and lineage.delay:
             moved = w - state["known"][lineage.sender]
             merged.addcmul_(moved.mul_(merged), merged, value=self.options.delay_compensation)
@@ -109,7 +109,7 @@ class Downpour(MeanGradient, ServerAlgorithm):
         """Updates that a master in between has combined count as that many steps, taken at the same weights."""
         optimizer: FlatOptimizer = state["optimizer"]
         factor, steps = optimizer.factor, 1 if self.synchronous else len(lineages)
-        late = max([self.divisor(lineage.delay) for lineage in lineages])
+        late = self.divisor(lineages[0].delay if len(lineages) == 1 else max(one.delay for one in lineages))
         if late == steps:
             optimizer.step(w, merged)
             return w

@@ -74,7 +74,7 @@ class Header:
         )  # fmt: skip
 
     @classmethod
-    def read(cls, memory: memoryview) -> Header:
+    def read(cls, memory: memoryview | bytes) -> Header:
         magic, kind, flags, version, samples, nbytes, epoch, first, count, busy_us = FORMAT.unpack_from(memory)
         if magic != MAGIC:
             raise ProtocolError(f"a message opens with {magic:#x}, not {MAGIC:#x}: do all ranks run the same nnlo?")

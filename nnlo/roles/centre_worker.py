@@ -7,12 +7,12 @@ from functools import partial
 
 from torch import Tensor
 
-from nnlo.algos import Update
+from nnlo.algos import Lineage, Update
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Header, Kind
+from nnlo.optim.schedules import Constant
 from nnlo.roles.setup import Setup
 from nnlo.roles.shared_centre import CLOCK, SharedCentre
-from nnlo.roles.stepping import Arrived, merge_buffers
 from nnlo.roles.worker import Worker
 from nnlo.training.job import Job
 
@@ -29,6 +29,8 @@ class CentreWorker(Worker):
         self.master_state, self.master_factor = self.algorithm.init_master(self.weights.vector, place), 1.0
         self.shared.take_over(self.master_state, keeps=False)
         self._scheduled = partial(job.scheduled, samples=setup.intake.samples)
+        # A checkpoint may bring the factor of another schedule.
+        self._varies = setup.restores or job.schedule != Constant()
 
     def take_in(self, reply: Header) -> None:
         if reply.kind is Kind.WEIGHTS:
@@ -47,22 +49,13 @@ class CentreWorker(Worker):
 
     # What needs the lock of the shared centre, unless this worker's update is still missing for the next step.
 
-    def move_centre(self, arrived: Sequence[Arrived], vectors: Sequence[Tensor], weight: float) -> None:
-        """Take the centre's step with these updates, whose vectors are given; `weight`: that of their buffers."""
+    def move_centre(self, updates: Sequence[Update], lineages: Sequence[Lineage]) -> None:
+        """Take the centre's step with these updates, which have these lineages."""
         algorithm, state, w = self.algorithm, self.master_state, self.weights.vector
-        factor = self._factor_now()
-        if factor != self.master_factor:
+        if self._varies and (factor := self._factor_now()) != self.master_factor:
             algorithm.scale(factor, state)
             self.master_factor = factor
-        lineages = [one.lineage for one in arrived]
-        updates = [Update(vector, lineage) for vector, lineage in zip(vectors, lineages, strict=True)]
-        merged = algorithm.merge(updates, w, state)
-        algorithm.step(w, merged, lineages, state)
-        self.merge_buffers(arrived, weight)
-
-    def merge_buffers(self, arrived: Sequence[Arrived], weight: float) -> None:
-        if self.up.has_buffers:
-            merge_buffers(self.weights, [[one] for one in arrived], weight)
+        algorithm.step(w, algorithm.merge(updates, w, state), lineages, state)
 
     def receive(self, w: Tensor) -> None:
         """Take in the centre's weights, as a reply to an update."""
@@ -76,7 +69,8 @@ class CentreWorker(Worker):
     def catch_up(self) -> None:
         """Take over the centre's version, and the learning rate at its clock."""
         self.version = self.shared.version
-        self.scale(self._factor_now())
+        if self._varies:
+            self.scale(self._factor_now())
 
     def _factor_now(self) -> float:
         """The schedule's factor after the centre's last step."""

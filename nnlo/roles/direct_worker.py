@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from nnlo.algos import Lineage
+from nnlo.algos import Lineage, Update
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.flat import HEADER_BYTES
@@ -13,7 +13,7 @@ from nnlo.roles.answers import low_water, starts_again
 from nnlo.roles.centre_worker import CentreWorker
 from nnlo.roles.setup import Setup
 from nnlo.roles.shared_centre import CALLS, OVER, READS
-from nnlo.roles.stepping import Arrived
+from nnlo.roles.stepping import Arrived, merge_buffers
 from nnlo.roles.worker import UnderWay
 from nnlo.training.job import Job
 
@@ -115,10 +115,10 @@ class DirectWorker(CentreWorker):
         applied = header.nbytes > HEADER_BYTES and algorithm.accepts(lineage, self.master_state)
         again = not applied and starts_again(algorithm, header)
         if applied:
-            self._step(Arrived(lineage, header, self.up, []))
+            self._step(lineage, header)
         elif again:
             self.start_again()
-        self.shared.note(header, list(self.up.totals), applied)
+        self.shared.note(header, self.up.totals.tolist(), applied)
         if again or (applied and not algorithm.pull_first):
             self.catch_up()
 
@@ -127,18 +127,23 @@ class DirectWorker(CentreWorker):
         self.receive(self.weights.vector)
         return self.sealed(header)
 
-    def _step(self, one: Arrived) -> None:
+    def _step(self, lineage: Lineage, header: Header) -> None:
         """Apply an update, and take in the weights that the master would send: from before the step or from after."""
         algorithm, w = self.algorithm, self.weights.vector
         if self.before is not None:
             self.before.copy_(w)
         elif algorithm.answers_before:
             self.receive(w)
-        self.move_centre([one], [self.update], 1 / self.shared.workers)
+        self.move_centre([Update(self.update, lineage)], [lineage])
+        self._merge_buffers(lineage, header)
         if self.before is not None:
             self.receive(self.before)
         elif not (algorithm.answers_before or algorithm.pull_first):
             self.receive(w)
+
+    def _merge_buffers(self, lineage: Lineage, header: Header) -> None:
+        if self.up.has_buffers:
+            merge_buffers(self.weights, [[Arrived(lineage, header, self.up, [])]], 1 / self.shared.workers)
 
 
 class MeetingWorker(DirectWorker):
@@ -159,6 +164,6 @@ class MeetingWorker(DirectWorker):
         """The algorithm does that when it meets the centre."""
         return header
 
-    def _step(self, one: Arrived) -> None:
+    def _step(self, lineage: Lineage, header: Header) -> None:
         self.algorithm.meet(self.x, self.weights.vector, self.state)
-        self.merge_buffers([one], 1 / self.shared.workers)
+        self._merge_buffers(lineage, header)

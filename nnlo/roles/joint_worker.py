@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torch import Tensor
 
-from nnlo.algos import Lineage
+from nnlo.algos import Lineage, Update
 from nnlo.comm.base import Send, Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.data.feed import as_batch
@@ -13,7 +13,7 @@ from nnlo.model.fit import changes_itself
 from nnlo.roles.centre_worker import CentreWorker
 from nnlo.roles.gathering import Gathering
 from nnlo.roles.setup import Setup
-from nnlo.roles.stepping import Arrived
+from nnlo.roles.stepping import Arrived, merge_buffers
 from nnlo.roles.wires import Wires
 from nnlo.training.job import Job
 
@@ -95,7 +95,10 @@ class JointWorker(CentreWorker):
     def _step_together(self) -> None:
         """Take the step with all updates, as the master would."""
         arrived = [self._arrived(peer) for peer in self.gathering.here()]
-        self.move_centre(arrived, [self.wires.vector(one.arena) for one in arrived], 1.0)
+        updates = [Update(self.wires.vector(one.arena), one.lineage) for one in arrived]
+        self.move_centre(updates, [one.lineage for one in arrived])
+        if self.up.has_buffers:
+            merge_buffers(self.weights, [[one] for one in arrived], 1.0)
         self.gathering.end()
         for one in arrived:
             self.shared.note(one.header, one.sums, one is arrived[-1], one.peer)

@@ -52,6 +52,7 @@ ROOM = 1024
 # the next point of the run is due.
 VERSION, CLOCK, BATCHES, WRITTEN, READ, HOLDER, WORKERS, OVER, CALLS, LAST, CLOCK_DUE, BATCHES_DUE = range(12)
 WORDS_BYTES = 2 * ALIGNMENT
+CHECKSUM_BYTES = 8
 
 
 class Entry(NamedTuple):
@@ -86,6 +87,8 @@ class SharedCentre:
         self._lock, self._peer = lock, peer
         self._form = struct.Struct(f"<6q{sums}d")
         self._size = entry_bytes(sums)
+        self._draft = bytearray(HEADER_BYTES + self._form.size)
+        self._checked = struct.Struct(f"<{len(self._draft)}sQ")  # an entry, and its checksum
         start = MUTEX_BYTES + WORDS_BYTES
         self._words = memory[MUTEX_BYTES:start].numpy().data.cast("q")
         self._journal = memory[start : start + ROOM * self._size].numpy().data
@@ -135,12 +138,12 @@ class SharedCentre:
 
     def note(self, header: Header, sums: list[float], applied: bool, peer: int | None = None) -> None:
         """Count an update, of this rank if no other is given; `applied`: whether the centre's version changes."""
-        version, clock, batches, number = self._words[: WRITTEN + 1]
-        after = version + applied, clock + header.samples, batches + header.count
-        memory = self._memory_of(number)
-        header.write(memory)
-        self._form.pack_into(memory, HEADER_BYTES, number, self._peer if peer is None else peer, version, *after, *sums)
-        memory[-8:] = zlib.crc32(memory[:-8]).to_bytes(8, "little")
+        words, draft = self._words, self._draft
+        version, number = words[VERSION], words[WRITTEN]
+        after = version + applied, words[CLOCK] + header.samples, words[BATCHES] + header.count
+        header.write(draft)
+        self._form.pack_into(draft, HEADER_BYTES, number, self._peer if peer is None else peer, version, *after, *sums)
+        self._checked.pack_into(self._journal, number % ROOM * self._size, draft, zlib.crc32(draft))
         self._set(after, number + 1)
 
     def _complete(self) -> None:
@@ -156,15 +159,11 @@ class SharedCentre:
         words[VERSION] = version  # after the clock, which workers read that wait for the version
         words[WRITTEN] = written
 
-    def _memory_of(self, number: int) -> memoryview:
-        start = number % ROOM * self._size
-        return self._journal[start : start + self._size]
-
     def _entry(self, number: int) -> Entry | None:
         """Entry `number` of the journal; None if it has not been written in full, which its checksum tells."""
-        memory = self._memory_of(number)
+        memory, checksum = self._checked.unpack_from(self._journal, number % ROOM * self._size)
         found, peer, version, *rest = self._form.unpack_from(memory, HEADER_BYTES)
-        if found != number or zlib.crc32(memory[:-8]) != int.from_bytes(memory[-8:], "little"):
+        if found != number or zlib.crc32(memory) != checksum:
             return None
         return Entry(peer, version, rest[:3], Header.read(memory), rest[3:])
 
@@ -189,7 +188,7 @@ class SharedCentre:
 
 
 def entry_bytes(sums: int) -> int:
-    return aligned(HEADER_BYTES + (6 + sums + 1) * 8)
+    return aligned(HEADER_BYTES + (6 + sums) * 8 + CHECKSUM_BYTES)
 
 
 async def shared_centre(

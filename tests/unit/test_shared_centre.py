@@ -75,7 +75,7 @@ def test_an_update_noted_in_part_does_not(ranks: list[SharedCentre], monkeypatch
     monkeypatch.setattr(dead, "_set", lambda after, written: None)
     dead.__enter__()
     dead.note(Header(Kind.UPDATE, samples=8, count=1), [0.5, 1.0], True)
-    dead._memory_of(0)[-8:] = bytes(8)
+    dead._journal[: dead._checked.size][-8:] = bytes(8)
     assert list(master.read()) == []
     note(alive, 4)
     assert [one.peer for one in master.read()] == [2]
