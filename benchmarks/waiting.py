@@ -63,6 +63,8 @@ async def measure(transport: Transport, busy: int) -> dict[str, Any] | None:
     computes, wakes = transport.rank not in waiting, transport.rank == 1
     peers = waiting if wakes else [] if computes else [1]
     channels = {peer: transport.channel(peer, TAG, HEADER_BYTES) for peer in peers}
+    if transport.size <= len(os.sched_getaffinity(0)):  # as in a training
+        transport.stay_alert()
     await transport.allgather(b"")
     for _ in peers:  # accept their connections
         transport.progress()

@@ -26,6 +26,13 @@ def whole_cores(rank: int, places: Sequence[Place], masters: Collection[int]) ->
     return int(sum(1 / sum(core in others for others in beside) for core in cores) + 1e-9)
 
 
+def has_own_core(rank: int, places: Sequence[Place], threads: Sequence[int]) -> bool:
+    """Whether a rank's cores are enough for the `threads` of all ranks that may use any of them."""
+    host, cores = places[rank][0], set(places[rank][1])
+    beside = [other for other, (name, others) in enumerate(places) if name == host and not cores.isdisjoint(others)]
+    return sum(threads[other] for other in beside) <= len(cores)
+
+
 def about_binding(rank: int, places: Sequence[Place], masters: Collection[int], cores: int) -> str | None:
     """A warning if the workers of a host outnumber the cores that they are bound to, though it has more `cores`.
 

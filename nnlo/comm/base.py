@@ -217,6 +217,9 @@ class Transport(ABC):
     def progress(self) -> None:  # noqa: B027
         """Advance pending communication without waiting; to be called now and then during long computations."""
 
+    def stay_alert(self) -> None:  # noqa: B027
+        """From now on, poll more often while waiting: no other rank needs this one's core."""
+
     def look(self) -> None:  # noqa: B027
         """Raise an error if this rank cannot continue, as others or the launcher are gone; for loops without `wait`."""
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+import os
 import time
 from collections.abc import Sequence
+from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, Protocol
 
@@ -76,14 +78,15 @@ class Motion:
     Ranks on the same host communicate through their `node`, if there is one, and all others through MPI, on `comm` and
     communicators derived from it. `goes_out`: whether there may be such others. `failures`: reports dead ranks, if this
     one can survive them. `left_behind`: whether a rank that was given up may still be running. `direct`: see
-    `Transport`.
+    `Transport`. `own_core`: whether no other rank needs the core of this one.
     """
 
     def __init__(self, node: Node | None, comm: Any, failures: Failures | None = None, direct: bool = False) -> None:
         self.began, self.node, self._comm = time.perf_counter(), node, comm
         self.goes_out = node is None or len(node.peers) < comm.size
         self.longest = LONGEST_AWAY if self.goes_out else LONGEST_WAIT
-        self._waits = self.left_behind = False
+        self._waits = self.left_behind = self.own_core = False
+        self._tasks: set[Future[Any]] = set()
         self.direct = direct
         self.channels: list[End] = []
         self.requests: list[MpiRequest] = []
@@ -182,10 +185,10 @@ class Motion:
     def wait(self, sources: Sequence[Source], deadline: float | None, spin: bool) -> list[Source]:
         """Wait until a source is ready or the clock has passed `deadline`; sleeps meanwhile, unless `spin`."""
         rings = self.node is not None and not spin and all(source.rings for source in sources)
-        patience = None if rings and self.all_rings else Patience(spin)
+        patience = None if rings and self.all_rings else Patience(spin, alert=self.own_core and not self._tasks)
         if patience:
             self.progress()
-        self._waits = True  # from now on `wake` works; sources are checked again before the first sleep
+        self._waits = True  # from now on `_wake` works; sources are checked again before the first sleep
         try:
             while not (ready := [source for source in sources if source.ready]):
                 left = math.inf if deadline is None else deadline - self.clock()
@@ -203,6 +206,8 @@ class Motion:
         If MPI has none pending and all awaited sources ring (`rings`), sleep until woken, for `left` seconds at most.
         """
         seconds = min(left, self.longest) if patience is None or (rings and not self.active) else patience.seconds()
+        if patience and patience.alert and not seconds:
+            os.sched_yield()  # other programs may have pushed the rank that is waited for onto this core
         if self.node is not None:
             self.node.wait(seconds)
         elif seconds:
@@ -210,8 +215,13 @@ class Motion:
         if patience:
             self._test(SPINS if patience.spin else 1)
 
-    def wake(self, *_: object) -> None:
-        """Wake this rank if it waits: a task on another thread has ended."""
+    def expect(self, task: Future[Any]) -> None:
+        """Leave the core to a task on another thread, and wake this rank if it waits when that has ended."""
+        self._tasks.add(task)
+        task.add_done_callback(self._wake)
+
+    def _wake(self, task: Future[Any]) -> None:
+        self._tasks.discard(task)
         if self._waits and self.node is not None:
             self.node.wake()
 

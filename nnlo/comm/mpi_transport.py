@@ -101,8 +101,7 @@ class MpiTransport(Transport):
 
     def offload(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
         future = self._aside.submit(self.trace.timed(work, name, samples), name)
-        if self.motion.node is not None:
-            future.add_done_callback(self.motion.wake)
+        self.motion.expect(future)
         return ThreadTask(future, rings=self.motion.node is not None)
 
     async def wait(self, sources: Sequence[Source], deadline: float | None = None) -> list[Source]:
@@ -110,6 +109,9 @@ class MpiTransport(Transport):
 
     def progress(self) -> None:
         self.motion.progress()
+
+    def stay_alert(self) -> None:
+        self.motion.own_core = self.size == MPI.COMM_WORLD.size  # nothing is known of ranks outside this group
 
     def look(self) -> None:
         self.motion.watch.check()

@@ -6,6 +6,8 @@ import ctypes
 import time
 
 SPIN = 20e-6
+#: On a core of its own, a rank spins about as long as it can take to wake an idle core of a virtual machine.
+ALERT_SPIN = 500e-6
 FIRST_SLEEP = 20e-6
 GROWTH = 1.2
 LONGEST_SLEEP = 1e-3
@@ -23,19 +25,22 @@ def sharpen_timer() -> None:
 
 
 class Patience:
-    """The back-off of one wait, with a `pause` between two polls; `spin` keeps the core instead of sleeping."""
+    """The back-off of one wait, with a `pause` between two polls; `spin` keeps the core instead of sleeping.
 
-    def __init__(self, spin: bool) -> None:
-        self.spin = spin
+    `alert`: nothing else needs the core, so the first spin is longer, and sleeps are a small SHARE of short waits too.
+    """
+
+    def __init__(self, spin: bool, alert: bool = False) -> None:
+        self.spin, self.alert = spin, alert and not spin
         self._began = time.perf_counter()
         self._sleep = FIRST_SLEEP
 
     def seconds(self) -> float:
         """The length of the next pause; each call makes the following one longer."""
         waited = 0.0 if self.spin else time.perf_counter() - self._began
-        if waited < SPIN:
+        if waited < (ALERT_SPIN if self.alert else SPIN):
             return 0.0
-        longest = min(max(LONGEST_SLEEP, SHARE * waited), LONGEST_OF_ALL)
+        longest = min(max(FIRST_SLEEP if self.alert else LONGEST_SLEEP, SHARE * waited), LONGEST_OF_ALL)
         seconds, self._sleep = self._sleep, min(GROWTH * self._sleep, longest)
         return seconds
 

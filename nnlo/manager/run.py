@@ -37,7 +37,7 @@ from nnlo.roles.time_slice import TimeSlice
 from nnlo.roles.turns import turns_of
 from nnlo.roles.watchdog import Watchdog
 from nnlo.roles.worker import Worker
-from nnlo.threads import Place, about_binding, own_place, set_threads, whole_cores
+from nnlo.threads import Place, about_binding, has_own_core, own_place, set_threads, whole_cores
 from nnlo.topology import Role
 from nnlo.training.callbacks import Callbacks
 from nnlo.training.checkpoint.contents import Restored
@@ -87,7 +87,7 @@ class Run:
             await on_master(transport, partial(self._check_callbacks, setup))
             setup = await self._checkpointed(transport, job, setup)
             exports = await on_master(transport, partial(self._exports, job, setup))
-            threads = await share(transport, self._threads(transport, places))
+            threads = await self._threads(transport, places)
             setup = await self._in_turns(transport, job, setup, threads)
             transport.starting = False
             transport.trace.add("setup", 0.0)
@@ -139,13 +139,17 @@ class Run:
             return Dealt(devices * transport.size, told([own], devices))
         return await deal(transport, wanted, users)
 
-    def _threads(self, transport: Transport, places: Sequence[Place]) -> int:
+    async def _threads(self, transport: Transport, places: Sequence[Place]) -> list[int]:
+        """Fit this rank's threads, and how it waits, to its cores; returns the number of threads of each rank."""
         if isinstance(self._manager.world, VirtualWorld):
-            return torch.get_num_threads()
+            return await share(transport, torch.get_num_threads())
         masters = self._masters()
         if warning := about_binding(transport.rank, places, masters, os.cpu_count() or 1):
             LOG.warning(warning, extra={"rank": transport.id})
-        return set_threads(transport.rank, places, masters)
+        threads = await share(transport, set_threads(transport.rank, places, masters))
+        if has_own_core(transport.rank, places, threads):
+            transport.stay_alert()
+        return threads
 
     def _masters(self) -> list[int]:
         return [node.rank for node in self._manager.job.topology.nodes if not node.worker]

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from concurrent.futures import Future
+from types import SimpleNamespace
+
 import pytest
 
 from nnlo.comm import patience
+from nnlo.comm.motion import Motion
 from nnlo.comm.patience import Patience
 
 
@@ -26,6 +30,42 @@ def test_sleeps_are_at_most_a_hundredth_of_the_wait_after_the_first_millisecond(
         clock[0] += pause
         polls += 1
     assert polls < 1500  # with pauses of a millisecond, there would be 10,000
+
+
+def test_who_is_alert_spins_for_half_a_millisecond_and_then_sleeps_a_hundredth_of_the_wait(clock: list[float]) -> None:
+    waiting, polls = Patience(spin=False, alert=True), 0
+    clock[0] += 490e-6
+    assert waiting.seconds() == 0.0
+    clock[0] += 20e-6
+    while (waited := clock[0] - 50.0) < 10.0:
+        pause = waiting.seconds()
+        assert 0 < pause <= min(max(20e-6, 0.01 * waited), 0.01) * 1.001
+        clock[0] += pause
+        polls += 1
+    assert polls < 2000
+
+
+def test_a_rank_spins_only_while_nothing_else_needs_its_core(
+    clock: list[float], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def probe(rank: int) -> None:
+        clock[0] += 50e-6
+
+    def short_wait() -> set[str]:
+        done: set[str] = set()
+        monkeypatch.setattr("time.sleep", lambda seconds: done.add("sleeps"))
+        monkeypatch.setattr("os.sched_yield", lambda: done.add("yields"))
+        motion.wait([], motion.clock() + 400e-6, spin=False)
+        return done
+
+    motion, validation = Motion(None, SimpleNamespace(rank=0, Iprobe=probe)), Future()
+    assert short_wait() == {"sleeps"}
+    motion.own_core = True
+    assert short_wait() == {"yields"}
+    motion.expect(validation)
+    assert short_wait() == {"sleeps"}
+    validation.set_result(None)
+    assert short_wait() == {"yields"}
 
 
 def test_who_spins_never_sleeps(clock: list[float]) -> None:

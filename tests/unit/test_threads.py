@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nnlo.threads import Place, about_binding, fair_threads
+from nnlo.threads import Place, about_binding, fair_threads, has_own_core
 
 ALL = list(range(4))
 
@@ -22,6 +22,20 @@ ALL = list(range(4))
 )
 def test_workers_share_the_cores_that_they_may_use(places: list[Place], threads: list[int]) -> None:
     assert [fair_threads(rank, places) for rank in range(len(places))] == threads
+
+
+@pytest.mark.parametrize(
+    ("places", "threads", "own"),
+    [
+        ([("a", ALL)] * 4, [1, 1, 1, 1], [True] * 4),
+        ([("a", ALL)] * 5, [1] * 5, [False] * 5),
+        ([("a", ALL)] * 3, [1, 2, 2], [False] * 3),  # the workers' threads leave none for the master
+        ([("a", [0]), ("a", [1]), ("a", [1])], [1, 1, 1], [True, False, False]),
+        ([("a", [0]), ("b", [0])], [1, 1], [True, True]),
+    ],
+)
+def test_who_has_a_core_that_no_other_rank_needs(places: list[Place], threads: list[int], own: list[bool]) -> None:
+    assert [has_own_core(rank, places, threads) for rank in range(len(places))] == own
 
 
 def test_masters_between_head_and_workers_need_no_core() -> None:
