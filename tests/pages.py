@@ -18,7 +18,7 @@ import shlex
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -52,10 +52,11 @@ def blocks_of(text: str) -> list[Block]:
 
 @dataclass
 class Reader:
-    """Who follows a page in `folder`, with `variables` on top of the environment."""
+    """Who follows a page in `folder`, with `variables` on top of the environment, and the commands in `first`."""
 
     folder: Path
     variables: Mapping[str, str] = field(default_factory=dict)
+    first: Sequence[Path] = ()
     said: str = ""
 
     def follow(self, page: Path) -> None:
@@ -101,7 +102,7 @@ class Reader:
 
     def shell(self, script: str) -> int:
         """Run commands; their exit code. What they start is gone afterwards, whatever happens."""
-        path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+        path = os.pathsep.join(map(str, (*self.first, Path(sys.executable).parent, os.environ["PATH"])))
         process = subprocess.Popen(
             ["bash", "-euc", script],
             cwd=self.folder,

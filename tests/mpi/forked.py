@@ -37,9 +37,10 @@ def stand_in(address: str, arguments: list[str]) -> None:
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     files = [int(number) for number in os.listdir("/proc/self/fd") if os.path.exists(f"/proc/self/fd/{number}")]
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    connection.connect(f"\0{address}")
+    connection.connect(address)
     told = {"arguments": arguments, "environment": dict(os.environ), "folder": os.getcwd(), "files": files}
-    socket.send_fds(connection, [json.dumps({**told, "cores": list(os.sched_getaffinity(0))}).encode()], files)
+    told |= {"cores": list(os.sched_getaffinity(0)), "process": os.getpid()}
+    socket.send_fds(connection, [json.dumps(told).encode()], files)
 
     def pass_on(number: int, _: object) -> None:
         with suppress(OSError):  # the fork has ended
@@ -63,7 +64,7 @@ def fork_when_asked(address: str) -> None:
     import select
 
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    listener.bind(f"\0{address}")
+    listener.bind(address)
     listener.listen(64)
     for name in IMPORTED:
         importlib.import_module(name)
@@ -117,6 +118,7 @@ def become(told: dict[str, Any], files: list[int]) -> None:
     ctypes.memmove(getenv(MARKER.encode()), told["environment"][MARKER].encode(), MARK_LENGTH)  # for /proc/*/environ
     os.environ.clear()
     os.environ.update(told["environment"])
+    join_host(told["process"])
     os.chdir(told["folder"])
     os.sched_setaffinity(0, told["cores"])
     high = [fcntl.fcntl(file, fcntl.F_DUPFD, HIGH) for file in files]
@@ -129,6 +131,15 @@ def become(told: dict[str, Any], files: list[int]) -> None:
     note_exit_codes()  # as the import of nnlo does in some environments
     atexit.unregister(gc.unfreeze)  # to look for garbage at the end would copy all memory that forks have in common
     sys.argv = told["arguments"]
+
+
+def join_host(process: int) -> None:
+    """Enter the namespaces of that process, if it is on another host of benchmarks/hosts.py."""
+    for kind in ("net", "uts", "ipc", "mnt"):
+        theirs = f"/proc/{process}/ns/{kind}"
+        if not os.path.samefile(theirs, f"/proc/self/ns/{kind}"):
+            with open(theirs) as space:
+                assert ctypes.CDLL(None).setns(space.fileno(), 0) == 0, theirs
 
 
 def main() -> None:

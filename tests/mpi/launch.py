@@ -13,6 +13,8 @@ from __future__ import annotations
 import atexit
 import functools
 import os
+import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -252,9 +254,27 @@ def _forking(arguments: Sequence[str]) -> Sequence[str]:
 
 
 @functools.cache
+def forking_prefix() -> Path:
+    """A folder whose bin/ has the drivers as forks, for scripts that start them; they need a MARKER."""
+    folder = _folder() / "bin"
+    folder.mkdir()
+    for name in ("TrainingDriver", "OptimizationDriver", "ExperimentDriver"):
+        (folder / name).write_text(f'#!/bin/sh\nexec {shlex.join(_forking([name]))} "$@"\n')
+        (folder / name).chmod(0o755)
+    return folder.parent
+
+
+@functools.cache
+def _folder() -> Path:
+    folder = tempfile.mkdtemp(prefix="nnlo-forks-", dir="/tmp")  # a socket's path has to be short
+    atexit.register(shutil.rmtree, folder)
+    return Path(folder)
+
+
+@functools.cache
 def _forker() -> str:
     """The address of a process that has imported torch, and ends with this one."""
-    address = f"nnlo-tests-{uuid.uuid4().hex}"
+    address = str(_folder() / "socket")
     env = environment_of(IMPLEMENTATIONS["mpich"]) | {MARKER: "0" * MARK_LENGTH}
     command = [sys.executable, forked.__file__, address]
     process = subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE)

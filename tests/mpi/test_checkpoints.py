@@ -20,7 +20,8 @@ EPOCHS = 4
 
 
 def job(mpi: str, np: int, folder: Path, what: str, mode: dict[str, Any]) -> Result:
-    return launch(np, [str(SCRIPT), str(folder), what, json.dumps(mode)], mpi=mpi, timeout=60, forks=False)
+    forks = not (mpi == "openmpi" and "told" in what)  # a fork cannot signal the launcher, which is not its parent
+    return launch(np, [str(SCRIPT), str(folder), what, json.dumps(mode)], mpi=mpi, timeout=60, forks=forks)
 
 
 def weights(folder: Path, what: str) -> dict[str, torch.Tensor]:

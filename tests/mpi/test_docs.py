@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import uuid
 from pathlib import Path
 
 import pytest
 
 from nnlo.data.prepare import prepare
+from tests.mpi.launch import MARKER, forking_prefix
 from tests.pages import Reader, blocks_of
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -27,7 +29,9 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda path: str(path.relative_to(DOCS)))
 def test_a_reader_gets_through(page: Path, home: Path, tmp_path: Path) -> None:
-    Reader(tmp_path, {"NNLO_DATA": str(home), "MPLBACKEND": "Agg"}).follow(page)
+    """The drivers start as forks, except on the first page."""
+    first = [] if page == DOCS / "index.md" else [forking_prefix() / "bin"]
+    Reader(tmp_path, {"NNLO_DATA": str(home), "MPLBACKEND": "Agg", MARKER: uuid.uuid4().hex}, first).follow(page)
 
 
 def test_there_are_pages() -> None:

@@ -17,7 +17,7 @@ import pytest
 from benchmarks.hosts import SUBNET, Hosts, missing
 from nnlo.data.prepare import prepare
 from nnlo.drivers import ExperimentDriver
-from tests.mpi.launch import IMPLEMENTATIONS, MARKER, PREFIX, available, environment_of, processes_of
+from tests.mpi.launch import IMPLEMENTATIONS, MARKER, available, environment_of, forking_prefix, processes_of
 from tests.mpi.test_experiments import results
 
 DRIVER = str(Path(sys.prefix) / "bin" / "TrainingDriver")
@@ -88,7 +88,7 @@ class Site:
         lines = [f"{name} 2\n" for name in hosts.names]
         (folder / "hosts").write_text("".join(["# name, ranks\n", *lines]))
         chosen = IMPLEMENTATIONS[mpi]
-        own = {"VENV": str(PREFIX), "MPIRUN": str(chosen.mpirun), "LAUNCHER": str(hosts.folder / "enter")}
+        own = {"VENV": str(forking_prefix()), "MPIRUN": str(chosen.mpirun), "LAUNCHER": str(hosts.folder / "enter")}
         network = {"mpich": "eth0", "openmpi": f"{SUBNET}.0/24"}[mpi]
         places = {"NNLO_DATA": str(folder.parent / "data"), "HOME": str(folder), MARKER: token}
         self.variables = {**environment_of(chosen), **own, "NETWORK": network, **places}
