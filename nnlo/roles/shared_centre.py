@@ -136,7 +136,7 @@ class SharedCentre:
     def workers(self) -> int:
         return self._words[WORKERS]
 
-    def note(self, header: Header, sums: list[float], applied: bool, peer: int | None = None) -> None:
+    def note(self, header: Header, sums: Sequence[float], applied: bool, peer: int | None = None) -> None:
         """Count an update, of this rank if no other is given; `applied`: whether the centre's version changes."""
         words, draft = self._words, self._draft
         version, number = words[VERSION], words[WRITTEN]
