@@ -63,7 +63,7 @@ class SharedGroup:
         self._shown: defaultdict[int, dict[tuple[int, int], Bytes]] = defaultdict(dict)
         self._finished_by = [0] * self.size
         self._lent: deque[tuple[int, Tensor]] = deque()
-        self._free: defaultdict[int, list[Tensor]] = defaultdict(list)
+        self._free: defaultdict[tuple[torch.dtype, torch.Size], list[Tensor]] = defaultdict(list)
         for place, peer in enumerate(peers):
             if place != self.rank:
                 node.listen(collective_name(name, peer), Voice(self, place), peer)
@@ -145,11 +145,13 @@ class SharedGroup:
         self._finished_by[self.rank] = self._finished
         while self._lent and self._lent[0][0] < min(self._finished_by):
             memory = self._lent.popleft()[1]
-            self._free[len(memory)].append(memory)
-        nbytes = max(ALIGNMENT, like.nbytes)
-        memory = self._free[nbytes].pop() if self._free[nbytes] else self.node.storage(nbytes)
+            self._free[memory.dtype, memory.shape].append(memory)
+        if free := self._free[like.dtype, like.shape]:
+            memory = free.pop()
+        else:
+            memory = self.node.storage(max(ALIGNMENT, like.nbytes))[: like.nbytes].view(like.dtype).view(like.shape)
         self._lent.append((number, memory))
-        return memory[: like.nbytes].view(like.dtype).view(like.shape)
+        return memory
 
 
 class Collective(Source):
@@ -347,6 +349,8 @@ def sum_into(out: Tensor, parts: Sequence[Tensor]) -> Tensor:
 
 def like(memory: Bytes, tensor: Tensor) -> Tensor:
     """The first bytes of `memory` as a tensor with the type and shape of `tensor`."""
+    if tensor.ndim == 1 and (count := tensor.numel()):  # one call of torch instead of three
+        return torch.frombuffer(memory, dtype=tensor.dtype, count=count)
     return torch.from_numpy(memory[: tensor.nbytes]).view(tensor.dtype).view(tensor.shape)
 
 
