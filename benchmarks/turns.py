@@ -29,7 +29,7 @@ Command: TypeAlias = "tuple[Sequence[str], int]"
 Speeds: TypeAlias = "dict[str, dict[str, tuple[float, float]]]"
 
 SPEED = "samples/s"
-TOGETHER = 4
+TOGETHER = 5
 """How many contenders take turns with those that they are compared with: all have to fit into memory."""
 SETTLING = 0.2
 """The seconds of a turn that do not count, in which caches fill and processes find each other again."""
