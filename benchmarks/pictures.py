@@ -77,7 +77,7 @@ def draw_exchange(everything: Mapping[str, Found], path: Path) -> None:
             panel.errorbar(sizes, middle, [below, above], fmt="o-", color=color, capsize=3, label=label)
         panel.axhline(1.0, color="0.5", linewidth=1, linestyle=":", label="MPI's ping-pong and the same step")
         panel.set_xscale("log")
-        panel.set_yscale("log")
+        panel.set_yscale("log", base=2)
         panel.yaxis.set_major_formatter("{x:g}")
         panel.set_xlabel("parameters")
         panel.set_ylabel("times as long")

@@ -15,6 +15,7 @@ from torch import nn
 from nnlo import Algo, Callback
 from nnlo.comm.costs import Costs, Fault, FaultKind, Host
 from nnlo.comm.virtual import VirtualWorld
+from nnlo.optim import Schedule
 from nnlo.roles import direct_master, shared_centre
 from tests.golden.test_asynchronous import OneHot
 from tests.jobs import Rows, Run, labelled, on_one_host, same_bits, train_here
@@ -69,6 +70,14 @@ def test_what_a_lost_worker_had_not_done_is_done_by_the_others(peer: int, step: 
     assert run.state["w"].tolist() == [-EPOCHS] * SAMPLES
     assert run.last["samples"] == EPOCHS * SAMPLES
     assert [lost["rank"] for lost in run.history["lost"]] == [peer]
+
+
+@pytest.mark.parametrize(
+    "options", [{"schedule": Schedule.of(warmup=2)}, {"schedule": lambda epoch: min(1, epoch / 2)}]
+)
+def test_each_step_has_the_rate_of_the_centres_clock(options: dict[str, Any]) -> None:
+    factors = (min(1, clock / SAMPLES / 2) for clock in range(0, EPOCHS * SAMPLES, BATCH))
+    assert float(once(2, **options).state["w"].sum()) == pytest.approx(-BATCH * sum(factors))
 
 
 def test_a_full_journal_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
