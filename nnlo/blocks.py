@@ -17,4 +17,6 @@ BLOCK = 1 << 16
 
 def blocks(*vectors: Tensor) -> Iterator[tuple[Tensor, ...]]:
     """Corresponding blocks of all `vectors`, which have the same shape (n,); the last block may be shorter."""
+    if all(vector.numel() <= BLOCK for vector in vectors):
+        return iter([vectors])
     return zip(*(torch.split(vector, BLOCK) for vector in vectors), strict=True)
