@@ -268,6 +268,18 @@ class Transport(ABC):
         """Replace `memory` with its mean over the group, weighted by each rank's `samples`, which all of them know."""
         raise NotImplementedError
 
+    @property
+    def averages_with_records(self) -> bool:
+        """Whether there is `gather_and_average`."""
+        return False
+
+    def gather_and_average(self, record: Sequence[float], everyone: Tensor, memory: Tensor) -> Source:
+        """`gather_all` of records into float64, and `average` of a short vector, as one collective.
+
+        The first number of a record is its rank's samples. If no rank has any, `memory` stays as it is.
+        """
+        raise NotImplementedError
+
     @abstractmethod
     def gather_all(self, mine: Tensor, everyone: Tensor) -> Source:
         """Fill `everyone`, shape (size, n), with each rank's `mine`, shape (n,), in the order of the group."""

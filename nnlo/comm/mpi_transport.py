@@ -143,6 +143,14 @@ class MpiTransport(Transport):
         assert isinstance(self._collectives, SharedGroup)
         return self._collectives.average(memory, samples)
 
+    @property
+    def averages_with_records(self) -> bool:
+        return self.shares
+
+    def gather_and_average(self, record: Sequence[float], everyone: Tensor, memory: Tensor) -> Source:
+        assert isinstance(self._collectives, SharedGroup)
+        return self._collectives.gather_and_average(record, everyone, memory)
+
     def gather_all(self, mine: Tensor, everyone: Tensor) -> Source:
         return self._collectives.gather_all(mine, everyone)
 

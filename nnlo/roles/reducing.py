@@ -15,6 +15,7 @@ from nnlo.comm.base import Source, Transport
 from nnlo.compress import Compressor, Reduction
 from nnlo.flat import Layout, finite
 from nnlo.roles.buckets import Buckets
+from nnlo.roles.round import Round, Told
 from nnlo.weighing import mean_of, weighted
 
 
@@ -23,8 +24,7 @@ class Reducing(ABC):
 
     bytes_up: int
     bytes_down: int
-    #: What `counts` or `idle` has started, so that it takes place together with the exchange of records. `reduce` is
-    #: called once all of it is ready.
+    #: What `counts` or `idle` has started, so that it takes place together with the exchange of records.
     started: Sequence[Source] = ()
     #: Whether this rank has put values into them that are not finite, so that the round is lost for all.
     spoils = False
@@ -41,6 +41,10 @@ class Reducing(ABC):
 
     def idle(self, vector: Tensor) -> None:  # noqa: B027
         """Called instead of `counts` if this rank has no update in this round; `vector` may be overwritten."""
+
+    def tell(self, round: Round, told: Told) -> list[Source]:
+        """Start to exchange the records; returns all that has to be ready for `reduce`."""
+        return [round.tell(told), *self.started]
 
     @abstractmethod
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
@@ -99,6 +103,19 @@ class Together(Averaged):
         source = self._transport.average(vector, samples)
         if not source.ready:
             await self._transport.wait([source])
+        return vector
+
+
+class WithRecords(Averaged):
+    """The same mean, of a short vector that travels with its rank's record, so that a round takes one collective."""
+
+    def _start(self, vector: Tensor, samples: int) -> None:
+        self._vector = vector
+
+    def tell(self, round: Round, told: Told) -> list[Source]:
+        return [self._transport.gather_and_average(told.record, round.records, self._vector)]
+
+    async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
         return vector
 
 
@@ -240,8 +257,9 @@ def reducing(
     if isinstance(codec, Reduction):
         return Compressed(transport, codec, algorithm.feedback, place)
     if codec is None and not algorithm.gathers:
-        averages = transport.averages(layout.numel * layout.dtype.itemsize)
-        return (Together if averages else Averaged)(transport, layout)
+        if transport.averages(layout.numel * layout.dtype.itemsize):
+            return Together(transport, layout)
+        return (WithRecords if transport.averages_with_records else Averaged)(transport, layout)
     return Gathered(transport, algorithm, layout, place, x, state)
 
 

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+import math
+from collections import deque
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Channel, Send
+from nnlo.comm.base import Channel, Send, Source
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.flat import HEADER_BYTES, Arena
 from nnlo.roles.round import NOTHING, NOTICED, record_size
@@ -23,7 +26,9 @@ REPORTS = 2  # the tag of the channel between the first worker and rank 0
 NOTICES = 4  # the tag of the channel by which rank 0 asks for the weights
 #: Reports to a rank 0 on the same host are held back for this many seconds, or until there are so many: each wakes it,
 #: and it then takes the core of a worker for which all others wait.
-HOLDS, MOST_HELD = 0.1, 64
+HOLDS, MOST_HELD = 0.3, 64
+#: After this many seconds, they are sent as soon as the first worker has to wait, which leaves its core free.
+RIPE = 0.1
 GO, SHOW = 1, 2  # rank 0's decision, as the first worker passes it on: go on, send your state
 REPORT_BYTES = 1 << 16  # room behind the weights for the algorithm's figures, as JSON
 
@@ -36,13 +41,10 @@ class Reports:
         self._channel: Channel | None = None
         self._notices: Channel | None = None
         self._held: list[tuple[Header, Tensor]] = []
-        self._last: Send | None = None
-        self._due = 0.0
-
-    @property
-    def nbytes(self) -> int:
-        """The size of a report without weights."""
-        return Arena.sums_end(self._rounds.up.sums.numel())
+        self._rooms: deque[tuple[Tensor, Send | None]] = deque()  # each with the last send from it
+        self._sent_at = -math.inf
+        self._report = rounds.up.storage[: weights_start(rounds.up)]
+        self._nbytes = len(self._report)
 
     @property
     def holds(self) -> bool:
@@ -59,7 +61,8 @@ class Reports:
             self._notices = rounds.transport.channel(master, NOTICES, HEADER_BYTES)
             self._notices.post()
             most = MOST_HELD if self.holds else 1
-            self._room = rounds.transport.storage(most * self.nbytes).view(most, self.nbytes)
+            rooms = rounds.transport.storage(most * self._nbytes).view(most, self._nbytes)
+            self._rooms.extend((room, None) for room in rooms)
 
     def asks(self) -> int:
         """NOTICED if rank 0 has asked for the weights after this round, else NOTHING."""
@@ -73,20 +76,28 @@ class Reports:
         """Report to rank 0 what all workers did in this round, if this is the first one; perhaps a little later."""
         if self._channel is None:
             return
-        if self._last and not (self._held or self._last.ready):  # it is sent from the same memory
-            await self._rounds.transport.wait([self._last])
-        rounds, memory = self._rounds, self._room[len(self._held)]
-        memory.copy_(rounds.up.storage[: self.nbytes])
-        self._held.append((Header(Kind.REPORT, rounds.flags, rounds.version, nbytes=self.nbytes), memory))
-        if len(self._held) == len(self._room) or rounds.transport.clock() >= self._due:
+        rounds, (memory, sent) = self._rounds, self._rooms[0]
+        if sent and not sent.ready:
+            await rounds.transport.wait([sent])
+        self._rooms.popleft()
+        memory.copy_(self._report)
+        self._held.append((Header(Kind.REPORT, rounds.flags, rounds.version, nbytes=self._nbytes), memory))
+        if not self._rooms or rounds.transport.clock() >= self._sent_at + HOLDS:
             self.catch_up()
+
+    def while_waiting(self, sources: Sequence[Source]) -> None:
+        """Send the reports that were held back for long enough, if this worker has to wait for one of `sources`."""
+        if self._held and self._rounds.transport.clock() >= self._sent_at + RIPE:
+            self._rounds.workers.progress()
+            if not all(source.ready for source in sources):
+                self.catch_up()
 
     def catch_up(self) -> None:
         """Send the reports that were held back."""
         held, self._held = self._held, []
         for header, memory in held:
-            self._last = self._send(header, memory)
-        self._due = self._rounds.transport.clock() + HOLDS
+            self._rooms.append((memory, self._send(header, memory)))
+        self._sent_at = self._rounds.transport.clock()
 
     def _send(self, header: Header, memory: Tensor) -> Send:
         """Raises PeerLost if rank 0 is lost."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 
 import torch
 from torch import Tensor
@@ -14,6 +15,7 @@ FIGURES = ("samples", "refused", "count", "left", "busy", "bytes_up", "bytes_dow
 """The numbers of a record: samples behind the update, samples behind one that is refused since it is not finite,
 batches, whether there are more, seconds of computation, bytes sent and received, whether a refused update is in the sum
 nevertheless, why to show rank 0 the weights now (NOTHING, NOTICED or SIGNALLED), and samples of an unreadable batch."""
+figures_of = attrgetter(*FIGURES)
 
 #: Why to show rank 0 the weights: no reason, it has asked for them, or a signal has told the job to leave.
 NOTHING, NOTICED, SIGNALLED = range(3)
@@ -24,7 +26,7 @@ def record_size(sums: int) -> int:
     return len(FIGURES) + sums
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class Told:
     """What one worker did in a round: the numbers of FIGURES, and the sums of loss and metrics."""
 
@@ -48,7 +50,7 @@ class Told:
 
     @property
     def record(self) -> list[float]:
-        return [*(getattr(self, name) for name in FIGURES), *self.sums]
+        return [*figures_of(self), *self.sums]
 
 
 class Round:

@@ -171,8 +171,9 @@ class Rounds(ABC):
         done = await self.compute()
         mine = self.sealed(done)
         began = self.transport.trace.now()
-        sources = [self.round.tell(mine), *self.reducing.started]
+        sources = self.reducing.tell(self.round, mine)
         self.computing.prefetch.prepare()
+        self.reports.while_waiting(sources)
         while pending := [source for source in sources if not source.ready]:
             await self.workers.wait(pending)
         told = self.round.told()

@@ -13,7 +13,7 @@ from nnlo import fused
 from nnlo.algos.gem import Gem, GemOptions
 from nnlo.algos.vote import BinnedVote, BinnedVoteOptions
 from nnlo.algos.voting import rounded_mean
-from nnlo.comm.shared_group import sum_into
+from nnlo.comm.shared_collectives import sum_into
 from nnlo.compress.levels import Levels, LevelSettings
 from nnlo.optim import OptimizerSpec
 from nnlo.optim.clip import Clip

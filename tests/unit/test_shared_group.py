@@ -13,7 +13,8 @@ from torch import Tensor
 from nnlo.comm import shared_group
 from nnlo.comm.base import Source
 from nnlo.comm.node import Node
-from nnlo.comm.shared_group import SharedGroup, slices
+from nnlo.comm.shared_collectives import slices
+from nnlo.comm.shared_group import SharedGroup
 from nnlo.errors import PeerLost
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="this system has no memfd_create")
@@ -129,3 +130,18 @@ def test_a_mean_is_weighted_and_leaves_out_ranks_without_samples(
         hear(group)
     assert all(source.ready for source in sources)
     assert all(torch.equal(value, expected) for value in values)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.float16, torch.bfloat16])
+def test_records_and_the_mean_of_short_vectors_take_one_message(groups: list[SharedGroup], dtype: torch.dtype) -> None:
+    """Rank 0 goes on and overwrites its vector before the others have looked. Without any samples, vectors stay."""
+    ramp = torch.arange(7, dtype=dtype)
+    for samples, factors in {(4, 0, 12): [2.5] * 3, (0, 2, 0): [2] * 3, (0, 0, 0): [1, 2, 3]}.items():
+        values = [ramp * (rank + 1 if samples[rank] or not any(samples) else torch.nan) for rank in RANKS]
+        records, tables = [[samples[rank], rank, 0.1] for rank in RANKS], torch.zeros(3, 3, 3, dtype=torch.float64)
+        sources = [groups[rank].gather_and_average(records[rank], tables[rank], values[rank]) for rank in RANKS]
+        for rank in RANKS:
+            hear(groups[rank])
+            assert sources[rank].ready and tables[rank].tolist() == records
+            assert torch.equal(values[rank], factors[rank] * ramp)
+            values[rank].fill_(torch.nan)
