@@ -4,7 +4,7 @@ from setuptools import Extension, find_packages, setup
 
 # A plain C library, which nnlo/fused.py loads if it is there: an installation without a C compiler does without it.
 FUSED = Extension(
-    "nnlo._fused3",
+    "nnlo._fused4",
     ["nnlo/fused.c"],
     extra_compile_args=["-O3", "-mavx2", "-mfma", "-ffp-contract=off", "-fno-math-errno", "-fno-trapping-math"],
     optional=True,

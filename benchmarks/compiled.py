@@ -18,6 +18,7 @@ from paired import interleaved, medians
 from torch import nn
 
 from nnlo import fused
+from nnlo.algos.easgd import Easgd, EasgdOptions
 from nnlo.algos.gem import Gem, GemOptions
 from nnlo.algos.vote import BinnedVote, BinnedVoteOptions
 from nnlo.algos.voting import rounded_mean
@@ -37,6 +38,7 @@ def acts() -> Mapping[str, Callable[[], object]]:
     n, layout = ELEMENTS, Layout.of(nn.Linear(ELEMENTS, 1, bias=False))
     gradient, x, centre = 1e-3 * torch.randn(n), torch.randn(n), torch.randn(n)
     gem = {"update": gradient.clone(), "stale": x.clone(), "momentum": torch.zeros(n), "batches": 1, "factor": 1.0}
+    dead = gem | {"update": torch.zeros(n), "momentum": torch.full((n,), 1e-40)}  # stays subnormal for ever
     bounds = {"upper": torch.zeros(n), "lower": torch.zeros(n)}
     votes = [torch.randint(-MOST, MOST + 1, (n,), dtype=torch.int8) for _ in range(2)]
     codec, out = Levels(LevelSettings(most=MOST), layout), torch.zeros(n, dtype=torch.int8)
@@ -49,7 +51,9 @@ def acts() -> Mapping[str, Callable[[], object]]:
             optimizer.step(x, floats.copy_(votes[0]))
 
     return {
+        "easgd: meet the centre": lambda: Easgd(EasgdOptions()).meet(x, centre, {"alpha": 0.1}),
         "gem: take in the centre weights": lambda: Gem(GemOptions()).receive(x, centre, gem),
+        "gem: the same with subnormal momentum": lambda: Gem(GemOptions()).receive(x, centre, dead),
         "vote: find the levels of a gradient": lambda: BinnedVote(BinnedVoteOptions()).vote(gradient, out, bounds),
         "vote: pack levels": lambda: codec.encode(votes[0], memory, {}),
         "vote: unpack levels": lambda: codec.decode(memory, out),

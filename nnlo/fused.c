@@ -3,6 +3,7 @@
    Numbers are rounded as by torch: a product is fused with a sum where torch does so (fmaf), and nowhere else
    (-ffp-contract=off). Only the sign of a zero may differ. GCC vectorizes all loops over single elements. */
 
+#include <float.h>
 #include <math.h>
 #include <stddef.h>
 #include <stdint.h>
@@ -11,23 +12,61 @@
 #define BLOCK 1024 /* elements that are processed at a time where intermediate results have to stay in the cache */
 #define WORDS (BLOCK / 8)
 
+/* For loops that are limited by arithmetic, not by memory: a second version, which is loaded where it can run. */
+#if __GNUC__ >= 12 && defined(__GLIBC__)
+#define ALSO_AVX512 __attribute__((target_clones("arch=x86-64-v4", "default")))
+#else
+#define ALSO_AVX512
+#endif
+
 /* As torch.maximum and torch.minimum, unless `a` alone is nan. */
 static inline float larger(float a, float b) { return a > b ? a : b; }
 static inline float smaller(float a, float b) { return a < b ? a : b; }
 
+/* What decays while a gradient is 0 becomes subnormal, and some processors are then ten times as slow to multiply
+   or divide it. As a double, it is normal; the product is exact, and so rounded to the same float. */
+static inline float decayed(float a, double decay) { return a * decay; }
+
+/* If the compiler knew that a decay is a float, it would multiply floats after all. */
+static inline double widened(volatile double decay) { return decay; }
+
+/* `a` or 0, in a way that the compiler does not move behind the arithmetic. */
+static inline float only_if(int wanted, float a)
+{
+    union { float value; int32_t bits; } both = {a};
+    both.bits &= -wanted;
+    return both.value;
+}
+
 static inline size_t part(size_t n, size_t start) { return n - start < BLOCK ? n - start : BLOCK; }
 
+/* A worker of mode easgd and the centre move towards each other, each as by torch.lerp; see algos/easgd.py. */
+void elastic(size_t n, float *x, float *centre, float alpha)
+{
+    int near = alpha < 0.5f;
+    float share = near ? alpha : alpha - 1;
+#pragma GCC ivdep
+    for (size_t i = 0; i < n; i++) {
+        float own = x[i], w = centre[i];
+        centre[i] = fmaf(share, own - w, near ? w : own);
+        x[i] = fmaf(share, w - own, near ? own : w);
+    }
+}
+
 /* A worker of mode gem receives the centre weights, and adds its update to them if it `moves` them; see algos/gem.py. */
+ALSO_AVX512
 void gem(size_t n, float *x, float *update, float *momentum, float *stale, float *centre, float rate, float decay,
          float kappa, float clip, int adds, int moves)
 {
+    double wide = widened(decay);
 #pragma GCC ivdep
     for (size_t i = 0; i < n; i++) {
         float pulled = centre[i], u = update[i] * -rate;
-        float m = fmaf(momentum[i], decay, u);
+        int rests = (u == 0) & (fabsf(momentum[i]) < FLT_MIN); /* then u stays 0, whatever m is */
+        float m = fmaf(only_if(!rests, momentum[i]), decay, u);
         float lowest = smaller(0, fmaf(fabsf(m), -kappa, fabsf(stale[i] - pulled)));
         u = smaller(larger(u * clip, lowest), -lowest); /* if u is nan, so is `lowest` */
-        momentum[i] = m;
+        momentum[i] = rests ? decayed(momentum[i], wide) : m;
         if (moves)
             centre[i] = pulled + u;
         else
@@ -38,13 +77,16 @@ void gem(size_t n, float *x, float *update, float *momentum, float *stale, float
 }
 
 /* The linear levels of a finite gradient; see algos/vote.py. */
+ALSO_AVX512
 void bin(size_t n, int8_t *levels, const float *gradient, float *upper, float *lower, float decay_max, float decay_min,
          float most)
 {
+    double wide_max = widened(decay_max), wide_min = widened(decay_min);
 #pragma GCC ivdep
     for (size_t i = 0; i < n; i++) {
-        float g = gradient[i], u = larger(upper[i] * decay_max, g), l = smaller(lower[i] * decay_min, g);
-        float level = ceilf(fabsf(g) / (g > 0 ? u : -l) * most);
+        float g = gradient[i];
+        float u = larger(decayed(upper[i], wide_max), g), l = smaller(decayed(lower[i], wide_min), g);
+        float level = ceilf(fabsf(g) / only_if(g != 0, g > 0 ? u : -l) * most);
         upper[i] = u;
         lower[i] = l;
         levels[i] = (int)(g == 0 ? 0 : copysignf(level, g));

@@ -20,11 +20,12 @@ import torch
 from torch import Tensor
 
 #: What setup.py compiles. If a loop's arguments change, so must the number: what was compiled before is not used then.
-MODULE = "nnlo._fused3"
+MODULE = "nnlo._fused4"
 FLOAT, SMALL, BYTE = torch.float32, torch.int8, torch.uint8
 NUMBER, WHOLE = ctypes.c_float, ctypes.c_int
 #: For each loop, the types of its vectors and those of the numbers that follow them.
 LOOPS: Mapping[str, tuple[Sequence[torch.dtype], Sequence[Any]]] = {
+    "elastic": ([FLOAT] * 2, [NUMBER]),
     "gem": ([FLOAT] * 5, [*[NUMBER] * 4, WHOLE, WHOLE]),
     "bin": ([SMALL, *[FLOAT] * 3], [NUMBER] * 3),
     "pack": ([SMALL, BYTE], [WHOLE] * 3),

@@ -26,6 +26,7 @@ from nnlo.algos.base import Lineage, Place, ServerAlgorithm, State, Update, tota
 from nnlo.algos.easgd_options import EasgdOptions
 from nnlo.algos.look_ahead import LookAheadSGD
 from nnlo.blocks import blocks
+from nnlo.fused import fused
 from nnlo.logs import LOG
 from nnlo.optim import FlatOptimizer
 
@@ -96,6 +97,8 @@ class Easgd(ServerAlgorithm):
             x.sub_(state["exchanged"])
 
     def meet(self, x: Tensor, w: Tensor, state: State) -> None:
+        if fused("elastic", (x, w), state["alpha"]):
+            return
         for own, centre in blocks(x, w):
             before = centre.clone()
             centre.lerp_(own, state["alpha"])

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from nnlo import fused
+from nnlo.algos.easgd import Easgd, EasgdOptions
 from nnlo.algos.gem import Gem, GemOptions
 from nnlo.algos.vote import BinnedVote, BinnedVoteOptions
 from nnlo.algos.voting import rounded_mean
@@ -91,6 +92,30 @@ def test_a_worker_of_gem_meets_the_centre_as_if_it_pulled_and_then_pushed(
         assert torch.equal(w, pushed) and torch.equal(x, pulling)
         assert all(torch.equal(state[name], other[name]) for name in ("stale", "momentum"))
         return w, x
+
+    both(monkeypatch, act)
+
+
+@pytest.mark.parametrize("n", SIZES)
+@pytest.mark.parametrize("alpha", [0.0, 0.1, 0.45, 0.5, 0.9, 1.0])
+def test_a_worker_of_easgd_meets_the_centre(n: int, alpha: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    def act() -> Sequence[Tensor]:
+        x, w = torch.randn(n), torch.randn(n) + wide(n)
+        Easgd(EasgdOptions()).meet(x, w, {"alpha": alpha})
+        return x, w
+
+    both(monkeypatch, act)
+
+
+def test_without_gradients_momentum_and_bounds_decay_through_subnormal_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
+    def act() -> Sequence[Tensor]:
+        x, none, levels = torch.randn(1037), torch.zeros(1037), torch.ones(1037, dtype=torch.int8)
+        state = {"update": none, "stale": x.clone(), "momentum": wide(1037), "batches": 1, "factor": 1.0}
+        bounds = {"upper": wide(1037).abs(), "lower": -wide(1037).abs()}
+        for _ in range(20):
+            Gem(GemOptions()).receive(x, x + wide(1037), state)
+            BinnedVote(BinnedVoteOptions()).vote(none, levels, bounds)
+        return x, none, levels, state["momentum"], *bounds.values()
 
     both(monkeypatch, act)
 
