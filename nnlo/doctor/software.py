@@ -60,7 +60,7 @@ def loops() -> Verdict:
     from nnlo.fused import LIBRARY, suits
 
     if LIBRARY is None and suits():
-        slow = "not compiled, so --mode gem, sign and vote take longer with large models"
+        slow = "not compiled, so --mode easgd, gem, sign and vote take longer with large models"
         return Verdict("C loops", WARN, slow, "install gcc, then nnlo again")
     return Verdict("C loops", OK, "compiled" if LIBRARY else "none for this processor: torch does their work")
 
