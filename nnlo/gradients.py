@@ -2,7 +2,8 @@
 
 Torch adds to `parameter.grad` if there is one, and otherwise assigns a new tensor. For a small parameter, `grad` is a
 view of the vector, zeroed before each pass. For a large one it is None, and a hook copies the new tensor into the
-vector. That takes one pass over the memory instead of two, since nothing is zeroed first and read back.
+vector. That takes one pass over the memory instead of two, since nothing is zeroed first and read back. The gradient of
+a huge linear layer is not even copied, where it can be computed in the vector (products.py).
 """
 
 from __future__ import annotations
@@ -14,9 +15,14 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from nnlo.flat import Layout
+from nnlo.products import Graph
 
 #: From this number of elements on, the pass over memory that is saved costs more than calling a Python hook.
 LARGE = 1 << 16
+#: From this number on, the graph is searched for a linear layer's weight.
+HUGE = 1 << 20
+#: Searching one node of a graph takes about as long as copying this many elements.
+NODE = 1 << 12
 
 
 class Gradients:
@@ -29,6 +35,8 @@ class Gradients:
         self._arrived: set[int] = set()
         self._hooks: list[RemovableHandle] = []
         self._parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
+        self._linear: dict[int, tuple[nn.Linear, Tensor]] = {}
+        huge = huge_layers(module) if vector.is_cpu else {}
         for parameter, slot in zip(self._parameters, layout.parameters, strict=True):
             place = slot.view(vector)
             if slot.size < LARGE:
@@ -38,6 +46,8 @@ class Gradients:
                 parameter.grad = None
                 arrived = partial(self._take, len(self._copied))
                 self._hooks.append(parameter.register_post_accumulate_grad_hook(arrived))  # type: ignore[no-untyped-call]
+                if parameter in huge:
+                    self._linear[len(self._copied)] = huge[parameter], parameter
                 self._copied.append(place)
 
     def begin(self) -> None:
@@ -45,6 +55,10 @@ class Gradients:
         if self._cleared:
             torch._foreach_zero_(self._cleared)
         self._arrived.clear()
+
+    def backward(self, loss: Tensor) -> None:
+        """As `loss.backward()`, but huge linear layers write their gradients straight into the vector."""
+        torch.autograd.backward(loss, inputs=self._divert(Graph(loss)) if self._linear else None)
 
     def end(self) -> None:
         """Finish a backward pass: zero the gradients of large parameters that got none."""
@@ -59,6 +73,28 @@ class Gradients:
         for parameter in self._parameters:
             parameter.grad = None
 
+    def _divert(self, graph: Graph) -> list[Tensor] | None:
+        """Have hooks compute what they can; returns the leaves that are left to torch, or None for all.
+
+        If that saves less than the search has cost, later graphs are not searched.
+        """
+        diverted = set()
+        for k, (layer, weight) in self._linear.items() if graph.plain else ():
+            if not watched(layer, weight) and (found := graph.product(weight)):
+                node, x = found
+                node.register_prehook(partial(self._multiply, k, [x]))
+                diverted.add(weight)
+        if sum(weight.numel() for weight in diverted) < NODE * len(graph):
+            self._linear.clear()
+        return [leaf for leaf in graph.leaves if leaf not in diverted] if diverted else None
+
+    def _multiply(self, k: int, held: list[Tensor], gradients: tuple[Tensor | None]) -> None:
+        """Compute a weight's gradient from that of its layer's output; `held` gives up the input, which frees it."""
+        (dy,), x, place = gradients, held.pop(), self._copied[k]
+        if dy is not None:
+            place.add_(dy.t().mm(x)) if k in self._arrived else torch.mm(dy.t(), x, out=place)
+            self._arrived.add(k)
+
     def _take(self, k: int, parameter: Tensor) -> None:
         """Store a large parameter's gradient, or add to it: some kinds of checkpointing deliver it in several parts.
 
@@ -72,3 +108,14 @@ class Gradients:
         if given is not None:
             place.add_(given) if k in self._arrived else place.copy_(given)
             self._arrived.add(k)
+
+
+def huge_layers(module: nn.Module) -> dict[Tensor, nn.Linear]:
+    """The huge linear layers, by their weights."""
+    layers = (layer for layer in module.modules() if isinstance(layer, nn.Linear))
+    return {weight: layer for layer in layers for weight in layer.parameters(recurse=False) if weight.numel() >= HUGE}
+
+
+def watched(layer: nn.Linear, weight: Tensor) -> bool:
+    """Whether a hook other than `Gradients._take` expects the weight's gradient from torch."""
+    return bool(layer._backward_hooks or weight._backward_hooks) or len(weight._post_accumulate_grad_hooks) > 1

@@ -27,7 +27,7 @@ class BatchGradient:
         amp: torch.dtype | None = None,
     ) -> None:  # fmt: skip
         self._gradients = Gradients(module, layout, gradient)
-        step = GradientStep(module, loss, metrics, amp)
+        step = GradientStep(module, loss, metrics, amp, self._gradients.backward)
         self._step = ScaledStep(step, gradient) if amp is torch.float16 else step
 
     def __call__(self, x: Tensors, y: Tensors, sums: Tensor) -> None:

@@ -19,15 +19,17 @@ class GradientStep:
 
     The caller has to zero the gradients. Several inputs are passed as the module's positional arguments.
     `amp` is the 16-bit type for mixed precision; the loss is computed in full precision even then.
+    `differentiate` runs the backward pass of a loss.
     """
 
     def __init__(
-        self, module: nn.Module, loss: Loss, metrics: Sequence[Metric] = (), amp: torch.dtype | None = None
-    ) -> None:
+        self, module: nn.Module, loss: Loss, metrics: Sequence[Metric] = (), amp: torch.dtype | None = None,
+        differentiate: Callable[[Tensor], None] = torch.autograd.backward,
+    ) -> None:  # fmt: skip
         self.module = module
         self.loss = loss
         self.metrics = tuple(metrics)
-        self._amp = amp
+        self._amp, self._differentiate = amp, differentiate
         self._device = next(module.parameters()).device.type
 
     def __call__(self, x: Tensors, y: Tensors, sums: Tensor | None = None, scale: float = 1.0) -> Tensor:
@@ -46,7 +48,7 @@ class GradientStep:
         """Add `scale` times the gradient; returns the module's output and the loss."""
         output = forward(self.module, x) if self._amp is None else self._narrow_forward(x)
         value: Tensor = self.loss(output, y)
-        (value if scale == 1.0 else value * scale).backward()  # type: ignore[no-untyped-call]
+        self._differentiate(value if scale == 1.0 else value * scale)
         return output, value
 
     def _narrow_forward(self, x: Tensors) -> Tensors:

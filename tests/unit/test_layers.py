@@ -13,7 +13,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 LAYERS = (
     ("collector", "errors", "options", "registry", "version", "logs", "launcher", "mpi_library", "yaml_numbers"),
-    ("blocks", "flat", "fused", "weighing", "gradients", "staging", "optim", "compress", "topology"),
+    ("blocks", "flat", "fused", "weighing", "products", "gradients", "staging", "optim", "compress", "topology"),
     ("algos",),
     ("comm", "data", "model"),
     ("training",),

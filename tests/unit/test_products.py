@@ -1,0 +1,138 @@
+"""Gradients of linear layers that are computed in place: the same bits as torch's, whatever the model does."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from copy import deepcopy
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
+
+from nnlo import gradients
+from nnlo.flat import Layout
+from nnlo.gradients import Gradients
+from nnlo.model.batch_gradient import BatchGradient
+
+WIDE = 257  # no weight but the first is aligned
+
+
+@pytest.fixture(autouse=True)
+def copied(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The numbers of the layers whose gradients torch has computed; small layers count as huge."""
+    found: list[int] = []
+    take = Gradients._take
+    monkeypatch.setattr(Gradients, "_take", lambda self, k, given: found.append(k) or take(self, k, given))
+    monkeypatch.setattr(gradients, "HUGE", gradients.LARGE)
+    return found
+
+
+def layers() -> nn.Sequential:
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(WIDE, WIDE), nn.Linear(WIDE, WIDE, bias=False))
+
+
+def collected(module: nn.Module) -> Gradients:
+    layout = Layout.of(module)
+    return Gradients(module, layout, torch.full((layout.numel,), torch.nan))
+
+
+def derivative(a: Any, b: Any, x: Tensor) -> Any:
+    return torch.autograd.grad(b(a(x.requires_grad_()).tanh()).sum(), x, create_graph=True)[0]
+
+
+def after_another_pass(a: Any, b: Any, x: Tensor) -> Any:
+    a(x).sum().backward()
+    return b(a(x))
+
+
+def frozen_late(a: Any, b: Any, x: Tensor) -> Any:
+    y = b(a.requires_grad_()(x))
+    a.bias.requires_grad_(False)
+    return y
+
+
+def doubled(gradient: Tensor) -> Tensor:
+    return 2 * gradient
+
+
+def hooked(tensor: Any) -> Any:
+    tensor.register_hook(doubled)
+    return tensor
+
+
+#: What a model does with its two layers, and which of them are left to torch.
+USES: dict[str, tuple[Callable[[Any, Any, Tensor], Any], set[int]]] = {
+    "in a row": (lambda a, b, x: b(a(x).relu_()), set()),
+    "one sample": (lambda a, b, x: b(a(x[:1])), set()),
+    "sequences": (lambda a, b, x: b(a(x.view(2, 3, WIDE))), set()),
+    "one is idle": (lambda a, b, x: a(x), set()),
+    "a hook on an output": (lambda a, b, x: b(hooked(a(x))), set()),
+    "no bias in the first": (lambda a, b, x: a(b(x)), {1}),
+    "tied": (lambda a, b, x: b(b(a(x))), {1}),
+    "a penalty": (lambda a, b, x: b(a(x)) + a.weight.square().sum(), {0}),
+    "masked": (lambda a, b, x: a(x) @ b.weight.tril(), {1}),
+    "on the left": (lambda a, b, x: b.weight.t() @ a(x).t(), {1}),
+    "scaled": (lambda a, b, x: b(torch.addmm(a.bias, x, a.weight.t(), alpha=2)), {0}),
+    "sparse samples": (lambda a, b, x: b(a(x.to_sparse())), {0}),
+    "a hook on a weight": (lambda a, b, x: a(x) @ hooked(b.weight).t(), {1}),
+    "a late hook on a weight": (lambda a, b, x: b.weight.register_post_accumulate_grad_hook(ignore) and b(a(x)), {1}),
+    "a hook on a layer": (lambda a, b, x: b.register_backward_hook(ignore) and b(a(x)), {1}),
+    "a checkpoint": (lambda a, b, x: checkpoint(b, a(x), use_reentrant=False), {1}),
+    "a reentrant checkpoint": (lambda a, b, x: checkpoint(b, a(x), use_reentrant=True), {0, 1}),
+    "mixed precision": (torch.autocast("cpu", torch.bfloat16)(lambda a, b, x: b(a(x))), {0, 1}),
+    "a derivative": (derivative, {0, 1}),
+    "after another pass": (after_another_pass, {0}),
+    "frozen after the forward pass": (frozen_late, {0, 1}),
+}
+
+
+def ignore(*_: Any) -> None:
+    """A hook."""
+
+
+@pytest.mark.filterwarnings("ignore:Using a non-full backward hook")
+@pytest.mark.parametrize("name", USES)
+def test_they_are_torchs_bit_for_bit(name: str, copied: list[int]) -> None:
+    (use, left), module = USES[name], layers()
+    plain, ours = deepcopy(module), collected(module)
+    for x in torch.randn(2, 6, WIDE):
+        plain.zero_grad()
+        use(*plain, x.clone()).square().sum().backward()
+        ours.begin()
+        ours.backward(use(*module, x.clone()).square().sum())
+        ours.end()
+        expected = [torch.zeros(p.numel()) if p.grad is None else p.grad.flatten() for p in plain.parameters()]
+        assert torch.equal(ours.vector, torch.cat(expected))
+        assert set(copied) == left
+
+
+def test_a_long_graph_is_searched_only_once(copied: list[int]) -> None:
+    module = layers()
+    ours = collected(module)
+    for left in ([], [1, 0]):
+        ours.begin()
+        ours.backward(sum(module(torch.ones(200, WIDE))).sum())
+        assert copied == left
+
+
+def test_the_input_of_a_layer_is_freed_during_the_pass() -> None:
+    module = layers()
+    ours, early = collected(module), module[0](torch.ones(2, WIDE))
+    late, gone = early + 1, []
+    loss, memory = module[1](late).sum(), weakref.ref(late.untyped_storage())
+    del late
+    early.register_hook(lambda _: gone.append(memory() is None))
+    ours.backward(loss)
+    assert gone == [True]
+
+
+def test_workers_compute_them_so(copied: list[int]) -> None:
+    module, x = layers(), torch.ones(2, WIDE)
+    layout = Layout.of(module)
+    vector = torch.zeros(layout.numel)
+    BatchGradient(module, layout, vector, nn.MSELoss())(x, x, torch.zeros(1, dtype=torch.float64))
+    assert vector.all() and not copied
