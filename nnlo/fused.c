@@ -150,7 +150,8 @@ void average(size_t n, float *out, float *copy, const float *const *vectors, con
         for (size_t i = 0; i < size; i++)
             sum[i] /= total;
         memcpy(out + start, sum, size * sizeof *sum);
-        memcpy(copy + start, sum, size * sizeof *sum);
+        if (copy != out)
+            memcpy(copy + start, sum, size * sizeof *sum);
     }
 }
 

@@ -149,6 +149,25 @@ class Neighbourhood(ABC):
         """
 
 
+class Averaging(ABC):
+    """The means of a group whose ranks can read each other's memory; they are collectives like a transport's."""
+
+    @abstractmethod
+    def slices(self, nbytes: int) -> bool:
+        """Whether vectors of this size are long, so that each rank sums one slice of them."""
+
+    @abstractmethod
+    def average(self, memory: Tensor, samples: Sequence[int]) -> Source:
+        """Replace `memory` with its mean over the group, weighted by each rank's `samples`, which all of them know."""
+
+    @abstractmethod
+    def gather_and_average(self, record: Sequence[float], everyone: Tensor, memory: Tensor) -> Source:
+        """`Transport.gather_all` of records into float64, and `average` of a short vector, as one collective.
+
+        The first number of a record is its rank's samples. If no rank has any, `memory` stays as it is.
+        """
+
+
 class Transport(ABC):
     """One rank's connection to a group of ranks.
 
@@ -260,25 +279,10 @@ class Transport(ABC):
     def allreduce(self, memory: Tensor) -> Source:
         """Replace `memory`, which has the same type and shape on all ranks, with its sum over the group."""
 
-    def averages(self, nbytes: int) -> bool:
-        """Whether there is an `average` of vectors of this size, which is quicker than one by `allreduce`."""
-        return False
-
-    def average(self, memory: Tensor, samples: Sequence[int]) -> Source:
-        """Replace `memory` with its mean over the group, weighted by each rank's `samples`, which all of them know."""
-        raise NotImplementedError
-
     @property
-    def averages_with_records(self) -> bool:
-        """Whether there is `gather_and_average`."""
-        return False
-
-    def gather_and_average(self, record: Sequence[float], everyone: Tensor, memory: Tensor) -> Source:
-        """`gather_all` of records into float64, and `average` of a short vector, as one collective.
-
-        The first number of a record is its rank's samples. If no rank has any, `memory` stays as it is.
-        """
-        raise NotImplementedError
+    def averaging(self) -> Averaging | None:
+        """Means that are quicker than those by `allreduce`, if there are any."""
+        return None
 
     @abstractmethod
     def gather_all(self, mine: Tensor, everyone: Tensor) -> Source:

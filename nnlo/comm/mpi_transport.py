@@ -12,7 +12,7 @@ from typing import Any, NoReturn, TypeVar
 from torch import Tensor
 
 from nnlo.comm.aside import Aside, ThreadTask
-from nnlo.comm.base import Channel, Neighbourhood, Send, Source, Task, Transport
+from nnlo.comm.base import Averaging, Channel, Neighbourhood, Send, Source, Task, Transport
 from nnlo.comm.begun import Begun
 from nnlo.comm.ending import end_without_mpi
 from nnlo.comm.gathered import Gathered
@@ -136,20 +136,9 @@ class MpiTransport(Transport):
     def allreduce(self, memory: Tensor) -> Source:
         return self._collectives.allreduce(memory)
 
-    def averages(self, nbytes: int) -> bool:
-        return isinstance(self._collectives, SharedGroup) and self._collectives.slices(nbytes)
-
-    def average(self, memory: Tensor, samples: Sequence[int]) -> Source:
-        assert isinstance(self._collectives, SharedGroup)
-        return self._collectives.average(memory, samples)
-
     @property
-    def averages_with_records(self) -> bool:
-        return self.shares
-
-    def gather_and_average(self, record: Sequence[float], everyone: Tensor, memory: Tensor) -> Source:
-        assert isinstance(self._collectives, SharedGroup)
-        return self._collectives.gather_and_average(record, everyone, memory)
+    def averaging(self) -> Averaging | None:
+        return self._collectives if isinstance(self._collectives, Averaging) else None
 
     def gather_all(self, mine: Tensor, everyone: Tensor) -> Source:
         return self._collectives.gather_all(mine, everyone)

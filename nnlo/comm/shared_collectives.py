@@ -130,7 +130,7 @@ class ShortSum(Collective):
 
 
 class ShortMean(Collective):
-    """`Transport.gather_and_average`: each rank shows its record, followed by its vector, and averages all vectors."""
+    """`Averaging.gather_and_average`: each rank shows its record, followed by its vector, and averages all vectors."""
 
     def __init__(
         self, group: SharedGroup, number: int, record: Sequence[float], everyone: Tensor, memory: Tensor

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Source
+from nnlo.comm.base import Averaging, Source
 from nnlo.comm.link import RING
 from nnlo.comm.node import Node, collective_name
 from nnlo.comm.segments import Bytes, Payload
@@ -55,7 +55,7 @@ class Voice:
         self._group.lost.append(self._group.peers[self._place])
 
 
-class SharedGroup:
+class SharedGroup(Averaging):
     """One rank's end of a group of `peers`, all on this host; `name` is the same on all of them."""
 
     def __init__(self, node: Node, peers: Sequence[int], name: tuple[object, ...]) -> None:
@@ -79,7 +79,6 @@ class SharedGroup:
         return self._begin(kind(self, self._started, memory))
 
     def slices(self, nbytes: int) -> bool:
-        """Whether vectors of this size are summed slice by slice."""
         return nbytes * (self.size - 1) > SHORT
 
     def average(self, memory: Tensor, samples: Sequence[int]) -> Source:

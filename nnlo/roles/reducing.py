@@ -11,7 +11,7 @@ from torch import Tensor
 
 from nnlo.algos import CollectiveAlgorithm, Lineage, Place, Update
 from nnlo.algos.base import State
-from nnlo.comm.base import Source, Transport
+from nnlo.comm.base import Averaging, Source, Transport
 from nnlo.compress import Compressor, Reduction
 from nnlo.flat import Layout, finite
 from nnlo.roles.buckets import Buckets
@@ -96,24 +96,28 @@ class Averaged(Reducing):
 class Together(Averaged):
     """The same mean, if the ranks can compute it in one go, each of them a part, once all know the samples."""
 
+    def __init__(self, transport: Transport, layout: Layout, averaging: Averaging) -> None:
+        super().__init__(transport, layout)
+        self._averaging = averaging
+
     def _start(self, vector: Tensor, samples: int) -> None:
         """The exchange of records tells the others that this rank is ready."""
 
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
-        source = self._transport.average(vector, samples)
+        source = self._averaging.average(vector, samples)
         if not source.ready:
             await self._transport.wait([source])
         return vector
 
 
-class WithRecords(Averaged):
+class WithRecords(Together):
     """The same mean, of a short vector that travels with its rank's record, so that a round takes one collective."""
 
     def _start(self, vector: Tensor, samples: int) -> None:
         self._vector = vector
 
     def tell(self, round: Round, told: Told) -> list[Source]:
-        return [self._transport.gather_and_average(told.record, round.records, self._vector)]
+        return [self._averaging.gather_and_average(told.record, round.records, self._vector)]
 
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
         return vector
@@ -256,11 +260,12 @@ def reducing(
     codec = algorithm.wire(layout)
     if isinstance(codec, Reduction):
         return Compressed(transport, codec, algorithm.feedback, place)
-    if codec is None and not algorithm.gathers:
-        if transport.averages(layout.numel * layout.dtype.itemsize):
-            return Together(transport, layout)
-        return (WithRecords if transport.averages_with_records else Averaged)(transport, layout)
-    return Gathered(transport, algorithm, layout, place, x, state)
+    if codec is not None or algorithm.gathers:
+        return Gathered(transport, algorithm, layout, place, x, state)
+    if (averaging := transport.averaging) is None:
+        return Averaged(transport, layout)
+    kind = Together if averaging.slices(layout.numel * layout.dtype.itemsize) else WithRecords
+    return kind(transport, layout, averaging)
 
 
 async def whole(transport: Transport, memory: Tensor) -> None:
