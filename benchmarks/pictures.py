@@ -41,7 +41,7 @@ def draw_throughput(everything: Mapping[str, Speeds], path: Path) -> None:
             panel.set_title(workload)
         head_lines(
             figure, "Samples a second, of two plain loops side by side",
-            "Means of many short turns, and two standard errors  ·  blue: nnlo",
+            "Medians of five runs of short turns, and two standard errors  ·  blue: nnlo",
         )  # fmt: skip
 
 

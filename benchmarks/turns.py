@@ -10,6 +10,7 @@ import math
 import mmap
 import os
 import signal
+import statistics
 import struct
 import subprocess
 import sys
@@ -18,6 +19,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import pairwise
 from pathlib import Path
 from typing import TypeAlias
 
@@ -31,6 +33,8 @@ Speeds: TypeAlias = "dict[str, dict[str, tuple[float, float]]]"
 SPEED = "samples/s"
 TOGETHER = 5
 """How many contenders take turns with those that they are compared with: all have to fit into memory."""
+RUNS = 5
+"""The rounds make up this many runs: a single turn has too few batches for a median."""
 SETTLING = 0.2
 """The seconds of a turn that do not count, in which caches fill and processes find each other again."""
 
@@ -129,8 +133,8 @@ def compared(commands: Mapping[str, Command], bases: Sequence[str], rounds: int,
             with started({name: commands[name] for name in group}) as more:
                 turns = take_turns({**always, **more}, rounds, seconds)
             for name in (*bases, *group) if first == 0 else group:
-                speeds[name] = {SPEED: ratio(turns[name], [1.0] * rounds)}
-                speeds[name] |= {base: ratio(turns[name], turns[base]) for base in bases}
+                speeds[name] = {SPEED: median_ratio(turns[name], [1.0] * rounds)}
+                speeds[name] |= {base: median_ratio(turns[name], turns[base]) for base in bases}
                 print(f"{name:32} {line(speeds[name])}", flush=True)
     return speeds
 
@@ -150,6 +154,13 @@ def ratio(ours: Sequence[float], theirs: Sequence[float]) -> tuple[float, float]
     found = sum(ours) / sum(theirs)
     squares = sum((mine - found * other) ** 2 for mine, other in zip(ours, theirs, strict=True))
     return found, math.sqrt(squares / (count * max(1, count - 1))) / mean
+
+
+def median_ratio(ours: Sequence[float], theirs: Sequence[float]) -> tuple[float, float]:
+    """The median ratio in RUNS runs of consecutive pairs, and its standard error: of five, 1.2 times the mean's."""
+    ends = sorted({len(ours) * run // RUNS for run in range(RUNS + 1)})
+    runs = [sum(ours[start:end]) / sum(theirs[start:end]) for start, end in pairwise(ends)]
+    return statistics.median(runs), 1.2 * ratio(ours, theirs)[1]
 
 
 def line(figures: Mapping[str, tuple[float, float]]) -> str:

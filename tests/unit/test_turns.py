@@ -22,6 +22,12 @@ def test_a_ratio_is_that_of_the_means(parts: dict[str, Any]) -> None:
     assert parts["turns"].ratio([1.0, 3.0], [2.0, 6.0]) == (0.5, 0.0)
 
 
+def test_the_median_is_that_of_five_runs(parts: dict[str, Any]) -> None:
+    """Their ratios are 1, 2, 3, 4 and 25; the median of the single rounds would be 1."""
+    assert parts["turns"].median_ratio([1, 3, 1, 7, 1, 11, 1, 15, 1, 99], [2] * 10)[0] == 3
+    assert parts["turns"].median_ratio([2, 4, 60], [2] * 3)[0] == 2
+
+
 def test_each_computes_in_its_turns_alone(parts: dict[str, Any], tmp_path: Path) -> None:
     """One counts twice as fast as the other, and neither does when it is not its turn."""
     program = tmp_path / "counting.py"
