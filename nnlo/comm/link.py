@@ -1,7 +1,8 @@
-"""The socket between two ranks of one host, and the messages on it."""
+"""The socket between two ranks of one host, the messages on it, and the doorbell of the other rank."""
 
 from __future__ import annotations
 
+import os
 import socket
 import struct
 from collections import deque
@@ -15,8 +16,9 @@ from nnlo.errors import ProtocolError
 #: size.
 RING = struct.Struct("<BQQQQ")
 #: Kinds: an inbox is open; a message follows, is in the receiver's inbox, or is in a segment of the sender's; a rank
-#: shows its data for a collective, or its slice of the sum.
-OPEN, INLINE, IN_PLACE, ELSEWHERE, SHOWN, SUMMED = range(6)
+#: shows its data for a collective, or its slice of the sum; a rank wakes the other, or hands it its doorbell.
+OPEN, INLINE, IN_PLACE, ELSEWHERE, SHOWN, SUMMED, WAKE = range(7)
+WAKE_WORDS = RING.pack(WAKE, 0, 0, 0, 0)
 
 
 class Inbox(Protocol):
@@ -33,12 +35,17 @@ class Inbox(Protocol):
 
 
 class Link:
-    """The connection to one other rank; messages wait until it is established."""
+    """The connection to one other rank; messages wait until it is established.
+
+    `bell`: the descriptor of the other rank's doorbell, an eventfd. It comes in answer to the first `ring`: if all
+    ranks of a large host sent theirs at the start, more descriptors would be in flight than Linux allows a user.
+    """
 
     def __init__(self, peer: int) -> None:
         self.peer = peer
         self.connection: socket.socket | None = None
-        self.over = self.gone = False
+        self.bell: int | None = None
+        self.over = self.gone = self._handed = False
         self.segments: dict[int, Bytes] = {}
         self.inboxes: list[Inbox] = []
         self._waiting: deque[tuple[bytes, Segment | None]] = deque()
@@ -55,25 +62,43 @@ class Link:
         if self.gone:
             inbox.lost()
 
-    def ring(self, words: bytes) -> None:
-        """Send `words` that only wake the other rank, unless it has left so many unread that it will wake anyway."""
-        self.say(words, flags=socket.MSG_DONTWAIT)
+    def ring(self) -> None:
+        """Wake the other rank, or end its next sleep at once; never waits.
 
-    def say(self, words: bytes, segment: Segment | None = None, flags: int = 0) -> None:
+        Without a connection there is nothing to do: establishing it wakes both ranks.
+        """
+        if self.bell is not None:
+            os.eventfd_write(self.bell, 1)
+        elif self.connection is not None:
+            self._send(self.connection, WAKE_WORDS, flags=socket.MSG_DONTWAIT)
+
+    def hand(self, own_bell: int) -> None:
+        """Give the other rank the doorbell of this one, unless it has been sent before."""
+        if self.connection is not None and not self._handed:
+            self._handed = True
+            self._send(self.connection, WAKE_WORDS, own_bell)
+
+    def say(self, words: bytes, segment: Segment | None = None) -> None:
         """Send `words`, and the descriptor of `segment` if the other rank does not have it yet; nothing once closed."""
+        if self.connection is None:
+            if not self.over:
+                self._waiting.append((words, segment))
+        elif segment is None or segment.number in self._shown:
+            self._send(self.connection, words)
+        else:
+            self._shown.add(segment.number)
+            self._send(self.connection, words, segment.descriptor)
+
+    def _send(self, connection: socket.socket, words: bytes, descriptor: int | None = None, flags: int = 0) -> None:
         if self.over:
             return
-        if self.connection is None:
-            self._waiting.append((words, segment))
-            return
         try:
-            if segment is None or segment.number in self._shown:
-                self.connection.send(words, flags)
+            if descriptor is None:
+                connection.send(words, flags)
             else:
-                self._shown.add(segment.number)
-                socket.send_fds(self.connection, [words], [segment.descriptor])
+                socket.send_fds(connection, [words], [descriptor])
         except (BlockingIOError, BrokenPipeError, ConnectionResetError):
-            pass  # see `ring`; or the rank has ended, which is noticed after its last messages have been read
+            pass  # a full socket wakes the rank anyway; that it has ended is noticed after its last messages
         except OSError as error:
             raise ProtocolError(f"rank {self.peer} cannot be told anything ({error.strerror})") from None
 
@@ -83,6 +108,9 @@ class Link:
         self._waiting.clear()
         if self.connection is not None:
             self.connection.close()
+        if self.bell is not None:
+            os.close(self.bell)
+            self.bell = None
 
     def lose(self) -> None:
         """The other rank is lost, and this one continues without it."""

@@ -186,8 +186,7 @@ class Motion:
         """Wait until a source is ready or the clock has passed `deadline`; sleeps meanwhile, unless `spin`."""
         rings = self.node is not None and not spin and all(source.rings for source in sources)
         patience = None if rings and self.all_rings else Patience(spin, alert=self.own_core and not self._tasks)
-        if patience:
-            self.progress()
+        self.progress()  # even if a source is ready: delivered messages must not starve those on the sockets
         self._waits = True  # from now on `_wake` works; sources are checked again before the first sleep
         try:
             while not (ready := [source for source in sources if source.ready]):

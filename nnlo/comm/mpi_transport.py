@@ -84,7 +84,7 @@ class MpiTransport(Transport):
 
     def bell(self, over: Callable[[], bool]) -> SharedBell:
         assert self.motion.node is not None
-        return SharedBell(self.motion.node, self.peers, self.name, over)
+        return SharedBell(self.motion.node, self.peers, over)
 
     def channel(self, peer: int, tag: int, nbytes: int) -> Channel:
         node = self.motion.node

@@ -1,7 +1,8 @@
 """Communication between ranks of one host: data in shared memory, and notices on sockets, which need no polling.
 
 Every two ranks that communicate have a socket of their own. A notice on it says where a message lies in memory that
-both have mapped; small messages travel with the notice. A rank that waits sleeps in the kernel until a socket has data.
+both have mapped; small messages travel with the notice. A rank that waits sleeps in the kernel until a socket has data,
+or until another rank or thread rings its doorbell, which is quicker but tells nothing.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from hashlib import blake2b
 
 from torch import Tensor
 
-from nnlo.comm.link import ELSEWHERE, OPEN, RING, SHOWN, SUMMED, Inbox, Link
+from nnlo.comm.link import ELSEWHERE, OPEN, RING, SHOWN, SUMMED, WAKE, Inbox, Link
 from nnlo.comm.segments import Segments, mapped
 from nnlo.errors import ProtocolError
 
@@ -59,12 +60,9 @@ class Node:
         self._bell, self._ringing = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK), threading.Lock()
         self._poll = select.epoll()
         self.ended: Callable[[int], None] = lambda peer: None
-        self._hear: dict[int, Callable[[], None]] = {
-            self._listener.fileno(): self._accept,
-            self._bell: self._woken,
-        }
-        for descriptor in self._hear:
-            self._poll.register(descriptor, select.EPOLLIN)
+        self._hear: dict[int, Callable[[], None]] = {self._listener.fileno(): self._accept}
+        self._poll.register(self._listener, select.EPOLLIN)
+        self._poll.register(self._bell, select.EPOLLIN | select.EPOLLET)  # every ring is an edge, so it is never read
 
     def _address(self, rank: int) -> str:
         return f"\0nnlo-{self._token}-{rank}"
@@ -86,9 +84,6 @@ class Node:
         with self._ringing:
             if not self._poll.closed:
                 os.eventfd_write(self._bell, 1)
-
-    def _woken(self) -> None:
-        os.eventfd_read(self._bell)
 
     def storage(self, nbytes: int) -> Tensor:
         """Allocate shared memory, from which messages are sent without a copy."""
@@ -151,9 +146,19 @@ class Node:
             return
         if flags & TRUNCATED:
             raise ProtocolError("this process may open no more files: raise the limit (ulimit -n)")
+        self._note(link, words, DESCRIPTOR.unpack(handed[0][2])[0] if handed else None)
+
+    def _note(self, link: Link, words: bytes, descriptor: int | None) -> None:
+        """Act on a notice, and on the descriptor that came with it."""
         kind, name, number, start, nbytes = RING.unpack_from(words)
-        if handed:
-            link.segments[number] = mapped(DESCRIPTOR.unpack(handed[0][2])[0])
+        if kind == WAKE:
+            if descriptor is None:
+                link.hand(self._bell)
+            else:
+                link.bell = descriptor
+            return
+        if descriptor is not None:
+            link.segments[number] = mapped(descriptor)
         inbox = self._inboxes.get(name)
         if inbox is None:  # kept until the inbox is there
             self._early.setdefault(name, []).append(partial(tell, link, kind, words, number, start, nbytes))

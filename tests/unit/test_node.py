@@ -170,6 +170,9 @@ def test_a_closed_node_gives_its_memory_back() -> None:
         token = os.urandom(8).hex()
         pair = Node(token, 0, frozenset({0, 1})), Node(token, 1, frozenset({0, 1}))
         opened(pair)
+        pair[0].link(1).ring()
+        pair[1].wait(1)
+        pair[0].wait(1)
         for node in pair:
             node.close()
         del pair, node
@@ -189,19 +192,35 @@ def test_names_are_of_a_group_two_ranks_and_a_tag() -> None:
     assert torch.iinfo(torch.int64).max * 2 + 1 >= max(names)
 
 
-def test_who_rings_for_a_busy_rank_is_not_held_up(nodes: tuple[Node, Node]) -> None:
-    """More often than its socket has room for; when it looks, it is woken, and hears what is said after that."""
-    _, box = opened(nodes)
-    word, connection = RING.pack(INLINE, 7, 0, 0, 0), nodes[0].link(1).connection
-    assert connection is not None
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)
+def slept(node: Node, seconds: float) -> bool:
+    began = time.monotonic()
+    node.wait(seconds)
+    return time.monotonic() - began > 0.9 * seconds
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_every_ring_ends_one_sleep(rank: int, nodes: tuple[Node, Node]) -> None:
+    opened(nodes)
+    link = nodes[1 - rank].link(rank)
+    link.ring()
+    nodes[rank].wait(1)
+    nodes[1 - rank].wait(1)
+    assert link.bell is not None
+    for _ in range(2):
+        link.ring()
+        link.ring()
+        assert not slept(nodes[rank], 20) and slept(nodes[rank], 0.02)
+
+
+def test_who_rings_before_the_doorbell_has_come_is_heard_and_not_held_up(nodes: tuple[Node, Node]) -> None:
+    """More often than the socket has room for."""
+    link = nodes[1].link(0)
+    assert link.connection is not None
+    link.connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)
     for _ in range(5000):
-        nodes[0].link(1).ring(word)
-    rung = 0
-    while len(box.messages) > rung or not rung:
-        rung = len(box.messages)
-        nodes[1].wait(0)
-    assert 0 < rung < 5000
-    nodes[0].link(1).say(word)
-    nodes[1].wait(1.0)
-    assert len(box.messages) == rung + 1
+        link.ring()
+    while not slept(nodes[0], 0.02):
+        continue
+    link.ring()
+    assert link.bell is None and not slept(nodes[0], 20)
+    assert not slept(nodes[1], 20) and link.bell is not None and slept(nodes[1], 0.02)  # it is sent only once

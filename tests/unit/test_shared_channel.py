@@ -1,0 +1,139 @@
+"""Channels in shared memory, both ends in one process: messages keep their order, whichever way each of them takes."""
+
+from __future__ import annotations
+
+import os
+import random
+import time
+from collections.abc import Iterator
+from unittest.mock import Mock
+
+import pytest
+from torch import Tensor
+
+from nnlo.comm import shared
+from nnlo.comm.base import Send
+from nnlo.comm.messages import Header, Kind
+from nnlo.comm.motion import Motion
+from nnlo.comm.node import SMALL, Node
+from nnlo.comm.shared import BROUGHT, SharedChannel
+from nnlo.errors import PeerLost, ProtocolError
+from nnlo.flat import HEADER_BYTES
+
+pytestmark = pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="this system has no memfd_create")
+
+ROOM = BROUGHT + 8
+SIZES = (HEADER_BYTES, SMALL, SMALL + 8, BROUGHT, ROOM)
+
+
+class Ends:
+    """Rank 0 sends to rank 1. The body of message k consists of the byte k."""
+
+    def __init__(self) -> None:
+        token = os.urandom(8).hex()
+        self.nodes = [Node(token, rank, frozenset({0, 1})) for rank in (0, 1)]
+        self.sender, self.receiver = (
+            SharedChannel(node, Mock(storage=node.storage), 1 - node.rank, 7, ROOM) for node in self.nodes
+        )
+        for node in self.nodes * 4:
+            node.wait(0)
+        self.nodes[0].link(1).ring()  # which fetches the doorbell
+        for node in self.nodes * 3:
+            node.wait(0)
+
+    def send(self, k: int, nbytes: int, memory: Tensor | None = None) -> Send:
+        memory = self.nodes[0].storage(nbytes) if memory is None else memory
+        memory[HEADER_BYTES:nbytes] = k
+        return self.sender.send(Header(Kind.UPDATE, version=k, nbytes=nbytes), memory)
+
+    def take(self) -> tuple[int, int]:
+        header = self.receiver.take()
+        assert (self.receiver.incoming[HEADER_BYTES : header.nbytes] == header.version).all()
+        return header.version, header.nbytes
+
+
+@pytest.fixture
+def ends(monkeypatch: pytest.MonkeyPatch) -> Iterator[Ends]:
+    monkeypatch.setattr(shared, "ORDERED", True)  # as it is for a single thread, on any processor
+    made = Ends()
+    yield made
+    for node in made.nodes:
+        node.close()
+
+
+@pytest.mark.parametrize("nbytes", SIZES)
+@pytest.mark.parametrize("ordered", [True, False])
+def test_a_short_message_for_a_free_inbox_needs_no_socket(
+    nbytes: int, ordered: bool, ends: Ends, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shared, "ORDERED", ordered)
+    ends.receiver.post()
+    sent = ends.send(5, nbytes)
+    assert ends.receiver.ready == (ordered and nbytes <= BROUGHT)
+    began = time.monotonic()
+    ends.nodes[1].wait(20)
+    assert time.monotonic() - began < 10
+    assert ends.take() == (5, nbytes) and sent.ready and not ends.receiver.ready
+
+
+def test_a_header_that_is_told_wakes_its_receiver(ends: Ends) -> None:
+    ends.receiver.post()
+    ends.sender.tell(Header(Kind.STOP))
+    assert ends.receiver.ready
+    began = time.monotonic()
+    ends.nodes[1].wait(20)
+    assert time.monotonic() - began < 10 and ends.receiver.take() == Header(Kind.STOP)
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+@pytest.mark.parametrize("seed", range(4))
+def test_messages_keep_their_order(seed: int, in_place: bool, ends: Ends) -> None:
+    """Sending, posting, listening and taking come in a random order; the sender is up to three messages ahead."""
+    rng, posted, written = random.Random(seed), False, shared.SENT
+    slot = ends.sender.slot(ROOM) if in_place else None
+    sent: list[tuple[int, int]] = []
+    taken: list[tuple[int, int]] = []
+    for _ in range(600):
+        act, k = rng.randrange(6), len(sent) % 256
+        if act == 0 and len(sent) < len(taken) + 3:
+            nbytes = rng.choice(SIZES) if slot is None or written.ready else HEADER_BYTES
+            if nbytes > HEADER_BYTES:
+                written = ends.send(k, nbytes, slot)
+            elif rng.randrange(2):
+                ends.send(k, nbytes)
+            else:
+                ends.sender.tell(Header(Kind.UPDATE, version=k))
+            sent.append((k, nbytes))
+        elif act == 1 and not posted:
+            ends.receiver.post()
+            posted = True
+        elif act == 2 and ends.receiver.ready:
+            taken.append(ends.take())
+            posted = False
+        elif act > 2:
+            ends.nodes[1].wait(0)
+    assert len(taken) > 20 and taken == sent[: len(taken)]
+
+
+def test_a_source_that_is_always_ready_does_not_starve_the_socket(ends: Ends) -> None:
+    ends.send(1, SMALL)
+    ends.receiver.post()
+    motion, busy = Motion(ends.nodes[1], Mock(size=2)), Mock(ready=True, rings=True)
+    assert motion.wait([busy, ends.receiver], None, spin=False) == [busy, ends.receiver]
+
+
+def test_what_a_lost_rank_has_delivered_is_taken_first(ends: Ends) -> None:
+    ends.receiver.post()
+    ends.send(1, SMALL)
+    ends.nodes[1].lose(0)
+    assert ends.take() == (1, SMALL)
+    with pytest.raises(PeerLost):
+        ends.receiver.take()
+
+
+def test_a_message_is_taken_once(ends: Ends) -> None:
+    ends.receiver.post()
+    ends.send(1, SMALL)
+    ends.take()
+    with pytest.raises(ProtocolError, match="no message from rank 0"):
+        ends.receiver.take()
