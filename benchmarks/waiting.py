@@ -5,22 +5,27 @@
 There are as many computing ranks as cores; the others wait for a message that does not come for some seconds. Measured
 are the processor time of the waiting ranks, and the work done by the computing ones relative to that without waiting
 ranks. After that, one computing rank wakes a waiting one after each piece of work. The last rows have only one waiting
-rank and one that wakes it, with a core each, both asleep and with `--wait spin`. For comparison, as many processes that
-do nothing but wait for a socket show the shortest possible delay for sleeping ranks. Times are from the machine's
-monotonic clock, which all processes share.
+rank and one that wakes it, with a core each, both asleep and with `--wait spin`. With `warm`, the rank that wakes
+only watches the clock between messages, so its code stays in the caches. For comparison, as many processes that do
+nothing but wait for a doorbell (epoll and eventfd) or a socket show the shortest possible delay for sleeping ranks.
+Times are from the machine's monotonic clock, which all processes share.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import mmap
 import os
 import resource
+import select
 import socket
 import statistics
 import struct
 import time
+from collections.abc import Callable
 from functools import partial
+from itertools import cycle, islice
 from multiprocessing import Pipe, Process
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -30,14 +35,14 @@ import torch
 from launch import ranks_of
 from paired import interleaved, medians, ratios
 
-from nnlo.comm.base import Transport
+from nnlo.comm.base import Channel, Transport
 from nnlo.comm.messages import Header, Kind
 from nnlo.flat import HEADER_BYTES
 
 SECONDS = 3.0
 WAKES = 200
 TAG = 1
-ALONE, EACH, SOCKET = "nobody waits", "a core each", "sockets alone"
+ALONE, EACH, BARE, WARM = "nobody waits", "a core each", "without nnlo", "spin, warm"
 STAMP = struct.Struct("q")
 
 
@@ -52,12 +57,18 @@ class Piece:
             torch.mm(self._a, self._b)
 
 
+def watch_the_clock() -> None:
+    end = time.perf_counter() + 1e-3
+    while time.perf_counter() < end:
+        continue
+
+
 def cpu_seconds() -> float:
     used = resource.getrusage(resource.RUSAGE_SELF)
     return used.ru_utime + used.ru_stime
 
 
-async def measure(transport: Transport, busy: int) -> dict[str, Any] | None:
+async def measure(transport: Transport, busy: int, warm: bool) -> dict[str, Any] | None:
     """Ranks 1 to `busy` compute, the others wait, and rank 1 wakes them in turn. Returns the summary on rank 0."""
     waiting = [rank for rank in range(transport.size) if not 1 <= rank <= busy]
     computes, wakes = transport.rank not in waiting, transport.rank == 1
@@ -73,18 +84,25 @@ async def measure(transport: Transport, busy: int) -> dict[str, Any] | None:
         found["pieces"] = compute(SECONDS)
     else:
         found["idle"] = await idle(transport, channels[1])
-    for turn in range(WAKES) if wakes else ():
-        Piece()()
-        header = Header(Kind.REPLY, samples=time.perf_counter_ns())
-        channels[waiting[turn % len(waiting)]].tell(header)
-    for peer in waiting if wakes else ():
-        channels[peer].tell(Header(Kind.STOP))
-    if not computes:
+    if wakes:
+        wake(list(channels.values()), watch_the_clock if warm else Piece())
+    elif not computes:
         found["late"] = await woken(transport, channels[1])
-    elif not wakes:
+    else:
         compute(SECONDS / 3)
     everything = [json.loads(told) for told in await transport.allgather(json.dumps(found).encode())]
     return summary(everything) if transport.rank == 0 else None
+
+
+def wake(channels: list[Channel], between: Callable[[], None]) -> None:
+    """Send the time to each waiting rank in turn."""
+    for channel in islice(cycle(channels), WAKES):
+        between()
+        header = Header(Kind.REPLY)
+        header.samples = time.perf_counter_ns()
+        channel.tell(header)
+    for channel in channels:
+        channel.tell(Header(Kind.STOP))
 
 
 def compute(seconds: float) -> int:
@@ -123,13 +141,41 @@ def summary(everything: list[dict[str, Any]]) -> dict[str, Any]:
     return {"idle_cpu": max(idle, default=0.0), "pieces": pieces, "wake_us": statistics.median(late) if late else 0.0}
 
 
-def by_sockets(busy: int, waiting: int) -> dict[str, float]:
+class Socket:
+    """Brings the time at which it was rung to another process."""
+
+    def __init__(self) -> None:
+        self._near, self._far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+
+    def ring(self) -> None:
+        self._near.send(STAMP.pack(time.perf_counter_ns()))
+
+    def wait(self) -> int:
+        return int(STAMP.unpack(self._far.recv(STAMP.size))[0])
+
+
+class Doorbell:
+    """The same by shared memory and an eventfd, for which epoll waits."""
+
+    def __init__(self) -> None:
+        self._time, self._bell, self._poll = memoryview(mmap.mmap(-1, 8)).cast("q"), os.eventfd(0), select.epoll()
+        self._poll.register(self._bell, select.EPOLLIN | select.EPOLLET)
+
+    def ring(self) -> None:
+        self._time[0] = time.perf_counter_ns()
+        os.eventfd_write(self._bell, 1)
+
+    def wait(self) -> int:
+        self._poll.poll(SECONDS)
+        return self._time[0]
+
+
+def bare(kind: type[Socket | Doorbell], busy: int, waiting: int) -> dict[str, float]:
     """`busy` processes compute, and the first of them wakes one of the `waiting` ones after each piece of work."""
-    bells = [socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET) for _ in range(waiting)]
-    told, tell = Pipe(duplex=False)
-    others = [Process(target=ring, args=([near for near, _ in bells],))]
+    bells, (told, tell) = [kind() for _ in range(waiting)], Pipe(duplex=False)
+    others = [Process(target=hear, args=(bell, WAKES // waiting, tell)) for bell in bells]
     others += [Process(target=compute, args=(SECONDS,)) for _ in range(1, busy)]
-    others += [Process(target=hear, args=(far, WAKES // waiting, tell)) for _, far in bells]
+    others += [Process(target=ring, args=(bells * (WAKES // waiting),))]
     for one in others:
         one.start()
     late = [microseconds for _ in bells for microseconds in told.recv()]
@@ -138,18 +184,17 @@ def by_sockets(busy: int, waiting: int) -> dict[str, float]:
     return {"idle_cpu": 0.0, "pieces": 0, "wake_us": statistics.median(late)}
 
 
-def ring(bells: list[socket.socket]) -> None:
-    torch.set_num_threads(1)
+def ring(bells: list[Socket | Doorbell]) -> None:
     piece = Piece()
-    for turn in range(WAKES // len(bells) * len(bells)):
+    for bell in bells:
         piece()
-        bells[turn % len(bells)].send(STAMP.pack(time.perf_counter_ns()))
+        bell.ring()
 
 
-def hear(bell: socket.socket, times: int, tell: Connection) -> None:
+def hear(bell: Socket | Doorbell, times: int, tell: Connection) -> None:
     late = []
     for _ in range(times):
-        (sent,) = STAMP.unpack(bell.recv(STAMP.size))
+        sent = bell.wait()
         late.append((time.perf_counter_ns() - sent) / 1e3)
     tell.send(late)
 
@@ -159,14 +204,13 @@ def rank(transport: str, wait: str, busy: int) -> None:
 
     from nnlo.comm.mpi_world import MpiWorld
 
-    torch.set_num_threads(1)
     if wait == ALONE:
         MPI.COMM_WORLD.Barrier()
         pieces = MPI.COMM_WORLD.reduce(compute(SECONDS))
         found = None if pieces is None else {"idle_cpu": 0.0, "pieces": pieces, "wake_us": 0.0}
     else:
-        world = MpiWorld(MPI.COMM_WORLD, wait == "spin", transport)
-        found = world.run(partial(measure, busy=busy))
+        world = MpiWorld(MPI.COMM_WORLD, wait != "sleep", transport)
+        found = world.run(partial(measure, busy=busy, warm=wait == WARM))
     if found is not None:
         print(json.dumps(found), flush=True)
 
@@ -183,6 +227,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path, help="JSON file for all figures")
     parser.add_argument("--rank", nargs=3, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
+    torch.set_num_threads(1)
     if arguments.rank:
         transport, wait, busy = arguments.rank
         rank(transport, wait, int(busy))
@@ -192,11 +237,12 @@ def main() -> None:
     for transport in ("shm", "mpi"):
         for ranks in arguments.ranks:
             contenders[f"{ranks} ranks, {transport}"] = partial(launched, ranks, cores, transport, "sleep")
-        for wait in ("sleep", "spin"):
+        for wait in ("sleep", "spin", WARM):
             contenders[f"{EACH}, {transport}, {wait}"] = partial(launched, 2, 1, transport, wait)
-    for ranks in arguments.ranks:
-        contenders[f"{ranks} ranks, {SOCKET}"] = partial(by_sockets, cores, ranks - cores)
-    contenders[f"{EACH}, {SOCKET}"] = partial(by_sockets, 1, 1)
+    for name, kind in (("doorbell", Doorbell), ("socket", Socket)):
+        for ranks in arguments.ranks:
+            contenders[f"{ranks} ranks, {name} {BARE}"] = partial(bare, kind, cores, ranks - cores)
+        contenders[f"{EACH}, {name} {BARE}"] = partial(bare, kind, 1, 1)
     found = interleaved(contenders, arguments.rounds)
     print(table(found))
     if arguments.out is not None:
@@ -208,8 +254,8 @@ def table(found: dict[str, list[dict[str, float]]]) -> str:
     lines = ["", "| | a waiting rank, % of a core | work done | wake-up, us |", "| --- | --- | --- | --- |"]
     for name, middle in medians(found).items():
         done = statistics.median(ratios(found, name, ALONE, "pieces"))
-        work = "" if EACH in name or SOCKET in name else f"{done:.2f}"
-        idle = "" if SOCKET in name else f"{100 * middle['idle_cpu']:.2f}"
+        work = "" if EACH in name or BARE in name else f"{done:.2f}"
+        idle = "" if BARE in name else f"{100 * middle['idle_cpu']:.2f}"
         lines.append(f"| {name} | {idle} | {work} | {middle['wake_us']:.0f} |")
     return "\n".join(lines)
 
