@@ -92,7 +92,8 @@ class ChairLosses:
         chair, state = self._chair, None
         while not chair.over:
             furthest = max(self.stopped.values(), key=lambda one: int(one["rounds"]))
-            await chair.catch_up(furthest["rounds"] - 1)
+            reported = (one["reported"] for one in self.stopped.values())  # reports may still be on their way
+            await chair.catch_up(max(furthest["rounds"] - 1, *reported))
             try:
                 state = await self._state(furthest["rounds"])
                 await chair.be_at(furthest, state)

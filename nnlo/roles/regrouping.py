@@ -46,10 +46,10 @@ class Regrouping:
         return bool(told["peers"])
 
     def _position(self) -> dict[str, Any]:
-        """How many rounds this worker has completed, and what is left of the epoch."""
+        """How many rounds this worker has completed and reported, and what is left of the epoch."""
         rounds = self._rounds
         left = [] if rounds.shares.apart else rounds.shares.left(rounds.epoch)
-        return {"rounds": rounds.rounds, "epoch": rounds.epoch, "left": left}
+        return {"rounds": rounds.rounds, "reported": rounds.reports.last, "epoch": rounds.epoch, "left": left}
 
     def _state(self) -> dict[str, Any]:
         """The state that is the same on all workers that have completed as many rounds."""

@@ -34,10 +34,10 @@ REPORT_BYTES = 1 << 16  # room behind the weights for the algorithm's figures, a
 
 
 class Reports:
-    """The first worker's channels to rank 0; the other workers have none."""
+    """The first worker's channels to rank 0; the other workers have none. `last`: the round of its last report."""
 
     def __init__(self, rounds: Rounds) -> None:
-        self._rounds = rounds
+        self._rounds, self.last = rounds, 0
         self._channel: Channel | None = None
         self._notices: Channel | None = None
         self._held: list[tuple[Header, Tensor]] = []
@@ -81,6 +81,7 @@ class Reports:
             await rounds.transport.wait([sent])
         self._rooms.popleft()
         memory.copy_(self._report)
+        self.last = rounds.rounds
         self._held.append((Header(Kind.REPORT, rounds.flags, rounds.version, nbytes=self._nbytes), memory))
         if not self._rooms or rounds.transport.clock() >= self._sent_at + HOLDS:
             self.catch_up()

@@ -17,6 +17,7 @@ from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import TrainingError
 from nnlo.roles import parcels
+from nnlo.roles.chair import Chair
 from nnlo.roles.regrouping import Regrouping
 from nnlo.roles.rounds import NOT_BEGUN, Rounds
 from nnlo.training.checkpoint.store import Saved
@@ -73,6 +74,19 @@ def test_the_others_do_what_it_had_not_done(peer: int, bucket_mib: int, at_the_e
     assert sorted(at_the_end) == sorted({1, 2, 3} - {peer})
     for w in at_the_end.values():
         assert torch.equal(w, run.state["w"])
+
+
+def test_reports_that_are_overtaken_count_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Rank 0 is slow, so it hears that workers have stopped while it is two reports behind."""
+    arrival = Chair.arrival
+
+    async def late(self: Chair) -> None:
+        await self.transport.wait([], self.transport.clock() + 1)
+        await arrival(self)
+
+    monkeypatch.setattr(Chair, "arrival", late)
+    run = one_hot(world((3, 3)), epochs=2)
+    assert [entry["samples"] for entry in run.history["epochs"]] == [SAMPLES, 2 * SAMPLES]
 
 
 def test_one_that_dies_in_the_first_round_has_done_nothing() -> None:
