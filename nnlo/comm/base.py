@@ -73,7 +73,10 @@ class Channel(Source):
 
     @abstractmethod
     def post(self) -> None:
-        """Allow the next message to arrive in `incoming`, which must not be touched until the channel is ready."""
+        """Allow the next message to arrive in `incoming`, which must not be touched until the channel is ready.
+
+        That message has to be taken before the next call.
+        """
 
     @abstractmethod
     def take(self) -> Header:

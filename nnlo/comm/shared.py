@@ -84,7 +84,7 @@ class SharedChannel(Channel):
         self._theirs: Tensor | None = None
         self._look_at(np.zeros(COUNTS_BYTES, np.uint8))
         self._waiting: deque[Message] = deque()
-        self._rooms = self._copied = self._sent = 0
+        self._copied = self._sent = 0
         self._leaving: deque[tuple[int, Tensor]] = deque()
         self._in_place = False
         self.posted = self._arrived = self.gone = False
@@ -124,8 +124,7 @@ class SharedChannel(Channel):
 
     def post(self) -> None:
         self.posted = True
-        self._rooms += 1
-        self._counts[ROOMS] = self._rooms
+        self._counts[ROOMS] = self._copied + 1
         self._receive()
 
     def _receive(self) -> None:

@@ -206,6 +206,8 @@ class VirtualChannel(Channel):
         return self._arrived or self._lost
 
     def post(self) -> None:
+        if (self._posted or self._arrived) and not self._lost:
+            raise ProtocolError(f"rank {self._transport.id} posts twice for one message from rank {self.peer}")
         self._posted = True
         self.collect()
 

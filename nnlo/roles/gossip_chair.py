@@ -33,12 +33,14 @@ class View:
     def __init__(self, transport: Transport, peer: int, setup: Setup) -> None:
         nbytes = Arena.nbytes(setup.layout, 0)
         self.channel, self.fresh = transport.channel(peer, VIEWS, nbytes), False
-        self.arena = Arena(setup.layout, 0, self.channel.incoming)
+        self.arena, self._posted = Arena(setup.layout, 0, self.channel.incoming), False
 
     def ask(self, rounds: int) -> None:
-        """Await the weights after this many rounds."""
+        """Await the weights after this many rounds; the last ones are still awaited if the node stopped instead."""
         self._rounds, self.fresh = rounds, False
-        self.channel.post()
+        if not self._posted:
+            self.channel.post()
+            self._posted = True
 
     def settled(self) -> bool:
         """Whether the weights are there, or the node is lost.
@@ -50,8 +52,9 @@ class View:
                 self.fresh = self.channel.take().version == self._rounds
             except PeerLost:
                 return True
+            self._posted = False
             if not self.fresh:
-                self.channel.post()
+                self.ask(self._rounds)
         return self.fresh
 
 

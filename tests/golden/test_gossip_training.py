@@ -14,7 +14,8 @@ from torch import Tensor, nn
 from nnlo import Algo, Data
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.errors import OptionsError, TrainingError
+from nnlo.errors import OptionsError, PeerLost, TrainingError
+from nnlo.roles.gossip import GossipRounds
 from nnlo.topology.graphs import GraphOptions
 from tests.jobs import Array, Batch, Rows, Run, labelled, same_bits, train_here
 
@@ -300,3 +301,25 @@ def test_the_first_node_may_die_as_it_reaches_a_point(seed: int) -> None:
     first, last = run.history["validations"]
     assert {"2", "3"} == first["nodes"].keys() - {"1"} == last["nodes"].keys()
     assert all(first["nodes"][node]["val_loss"] != last["nodes"][node]["val_loss"] for node in ("2", "3"))
+
+
+def test_a_node_that_stops_before_it_shows_its_weights_shows_those_of_the_next_point(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """At the first point, node 2 dies and node 3 notices that."""
+    show, stopped = GossipRounds.show, []
+
+    async def failing(self: GossipRounds) -> None:
+        if self.transport.id == 2:
+            await self.transport.perish("it is told to")
+        if self.transport.id == 3 and not stopped:
+            stopped.append(self.rounds)
+            raise PeerLost(2)
+        await show(self)
+
+    monkeypatch.setattr(GossipRounds, "show", failing)
+    world = VirtualWorld(4, costs=Costs(compute=1e-3, notice=0.02))
+    val, algo = Rows(*labelled(16, seed=1), 8), Algo("sgd", mode="dsgd", lr=0.1)
+    run = train_here(world, Rows(*labelled(96), 8), algo, lambda: nn.Linear(8, 4), val=val, epochs=2)
+    assert stopped == [4]
+    assert [set(one["nodes"]) for one in run.history["validations"]] == [{"1"}, {"1", "3"}]

@@ -131,6 +131,14 @@ def test_what_a_lost_rank_has_delivered_is_taken_first(ends: Ends) -> None:
         ends.receiver.take()
 
 
+def test_posting_twice_makes_room_for_one_message(ends: Ends) -> None:
+    ends.receiver.post()
+    ends.receiver.post()
+    ends.send(1, SMALL)
+    ends.send(2, SMALL)
+    assert ends.take() == (1, SMALL)
+
+
 def test_a_message_is_taken_once(ends: Ends) -> None:
     ends.receiver.post()
     ends.send(1, SMALL)
