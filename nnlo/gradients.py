@@ -35,8 +35,7 @@ class Gradients:
         self._arrived: set[int] = set()
         self._hooks: list[RemovableHandle] = []
         self._parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
-        self._linear: dict[int, tuple[nn.Linear, Tensor]] = {}
-        huge = huge_layers(module) if vector.is_cpu else {}
+        self._linear: dict[int, Tensor] = {}
         for parameter, slot in zip(self._parameters, layout.parameters, strict=True):
             place = slot.view(vector)
             if slot.size < LARGE:
@@ -46,8 +45,8 @@ class Gradients:
                 parameter.grad = None
                 arrived = partial(self._take, len(self._copied))
                 self._hooks.append(parameter.register_post_accumulate_grad_hook(arrived))  # type: ignore[no-untyped-call]
-                if parameter in huge:
-                    self._linear[len(self._copied)] = huge[parameter], parameter
+                if slot.size >= HUGE and parameter.dim() == 2 and vector.is_cpu:
+                    self._linear[len(self._copied)] = parameter
                 self._copied.append(place)
 
     def begin(self) -> None:
@@ -79,8 +78,9 @@ class Gradients:
         If that saves less than the search has cost, later graphs are not searched.
         """
         diverted = set()
-        for k, (layer, weight) in self._linear.items() if graph.plain else ():
-            if not watched(layer, weight) and (found := graph.product(weight)):
+        for k, weight in self._linear.items() if graph.plain else ():
+            alone = len(weight._post_accumulate_grad_hooks) == 1  # no hook but `_take` expects torch's gradient
+            if alone and (found := graph.product(weight)):
                 node, x = found
                 node.register_prehook(partial(self._multiply, k, [x]))
                 diverted.add(weight)
@@ -108,14 +108,3 @@ class Gradients:
         if given is not None:
             place.add_(given) if k in self._arrived else place.copy_(given)
             self._arrived.add(k)
-
-
-def huge_layers(module: nn.Module) -> dict[Tensor, nn.Linear]:
-    """The huge linear layers, by their weights."""
-    layers = (layer for layer in module.modules() if isinstance(layer, nn.Linear))
-    return {weight: layer for layer in layers for weight in layer.parameters(recurse=False) if weight.numel() >= HUGE}
-
-
-def watched(layer: nn.Linear, weight: Tensor) -> bool:
-    """Whether a hook other than `Gradients._take` expects the weight's gradient from torch."""
-    return bool(layer._backward_hooks or weight._backward_hooks) or len(weight._post_accumulate_grad_hooks) > 1

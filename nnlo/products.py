@@ -2,20 +2,23 @@
 
 A linear layer y = x W^T + b gives W the gradient (dL/dy)^T x. Torch computes that into new memory. If the graph of a
 loss shows that W takes part in nothing else, the backward pass can leave W out, and a hook can make the same call with
-an `out`. The model and its forward pass stay as they are.
+an `out`. The model and its forward pass stay as they are. Wherever a hook could tell the difference, W is left to
+torch.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.autograd.function import BackwardCFunction
+from torch.utils.hooks import RemovableHandle
 
-#: The nodes of x W^T with and without a bias, and their names for x. The last of their edges leads to W^T.
+#: The nodes of x W^T with and without a bias, and their names for x. W^T is `mat2`, at the last of their edges.
 FIRST_FACTOR = {"AddmmBackward0": "mat1", "MmBackward0": "self"}
+ACCUMULATES = "torch::autograd::AccumulateGrad"
 
 
 class Graph:
@@ -30,7 +33,7 @@ class Graph:
                 if used not in self._users:
                     unseen.append(used)
                 self._users.setdefault(used, []).append(node)
-        self.leaves: dict[Tensor, Any] = {node.variable: node for node in self._users if hasattr(node, "variable")}
+        self.leaves: dict[Tensor, Any] = {node.variable: node for node in self._users if node.name() == ACCUMULATES}
 
     def __len__(self) -> int:
         return len(self._users)
@@ -42,18 +45,22 @@ class Graph:
         return not hides and all(leaf.requires_grad for leaf in self.leaves)
 
     def product(self, weight: Tensor) -> tuple[Any, Tensor] | None:
-        """The node of x W^T and its x, shape (N, inputs), if that is the only use of `weight`.
+        """The node of x W^T and its x, shape (N, inputs), if that is the only use of `weight`, and nothing watches it.
 
-        None too if the node has no other gradient to compute: without `weight`, the backward pass would not reach it.
+        None too if x needs no gradient: torch does not keep W^T then, so its hooks cannot be seen.
         """
-        transposed = self._only_user(self.leaves.get(weight))
+        leaf: Any = self.leaves.get(weight)
+        transposed = self._only_user(leaf)
         node = self._only_user(transposed)
         if node is None or transposed.name() != "TBackward0" or node.name() not in FIRST_FACTOR:
             return None
-        if node.next_functions[-1][0] is not transposed or len(list(operands(node))) == 1:
+        if node.next_functions[-1][0] is not transposed or getattr(node, "_saved_alpha", 1) != 1:
             return None
-        x = first_factor(node)
-        return None if x is None else (node, x)
+        x, factor = saved(node, FIRST_FACTOR[node.name()]), saved(node, "mat2")
+        if x is None or factor is None or watched(factor) or watched(weight):
+            return None
+        skipped = (register for one in (transposed, leaf) for register in (one.register_prehook, one.register_hook))
+        return None if any(map(has_hooks, (node.register_hook, *skipped))) else (node, x.detach())
 
     def _only_user(self, node: Any) -> Any:
         users = self._users.get(node, [])
@@ -64,11 +71,19 @@ def operands(node: Any) -> Iterator[Any]:
     return (used for used, _ in node.next_functions if used is not None)
 
 
-def first_factor(node: Any) -> Tensor | None:
-    """The x of a node, unless it is scaled, no ordinary tensor, or has to be restored first, as by a checkpoint."""
-    name = FIRST_FACTOR[node.name()]
-    packed = getattr(getattr(node, f"_raw_saved_{name}"), "unpack_hook", True)  # older versions of torch do not tell
-    if packed or getattr(node, "_saved_alpha", 1) != 1:
+def saved(node: Any, name: str) -> Tensor | None:
+    """A tensor that a node has kept, unless it is no ordinary one, or has to be restored first, as by a checkpoint."""
+    if getattr(getattr(node, f"_raw_saved_{name}"), "unpack_hook", True):  # older versions of torch do not tell
         return None
-    x = getattr(node, f"_saved_{name}")
-    return x.detach() if type(x) is Tensor and x.layout is torch.strided else None
+    tensor = getattr(node, f"_saved_{name}")
+    return tensor if type(tensor) is Tensor and tensor.layout is torch.strided else None
+
+
+def watched(tensor: Tensor) -> bool:
+    return bool(tensor._backward_hooks) or tensor.retains_grad
+
+
+def has_hooks(register: Callable[[Callable[..., None]], RemovableHandle]) -> bool:
+    """Whether a node has hooks of the kind that `register` adds: only the handle of another one shows them."""
+    with register(lambda *_: None) as handle:
+        return len(handle.hooks_dict_ref() or ()) != 1

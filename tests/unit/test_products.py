@@ -64,6 +64,28 @@ def hooked(tensor: Any) -> Any:
     return tensor
 
 
+def on_node(tensor: Any, depth: int, before: bool = False) -> Any:
+    """Double the gradients at the node of the tensor, or at one on the way to its last operand."""
+    node = tensor.grad_fn
+    for _ in range(depth):
+        node = node.next_functions[-1][0]
+    (node.register_prehook if before else node.register_hook)(lambda given, *_: tuple(map(doubled, given)))
+    return tensor
+
+
+class Noting(torch.autograd.Function):
+    """Its node has an attribute by the name of that of torch's leaves."""
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor) -> Tensor:
+        ctx.variable = []
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> Tensor:
+        return gradient
+
+
 #: What a model does with its two layers, and which of them are left to torch.
 USES: dict[str, tuple[Callable[[Any, Any, Tensor], Any], set[int]]] = {
     "in a row": (lambda a, b, x: b(a(x).relu_()), set()),
@@ -71,14 +93,20 @@ USES: dict[str, tuple[Callable[[Any, Any, Tensor], Any], set[int]]] = {
     "sequences": (lambda a, b, x: b(a(x.view(2, 3, WIDE))), set()),
     "one is idle": (lambda a, b, x: a(x), set()),
     "a hook on an output": (lambda a, b, x: b(hooked(a(x))), set()),
-    "no bias in the first": (lambda a, b, x: a(b(x)), {1}),
+    "plain samples": (lambda a, b, x: b(a(x.detach())), {0}),
     "tied": (lambda a, b, x: b(b(a(x))), {1}),
     "a penalty": (lambda a, b, x: b(a(x)) + a.weight.square().sum(), {0}),
     "masked": (lambda a, b, x: a(x) @ b.weight.tril(), {1}),
     "on the left": (lambda a, b, x: b.weight.t() @ a(x).t(), {1}),
     "scaled": (lambda a, b, x: b(torch.addmm(a.bias, x, a.weight.t(), alpha=2)), {0}),
-    "sparse samples": (lambda a, b, x: b(a(x.to_sparse())), {0}),
+    "sparse samples": (lambda a, b, x: b(a(x.detach().to_sparse().requires_grad_())), {0}),
     "a hook on a weight": (lambda a, b, x: a(x) @ hooked(b.weight).t(), {1}),
+    "a hook on its transpose": (lambda a, b, x: a(x) @ hooked(b.weight.t()), {1}),
+    "a hook on the product's node": (lambda a, b, x: on_node(b(a(x)), 0), {1}),
+    "one before it": (lambda a, b, x: on_node(b(a(x)), 0, before=True), set()),
+    "a hook on the transpose's node": (lambda a, b, x: on_node(b(a(x)), 1), {1}),
+    "a hook on the weight's node": (lambda a, b, x: on_node(b(a(x)), 2, before=True), {1}),
+    "a function in Python": (lambda a, b, x: b(Noting.apply(a(x))), {0, 1}),
     "a late hook on a weight": (lambda a, b, x: b.weight.register_post_accumulate_grad_hook(ignore) and b(a(x)), {1}),
     "a hook on a layer": (lambda a, b, x: b.register_backward_hook(ignore) and b(a(x)), {1}),
     "a checkpoint": (lambda a, b, x: checkpoint(b, a(x), use_reentrant=False), {1}),
@@ -101,9 +129,9 @@ def test_they_are_torchs_bit_for_bit(name: str, copied: list[int]) -> None:
     plain, ours = deepcopy(module), collected(module)
     for x in torch.randn(2, 6, WIDE):
         plain.zero_grad()
-        use(*plain, x.clone()).square().sum().backward()
+        use(*plain, x.clone().requires_grad_()).square().sum().backward()
         ours.begin()
-        ours.backward(use(*module, x.clone()).square().sum())
+        ours.backward(use(*module, x.clone().requires_grad_()).square().sum())
         ours.end()
         expected = [torch.zeros(p.numel()) if p.grad is None else p.grad.flatten() for p in plain.parameters()]
         assert torch.equal(ours.vector, torch.cat(expected))
@@ -115,7 +143,7 @@ def test_a_long_graph_is_searched_only_once(copied: list[int]) -> None:
     ours = collected(module)
     for left in ([], [1, 0]):
         ours.begin()
-        ours.backward(sum(module(torch.ones(200, WIDE))).sum())
+        ours.backward(sum(module(torch.ones(200, WIDE, requires_grad=True))).sum())
         assert copied == left
 
 
@@ -135,4 +163,4 @@ def test_workers_compute_them_so(copied: list[int]) -> None:
     layout = Layout.of(module)
     vector = torch.zeros(layout.numel)
     BatchGradient(module, layout, vector, nn.MSELoss())(x, x, torch.zeros(1, dtype=torch.float64))
-    assert vector.all() and not copied
+    assert vector.all() and copied == [0]
