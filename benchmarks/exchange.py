@@ -4,9 +4,10 @@
 
 The limit is a ping-pong of the same number of bytes with plain MPI calls and the same step, in place. `auto`, `shm` and
 `mpi` are the exchanges of one worker in a training with that `--transport`: from the moment that its update is complete
-until it has the new weights. With `auto`, it updates the weights in shared memory itself. `mpi spin`
+until it has the new weights. With `auto`, it updates the weights in shared memory itself. `spin`
 adds `--wait spin`: MPI itself never sleeps, as in the limit. `plain MPI, training` is the limit with a backward pass
 and a new gradient before each exchange, which are not timed but displace MPI from the caches, as in any training.
+Each round is one job, in which all of these follow each other within seconds.
 """
 
 from __future__ import annotations
@@ -16,14 +17,13 @@ import json
 import statistics
 import time
 from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 from launch import ranks_of
-from paired import interleaved, medians, ratios
+from paired import line, medians, ratios
 from torch import Tensor, nn
 
 from nnlo import Algo, Data, ModelBuilder, MPIManager
@@ -37,9 +37,11 @@ LIMIT, COLD = "limit", "plain MPI, training"
 WAYS = {
     "auto": "in shared memory",
     "shm": "messages in shared memory",
+    "shm spin": "messages in shared memory, --wait spin",
     "mpi": "MPI messages",
     "mpi spin": "MPI messages, --wait spin",
 }
+CONTENDERS = (LIMIT, COLD, *WAYS)
 RATE = 0.01
 WARM_UP = 5
 
@@ -136,18 +138,36 @@ def trained(comm: Any, parameters: int, way: str) -> list[float]:
     return trace.seconds
 
 
-def rank(way: str, parameters: int) -> None:
-    """Runs on each rank of a launch; rank 1 prints the median in seconds."""
+def rank(parameters: int) -> None:
+    """Runs on each rank of a round; rank 1 prints the median microseconds of each contender."""
     from mpi4py import MPI
 
-    comm = MPI.COMM_WORLD
-    seconds = trained(comm, parameters, way) if way in WAYS else limit(comm, parameters, trains=way == COLD)
-    if comm.rank == 1:
-        print(statistics.median(seconds[WARM_UP:]), flush=True)
+    comm, found = MPI.COMM_WORLD, {}
+    for way in CONTENDERS:
+        seconds = trained(comm, parameters, way) if way in WAYS else limit(comm, parameters, trains=way == COLD)
+        if comm.rank == 1:
+            found[way] = 1e6 * statistics.median(seconds[WARM_UP:])
+    if found:
+        print(json.dumps(found), flush=True)
 
 
-def measured(way: str, parameters: int) -> dict[str, float]:
-    return {"microseconds": 1e6 * ranks_of(__file__, 2, way, parameters)}
+def measured(parameters: int, rounds: int) -> dict[str, list[dict[str, float]]]:
+    """The figures of each round, by contender."""
+    found = []
+    for _ in range(rounds):
+        found.append(ranks_of(__file__, 2, parameters))
+        print(f"{parameters:,} parameters  {line(found[-1])}", flush=True)
+    return {way: [{"microseconds": one[way]} for one in found] for way in CONTENDERS}
+
+
+def row(parameters: int, figures: dict[str, list[dict[str, float]]]) -> str:
+    """The limit, and for each of the others the medians of its ratio to that and of its difference."""
+    cells = [f"{parameters:,}", f"{medians(figures)[LIMIT]['microseconds']:,.0f} us"]
+    for way in CONTENDERS[1:]:
+        pairs = zip(figures[way], figures[LIMIT], strict=True)
+        more = statistics.median(ours["microseconds"] - least["microseconds"] for ours, least in pairs)
+        cells.append(f"{statistics.median(ratios(figures, way, LIMIT, 'microseconds')):.2f} ({more:+,.0f} us)")
+    return f"| {' | '.join(cells)} |"
 
 
 def main() -> None:
@@ -155,22 +175,14 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--sizes", type=float, nargs="+", default=SIZES, help="numbers of parameters")
     parser.add_argument("--out", type=Path, help="JSON file for all figures")
-    parser.add_argument("--rank", nargs=2, help=argparse.SUPPRESS)
+    parser.add_argument("--rank", type=int, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.rank:
-        way, parameters = arguments.rank
-        rank(way, int(parameters))
+        rank(arguments.rank)
         return
-    found: dict[str, Any] = {}
-    ways = (LIMIT, COLD, *WAYS)
-    lines = [f"| parameters | {' | '.join(ways)} |", "| --- " * (1 + len(ways)) + "|"]
-    for size in map(int, arguments.sizes):
-        figures = interleaved({way: partial(measured, way, size) for way in ways}, arguments.rounds)
-        found[str(size)] = figures
-        middle = {way: statistics.median(ratios(figures, way, LIMIT, "microseconds")) for way in ways[1:]}
-        cells = [f"{middle[way]:.2f} ({medians(figures)[way]['microseconds']:,.0f} us)" for way in ways[1:]]
-        lines.append(f"| {size:,} | {medians(figures)[LIMIT]['microseconds']:,.0f} us | {' | '.join(cells)} |")
-    print("\n" + "\n".join(lines))
+    found = {size: measured(size, arguments.rounds) for size in map(int, arguments.sizes)}
+    head = [f"| parameters | {' | '.join(CONTENDERS)} |", "| --- " * (1 + len(CONTENDERS)) + "|"]
+    print("", *head, *(row(size, figures) for size, figures in found.items()), sep="\n")
     if arguments.out is not None:
         arguments.out.write_text(json.dumps(found, indent=1))
 

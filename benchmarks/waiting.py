@@ -85,7 +85,7 @@ async def measure(transport: Transport, busy: int, warm: bool) -> dict[str, Any]
     else:
         found["idle"] = await idle(transport, channels[1])
     if wakes:
-        wake(list(channels.values()), watch_the_clock if warm else Piece())
+        wake(transport, list(channels.values()), watch_the_clock if warm else Piece())
     elif not computes:
         found["late"] = await woken(transport, channels[1])
     else:
@@ -94,9 +94,10 @@ async def measure(transport: Transport, busy: int, warm: bool) -> dict[str, Any]
     return summary(everything) if transport.rank == 0 else None
 
 
-def wake(channels: list[Channel], between: Callable[[], None]) -> None:
+def wake(transport: Transport, channels: list[Channel], between: Callable[[], None]) -> None:
     """Send the time to each waiting rank in turn."""
     for channel in islice(cycle(channels), WAKES):
+        transport.progress()
         between()
         header = Header(Kind.REPLY)
         header.samples = time.perf_counter_ns()
