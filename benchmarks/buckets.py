@@ -23,7 +23,7 @@ CASES = {"mnist": ("0", "0.03", "1"), "mlp": ("0", "1", "4", "16")}
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=20)
-    parser.add_argument("--seconds", type=float, default=2.0, help="of a turn")
+    parser.add_argument("--seconds", type=float, default=2.0, help="that each contender computes in a round")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         for name, sizes in CASES.items():

@@ -132,7 +132,7 @@ def longer_lists(listed: Path) -> dict[str, dict[str, float]]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=20)
-    parser.add_argument("--seconds", type=float, default=1.0, help="of a turn")
+    parser.add_argument("--seconds", type=float, default=1.0, help="that each contender computes in a round")
     parser.add_argument("--out", type=Path, help="JSON file for all figures")
     parser.add_argument("--rank", help=argparse.SUPPRESS)
     arguments = parser.parse_args()

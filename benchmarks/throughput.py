@@ -17,7 +17,7 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from turns import SPEED, Command, Speeds, compared
+from turns import SPEED, Command, Speeds, compared, long_turns, short_turns
 from workloads import ENDLESS, WORKLOADS, Workload
 
 SCRIPTS = Path(__file__).parent / "contenders"
@@ -78,17 +78,18 @@ def table(speeds: Speeds) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=20)
-    parser.add_argument("--seconds", type=float, default=2.0, help="of a turn")
+    parser.add_argument("--seconds", type=float, default=2.0, help="that each contender computes in a round")
+    parser.add_argument("--long-turns", action="store_true", help="one in a round, instead of many of 0.1 s")
     parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
     parser.add_argument("--only", nargs="+", default=[], choices=[*PEERS, *MODES], help="beside what is compared with")
     parser.add_argument("--out", type=Path, help="folder for throughput.json")
     arguments = parser.parse_args()
-    everything = {}
+    everything, kind = {}, long_turns if arguments.long_turns else short_turns
     with tempfile.TemporaryDirectory() as folder:
         for name in arguments.workloads:
             listed = WORKLOADS[name].write(Path(folder))
             wanted = commands(WORKLOADS[name], listed, arguments.only)
-            everything[name] = compared(wanted, BASES, arguments.rounds, arguments.seconds)
+            everything[name] = compared(wanted, BASES, arguments.rounds, arguments.seconds, kind)
             print(f"\n{name}\n\n{table(everything[name])}\n", flush=True)
             if arguments.out is not None:
                 (arguments.out / "throughput.json").write_text(json.dumps(everything, indent=1))

@@ -1,7 +1,7 @@
 """Compares programs that train without end: they take turns, and those that wait are stopped (SIGSTOP).
 
-A turn takes a second or two and costs no start-up, so there can be enough of them to find a difference of one percent
-on a machine whose speed changes from one second to the next.
+Turns cost no start-up, so they can be short enough for all contenders to meet the same machine, even if its speed
+changes from one second to the next. A batch may span several of them.
 """
 
 from __future__ import annotations
@@ -16,8 +16,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
@@ -29,14 +28,17 @@ from launch import LONGEST, ONE_THREAD
 Command: TypeAlias = "tuple[Sequence[str], int]"
 #: The speed of each contender in samples/s, and by the names of others (speed / their speed, standard error of that).
 Speeds: TypeAlias = "dict[str, dict[str, tuple[float, float]]]"
+Round: TypeAlias = "Callable[[Mapping[str, Contender], float], dict[str, float]]"
 
 SPEED = "samples/s"
 TOGETHER = 5
 """How many contenders take turns with those that they are compared with: all have to fit into memory."""
 RUNS = 5
-"""The rounds make up this many runs: a single turn has too few batches for a median."""
+"""The rounds make up this many runs: a short round has too few batches for a median."""
+SHORT = 0.1
+"""The seconds of a short turn."""
 SETTLING = 0.2
-"""The seconds of a turn that do not count, in which caches fill and processes find each other again."""
+"""The seconds of a long turn that do not count, in which caches fill and processes find each other again."""
 
 
 class Counter:
@@ -104,6 +106,14 @@ class Contender:
         self._signal(signal.SIGSTOP)
         return done / took
 
+    def run(self, seconds: float) -> float:
+        """Let it compute for about this long; returns how long it did."""
+        began = time.perf_counter()
+        self._signal(signal.SIGCONT)
+        time.sleep(seconds)
+        self._signal(signal.SIGSTOP)
+        return time.perf_counter() - began
+
     def end(self) -> None:
         self._signal(signal.SIGKILL)
         self._started.kill()
@@ -123,7 +133,23 @@ def started(commands: Mapping[str, Command]) -> Iterator[dict[str, Contender]]:
         yield contenders
 
 
-def compared(commands: Mapping[str, Command], bases: Sequence[str], rounds: int, seconds: float) -> Speeds:
+def short_turns(contenders: Mapping[str, Contender], seconds: float) -> dict[str, float]:
+    """The samples/s of each contender in a round, in which it computes for `seconds` in SHORT turns."""
+    before, took = {name: one.samples() for name, one in contenders.items()}, dict.fromkeys(contenders, 0.0)
+    for _ in range(math.ceil(seconds / SHORT)):
+        for name, contender in contenders.items():
+            took[name] += contender.run(SHORT)
+    return {name: (one.samples() - before[name]) / took[name] for name, one in contenders.items()}
+
+
+def long_turns(contenders: Mapping[str, Contender], seconds: float) -> dict[str, float]:
+    """The same with one turn for each: noisier, but nobody is stopped while it is measured."""
+    return {name: contender.turn(seconds) for name, contender in contenders.items()}
+
+
+def compared(
+    commands: Mapping[str, Command], bases: Sequence[str], rounds: int, seconds: float, kind: Round = short_turns
+) -> Speeds:
     """Compare all contenders with those in `bases`, of which each is in every group that takes turns."""
     others = [name for name in commands if name not in bases]
     speeds: Speeds = {}
@@ -131,7 +157,7 @@ def compared(commands: Mapping[str, Command], bases: Sequence[str], rounds: int,
         for first in range(0, max(1, len(others)), TOGETHER):
             group = others[first : first + TOGETHER]
             with started({name: commands[name] for name in group}) as more:
-                turns = take_turns({**always, **more}, rounds, seconds)
+                turns = take_turns({**always, **more}, rounds, seconds, kind)
             for name in (*bases, *group) if first == 0 else group:
                 speeds[name] = {SPEED: median_ratio(turns[name], [1.0] * rounds)}
                 speeds[name] |= {base: median_ratio(turns[name], turns[base]) for base in bases}
@@ -139,13 +165,12 @@ def compared(commands: Mapping[str, Command], bases: Sequence[str], rounds: int,
     return speeds
 
 
-def take_turns(contenders: Mapping[str, Contender], rounds: int, seconds: float) -> dict[str, list[float]]:
+def take_turns(
+    contenders: Mapping[str, Contender], rounds: int, seconds: float, kind: Round = short_turns
+) -> dict[str, list[float]]:
     """The samples/s of each contender in each round."""
-    found = defaultdict(list)
-    for _ in range(rounds):
-        for name, contender in contenders.items():
-            found[name].append(contender.turn(seconds))
-    return found
+    found = [kind(contenders, seconds) for _ in range(rounds)]
+    return {name: [speeds[name] for speeds in found] for name in contenders}
 
 
 def ratio(ours: Sequence[float], theirs: Sequence[float]) -> tuple[float, float]:

@@ -28,7 +28,8 @@ def test_the_median_is_that_of_five_runs(parts: dict[str, Any]) -> None:
     assert parts["turns"].median_ratio([2, 4, 60], [2] * 3)[0] == 2
 
 
-def test_each_computes_in_its_turns_alone(parts: dict[str, Any], tmp_path: Path) -> None:
+@pytest.mark.parametrize("kind", ["short_turns", "long_turns"])
+def test_each_computes_in_its_turns_alone(kind: str, parts: dict[str, Any], tmp_path: Path) -> None:
     """One counts twice as fast as the other, and neither does when it is not its turn."""
     program = tmp_path / "counting.py"
     program.write_text(
@@ -46,9 +47,9 @@ def test_each_computes_in_its_turns_alone(parts: dict[str, Any], tmp_path: Path)
     turns = parts["turns"]
     with turns.started({name: ([sys.executable, str(program), name], 1) for name in "12"}) as both:
         before = both["2"].samples()
-        found = turns.take_turns({"1": both["1"]}, 2, 0.2)
+        found = turns.take_turns({"1": both["1"]}, 2, 0.2, getattr(turns, kind))
         assert both["2"].samples() == before and min(found["1"]) > 0
-        speeds = turns.take_turns(both, 5, 0.2)
+        speeds = turns.take_turns(both, 5, 0.2, getattr(turns, kind))
     assert 1.2 < turns.ratio(speeds["2"], speeds["1"])[0] < 3.3
 
 
