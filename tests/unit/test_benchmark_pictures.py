@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 NAMES = ("throughput", "exchange", "pictures", "turns", "launch")
+WAYS = ("limit", "auto", "shm", "shm spin", "mpi", "mpi spin")
 
 
 def rounds(middle: float, key: str) -> list[dict[str, float]]:
@@ -25,10 +26,7 @@ FIGURES = {
         }
         for name in ("mnist", "mlp")
     },
-    "exchange": {
-        str(size): {way: rounds(size, "microseconds") for way in ("limit", "auto", "shm", "mpi", "mpi spin")}
-        for size in (100, 1000)
-    },
+    "exchange": {str(size): {way: rounds(size, "microseconds") for way in WAYS} for size in (100, 1000)},
 }
 
 
