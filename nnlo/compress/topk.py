@@ -6,17 +6,25 @@ Aji and Heafield 2017 (arXiv 1704.05021); Lin et al. 2018 (arXiv 1712.01887), wi
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import TypeAlias
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
+from nnlo.blocks import BLOCK
 from nnlo.compress.base import Codec, State
 from nnlo.errors import OptionsError
 from nnlo.flat import Layout
 from nnlo.options import Options, option
 
 INDEX = torch.int32
+#: The distance between the elements of a sample: a prime, so that it does not follow a column of a layer's weights.
+STRIDE = 251
+
+Values: TypeAlias = "NDArray[np.floating]"
+Indices: TypeAlias = "NDArray[np.intp]"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -36,7 +44,6 @@ class Topk(Codec[TopkOptions]):
         if layout.numel > torch.iinfo(INDEX).max:
             raise OptionsError(f"{layout.numel} parameters are more than its indices of 32 bits can tell")
         self.k = max(1, round(settings.ratio * layout.numel))
-        self._order = torch.zeros(layout.numel, dtype=layout.dtype)
         self.nbytes = self.k * (layout.dtype.itemsize + INDEX.itemsize)
 
     def parts(self, memory: Tensor) -> tuple[Tensor, Tensor]:
@@ -51,18 +58,43 @@ class Topk(Codec[TopkOptions]):
         torch.index_select(vector, 0, chosen, out=values)
 
     def chosen(self, vector: Tensor) -> Tensor:
-        """The indices to send, int64 of shape (k,)."""
-        values, order = vector.numpy(), self._order.numpy()
-        np.abs(values, out=order)
-        order.partition(-self.k)
-        least = order[-self.k]
-        found = np.flatnonzero(~((values < least) & (values > -least)))  # finds nan as well
-        if len(found) > self.k:
-            above = np.abs(values[found]) > least
-            above[np.flatnonzero(~above)[: self.k - np.count_nonzero(above)]] = True
-            found = found[above]
-        return torch.from_numpy(found)
+        """The indices to send, int64 of shape (k,). Only time depends on how good the estimate is."""
+        values = vector.numpy()
+        found = candidates(values, estimate(values, self.k), self.k)
+        if len(found) < self.k:
+            found = candidates(values, 0.0, self.k)
+        return torch.from_numpy(found[largest(np.abs(values[found]), self.k)])
 
     def decode(self, memory: Tensor, out: Tensor) -> None:
         values, indices = self.parts(memory)
         out.zero_().index_copy_(0, indices.long(), values)
+
+
+def estimate(values: Values, k: int) -> float:
+    """A magnitude that a few more than `k` elements reach, unless a sample is off by four standard deviations."""
+    sample, expected = np.sort(np.abs(values[::STRIDE])), k / STRIDE
+    rank = round(expected + 4 * expected**0.5 + 4)
+    return float(sample[-rank]) if rank <= len(sample) else 0.0
+
+
+def candidates(values: Values, bound: float, k: int) -> Indices:
+    """The rising indices of all magnitudes above `bound`, and of the first `k` or more that equal it.
+
+    The other equal ones are left out: a sparse vector has millions of zeros.
+    """
+    found, ties = [], 0
+    for start in range(0, len(values), BLOCK):
+        magnitudes = np.abs(values[start : start + BLOCK])
+        taken = np.flatnonzero(~(magnitudes < bound if ties < k else magnitudes <= bound))  # takes nan as well
+        ties += np.count_nonzero(magnitudes[taken] == bound)
+        found.append(start + taken)
+    return np.concatenate(found)
+
+
+def largest(magnitudes: Values, k: int) -> Indices:
+    """The rising indices of the `k` largest; of equal ones the first."""
+    least = np.sort(magnitudes)[-k]
+    found = np.flatnonzero(~(magnitudes < least))
+    above = magnitudes[found] > least
+    above[np.flatnonzero(~above)[: k - np.count_nonzero(above)]] = True
+    return found[above]

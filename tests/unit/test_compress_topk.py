@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
-from nnlo.compress.topk import Topk, TopkOptions
+from nnlo.blocks import BLOCK
+from nnlo.compress.topk import STRIDE, Topk, TopkOptions, candidates, estimate
 from nnlo.errors import OptionsError
 from nnlo.flat import Layout, Slot
 from tests.codecs import codec_of, layout_of, random_vector, through
@@ -30,6 +31,33 @@ def test_of_equal_magnitudes_those_that_come_first(k: int) -> None:
     expected[kept] = vector[kept]
     found = through(codec_of(f"topk:ratio={k / 8}", layout_of([(8,)])), vector)
     assert torch.equal(found, expected)
+
+
+LONG = 3 * BLOCK + 17
+PLACES = torch.arange(LONG)
+SHAPED = {
+    "normal": lambda normal: normal,
+    "few values": lambda normal: normal.round(),
+    "sparse": lambda normal: normal * (normal.abs() > 3),
+    "all alike": lambda normal: normal.sign(),
+    "rising": lambda normal: PLACES.float(),
+    "large where the sample looks": lambda normal: normal + 9 * (PLACES % STRIDE == 0),
+    "0 where the sample looks": lambda normal: normal * (PLACES % STRIDE != 0),
+}
+
+
+@pytest.mark.parametrize("ratio", [1e-4, 0.01, 0.5])
+@pytest.mark.parametrize("shape", SHAPED)
+def test_long_vectors_of_any_shape(shape: str, ratio: float) -> None:
+    vector = SHAPED[shape](torch.randn(LONG, generator=torch.Generator().manual_seed(0)))
+    kept = vector.abs().sort(descending=True, stable=True).indices[: round(ratio * LONG)]
+    assert torch.equal(codec_of(f"topk:ratio={ratio}", layout_of([(LONG,)])).chosen(vector), kept.sort().values)
+
+
+@pytest.mark.parametrize(("shape", "most"), [("normal", 6_000), ("sparse", BLOCK + 2_000)])
+def test_few_elements_are_sorted(shape: str, most: int) -> None:
+    values = SHAPED[shape](torch.randn(LONG, generator=torch.Generator().manual_seed(0))).numpy()
+    assert 2_000 <= len(candidates(values, estimate(values, 2_000), 2_000)) <= most
 
 
 def test_over_all_tensors_together() -> None:
