@@ -25,8 +25,7 @@ import statistics
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -34,11 +33,13 @@ from typing import Any
 
 from bandwidth_report import BASE, Everything, draw, table
 from hosts import Hosts, missing
-from launch import said
-from paired import interleaved
+from launch import LONGEST, said
+from paired import repeated
 from workloads import WORKLOADS
 
+from nnlo.cli import run
 from nnlo.data.prepare import prepare
+from nnlo.drivers import TrainingDriver
 
 RANKS = 3
 SOURCE = Path(__file__).parents[2] / "shared" / "data" / "mnist"
@@ -80,23 +81,33 @@ TRAININGS = {
     "DiLoCo, every 16 batches": f"{DILOCO} 16",
 }
 
-Run = Callable[[str], dict[str, float]]
+
+@dataclass(frozen=True)
+class Part:
+    """The flags of all its trainings, those of each contender, and what takes figures from the files of one."""
+
+    common: list[str]
+    contenders: dict[str, str]
+    figures: Callable[[Path], dict[str, float]]
 
 
-@contextmanager
-def trained(hosts: Hosts, flags: list[str]) -> Iterator[Path]:
-    """Train, and yield the folder with the files of the run, which is named "run"."""
+def one_round(hosts: Hosts, part: Part, names: list[str]) -> list[tuple[str, dict[str, float]]]:
+    """The figures of these contenders. They train one after another in one job, which imports torch only once."""
     with tempfile.TemporaryDirectory() as folder:
-        files = ["--output", folder, "--trial-name", "run", "--no-save-model"]
-        said(hosts.mpirun(RANKS, ["TrainingDriver", *files, *flags]))
-        yield Path(folder)
+        folders = {name: Path(folder, str(place)) for place, name in enumerate(names)}
+        files = ["--trial-name", "run", "--no-save-model", "--output"]
+        lines = [[*files, str(folders[name]), *part.common, *part.contenders[name].split()] for name in names]
+        said(hosts.mpirun(RANKS, [sys.executable, __file__, "--rank", json.dumps(lines)]), LONGEST * len(names))
+        return [(name, part.figures(folders[name])) for name in names]
 
 
-def exchange(hosts: Hosts, listed: Path, flags: str) -> dict[str, float]:
-    with trained(
-        hosts, ["--train-data", str(listed), "--timeline", "--epochs", "1", *MLP.flags, *flags.split()]
-    ) as folder:
-        return timed(json.loads((folder / "mlp_run_timeline.json").read_text())["traceEvents"])
+def rank(lines: list[list[str]]) -> None:
+    for flags in lines:
+        TrainingDriver.train(flags)
+
+
+def exchange(folder: Path) -> dict[str, float]:
+    return timed(json.loads((folder / "mlp_run_timeline.json").read_text())["traceEvents"])
 
 
 def timed(events: list[dict[str, Any]]) -> dict[str, float]:
@@ -125,9 +136,8 @@ def end(event: dict[str, Any]) -> float:
     return float(event["ts"] + event["dur"])
 
 
-def training(hosts: Hosts, data: list[str], flags: str) -> dict[str, float]:
-    with trained(hosts, [*data, *MNIST.split(), *flags.split()]) as folder:
-        return reached(json.loads((folder / "mnist_run_history.json").read_text())["validations"])
+def training(folder: Path) -> dict[str, float]:
+    return reached(json.loads((folder / "mnist_run_history.json").read_text())["validations"])
 
 
 def reached(validations: list[dict[str, float]]) -> dict[str, float]:
@@ -137,33 +147,33 @@ def reached(validations: list[dict[str, float]]) -> dict[str, float]:
     return {"target": next(when, math.inf), "epoch": last["seconds"] / last["epoch"]}
 
 
-def parts(wanted: list[str], source: Path, hosts: Hosts, folder: Path) -> Iterator[tuple[str, dict[str, str], Run]]:
-    """The name of each part, its contenders, and the function that runs one; writes the data to `folder`."""
+def parts(wanted: list[str], source: Path, folder: Path) -> Iterator[tuple[str, Part]]:
+    """Each part with its name; writes the data to `folder`."""
     if "mlp" in wanted:
-        yield "mlp", EXCHANGES, partial(exchange, hosts, MLP.write(folder))
+        flags = ["--train-data", str(MLP.write(folder)), "--timeline", "--epochs", "1", *MLP.flags]
+        yield "mlp", Part(flags, EXCHANGES, exchange)
     if "mnist" in wanted and not source.is_dir():
         print(f"no mnist: --source {source} is no folder")
     elif "mnist" in wanted:
         lists = prepare("mnist", folder, source)
-        yield "mnist", TRAININGS, partial(training, hosts, [
-            "--train-data", str(lists.train_list), "--val-data", str(lists.test_list)
-        ])  # fmt: skip
+        flags = ["--train-data", str(lists.train_list), "--val-data", str(lists.test_list), *MNIST.split()]
+        yield "mnist", Part(flags, TRAININGS, training)
 
 
 def measure(arguments: argparse.Namespace, hosts: Hosts, folder: Path) -> None:
     everything: Everything = {}
-    for part, flags, run in list(parts(arguments.parts, arguments.source, hosts, folder)):
-        everything[part] = {}
-        chosen = [name for name in flags if not arguments.only or name in (*arguments.only, BASE)]
+    for name, part in list(parts(arguments.parts, arguments.source, folder)):
+        everything[name] = {}
+        chosen = [one for one in part.contenders if not arguments.only or one in (*arguments.only, BASE)]
         for rate in arguments.rates:
             hosts.limit(rate)
-            print(f"\n{part}, {rate}", flush=True)
-            everything[part][rate] = interleaved({name: partial(run, flags[name]) for name in chosen}, arguments.rounds)
+            print(f"\n{name}, {rate}", flush=True)
+            everything[name][rate] = repeated(partial(one_round, hosts, part, chosen), arguments.rounds)
             if arguments.out is not None:
                 (arguments.out / "bandwidth.json").write_text(json.dumps(everything, indent=1))
                 draw(everything, arguments.out / "bandwidth.png")
-    for part, by_rate in everything.items():
-        print(f"\n{part}\n\n{table(part, by_rate)}")
+    for name, by_rate in everything.items():
+        print(f"\n{name}\n\n{table(name, by_rate)}")
 
 
 def main() -> None:
@@ -175,7 +185,10 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", default=[], choices=names, metavar="NAME", help=f"beside {BASE}")
     parser.add_argument("--source", type=Path, default=SOURCE, help="folder of MNIST's IDX files")
     parser.add_argument("--out", type=Path, help="folder for bandwidth.json and bandwidth.png")
+    parser.add_argument("--rank", type=json.loads, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
+    if arguments.rank:
+        run(TrainingDriver.PROG, partial(rank, arguments.rank))
     if reason := missing():
         sys.exit(reason)
     with tempfile.TemporaryDirectory() as folder, Hosts(RANKS) as hosts:

@@ -16,11 +16,11 @@ LONGEST = 600
 """The time limit of a run in seconds."""
 
 
-def said(command: Sequence[str], **variables: str) -> str:
-    """The output of a command. Exits with its error message if it fails; raises TimeoutExpired after LONGEST."""
+def said(command: Sequence[str], seconds: float = LONGEST, **variables: str) -> str:
+    """The output of a command. Exits with its error message if it fails; raises TimeoutExpired after `seconds`."""
     environment = {**ONE_THREAD, **variables}
     done = subprocess.run(
-        command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=LONGEST, check=False
+        command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=seconds, check=False
     )
     if done.returncode:
         sys.exit(f"{done.stderr}{' '.join(command)}: exit code {done.returncode}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import statistics
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
 
@@ -12,11 +12,18 @@ def interleaved(
     contenders: Mapping[str, Callable[[], dict[str, float]]], rounds: int
 ) -> dict[str, list[dict[str, float]]]:
     """Run each contender once per round; returns the figures of each round, by contender."""
-    found: dict[str, list[dict[str, float]]] = {name: [] for name in contenders}
+    return repeated(lambda: ((name, measure()) for name, measure in contenders.items()), rounds)
+
+
+def repeated(
+    one_round: Callable[[], Iterable[tuple[str, dict[str, float]]]], rounds: int
+) -> dict[str, list[dict[str, float]]]:
+    """The same if `one_round` runs all contenders, and gives the name and the figures of each."""
+    found: dict[str, list[dict[str, float]]] = {}
     for turn in range(rounds):
-        for name, measure in contenders.items():
-            found[name].append(measure())
-            print(f"round {turn + 1}/{rounds}  {name:32} {line(found[name][-1])}", flush=True)
+        for name, figures in one_round():
+            found.setdefault(name, []).append(figures)
+            print(f"round {turn + 1}/{rounds}  {name:32} {line(figures)}", flush=True)
     return found
 
 
