@@ -4,17 +4,18 @@
     python benchmarks/master_scaling.py --measured master_scaling.json --out .    # new forecasts from these figures
 
 It first measures real ranks (`scaling_ranks.py`), which take turns: one master and 1 to 12 workers with a tiny model.
-From the core time that 4 and 12 workers and their master need, and a master in between with 1 and with 4 workers, the
-virtual clock forecasts the other runs on the cores that other processes left free (`scaling_forecast.py`); the forecast
-should be within 15 % of the measurement. It then forecasts runs for which this machine has too few cores: each rank has
-a core of its own, on hosts with `--cores` that are joined by a network. The rounds take ten minutes, and so does the
-forecast for 4,096 ranks; `--ranks 256` takes a few minutes.
+From the core time that 1, 4 and 12 workers and their master need, and a master in between with 1 and with 4 workers,
+the virtual clock forecasts the other runs on the cores that other processes left free (`scaling_forecast.py`); the
+forecast should be within 15 % of the measurement. It then forecasts runs for which this machine has too few cores: each
+rank has a core of its own, on hosts with `--cores` that are joined by a network. The rounds take ten minutes, and so
+does the forecast for 4,096 ranks; `--ranks 256` takes a few minutes.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
 from collections.abc import Mapping
 from pathlib import Path
@@ -23,9 +24,9 @@ from typing import Any
 
 from paired import line
 from scaling_forecast import Figures, Machine, Prices, forecast, prices_of
-from scaling_ranks import Setting, turn
+from scaling_ranks import Setting, Tally
 from scaling_report import draw, markdown
-from turns import ratio, started
+from turns import SHORT, ratio, started
 
 LARGE = 1_000_000
 RARE, TOGETHER = {"sync_every": 8}, {"synchronous": True}
@@ -65,14 +66,17 @@ Rows = list[dict[str, Any]]
 
 
 def measure(rounds: int, seconds: float) -> Found:
-    """The figures of each turn, by name."""
+    """The figures of each round, by name."""
     large = {name: (1, Setting(LARGE, options)) for name, options in CODECS.items()}
     found: Found = {}
     for group in ({**KNOWN, **TRIED}, large):
         with started({name: setting.command(workers) for name, (workers, setting) in group.items()}) as contenders:
             for _ in range(rounds):
-                for name, contender in contenders.items():
-                    found.setdefault(name, []).append(turn(contender, *group[name], seconds))
+                tallies = {name: Tally(contender, *group[name]) for name, contender in contenders.items()}
+                for tally in [*tallies.values()] * math.ceil(seconds / SHORT):
+                    tally.turn()
+                for name, tally in tallies.items():
+                    found.setdefault(name, []).append(tally.figures())
                     print(f"{name:42} {line(found[name][-1])}", flush=True)
     return found
 
@@ -155,7 +159,7 @@ def compressed(found: Found, machine: Machine, batch: float) -> Rows:
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=20)
-    parser.add_argument("--seconds", type=float, default=1.0, help="of a turn")
+    parser.add_argument("--seconds", type=float, default=1.0, help="of each training in a round")
     parser.add_argument("--measured", type=Path, help="figures of an earlier run, in the stead of rounds")
     parser.add_argument("--ranks", type=int, default=RANKS[-1], help="the most that are forecast")
     parser.add_argument("--batch-seconds", type=float, default=0.01, help="of a worker's batch in that forecast")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
@@ -33,8 +34,8 @@ class Prices:
     batch: a worker's time for a batch. exchange, master: the times of a worker and of its master for an update and its
     reply. head, relay: the times of the head and of a master in between for a message between them and its reply, to
     which the head adds `row` and the master in between `relay_row` for each worker's update. wake: the delay until a
-    message is noticed. crowding: the share by which a worker's times grow with each rank per core beyond `ranks`, those
-    in the measurement.
+    message is noticed. crowding: the share by which a worker's times grow each time that the ranks per core double from
+    `ranks`, those in the measurement.
     """
 
     batch: float
@@ -45,12 +46,12 @@ class Prices:
     row: float = 0.0
     relay: float = 0.0
     relay_row: float = 0.0
-    ranks: float = 0.0
+    ranks: float = 1.0
     crowding: float = 0.0
 
     def among(self, ranks: float) -> Prices:
         """The costs with this many ranks per core, which displace one another's data from the caches."""
-        growth = 1 + self.crowding * max(0.0, ranks - self.ranks)
+        growth = 1 + self.crowding * math.log2(max(1.0, ranks) / self.ranks)
         return replace(self, batch=growth * self.batch, exchange=growth * self.exchange)
 
 
@@ -67,8 +68,8 @@ def prices_of(
     """The costs from measured figures.
 
     one: one worker. busy: enough workers to keep all cores busy, so that each finds the caches filled by others; rare:
-    the same if they exchange after every 8th batch. relayed: 1 and 4 workers below a master in between. crowd: more
-    workers than in `busy`, after the number of ranks per core in both.
+    the same if they exchange after every 8th batch. relayed: 1 and 4 workers below a master in between. crowd: the
+    ranks per core in `busy` and in a run with more workers, and that run; in `one`, each rank has a core.
     """
     busy = busy or one
     batch = (rare["workers"] - busy["workers"]) / 7 if rare else busy["workers"]
@@ -77,8 +78,8 @@ def prices_of(
     head, row = line(*relayed, "master") if relayed else (0.0, 0.0)
     relay, relay_row = line(*relayed, "relays") if relayed else (0.0, 0.0)
     found = (batch, busy["workers"] - batch, busy["master"], wake, head, row, relay, relay_row)
-    few, many, crowded = crowd or (0.0, 1.0, busy)
-    growth = (crowded["workers"] / busy["workers"] - 1) / (many - few)
+    few, many, crowded = crowd or (1.0, 2.0, one)
+    growth = (crowded["workers"] - one["workers"]) / busy["workers"] / math.log2(many)
     return Prices(*(1e-6 * price for price in found), ranks=few, crowding=max(0.0, growth))
 
 

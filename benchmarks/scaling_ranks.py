@@ -1,4 +1,4 @@
-"""One rank of a training without end whose workers only exchange, and what such a training achieves in a turn.
+"""One rank of a training without end whose workers only exchange, and what such a training achieves in a round.
 
 The gradient of `exchange.Vector` needs no computation. The master applies all updates, as it does for workers on other
 hosts (`--transport shm`).
@@ -10,7 +10,6 @@ import argparse
 import json
 import os
 import sys
-import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,7 +18,7 @@ from typing import Any
 import numpy as np
 from cores import idle, spent
 from exchange import Builder
-from turns import Command, Contender, Counter
+from turns import SHORT, Command, Contender, Counter
 
 from nnlo import Algo, Data, MPIManager
 from nnlo.topology import Topology
@@ -67,22 +66,37 @@ class Batches(Data):
             yield np.zeros((1, 1), np.float32), np.zeros((1, 1), np.float32)
 
 
-def turn(contender: Contender, workers: int, setting: Setting, seconds: float) -> dict[str, float]:
-    """Let it train for this long; returns batches/s, and the core time per update in microseconds by kind of rank.
+class Tally:
+    """What a training achieves in the short turns of one round, and the core time that it takes."""
 
-    rows: how many updates a master in between sends as one message. others: the cores that other processes used.
-    """
-    topology, pids = Topology.of(workers + setting.masters, setting.masters), contender.pids()
-    before, batches, nowhere, began = [spent(pid) for pid in pids], contender.samples(), idle(), time.perf_counter()
-    rate = contender.turn(seconds)
-    took, free = 1e3 * (time.perf_counter() - began), idle() - nowhere
-    used = np.subtract([spent(pid) for pid in pids], before)
-    updates = (contender.samples() - batches) / setting.sync_every
-    relays = [node.rank for node in topology.nodes if node.rank and not node.worker]
-    kinds = {"master": used[0], "relays": used[relays].sum(), "workers": used[list(topology.leads)].sum()}
-    rows = workers / len(relays) if relays and "synchronous" in setting.options else 1.0
-    others = (os.cpu_count() or 1) - (free + used.sum()) / took
-    return {"rate": rate, **{name: 1e3 * ms / updates for name, ms in kinds.items()}, "rows": rows, "others": others}
+    def __init__(self, contender: Contender, workers: int, setting: Setting) -> None:
+        self._contender, self._workers, self._setting = contender, workers, setting
+        self._before, self._batches = self._spent(), contender.samples()
+        self._seconds = self._idle = 0.0
+
+    def _spent(self) -> np.ndarray:
+        return np.array([spent(pid) for pid in self._contender.pids()])
+
+    def turn(self) -> None:
+        nowhere = idle()
+        self._seconds += self._contender.run(SHORT)
+        self._idle += idle() - nowhere
+
+    def figures(self) -> dict[str, float]:
+        """The batches/s, and the core time per update in microseconds by kind of rank.
+
+        rows: how many updates a master in between sends as one message. others: the cores that other processes used.
+        """
+        setting, used, batches = self._setting, self._spent() - self._before, self._contender.samples() - self._batches
+        topology = Topology.of(self._workers + setting.masters, setting.masters)
+        relays = [node.rank for node in topology.nodes if node.rank and not node.worker]
+        kinds = {"master": used[0], "relays": used[relays].sum(), "workers": used[list(topology.leads)].sum()}
+        return {
+            "rate": batches / self._seconds,
+            **{name: 1e3 * ms * setting.sync_every / batches for name, ms in kinds.items()},
+            "rows": self._workers / len(relays) if relays and "synchronous" in setting.options else 1.0,
+            "others": (os.cpu_count() or 1) - (self._idle + used.sum()) / (1e3 * self._seconds),
+        }
 
 
 def main() -> None:

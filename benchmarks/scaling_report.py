@@ -35,7 +35,7 @@ def table(head: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
 def priced(prices: Mapping[str, float]) -> str:
     ranks, growth = prices["ranks"], prices["crowding"]
     times = {name.replace("_", " "): p for name, p in prices.items() if name not in ("ranks", "crowding")}
-    more = f"a worker's, for each rank per core beyond {ranks:g}"
+    more = f"a worker's, for twice the {ranks:g} ranks per core"
     return table(
         ["a core's time for", "us"],
         [*([name, f"{1e6 * p:,.0f}"] for name, p in times.items()), [more, f"{100 * growth:+.0f} %"]],

@@ -36,14 +36,14 @@ def test_prices_are_what_was_spent(parts: dict[str, Any]) -> None:
     found = prices_of(spent(600), busy, spent(700 + 7 * 400), relayed)
     each = {name: pytest.approx(1e-6 * value) for name, value in vars(prices_of(spent(600))).items()}
     assert each.keys() == vars(found).keys()
-    crowded = prices_of(spent(600), busy, crowd=(2.5, 6.5, spent(700 * 1.5, 250)))
-    assert crowded.among(1.0) == crowded
-    assert crowded.among(4.5).exchange == pytest.approx(1.25 * crowded.exchange)
+    crowded = prices_of(spent(600), busy, crowd=(2.0, 8.0, spent(900, 250)))
+    whole = [sum(vars(crowded.among(ranks))[name] for name in ("batch", "exchange")) for ranks in (0.5, 1, 2, 4, 8)]
+    assert whole == pytest.approx([600e-6, 600e-6, 700e-6, 800e-6, 900e-6])
     assert vars(found) == {
         name: pytest.approx(1e-6 * value)
         for name, value in {
             "batch": 400, "exchange": 300, "master": 250, "wake": 100,
-            "head": 200, "row": 100, "relay": 450 - 550 / 3, "relay_row": 550 / 3, "ranks": 0, "crowding": 0,
+            "head": 200, "row": 100, "relay": 450 - 550 / 3, "relay_row": 550 / 3, "ranks": 1e6, "crowding": 0,
         }.items()
     }  # fmt: skip
 
@@ -62,15 +62,18 @@ class Idling:
     def samples(self) -> int:
         return self.done
 
-    def turn(self, seconds: float) -> float:
-        self.done += 800
-        return 400.0
+    def run(self, seconds: float) -> float:
+        self.done += 400
+        return 1.0
 
 
 def test_core_times_are_told_by_the_update(parts: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     ranks = parts["scaling_ranks"]
     setting = ranks.Setting(options={"sync_every": 8, "synchronous": True}, masters=2)
-    found = ranks.turn(Idling(monkeypatch, ranks), 4, setting, 1.0)
+    tally = ranks.Tally(Idling(monkeypatch, ranks), 4, setting)
+    tally.turn()
+    tally.turn()
+    found = tally.figures()
     found.pop("others")
     assert found == {"rate": 400, "master": 16_000, "relays": 160_000, "workers": 6_400_000, "rows": 4}
 
