@@ -200,8 +200,9 @@ def fill_zeros(levels: Tensor, zero: str, stream: tuple[int, int, int]) -> None:
         for (part,) in blocks(levels):
             part.add_(torch.eq(part, 0, out=torch.empty_like(part)))
         return
-    zeros = [np.flatnonzero(torch.eq(part, 0).numpy()) for (part,) in blocks(levels)]
-    coins = np.random.default_rng(stream).integers(0, 2, sum(map(len, zeros)), dtype=np.int8)
-    signs = torch.split(torch.from_numpy(2 * coins - 1), [len(places) for places in zeros])
-    for (part,), places, own in zip(blocks(levels), zeros, signs, strict=True):
-        part[torch.from_numpy(places)] = own.to(part.dtype)
+    zeros = len(levels) - np.count_nonzero(levels.numpy())
+    signs = 2 * np.random.default_rng(stream).integers(0, 2, zeros, dtype=np.int8) - 1
+    for (part,) in blocks(levels):
+        numbers = part.numpy()
+        places = np.flatnonzero(numbers == 0)
+        numbers[places], signs = signs[: len(places)], signs[len(places) :]

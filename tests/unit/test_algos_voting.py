@@ -6,6 +6,7 @@ import copy
 import io
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from torch import Tensor
@@ -13,6 +14,7 @@ from torch import Tensor
 from nnlo.algos.sign import Sign, SignOptions
 from nnlo.algos.vote import BinnedVote, BinnedVoteOptions
 from nnlo.algos.voting import Voting, fill_zeros, rounded_mean
+from nnlo.blocks import BLOCK
 from nnlo.compress.levels import whole_type
 from nnlo.optim import OptimizerSpec
 from tests.voting import Workers
@@ -158,6 +160,14 @@ def test_every_worker_step_and_seed_has_coins_of_its_own() -> None:
     for i, one in enumerate(streams):
         for other in streams[:i]:
             assert abs((one * other).mean().item()) < 0.05
+
+
+def test_each_zero_of_a_long_vector_gets_the_next_coin() -> None:
+    levels = torch.tensor([3, 0, 0, -2, 0] * BLOCK, dtype=torch.int8)
+    expected = levels.numpy().copy()
+    expected[expected == 0] = 2 * np.random.default_rng((0, 1, 2)).integers(0, 2, 3 * BLOCK, dtype=np.int8) - 1
+    fill_zeros(levels, "random", (0, 1, 2))
+    assert np.array_equal(levels.numpy(), expected)
 
 
 def test_other_levels_than_zero_stay() -> None:
