@@ -86,7 +86,7 @@ def candidates(values: Values, bound: float, k: int) -> Indices:
     for start in range(0, len(values), BLOCK):
         magnitudes = np.abs(values[start : start + BLOCK])
         taken = np.flatnonzero(~(magnitudes < bound if ties < k else magnitudes <= bound))  # takes nan as well
-        ties += np.count_nonzero(magnitudes[taken] == bound)
+        ties += int(np.count_nonzero(magnitudes[taken] == bound))
         found.append(start + taken)
     return np.concatenate(found)
 
@@ -95,6 +95,6 @@ def largest(magnitudes: Values, k: int) -> Indices:
     """The rising indices of the `k` largest; of equal ones the first."""
     least = np.sort(magnitudes)[-k]
     found = np.flatnonzero(~(magnitudes < least))
-    above = magnitudes[found] > least
+    above: NDArray[np.bool_] = magnitudes[found] > least
     above[np.flatnonzero(~above)[: k - np.count_nonzero(above)]] = True
     return found[above]
