@@ -69,6 +69,7 @@ def draw(everything: Everything, path: Path) -> None:
             panel = figure.add_subplot(1, len(everything), place)
             draw_part(panel, FIGURES[part][0], by_rate)
             panel.set_title(HEADINGS[part])
+        figure.legend(*panel.get_legend_handles_labels(), loc="upper right", ncols=len(by_rate))
         head_lines(
             figure, "A master and two workers on three hosts", "Medians, and lines from the lowest to the highest"
         )
@@ -90,7 +91,6 @@ def draw_part(panel: Axes, key: str, by_rate: Mapping[str, Found]) -> None:
     panel.xaxis.set_minor_formatter("")
     panel.set_xlabel("seconds")
     panel.margins(x=0.12)
-    panel.legend(loc="best")
 
 
 def draw_point(panel: Axes, place: int, color: str, values: Sequence[float], above: bool) -> None:
