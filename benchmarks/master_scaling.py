@@ -7,8 +7,8 @@ It first measures real ranks (`scaling_ranks.py`), which take turns: one master 
 From the core time that 1, 4 and 12 workers and their master need, and a master in between with 1 and with 4 workers,
 the virtual clock forecasts the other runs on the cores that other processes left free (`scaling_forecast.py`); the
 forecast should be within 15 % of the measurement. It then forecasts runs for which this machine has too few cores: each
-rank has a core of its own, on hosts with `--cores` that are joined by a network. The rounds take ten minutes, and so
-does the forecast for 4,096 ranks; `--ranks 256` takes a few minutes.
+rank has a core of its own, on hosts with `--cores` that are joined by a network. The rounds take ten minutes, and the
+forecast for 4,096 ranks up to twenty; `--ranks 256` takes a few minutes.
 """
 
 from __future__ import annotations

@@ -90,7 +90,7 @@ def draw_tried(panel: Axes, everything: Mapping[str, Any]) -> None:
     limit = 1 / everything["prices"]["master"]
     panel.axhline(limit, color="0.5", linewidth=1, linestyle=":", label=f"a busy master: {limit:,.0f}")
     panel.set_ylim(0, 1.1 * limit)
-    finish(panel, "workers", "One master, workers that only exchange", legend="lower right")
+    finish(panel, "workers", "One master, workers that only exchange", legend="center right")
 
 
 def draw_lines(panel: Axes, rows: Rows, by: str, title: str) -> None:
