@@ -93,7 +93,7 @@ def candidates(values: Values, bound: float, k: int) -> Indices:
 
 def largest(magnitudes: Values, k: int) -> Indices:
     """The rising indices of the `k` largest; of equal ones the first."""
-    least = np.sort(magnitudes)[-k]
+    least = np.sort(magnitudes)[-k]  # not by partition, which is slow if many are equal
     found = np.flatnonzero(~(magnitudes < least))
     above: NDArray[np.bool_] = magnitudes[found] > least
     above[np.flatnonzero(~above)[: k - np.count_nonzero(above)]] = True

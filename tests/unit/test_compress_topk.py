@@ -60,6 +60,13 @@ def test_few_elements_are_sorted(shape: str, most: int) -> None:
     assert 2_000 <= len(candidates(values, estimate(values, 2_000), 2_000)) <= most
 
 
+@pytest.mark.parametrize("every", [1, 2, 1000])
+def test_nan_does_not_change_the_number_of_indices(every: int) -> None:
+    vector = torch.where(PLACES % every == 0, torch.nan, PLACES.float())
+    chosen = codec_of("topk:ratio=0.01", layout_of([(LONG,)])).chosen(vector)
+    assert len(chosen) == len(chosen.unique()) == round(0.01 * LONG)
+
+
 def test_over_all_tensors_together() -> None:
     vector = torch.tensor([1.0, 2.0, 3.0, 4.0, 50.0, 60.0, 70.0, 80.0])
     found = through(codec_of("topk:ratio=0.5", layout_of([(2, 2), (4,)])), vector)

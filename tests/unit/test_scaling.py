@@ -39,11 +39,13 @@ def test_prices_are_what_was_spent(parts: dict[str, Any]) -> None:
     crowded = prices_of(spent(600), busy, crowd=(2.0, 8.0, spent(900, 250)))
     whole = [sum(vars(crowded.among(ranks))[name] for name in ("batch", "exchange")) for ranks in (0.5, 1, 2, 4, 8)]
     assert whole == pytest.approx([600e-6, 600e-6, 700e-6, 800e-6, 900e-6])
-    assert vars(found) == {
+    costs = dict(vars(found))
+    assert (costs.pop("ranks"), costs.pop("crowding")) == (1, 0)
+    assert costs == {
         name: pytest.approx(1e-6 * value)
         for name, value in {
             "batch": 400, "exchange": 300, "master": 250, "wake": 100,
-            "head": 200, "row": 100, "relay": 450 - 550 / 3, "relay_row": 550 / 3, "ranks": 1e6, "crowding": 0,
+            "head": 200, "row": 100, "relay": 450 - 550 / 3, "relay_row": 550 / 3,
         }.items()
     }  # fmt: skip
 
