@@ -1,6 +1,6 @@
 """Writes format1/. It was run with commit e32334c, and only that commit may write these files:
 
-    python -m tests.released.make_format1 checkpoints records
+    python -m tests.released.make_format1 [data] [checkpoints] [records] [folders]
 
 A later format gets a folder and a script of its own.
 """
@@ -21,11 +21,23 @@ import torch
 
 import nnlo
 from nnlo.errors import Preempted
-from tests.released import trainings
+from tests.released import commands, trainings
 from tests.released.trainings import FORMAT1
 
 RELEASE = "e32334c"
 ABSOLUTE_PATH = re.compile(rb"""(^|[\s"'=])/[\w.-]{2,}/[\w.-]{2,}""")
+#: Appended to the model file: a rank preempts the job at its Nth training batch, and waits until that is noticed.
+PREEMPTION = """
+import itertools, os, signal, time
+_batches = vars(itertools).setdefault("batches", itertools.count(1))  # a search loads this file for each trial
+_forward = Regression.forward
+def _preempting(self, features):
+    if self.training and next(_batches) == {batch}:
+        os.kill(os.getpid(), signal.SIGUSR1)
+        time.sleep(0.5)
+    return _forward(self, features)
+Regression.forward = _preempting
+"""
 
 
 def check_release():
@@ -44,14 +56,18 @@ def scratch_folder(wide=False):
 
 
 def read_portable(path):
+    """The content of a file. Two kinds of files name the folder that a job ran in: that becomes a relative path."""
     content = Path(path).read_bytes()
+    if Path(path).name in ("status.json", "best_command.sh"):
+        content = content.replace(bytes(Path.cwd()), b".")
     if found := ABSOLUTE_PATH.search(content):
         sys.exit(f"{path} holds an absolute path: {found[0]}")
     return content
 
 
 def read_folder(folder, name):
-    paths = sorted(path for path in Path(folder).rglob("*") if path.is_file())
+    """The files by their paths below `name`, without the plots, which are large and which nothing reads."""
+    paths = sorted(path for path in Path(folder).rglob("*") if path.is_file() and path.suffix != ".png")
     return {f"{name}/{path.relative_to(folder)}": read_portable(path) for path in paths}
 
 
@@ -111,7 +127,36 @@ def make_records():
     store_expected("records", results)
 
 
-PARTS = {"data": make_data, "checkpoints": make_checkpoints, "records": make_records}
+def launch_preempted(command, arguments, batch):
+    model = Path("linear.py")
+    source = model.read_text()
+    model.write_text(source + PREEMPTION.format(batch=batch))
+    commands.launch(command, arguments, exit_code=Preempted.exit_code)
+    model.write_text(source)
+
+
+def make_folders():
+    with scratch_folder():
+        launch_preempted("TrainingDriver", commands.TRAINING, batch=17)
+        launch_preempted("OptimizationDriver", commands.SEARCH, batch=105)
+        commands.call("ExperimentDriver", f"{commands.EXPERIMENT} --only asynchronous,gossip")
+        files = {}
+        for folder in ("run", "search", "experiments"):
+            files |= read_folder(folder, folder)
+        store_archive("folders", files)
+        commands.launch("TrainingDriver", commands.TRAINING)
+        commands.launch("OptimizationDriver", commands.SEARCH)
+        commands.call("ExperimentDriver", commands.EXPERIMENT)
+        store(commands.HISTORY, "history.json")
+        results = {
+            "training": commands.training_result(),
+            "search": commands.search_result(),
+            "experiment": commands.experiment_result(),
+        }
+    store_expected("commands", results)
+
+
+PARTS = {"data": make_data, "checkpoints": make_checkpoints, "records": make_records, "folders": make_folders}
 
 if __name__ == "__main__":
     check_release()
