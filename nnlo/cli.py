@@ -24,6 +24,7 @@ from nnlo.errors import MpiFault, NnloError, OptionsError
 from nnlo.launcher import launched_rank
 from nnlo.logs import LOG, note_error
 from nnlo.options import Options, checked, fields_of, flag_of, hints_of, parse_value, plain_type
+from nnlo.released_flags import RELEASED_FLAGS
 from nnlo.yaml_numbers import NumberLoader
 
 EPILOG = (
@@ -130,12 +131,18 @@ class Command:
         return [flag for action in self.parser._actions for flag in action.option_strings if flag.startswith("--")]
 
     def _whole(self, word: str) -> str:
-        """Complete a shortened flag: `--train_d=a_b` becomes `--train-data=a_b`. Other words are unchanged."""
+        """Complete a shortened flag: `--train_d=a_b` becomes `--train-data=a_b`. Other words are unchanged.
+
+        A prefix of exactly one released flag means that flag, whichever flags were added since.
+        """
         if not word.startswith("--") or word == "--":
             return word
         name, sign, value = word.partition("=")
         name, flags = name.replace("_", "-"), self._flags()
         fits = [name] if name in flags else [flag for flag in flags if flag.startswith(name)]
+        released = [flag for flag in fits if flag in RELEASED_FLAGS.get(self.parser.prog, ())]
+        if len(released) == 1:
+            fits = released
         if len(fits) > 1:
             raise OptionsError(f"{name} is short for several options: choose one of {', '.join(fits)}")
         if not fits:

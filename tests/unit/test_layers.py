@@ -21,7 +21,7 @@ LAYERS = (
     ("manager",),
     ("optimize", "experiments"),
     ("console",),
-    ("cli", "doctor"),
+    ("released_flags", "cli", "doctor"),
     ("main", "__main__", "manual", "excepthook", "drivers", "models"),
 )
 """The parts of nnlo, lowest first: a part imports from its own layer and from those before it."""

@@ -1,0 +1,46 @@
+"""The flags of the first release, which keep their abbreviations when other flags are added.
+
+A prefix is looked up among these flags first. Do not add a new flag here: it would make a prefix ambiguous that
+users' scripts rely on.
+"""
+
+_GENERAL = "help version config"
+_TRAINING = """
+    model model-params loss metrics data train-data val-data features-name labels-name batch shuffle-buffer
+    train-split data-split classes preload-data cache-data copy-command check-data no-check-data epochs rounds
+    validate-every early-stopping target-metric amp model-accuracy no-model-accuracy worker-accuracy
+    no-worker-accuracy max-bad-updates seed mode wait transport optimizer lr learning-rate momentum weight-decay
+    clip-norm clip-value optimizer-params fused no-fused schedule schedule-params warmup sync-every synchronous
+    no-synchronous graph graph-p graph-attempts graph-seed graph-file graph-count pairwise no-pairwise compress
+    error-feedback no-error-feedback worker-optimizer worker-optimizer-params exchange rand-zero no-rand-zero
+    bucket-mib choco-gamma rho rho-scale primal-steps persistent-optimizer no-persistent-optimizer local-lr staleness
+    max-staleness compress-down delay-compensation pipeline no-pipeline hogwild no-hogwild backup-workers dsgd-order
+    dsgd-mu init-grads no-init-grads elastic-force elastic-lr elastic-momentum elastic-order gem-lr gem-momentum
+    gem-kappa gem-clip gem-variant outer-lr outer-momentum nesterov-outer no-nesterov-outer post-local-from
+    vote-momentum zero num-bits binning decay-min decay-max count-usages no-count-usages n-masters n-processes
+    team-backend device max-gpus master-gpu no-master-gpu on-worker-loss stall-timeout on-bad-file min-workers
+    checkpoint checkpoint-interval checkpoint-every keep keep-best restore output trial-name overwrite no-overwrite
+    dry-run no-dry-run save-model no-save-model report no-report log-file log-level verbose no-verbose backend
+    thread-validation no-thread-validation
+"""
+_BY_COMMAND = {
+    "TrainingDriver": f"""
+        {_TRAINING} weights evaluate export record replay timeline no-timeline monitor csv no-csv jsonl no-jsonl
+        tensorboard save-best log-lr no-log-lr callback
+    """,
+    "OptimizationDriver": f"""
+        {_TRAINING} block-size num-iterations hyper-opt search-space figure-of-merit n-fold fold-by target-objective
+        pruner timeout max-failures random-state ga-populations grid-points optuna-sampler opt-restore no-opt-restore
+        example
+    """,
+    "ExperimentDriver": "virtual no-virtual folder only processes verbose no-verbose",
+    "GetData": "dest source train-pieces test-pieces overwrite no-overwrite",
+    "PlotHistory": "output report metric x labels overwrite no-overwrite",
+    "PlotResults": "metric x only output overwrite no-overwrite",
+    "nnlo doctor": "data output timeout json no-json",
+}
+
+#: The flags of each command, with their leading dashes.
+RELEASED_FLAGS = {
+    command: frozenset(f"--{name}" for name in f"{_GENERAL} {names}".split()) for command, names in _BY_COMMAND.items()
+}
