@@ -17,15 +17,14 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
-import yaml
-
 from nnlo.console import make_lasting
 from nnlo.errors import MpiFault, NnloError, OptionsError
 from nnlo.launcher import launched_rank
 from nnlo.logs import LOG, note_error
-from nnlo.options import Options, checked, fields_of, flag_of, hints_of, parse_value, plain_type
+from nnlo.options import Options, checked, fields_of, flag_of, hints_of, plain_type, unique_dict
 from nnlo.released_flags import RELEASED_FLAGS
-from nnlo.yaml_numbers import NumberLoader
+from nnlo.text_files import TextError, expand_path
+from nnlo.yaml_files import convert_option, read_yaml
 
 EPILOG = (
     "Names can be written with - or _, and shortened if they remain unambiguous. --no-NAME turns a switch off. If an "
@@ -125,7 +124,7 @@ class Command:
             if value == [] and not self._fields[name][0].metadata["positional"]:
                 given[name] = "--"  # argparse drops this word, even as a value: --trial-name=--
         flags = self.checked(given)
-        return flags if config is None else {**self._read_config(Path(config)), **flags}
+        return flags if config is None else {**self._read_config(Path(expand_path(str(config)))), **flags}
 
     def _flags(self) -> list[str]:
         return [flag for action in self.parser._actions for flag in action.option_strings if flag.startswith("--")]
@@ -167,25 +166,21 @@ class Command:
         if name not in self._fields:
             raise OptionsError(f"unknown option '{name}'{self._hint(name, list(self._fields))}")
         field, hint = self._fields[name]
-        return checked(field, hint, parse_value(name, value, hint) if isinstance(value, str) else value)
+        return checked(field, hint, convert_option(name, value, hint, field.metadata["several"]))
 
     def _read_config(self, path: Path) -> dict[str, Any]:
         try:
-            text = path.read_text(encoding="utf-8")
-            root, content = yaml.compose(text, NumberLoader), yaml.load(text, NumberLoader)
-        except (OSError, UnicodeDecodeError, yaml.YAMLError) as error:
-            raise OptionsError(f"--config {path}: {reason(error)}: give a YAML file of options") from None
-        if content is None:
-            return {}
-        if not isinstance(content, dict):
-            raise OptionsError(f"--config {path}: expected lines of the form 'option: value', not one {kind(content)}")
-        assert isinstance(root, yaml.MappingNode)
-        keys = [key.value for key, _ in root.value]
-        names = [self._also.get(name, name) for name in (str(key).replace("-", "_") for key in keys)]
-        if twice := [name for name in names if names.count(name) > 1]:
-            raise OptionsError(f"--config {path}: '{twice[0]}' comes twice: drop one")
-        values = {str(key).replace("-", "_"): value for key, value in content.items()}
-        return self.checked(values, f"--config {path}")
+            content, _ = read_yaml(path)
+            if content is None:
+                return {}
+            if not isinstance(content, dict):
+                raise OptionsError(f"expected lines of the form 'option: value', not one {kind(content)}")
+            pairs = [(key.replace("-", "_"), value) for key, value in content.items()]
+            return self.checked(unique_dict([(self._also.get(name, name), value) for name, value in pairs]))
+        except TextError as error:
+            raise OptionsError(f"--config {path}: {error.describe('give a YAML file of options')}") from None
+        except OptionsError as error:
+            raise OptionsError(f"--config {path}: {error}") from None
 
 
 def positionals(sections: Sequence[type[Options]]) -> list[str]:
@@ -220,7 +215,8 @@ def add_argument(group: Any, field: dataclasses.Field[Any], hint: Any) -> None:
         group.add_argument(field.name, nargs=several, metavar=metavar_of(field), help=escaped(text))
     else:
         flags = [flag_of(name) for name in (field.name, field.metadata["also"]) if name]
-        group.add_argument(*flags, dest=field.name, metavar=metavar_of(field), help=escaped(text))
+        nargs = "+" if field.metadata["several"] else None
+        group.add_argument(*flags, dest=field.name, nargs=nargs, metavar=metavar_of(field), help=escaped(text))
 
 
 def default_of(field: dataclasses.Field[Any]) -> Any:
@@ -252,17 +248,6 @@ def shown(default: Any) -> str:
 def kind(content: Any) -> str:
     """Describe the content of a YAML file in an error message."""
     return "list" if isinstance(content, list) else f"value {str(content)[:40]!r}"
-
-
-def reason(error: Exception) -> str:
-    """Why a text file cannot be read or parsed, on one line."""
-    if isinstance(error, UnicodeDecodeError):
-        return "not a text file"
-    if isinstance(error, yaml.MarkedYAMLError) and error.problem_mark is not None:
-        mark = error.problem_mark
-        return f"line {mark.line + 1}, column {mark.column + 1}: {error.problem or error.context}"
-    said = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
-    return " ".join(said.split())[:500]
 
 
 def run(prog: str, main: Callable[[], int | None]) -> NoReturn:

@@ -18,7 +18,7 @@ import os
 import re
 import types
 import typing
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol, Self, TypeVar
@@ -27,6 +27,10 @@ import numpy as np
 
 from nnlo.errors import OptionsError
 from nnlo.registry import nearest
+from nnlo.text_files import expand_path
+
+#: The limit of nested lists and mappings in what users type.
+MAX_DEPTH = 50
 
 
 class Names(Protocol):
@@ -52,12 +56,14 @@ def option(
     positional: bool = False,
     flag: bool = True,
     also: str | None = None,
+    several: bool = False,
 ) -> Any:
     """Declare one field of an `Options` class: its default, its help text and its limits.
 
     `choices` is a function, so that plug-ins registered later are offered too; its result may accept more names than it
     lists (aliases). A `positional` option has no flag; if it is a tuple, it takes any number of words. With
-    `flag=False` the field is internal: it has no flag and is not recorded. `also` is a second name for it.
+    `flag=False` the field is internal: it has no flag and is not recorded. `also` is a second name for it. A path with
+    `several=True` takes several words, as a shell makes of a glob; its value is what `join_paths` makes of them.
     """
     metadata = {
         "help": help,
@@ -70,6 +76,7 @@ def option(
         "positional": positional,
         "flag": flag,
         "also": also,
+        "several": several,
     }
     if isinstance(default, (dict, list)):
         return dataclasses.field(default_factory=lambda: type(default)(default), metadata=metadata)
@@ -175,6 +182,27 @@ def expanded(path: str | Path) -> Path:
     return Path(os.path.expanduser(path))
 
 
+def join_paths(paths: Sequence[Path]) -> Path:
+    """Join paths with commas into one value, which can be recorded and typed again.
+
+    Args:
+        paths: At least one path. A comma or $ within a name is written as the glob `[,]` or `[$]`.
+
+    Returns:
+        The only path, or all of them in sorted order: that of a shell depends on the locale.
+    """
+    if len(paths) == 1:
+        return paths[0]
+    names = sorted(map(str, paths))
+    escaped = (re.sub(r"[,$*?\[]", r"[\g<0>]", name) if "," in name or "$" in name else name for name in names)
+    return Path(",".join(escaped))
+
+
+def split_paths(text: str) -> list[str]:
+    """Return the paths and globs that `join_paths` has joined into `text`."""
+    return [part for part in re.split(r"(?<!\[),|,(?!\])", text) if part]
+
+
 def plain_type(hint: Any) -> tuple[type, bool]:
     """The class behind a hint, and whether None is allowed: `int | None` gives `(int, True)`."""
     optional = typing.get_origin(hint) in (typing.Union, types.UnionType)
@@ -245,26 +273,57 @@ def parse_params(text: str) -> dict[str, Any]:
     """Parse `"momentum=0.9,nesterov=true"` or a JSON object into a dictionary. Raises OptionsError."""
     if text.lstrip().startswith("{"):
         try:
-            return dict(json.loads(text))
+            return dict(_parse_json(text))
         except ValueError as error:
             raise OptionsError(f"not a JSON object: {text!r} ({error})") from None
     pairs = [word.partition("=") for word in split_words(text)]
     if any(not key.strip() or not sign for key, sign, _ in pairs):
         raise OptionsError(f"expected key=value,key=value or a JSON object, not {text!r}")
-    return {key.strip().replace("-", "_"): literal(value.strip()) for key, _, value in pairs}
+    return unique_dict([(key.strip().replace("-", "_"), literal(value.strip())) for key, _, value in pairs])
 
 
-#: Numbers such as .5 and 1., which are common but not valid JSON.
-BARE_POINT = re.compile(r"[+-]?(\d+\.|\.\d+)([eE][+-]?\d+)?")
+def unique_dict(pairs: Sequence[tuple[Any, Any]]) -> dict[Any, Any]:
+    """Return the dictionary of these (key, value) pairs. Raises OptionsError if a key comes twice."""
+    found = {}
+    for key, value in pairs:
+        if key in found:
+            raise OptionsError(f"{key!r} comes twice: drop one")
+        found[key] = value
+    return found
+
+
+def _parse_json(text: str) -> Any:
+    """Raises ValueError if `text` is not JSON, and OptionsError for a key that comes twice and for deep nesting."""
+    too_deep = OptionsError(f"nested deeper than the limit of {MAX_DEPTH} levels: nest less")
+    try:
+        content = json.loads(text, object_pairs_hook=unique_dict)
+    except RecursionError:
+        raise too_deep from None
+    level = [content]
+    for _ in range(MAX_DEPTH + 1):
+        inner = (one.values() if isinstance(one, dict) else one for one in level if isinstance(one, (dict, list)))
+        level = [item for items in inner for item in items]
+        if not level:
+            return content
+    raise too_deep
+
+
+#: Numbers such as .5, 1., +2 and 10_000, which are common but not valid JSON. 007 is not among them: it may be a name.
+_DECIMAL = re.compile(r"[+-]?((\d+\.|(0|[1-9]\d*)\.\d+|\.\d+)([eE][+-]?\d+)?|(0|[1-9]\d*)[eE][+-]?\d+)")
+_INTEGER = re.compile(r"[+-]?[1-9]\d{0,2}(_\d{3}){1,6}|\+[1-9]\d{0,20}")
+#: A Python file, as in --model net.py and --callback hooks.py:Printer.
+_PYTHON_FILE = re.compile(r".*\.py(:[\w.]+)?")
 
 
 def literal(text: str) -> Any:
     """The JSON value, number or Python constant that `text` spells, else the text itself."""
     words = {"True": True, "False": False, "None": None}
     try:
-        return words[text] if text in words else json.loads(text)
+        return words[text] if text in words else _parse_json(text)
     except ValueError:
-        return float(text) if BARE_POINT.fullmatch(text) else text
+        if _INTEGER.fullmatch(text):
+            return int(text)
+        return float(text) if _DECIMAL.fullmatch(text) else text
 
 
 def parse_value(name: str, text: str, hint: Any) -> Any:
@@ -276,7 +335,9 @@ def parse_value(name: str, text: str, hint: Any) -> Any:
         if kind is dict:
             return parse_params(text)
         if kind is tuple:
-            return tuple(split_words(text))
+            return tuple(expand_path(word) if _PYTHON_FILE.fullmatch(word) else word for word in split_words(text))
+        if kind is Path or _PYTHON_FILE.fullmatch(text):
+            text = expand_path(text)
         return kind(text) if kind in (int, float, Path) else text
     except ValueError:
         raise OptionsError(f"{flag_of(name)} must be {wanted(kind)}, not {text!r}") from None

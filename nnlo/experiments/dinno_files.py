@@ -10,7 +10,9 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from nnlo.errors import OptionsError
 from nnlo.experiments.document import Document, Place
+from nnlo.yaml_files import convert_untyped
 
 PROBLEMS = "problem_configs"
 PASSED_OVER = ("data_dir", "use_cuda", "val_batch_size", "profile")
@@ -91,6 +93,13 @@ class Translation:
             else:
                 yield str(name), value, (*place, str(name))
 
+    def untyped(self, place: Place, value: Any) -> Any:
+        """The meaning of a value that is used here, and not passed on to an option. Raises OptionsError."""
+        try:
+            return convert_untyped(value)
+        except OptionsError as error:
+            self.document.fail(place, str(error))
+
     def one_of(self, place: Place, value: Any, known: Mapping[str, Any] | tuple[str, ...]) -> Any:
         """The translation of `value`, or `value` itself if `known` is a tuple. Raises OptionsError if it is unknown."""
         if not isinstance(value, str) or value not in known:
@@ -146,7 +155,7 @@ class Translation:
         wanted, found = False, {}
         for name, value in self.mapping(place).items():
             if name == "train_solo":
-                wanted = bool(value)
+                wanted = bool(self.untyped((*place, name), value))
             elif name in ALONE:
                 found[ALONE[name]] = value
             elif name not in (*PASSED_OVER, "verbose"):
@@ -169,7 +178,7 @@ class Translation:
             elif name == "evaluate_frequency":
                 self.frequency(inner, value)
             elif name == "verbose_evals":
-                self.common["verbose"] = self.common.get("verbose", False) or bool(value)
+                self.common["verbose"] = self.common.get("verbose", False) or bool(self.untyped(inner, value))
             elif name == "optimizer_config":
                 run |= self.optimizer(number, inner)
             else:
@@ -208,7 +217,8 @@ class Translation:
         kind = self.one_of((*place, "lr_decay_type"), given.get("lr_decay_type", "constant"), DECAYS)
         if kind == "constant":
             return {}
-        start, finish = rate(given.get("primal_lr_start")), rate(given.get("primal_lr_finish"))
+        start = rate(self.untyped(place, given.get("primal_lr_start")))
+        finish = rate(self.untyped(place, given.get("primal_lr_finish")))
         if start is None or finish is None:
             where = (*place, "lr_decay_type")
             self.document.fail(where, f"lr_decay_type: {kind} needs a primal_lr_start and a primal_lr_finish above 0")

@@ -3,55 +3,42 @@
 from __future__ import annotations
 
 import copy
+import os
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
-import yaml
-
 from nnlo.errors import OptionsError
-from nnlo.yaml_numbers import NumberLoader
+from nnlo.text_files import TextError
+from nnlo.yaml_files import SPECIAL_WORDS, read_yaml
+from nnlo.yaml_files import Place as Place
 
-Place = tuple[str | int, ...]
-"""The keys and indices that lead to an entry, for example ("runs", 2, "lr")."""
+
+def _is_stored_by_first_release(path: Path) -> bool:
+    """Whether the first release wrote the file into the folder of an experiment, with texts such as None unquoted.
+
+    Its files begin with their first key, later ones with `---`.
+    """
+    if path.name == "experiment.yaml" and os.path.isfile(path.parent / "inputs.json"):
+        with suppress(OSError), path.open("rb") as file:
+            return file.readline(20) == b"experiment:\n"
+    return False
 
 
 class Document:
-    """A YAML file, with its `content` as plain lists and dictionaries.
+    """A YAML file, with its `content` as `read_yaml` returns it.
 
-    Raises OptionsError if the file cannot be read as YAML, or has a duplicate key.
+    Raises OptionsError if the file cannot be read as YAML, has a duplicate key or exceeds a limit.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._lines: dict[Place, int] = {}
-        self.content: Any
         try:
-            text = path.read_text(encoding="utf-8")
-            root, self.content = yaml.compose(text, NumberLoader), yaml.load(text, NumberLoader)
-        except yaml.MarkedYAMLError as error:
-            mark = error.problem_mark
-            where = f", line {mark.line + 1}" if mark else ""
-            raise OptionsError(f"{path}{where}: {error.problem or error.context}: give a YAML file") from None
-        except (OSError, UnicodeDecodeError, yaml.YAMLError) as error:
-            said = "not a text file" if isinstance(error, UnicodeDecodeError) else str(error).splitlines()[0]
-            raise OptionsError(f"{path}: cannot be read: {said}") from None
-        self._note(root, ())
-
-    def _note(self, node: yaml.Node | None, place: Place) -> None:
-        if node is None:
-            return
-        self._lines.setdefault(place, node.start_mark.line + 1)
-        if isinstance(node, yaml.MappingNode):
-            for key, value in node.value:
-                inner = (*place, str(key.value))
-                if inner in self._lines:
-                    self.fail(inner, f"'{key.value}' comes twice: drop one", key.start_mark.line + 1)
-                self._lines[inner] = key.start_mark.line + 1
-                self._note(value, inner)
-        elif isinstance(node, yaml.SequenceNode):
-            for number, value in enumerate(node.value):
-                self._note(value, (*place, number))
+            self.content, self._lines = read_yaml(path, SPECIAL_WORDS if _is_stored_by_first_release(path) else None)
+        except TextError as error:
+            where = f", line {error.line}" if error.line else ": cannot be read"
+            raise OptionsError(f"{path}{where}: {error}: {error.fix or 'give a YAML file'}") from None
 
     def saying(self, content: Any, places: Mapping[Place, Place]) -> Document:
         """A document with other content whose errors name lines of the same file.
@@ -74,6 +61,6 @@ class Document:
             known = known[:-1]
         return self._lines.get(known, 1)
 
-    def fail(self, place: Sequence[str | int], complaint: str, line: int | None = None) -> NoReturn:
+    def fail(self, place: Sequence[str | int], complaint: str) -> NoReturn:
         """Raises OptionsError with the file and the line of the entry, or of the nearest enclosing one."""
-        raise OptionsError(f"{self.path}, line {line or self._line(place)}: {complaint}")
+        raise OptionsError(f"{self.path}, line {self._line(place)}: {complaint}")

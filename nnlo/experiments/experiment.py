@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -13,7 +14,8 @@ from nnlo.errors import OptionsError
 from nnlo.experiments.baselines import baselines_of
 from nnlo.experiments.document import Document
 from nnlo.experiments.runs import Run, Trains, check_names, checked, entries, runs_of
-from nnlo.options import Options, fields_of, literal, option, plain
+from nnlo.options import Options, fields_of, hints_of, option, plain
+from nnlo.yaml_files import convert_option, is_null
 
 EVALUATE_ON, FIGURES = ("validation", "train"), ("together", "separate")
 EVERY = re.compile(r"[1-9]\d*( rounds?)?")
@@ -70,13 +72,13 @@ class Experiment:
         content = document.content
         if not isinstance(content, Mapping) or not {"experiment", "runs"} >= content.keys() or "runs" not in content:
             document.fail((), "expected 'experiment:' and 'runs:', and nothing else beside them")
-        given = content.get("experiment") or {}
+        given = {} if is_null(content.get("experiment")) else content["experiment"]
         if not isinstance(given, Mapping):
             document.fail(("experiment",), "expected lines of the form 'option: value'")
         own, common, others = divided(document, given, trains)
         options = made(document, ExperimentOptions, own)
         if options.name is None:
-            options = ExperimentOptions(**{**own, "name": document.path.stem})
+            options = replace(options, name=document.path.stem)
         runs = runs_of(document, content["runs"], common, trains)
         alone = alone_in(document, others.get("solo", {}), trains)
         references = baselines_of(document, runs, alone, trains) if options.solo else ()
@@ -117,8 +119,6 @@ def divided(
     for name, value, place in entries(document, given, ("experiment",)):
         if name == "solo" and isinstance(value, Mapping):
             own[name], others[name] = True, value
-        elif name == "evaluate_every" and isinstance(value, int):
-            own[name] = str(value)
         elif name in names:
             own[name] = value
         elif name == "costs":
@@ -131,14 +131,16 @@ def divided(
 def made(document: Document, section: type[ExperimentOptions], own: Mapping[str, Any]) -> ExperimentOptions:
     """Build the options; each is first checked by itself, so that an error can name its line."""
     lists = [one.name for one in fields_of(section) if one.default == ()]
+    converted = {}
     for name, value in own.items():
         if isinstance(value, list) and name not in lists:
             document.fail(("experiment", name), f"{name} is the same for all runs: give a single value, not a list")
         try:
-            section(**{name: value})
+            converted[name] = convert_option(name, value, hints_of(section)[name])
+            section(**{name: converted[name]})
         except OptionsError as error:
             document.fail(("experiment", name), str(error).removeprefix("--").replace("-", "_", 1))
-    return section(**own)
+    return section(**converted)
 
 
 def alone_in(document: Document, given: Mapping[str, Any], trains: Trains) -> dict[str, Any]:
@@ -157,12 +159,16 @@ def costs_in(document: Document, given: Any) -> Costs:
         document.fail(("experiment", "costs"), f"costs: expected settings such as {{compute: 1e-4}}, not {given!r}")
     found = {}
     for name, said in given.items():
-        place, value = ("experiment", "costs", str(name)), literal(said) if isinstance(said, str) else said
+        place = ("experiment", "costs", str(name))
         if name not in COSTS:
             document.fail(place, f"costs: unknown setting '{name}': it has {', '.join(COSTS)}")
-        if isinstance(value, bool) or not isinstance(value, (int, float)) or value < 0:
+        try:
+            value = math.inf if said == ".inf" else float(said)
+        except (TypeError, ValueError):
+            value = math.nan
+        if not value >= 0:
             document.fail(place, f"costs: {name} must be a number, at least 0, not {said!r}")
-        found[name] = float(value)
+        found[str(name)] = value
     if found.get("bandwidth") == 0:
         document.fail(("experiment", "costs", "bandwidth"), "costs: bandwidth must be above 0")
     return Costs(**found)

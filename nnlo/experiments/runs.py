@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -17,6 +19,10 @@ from nnlo.options import build, plain
 from nnlo.topology import Topology
 from nnlo.training.arguments import second_names
 from nnlo.training.ranks import RanksArguments
+from nnlo.yaml_files import convert_untyped, is_null
+
+#: The limit of runs in one experiment, counted as the combinations of its lists.
+MAX_RUNS = 10_000
 
 
 @dataclass(frozen=True)
@@ -80,6 +86,9 @@ class Trains(ABC):
 
 def workers_of(given: Any) -> int:
     """Check a number of workers. Raises OptionsError."""
+    if isinstance(given, str):
+        with suppress(ValueError):
+            given = int(given)
     if not isinstance(given, int) or isinstance(given, bool) or given < 1:
         raise OptionsError(f"workers must be a whole number, at least 1, not {given!r}")
     return given
@@ -87,7 +96,7 @@ def workers_of(given: Any) -> int:
 
 def delays_of(given: Any) -> Delay:
     try:
-        return delay_of(given)
+        return delay_of(str(given) if isinstance(given, str) else convert_untyped(given))
     except OptionsError as error:
         raise OptionsError(f"delays: {error}") from None
 
@@ -129,12 +138,27 @@ def runs_of(document: Document, given: Any, common: Mapping[str, Any], trains: T
     """
     if not isinstance(given, list) or not given:
         document.fail(("runs",), "expected a list of runs, each with a name")
+    _check_run_count(document, given, common, trains)
     entered = [runs_in(document, one, ("runs", number), common, trains) for number, one in enumerate(given)]
     (_, first), *others = entered
     for name, complaint in first:
         if all((name, complaint) in idle for _, idle in others):
             document.fail(("experiment", name), complaint)
     return tuple(run for runs, _ in entered for run in runs)
+
+
+def _check_run_count(document: Document, given: Sequence[Any], common: Mapping[str, Any], trains: Trains) -> None:
+    """Raises OptionsError, before any list is expanded, if the entries stand for more than MAX_RUNS runs."""
+    count = 0
+    for number, entry in enumerate(given):
+        place = ("runs", number)
+        title_of(document, entry, place)
+        options = {**common, **{name: value for name, value, _ in entries(document, entry, place)}}
+        lists = {name: value for name, value in options.items() if isinstance(value, list)}
+        count += math.prod(len(value) or 1 for name, value in lists.items() if name in OWN or trains.sweeps(name))
+        if count > MAX_RUNS:
+            problem = f"the lists up to here make {count:,} runs, more than the limit of {MAX_RUNS:,}"
+            document.fail(place, f"{problem}: shorten them, or search with OptimizationDriver")
 
 
 def runs_in(
@@ -155,8 +179,8 @@ def runs_in(
 def title_of(document: Document, given: Any, place: Place) -> str:
     """The name in an entry. Raises OptionsError with the line."""
     name = given.get("name") if isinstance(given, Mapping) else None
-    if isinstance(name, str) and name.strip():
-        return name
+    if isinstance(name, str) and name.strip() and not is_null(name):
+        return str(name)
     if isinstance(name, list):
         fix = "give each run an entry of its own, or an option several values"
         document.fail((*place, "name"), f"name: a list of names does not stand for several runs: {fix}")

@@ -21,17 +21,26 @@ def grid(
     combinations = [dict(zip(lists, one, strict=True)) for one in itertools.product(*(options[key] for key in lists))]
     runs = [fitted({**options, **picked}) for picked in combinations]
     left = [{key: run[key] for key in lists if key in run} for run in runs]
+    covered = _find_covered(left)
     return [
         (" ".join([name, *(f"{key}={short(value)}" for key, value in left[place].items())]), run)
         for place, run in enumerate(runs)
-        if left[place] == combinations[place] or not is_covered(place, left)
+        if left[place] == combinations[place] or place not in covered
     ]
 
 
-def is_covered(place: int, runs: Sequence[Options]) -> bool:
-    """Whether an earlier run has the same options as that at `place`, or any run has more besides them."""
-    own = runs[place].items()
-    return any(own <= one.items() and (number < place or len(one) > len(own)) for number, one in enumerate(runs))
+def _find_covered(runs: Sequence[Options]) -> set[int]:
+    """The places of the runs whose options an earlier run has too, or any run that has more besides them."""
+    covered = set()
+    for keys in {tuple(run) for run in runs}:
+        seen = {repr([run[key] for key in keys]) for run in runs if run.keys() > set(keys)}
+        for place, run in enumerate(runs):
+            if tuple(run) == keys:
+                values = repr(list(run.values()))
+                if values in seen:
+                    covered.add(place)
+                seen.add(values)
+    return covered
 
 
 def short(value: Any) -> str:

@@ -1,26 +1,23 @@
 """Reads a search space from a YAML or JSON file.
 
-    kernel_size: {type: integer, low: 2, high: 7}
-    lr: {low: 1e-4, high: 0.1, log: true}         # real, since its bounds are not integers
-    optimizer: [sgd, adam]                        # short for {type: categorical, choices: [sgd, adam]}
-
-Mistakes that the parsers would silently accept, such as a name that occurs twice, are errors.
+kernel_size: {type: integer, low: 2, high: 7}
+lr: {low: 1e-4, high: 0.1, log: true}         # real, since its bounds are not integers
+optimizer: [sgd, adam]                        # short for {type: categorical, choices: [sgd, adam]}
 """
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import MISSING, fields
 from pathlib import Path
 from typing import Any
 
-import yaml
-
 from nnlo.errors import OptionsError
 from nnlo.optimize.dimensions import Categorical, Dimension, Integer, Real
 from nnlo.optimize.space import Space
-from nnlo.yaml_numbers import NumberLoader
+from nnlo.text_files import TextError
+from nnlo.yaml_files import Unquoted, convert_untyped, read_yaml
 
 KINDS: dict[str, type[Dimension]] = {kind.kind: kind for kind in (Real, Integer, Categorical)}
 
@@ -28,7 +25,10 @@ KINDS: dict[str, type[Dimension]] = {kind.kind: kind for kind in (Real, Integer,
 def space_of_file(path: Path) -> Space:
     """The search space in the file. Raises OptionsError, which names the file."""
     try:
-        return space_of(contents(path))
+        return space_of(_read_descriptions(path))
+    except TextError as error:
+        problem = error.describe("give a YAML or JSON file of parameters and their ranges")
+        raise OptionsError(f"--search-space {path}: {problem}") from None
     except OptionsError as error:
         raise OptionsError(f"--search-space {path}: {error}") from None
 
@@ -62,8 +62,8 @@ def dimension_of(name: str, given: Any) -> Dimension:
 def kind_of(name: str, given: Mapping[Any, Any]) -> type[Dimension]:
     """The dimension's class: from its type if that is given, else from its other settings if they leave no doubt."""
     if "type" in given:
-        if str(given["type"]) in KINDS:
-            return KINDS[str(given["type"])]
+        if (kind := str(given["type"]).lower()) in KINDS:
+            return KINDS[kind]
         raise OptionsError(f"{name}: unknown type {given['type']!r}: choose one of {', '.join(KINDS)}")
     if "choices" in given:
         return Categorical
@@ -72,35 +72,15 @@ def kind_of(name: str, given: Mapping[Any, Any]) -> type[Dimension]:
     return Real
 
 
-def contents(path: Path) -> dict[str, Any]:
+def _read_descriptions(path: Path) -> dict[str, Any]:
     """The file as {name: description}. Raises OptionsError, which does not name the file."""
-    try:
-        text = path.read_text(encoding="utf-8")
-        found = json.loads(text, object_pairs_hook=unique) if path.suffix == ".json" else yaml.load(text, Loader)
-    except OSError as error:
-        raise OptionsError(f"{error.strerror}: give a YAML or JSON file of parameters and their ranges") from None
-    except (ValueError, yaml.YAMLError) as error:
-        raise OptionsError(f"not YAML or JSON: {' '.join(str(error).split())}") from None
-    if not isinstance(found, dict):
+    content, _ = read_yaml(path)
+    if not isinstance(content, dict):
         raise OptionsError("expected lines of the form 'parameter: {low: ..., high: ...}' or 'parameter: [...]'")
-    return found
-
-
-def unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """A JSON object from its pairs. Raises OptionsError if a name occurs twice."""
-    check_unique([name for name, _ in pairs])
-    return dict(pairs)
-
-
-def check_unique(names: list[Any]) -> None:
-    """Raises OptionsError if a name occurs twice, for which the parsers would keep the last value."""
-    if twice := [name for place, name in enumerate(names) if name in names[:place]]:
-        raise OptionsError(f"{twice[0]} is there twice: drop or rename one")
-
-
-class Loader(NumberLoader):
-    """A YAML loader that refuses duplicate names."""
-
-    def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Any, Any]:
-        check_unique([key.value for key, _ in node.value])
-        return super().construct_mapping(node, deep)
+    for settings in (one for one in content.values() if isinstance(one, dict)):
+        for bound in ("low", "high"):
+            if isinstance(settings.get(bound), str):  # a bound is a number, also if it is written 064 or in quotes
+                with suppress(ValueError):
+                    settings[bound] = Unquoted(int(settings[bound]))
+                settings[bound] = Unquoted(settings[bound])
+    return {str(name): convert_untyped(description) for name, description in content.items()}

@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 import itertools
+import re
 from collections.abc import Callable, Iterator, Sequence
 
 import networkx as nx
 import numpy as np
 
 from nnlo.errors import OptionsError
+from nnlo.text_files import MAX_LIST_BYTES, TextError, read_text
 from nnlo.topology.graphs import ATTEMPTS, PROBABILITY, SEED, GraphOptions, Make
 from nnlo.topology.mixing import Mixing, hop, metropolis
+
+#: What spreadsheets and pandas write above the edges: Excel's `sep=;`, or the names of the two columns.
+_HEADER = re.compile(r"sep=|[^\W\d]\w* [^\W\d]\w*")
+#: The number of a node, also as `numpy.savetxt` writes it: 1.0e+00.
+_NUMBER = re.compile(r"\d+(\.\d*)?([eE]\+?\d+)?")
 
 
 def fixed(make: Callable[[int, GraphOptions], nx.Graph]) -> Make:
@@ -111,12 +118,14 @@ def file(nodes: int, options: GraphOptions) -> nx.Graph:
     flag = f"--graph-file {options.graph_file}"
     graph = nx.empty_graph(nodes)
     try:
-        lines = options.graph_file.read_text(encoding="utf-8").splitlines()
-    except (OSError, UnicodeDecodeError) as error:
-        raise OptionsError(f"{flag}: cannot be read: {error}") from None
+        lines = read_text(options.graph_file, MAX_LIST_BYTES).splitlines()
+    except TextError as error:
+        raise OptionsError(f"{flag}: cannot be read: {error.describe('give a file with one edge a line')}") from None
     for number, line in enumerate(lines, 1):
-        if ends := line.partition("#")[0].replace(",", " ").split():
-            graph.add_edge(*edge(ends, nodes, f"{flag}, line {number}"))
+        cells = re.findall(r"""[^\s,;"']+""", line.partition("#")[0])
+        is_header = not graph.number_of_edges() and _HEADER.fullmatch(" ".join(cells))
+        if cells and not is_header:
+            graph.add_edge(*edge(cells, nodes, f"{flag}, line {number}"))
     if not nx.is_connected(graph):
         apart = min(nx.connected_components(graph), key=len)
         raise OptionsError(
@@ -127,9 +136,9 @@ def file(nodes: int, options: GraphOptions) -> nx.Graph:
 
 def edge(ends: Sequence[str], nodes: int, where: str) -> tuple[int, int]:
     """The two nodes of an edge, which must differ. Raises OptionsError."""
-    if len(ends) != 2 or not all(end.isdecimal() for end in ends):
+    if len(ends) != 2 or not all(_NUMBER.fullmatch(end) and float(end).is_integer() for end in ends):
         raise OptionsError(f"{where}: must be two numbers of nodes, such as 0 1, not {' '.join(ends)!r}")
-    first, second = map(int, ends)
+    first, second = (int(float(end)) for end in ends)
     if max(first, second) >= nodes:
         raise OptionsError(
             f"{where}: there is no node {max(first, second)}: {nodes} workers are nodes 0 to {nodes - 1}"

@@ -185,7 +185,7 @@ def test_an_empty_file_says_nothing(tmp_path: Path) -> None:
         (b"lr: 3\nloud: true\nlr: 4\n", "'lr' comes twice: drop one"),
         (b"trial-name: a\ntrial_name: b\n", "'trial_name' comes twice: drop one"),
         (b"loud: maybe\n", "--loud must be true or false, not 'maybe'"),
-        (b"trial_name: 2024-01-01\n", "--trial-name must be a text, not datetime.date(2024, 1, 1)"),
+        (b"trial_name: {a: 1}\n", "--trial-name must be a text, not {'a': 1}"),
     ],
 )
 def test_wrong_files(tmp_path: Path, content: bytes, said: str) -> None:

@@ -225,7 +225,7 @@ def test_numbers_as_people_write_them(tmp_path: Path) -> None:
             3,
             "name: a list of names does not stand for several runs: give each run",
         ),
-        ("runs:\n- mode: dsgd\n  name: 3", 3, "name must be a text, not 3: put it in quotes"),
+        ("runs:\n- mode: dsgd\n  name: {3: 4}", 3, "name must be a text, not {'3': '4'}: put it in quotes"),
         (
             "experiment:\n  evaluate_every: [1, 2]\nruns: [{name: a}]",
             2,

@@ -12,7 +12,8 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 LAYERS = (
-    ("collector", "errors", "options", "registry", "version", "logs", "launcher", "mpi_library", "yaml_numbers"),
+    ("collector", "errors", "text_files", "options", "registry", "version", "logs", "launcher", "mpi_library"),
+    ("yaml_files",),
     ("blocks", "flat", "fused", "weighing", "products", "gradients", "staging", "optim", "compress", "topology"),
     ("algos",),
     ("comm", "data", "model"),

@@ -75,16 +75,16 @@ def test_a_json_file(tmp_path: Path) -> None:
         ("k: {choices: [1, 2], low: 1}", "k: unknown key 'low': type categorical has choices"),
         ("k: []", "k: choices must be a list of at least one"),
         ("k: [1, 2, 1]", "k: the choices 1 and 1 are the same: drop one"),
-        ("k: [2020-01-01]", "k: a choice must be a finite number, a text"),
+        ("k: [[1, 2]]", "k: a choice must be a finite number, a text"),
         ("k: 3", "k: expected {low: ..., high: ...} or a list of choices, not 3"),
-        ("yes: [1, 2]", "True is no name of a parameter"),
-        ("k: [1]\nk: [2]", "k is there twice"),
-        ("k: {low: 1, low: 2, high: 3}", "low is there twice"),
+        ("1st: [1, 2]", "'1st' is no name of a parameter"),
+        ("k: [1]\nk: [2]", "'k' comes twice"),
+        ("k: {low: 1, low: 2, high: 3}", "'low' comes twice"),
         ("a-b: [1]\na_b: [2]", "a_b is there twice"),
         ("- lr", "expected lines of the form 'parameter: {low: ..., high: ...}'"),
         ("", "expected lines of the form"),
         ("{}", "nothing to search"),
-        ("k: [1", "not YAML or JSON: "),
+        ("k: [1", "line 1, column 6: expected ',' or ']'"),
     ],
 )
 def test_refused_files_are_named_on_one_line(tmp_path: Path, text: str, said: str) -> None:
@@ -98,10 +98,10 @@ def test_refused_files_are_named_on_one_line(tmp_path: Path, text: str, said: st
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ('{"k": [1], "k": [2]}', "k is there twice"),
-        ('{"k": {"low": 1.5, "high": 2, "low": 3}}', "low is there twice"),
+        ('{"k": [1], "k": [2]}', "'k' comes twice"),
+        ('{"k": {"low": 1.5, "high": 2, "low": 3}}', "'low' comes twice"),
         ('{"k": [NaN]}', "k: a choice must be a finite number"),
-        ('{"k": [1,]}', "not YAML or JSON: "),
+        ('{"k": [1}', "line 1, column 9: expected ',' or ']'"),
     ],
 )
 def test_refused_json(tmp_path: Path, text: str, said: str) -> None:
@@ -113,7 +113,7 @@ def test_files_that_cannot_be_read(tmp_path: Path) -> None:
     with pytest.raises(OptionsError, match=r"none\.yaml: No such file or directory: give a YAML or JSON file"):
         space_of_file(tmp_path / "none.yaml")
     (tmp_path / "bytes.yaml").write_bytes(b"\xff\xfe\x00")
-    with pytest.raises(OptionsError, match=r"bytes\.yaml: not YAML or JSON"):
+    with pytest.raises(OptionsError, match=r"bytes\.yaml: not a text file: give a YAML or JSON file"):
         space_of_file(tmp_path / "bytes.yaml")
 
 
