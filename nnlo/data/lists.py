@@ -1,19 +1,30 @@
-"""File lists: one path per line, relative to the list's folder or to the current folder."""
+"""The data files that a user names: by a list file, an HDF5 file, a folder, a glob, or several of them."""
 
 from __future__ import annotations
 
+import glob
 import os
+import re
+import unicodedata
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from hashlib import blake2b
 from pathlib import Path
 from typing import TypeAlias
 
-from nnlo.errors import DataError
+from nnlo.errors import DataError, OptionsError
+from nnlo.options import split_paths
+from nnlo.text_files import MAX_LIST_BYTES, TextError, expand_path, read_text
 
-#: The path of a file that lists paths, or the paths themselves.
+#: The path of a list file, an HDF5 file or a folder; a glob; or the paths of the data files themselves.
 FileList: TypeAlias = "str | Path | Iterable[str | Path] | None"
 #: How many bytes at each end of a file are compared.
 END = 1 << 16
+
+_HDF5_SIGNATURE = b"\x89HDF\r\n\x1a\n"
+_HDF5_SUFFIXES = (".h5", ".hdf5")
+_WILDCARD = re.compile(r"[*?\[]")
+_FIX = "give an HDF5 file, a folder, a glob or a file with one path a line"
 
 
 def names_in(path: str | Path) -> list[str]:
@@ -21,29 +32,159 @@ def names_in(path: str | Path) -> list[str]:
 
     Raises OSError, and ValueError if it is not a text file.
     """
-    text = Path(path).read_text(encoding="utf-8-sig")
-    if "\0" in text:
-        raise ValueError("null bytes")
-    lines = [line.strip() for line in text.split("\n")]
+    try:
+        return _read_lines(path)
+    except TextError as error:
+        raise error.__cause__ or ValueError(str(error)) from None
+
+
+def _read_lines(path: str | Path) -> list[str]:
+    lines = [line.strip() for line in read_text(path, MAX_LIST_BYTES).split("\n")]
     return [line for line in lines if line and not line.startswith("#")]
 
 
 def read_list(path: str | Path, flag: str) -> list[str]:
-    """The files that a list file names. Raises DataError, naming `flag`, if it is missing or empty."""
+    """Find the data files that the value of a flag such as --train-data names.
+
+    Args:
+        path: A list file, an HDF5 file, a folder or a glob; or data files, folders and globs with commas between them.
+        flag: The flag, for messages.
+
+    Returns:
+        The files: those of a list in its order, those of a folder or glob sorted by name.
+
+    Raises:
+        DataError: If there are none, a list cannot be read, or a variable is not set.
+    """
     try:
-        names = names_in(os.path.expanduser(path))
-    except (OSError, ValueError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "not a text file"
-        raise DataError(f"{flag} {path}: {reason}: give a file with one path a line") from None
-    if not names:
-        raise DataError(f"{flag} {path}: the list is empty: write one path a line")
-    return [resolved(name, Path(path).parent) for name in names]
+        name = os.path.expanduser(path)
+        parts = [name] if os.path.lexists(name) else split_paths(name) or [name]
+        parts = [expand_path(part) for part in parts]
+        if len(parts) == 1 and _is_list(parts[0]):
+            return _read_list_file(parts[0])
+        files = [file for part in parts for file in _find_files(part)]
+        return list(dict.fromkeys(files))
+    except TextError as error:
+        raise DataError(f"{flag} {_shorten(path)}: {error.describe(_FIX)}") from None
+    except OptionsError as error:
+        raise DataError(f"{flag} {_shorten(path)}: {error}") from None
 
 
-def resolved(name: str, folder: Path) -> str:
-    """`name` relative to the list's folder if that file exists, otherwise unchanged."""
-    below = folder / os.path.expanduser(name)
-    return str(below) if below.exists() else os.path.expanduser(name)
+def _shorten(path: str | Path) -> str:
+    """A shell's expansion of a glob can name thousands of files."""
+    text = str(path)
+    return text if len(text) <= 500 else f"{text[:500]}..."
+
+
+def _is_list(name: str) -> bool:
+    if not os.path.lexists(name):
+        return not _WILDCARD.search(name)
+    return not os.path.isdir(name) and not _is_hdf5(name)
+
+
+def _is_hdf5(name: str) -> bool:
+    """Whether the file has HDF5's signature at its start, or after a user block of 512, 1024, ... bytes.
+
+    HDF5 itself is not asked, because it may take a lock. A pipe is not touched, because it can be read only once.
+    """
+    if not os.path.isfile(name):
+        return False
+    with suppress(OSError), open(name, "rb", buffering=0) as file:
+        offset = 0
+        while head := os.pread(file.fileno(), len(_HDF5_SIGNATURE), offset):
+            if head == _HDF5_SIGNATURE:
+                return True
+            offset = max(512, 2 * offset)
+    return False
+
+
+def find_hdf5_files(folder: str | Path) -> list[str]:
+    """Return the HDF5 files directly in a folder, sorted, without hidden ones.
+
+    A file named .h5 or .hdf5 counts even if it is damaged, so that it is reported and not left out.
+    """
+    paths = [os.path.join(folder, name) for name in sorted(glob.glob("*", root_dir=folder))]
+    paths = [path for path in paths if not os.path.isdir(path)]
+    return [path for path in paths if path.lower().endswith(_HDF5_SUFFIXES) or _is_hdf5(path)]
+
+
+def _find_files(name: str) -> list[str]:
+    """The data files that a file, a folder or a glob stands for. Raises OptionsError if there are none."""
+    matches = _match(name, Path())
+    if not matches:
+        raise OptionsError(f"no file matches {name!r}: {_FIX}")
+    files = [file for match in matches for file in (find_hdf5_files(match) if os.path.isdir(match) else [match])]
+    if not files:
+        raise OptionsError(f"no HDF5 file in {name!r}: for those in subfolders, give '{Path(name)}/**/*.h5'")
+    return files
+
+
+def _match(pattern: str, folder: Path) -> list[str]:
+    """The file of exactly that name in `folder`, or else the sorted matches of the glob."""
+    if os.path.lexists(folder / pattern):
+        return [str(folder / pattern)]
+    if not _WILDCARD.search(pattern):
+        return []
+    return sorted({str(folder / name) for name in glob.glob(pattern, root_dir=folder, recursive=True)})
+
+
+def _read_list_file(path: str) -> list[str]:
+    files = [file for line in _read_lines(path) for file in _resolve_line(line, Path(path))]
+    if not files:
+        raise OptionsError("the list is empty: write one path a line")
+    return files
+
+
+def _resolve_line(line: str, list_path: Path) -> list[str]:
+    """The files that a line of a list stands for, relative to the list's folder or else to the current one.
+
+    A line that matches nothing is passed on: it may be an address for --copy-command, or a name for a user's `Data`.
+    """
+    tried = {""}
+    for name in _spellings(line):
+        if name in tried:
+            continue
+        tried.add(name)
+        if os.path.exists(list_path.parent / name):
+            return [str(list_path.parent / name)]
+        if os.path.lexists(name):
+            return [name]
+    name = _expand_line(line)
+    if not name:  # an empty cell of a spreadsheet
+        return []
+    for folder in (list_path.parent, Path()):
+        if matches := [match for match in _match(name.replace("\\", "/"), folder) if Path(match) != list_path]:
+            return matches
+    return [name]
+
+
+def _spellings(line: str) -> Iterator[str]:
+    """Yield the names that a line may mean, the literal one first. Variables are looked up only if it is needed."""
+    yield os.path.expanduser(line)
+    yield _unquote(line)
+    name = _expand_line(line)
+    yield name
+    for form in ("NFC", "NFD"):  # macOS and Linux spell accents differently
+        yield unicodedata.normalize(form, name)
+
+
+def _unquote(line: str) -> str:
+    """The path without its quotes, and without the empty cells that a spreadsheet writes after it."""
+    line = "" if line in ("sep=,", "sep=;") else line.rstrip(",;")
+    for quote in "\"'":
+        if len(line) > 1 and line.startswith(quote) and line.endswith(quote):
+            return line[1:-1].replace(2 * quote, quote)
+    return line
+
+
+def _expand_line(line: str) -> str:
+    name = _unquote(line)
+    try:
+        return expand_path(name)
+    except OptionsError:
+        if "://" in name:  # an address, which cannot be looked for, may really hold a $
+            return name
+        raise
 
 
 def summary_of(source: FileList, flag: str) -> str:
@@ -68,12 +209,17 @@ def lasting(source: FileList) -> FileList:
 
 
 def file_list(source: FileList, flag: str) -> list[str]:
-    """The paths that `source` holds, or those in the list file that it names. Raises DataError."""
+    """The paths that `source` holds, with globs expanded, or those that it names (`read_list`). Raises DataError."""
     if source is None:
         return []
     if isinstance(source, (str, Path)):
         return read_list(source, flag)
     try:
-        return [os.fspath(name) for name in source]
+        names = [os.fspath(name) for name in source]
     except TypeError:
         raise DataError(f"{flag} takes the path of a list or a list of paths, not {type(source).__name__}") from None
+    files = []
+    for name in names:
+        is_glob = _WILDCARD.search(name) and not os.path.lexists(name)
+        files += (_match(name, Path()) or [name]) if is_glob else [name]
+    return files

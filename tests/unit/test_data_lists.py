@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import h5py
 import pytest
 
 from nnlo.data.lists import file_list, read_list
+from nnlo.doctor.files import files_of
+from nnlo.drivers import TrainingDriver
 from nnlo.errors import DataError
 
 
@@ -58,24 +61,88 @@ def test_an_empty_list(folder, content):
         listed(folder, content)
 
 
-@pytest.mark.parametrize("content", [b"\x89HDF\r\n\x1a\n\0\0", b"a\0b.h5\n", b"\xff\xfe\n"])
+@pytest.mark.parametrize("content", [b"\x89PNG\r\n\x1a\n\0\0", b"a\0b.h5\n", b"\xff\xfe\n"])
 def test_a_list_that_is_no_text(folder, content):
-    with pytest.raises(DataError, match=r"^--train-data .*: not a text file: give a file with one path a line$"):
+    with pytest.raises(DataError, match=r"^--train-data .*: not a text file: give an HDF5 file, .* one path a line$"):
         listed(folder, content)
 
 
-def test_a_data_file_in_the_place_of_its_list(folder):
-    with h5py.File(folder / "d.h5", "w") as file:
-        file["features"] = [1.0]
-    with pytest.raises(DataError, match=r"--val-data .*not a text file"):
-        read_list(folder / "d.h5", "--val-data")
+@pytest.fixture
+def data(folder):
+    """In the current folder, `data` with three HDF5 files, of which one has a user block, among other files."""
+    Path("data/sub").mkdir(parents=True)
+    for name in ("b.h5", "a.h5", "sub/d.h5", ".hidden.h5"):
+        h5py.File(f"data/{name}", "w").close()
+    h5py.File("data/c.mat", "w", userblock_size=1024).close()
+    Path("data/README").write_text("a.h5\n")
 
 
-def test_a_missing_list_and_a_folder(folder):
-    with pytest.raises(DataError, match="--train-data nowhere: No such file or directory: give a file"):
-        read_list("nowhere", "--train-data")
-    with pytest.raises(DataError, match=r"--train-data .*: Is a directory: give a file"):
-        read_list(folder, "--train-data")
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("data/a.h5", ["a.h5"]),
+        ("data/c.mat", ["c.mat"]),
+        ("data", ["a.h5", "b.h5", "c.mat"]),
+        ("data/*.h5", ["a.h5", "b.h5"]),
+        ("data/**/*.h5", ["a.h5", "b.h5", "sub/d.h5"]),
+        ("$PLACE/[b-z].h5", ["b.h5"]),
+        ("data/b.h5,data/sub", ["b.h5", "sub/d.h5"]),
+    ],
+)
+def test_a_file_a_folder_or_a_glob(data, monkeypatch, source, expected):
+    monkeypatch.setenv("PLACE", "data")
+    files = [f"data/{name}" for name in expected]
+    assert file_list(source, "") == files
+    assert files_of(Path(source)) == files
+
+
+def test_a_glob_that_the_shell_has_expanded(folder):
+    names = [f"run{number:03}.h5" for number in range(600)] + ["x$y.h5", "z[1],lr=2.h5"]
+    for name in names:
+        Path(name).touch()
+    given = TrainingDriver.command().parse(["--train-data", *reversed(names), "--batch", "3"])
+    assert file_list(given["train_data"], "") == names
+    assert TrainingDriver.command().parse(["--train-data", str(given["train_data"]), "--batch", "3"]) == given
+
+
+def test_globs_quotes_and_variables_in_lines(folder, monkeypatch):
+    monkeypatch.setenv("SUB", str(folder / "sub"))
+    found = listed(folder, b"""*.h5\n"a.h5";;\n'$SUB/b.h5'\n${SUB}/*\nsub\\b.h5\n""\nc.h?\nroot://host/$x?a=1\n""")
+    inside = ["a.h5", "both.h5", "a.h5", "sub/b.h5", "sub/b.h5", "sub/b.h5"]
+    assert found == [*(str(folder / name) for name in inside), "c.h5", "root://host/$x?a=1"]
+
+
+@pytest.mark.parametrize("name", ["[a].h5", "*.h5", "$HOME.h5", "$NOT_SET.h5", '"a.h5"', "a,b.h5"])
+def test_the_name_of_an_existing_file_is_taken_literally(folder, name):
+    h5py.File(folder / name, "w").close()
+    assert listed(folder, name.encode()) == read_list(folder / name, "") == [str(folder / name)]
+
+
+def test_an_unset_variable_in_a_line(folder):
+    with pytest.raises(DataError, match=r"x\.list: the variable \$NOT_SET in .* is not set"):
+        listed(folder, b"$NOT_SET/a.h5")
+
+
+def test_a_list_from_a_pipe(folder):
+    reader, writer = os.pipe()
+    os.write(writer, b"c.h5\n")
+    os.close(writer)
+    with open(reader):
+        assert read_list(f"/dev/fd/{reader}", "") == ["c.h5"]
+
+
+@pytest.mark.parametrize(
+    ("source", "message"),
+    [
+        ("nowhere", "--train-data nowhere: No such file or directory: give an HDF5 file"),
+        ("*.hdf", r"no file matches '\*\.hdf'"),
+        ("c.h5,gone.h5", "no file matches 'gone.h5'"),
+        ("..", r"no HDF5 file in '\.\.': for those in subfolders"),
+    ],
+)
+def test_nothing_to_read(folder, source, message):
+    with pytest.raises(DataError, match=message):
+        read_list(source, "--train-data")
 
 
 def test_lists_in_python(folder):
@@ -83,3 +150,4 @@ def test_lists_in_python(folder):
     assert file_list(None, "") == []
     assert file_list(folder / "x.list", "") == file_list(str(folder / "x.list"), "") == [str(folder / "a.h5")]
     assert file_list(("a.h5", Path("b.h5")), "") == ["a.h5", "b.h5"]
+    assert file_list(["*.h5", "tree[0]"], "") == ["both.h5", "c.h5", "tree[0]"]
