@@ -7,6 +7,7 @@ import itertools
 import json
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any
@@ -29,7 +30,7 @@ from nnlo.topology.mixing import Mixing
 from nnlo.training.arguments import ModelArguments
 from nnlo.training.atomic import replacing
 from nnlo.training.plots.style import installed
-from nnlo.yaml_numbers import NumberDumper
+from nnlo.yaml_files import format_yaml
 
 DATE = "[0-9]" * 4 + "-[0-9][0-9]" * 2
 INPUTS = "inputs.json"
@@ -41,9 +42,12 @@ NAMED = ("model", "weights", "graph_file", *LISTS)
 def inputs_of(runs: Sequence[Run]) -> dict[str, str]:
     """What the files hold that the runs name: a hash for each; and the ready-made data sets of runs that name none."""
     options = [(name, run.options.get(name)) for run in runs for name in NAMED]
-    found = {str(path): name for name, path in options if path is not None and Path(path).is_file()}
+    found = {str(path): name for name, path in options if path is not None}
     sets = {data_set(run.options) for run in runs} - {None}
-    hashes = {path: summary_of(path, path) if name in LISTS else hashed(path) for path, name in found.items()}
+    hashes = {}
+    for path, name in found.items():
+        with suppress(DataError, OSError):  # a ready-made model, or missing files, which their run reports
+            hashes[path] = summary_of(path, path) if name in LISTS else hashed(path)
     return {**hashes, **dict.fromkeys(map(str, sets), "ready-made")}
 
 
@@ -95,7 +99,7 @@ class ExperimentFiles:
         """Create the folder, and write the description, versions and graphs. Raises OptionsError if that fails."""
         try:
             (self.path / "runs").mkdir(parents=True, exist_ok=True)
-            self.write("experiment.yaml", yaml.dump(self._recorded, Dumper=NumberDumper, sort_keys=False))
+            self.write("experiment.yaml", format_yaml(self._recorded))
             self.write("versions.json", json.dumps(dict(versions), indent=1) + "\n")
             self.write(INPUTS, json.dumps(self._inputs, indent=1) + "\n")
             for name, mixing in graphs.items():
