@@ -52,11 +52,12 @@ class DataArguments(Options):
     )
     train_data: Path | None = option(
         None,
-        help="text file that lists the HDF5 files for training, one per line (default MNIST if GetData has "
-        "prepared it, otherwise scikit-learn's handwritten digits)",
-        metavar="LIST",
+        help="the training data: HDF5 files, a folder, a glob, or a text file that lists them (default MNIST if "
+        "GetData has prepared it, otherwise scikit-learn's handwritten digits)",
+        metavar="FILES",
+        several=True,
     )
-    val_data: Path | None = option(None, help="text file that lists the HDF5 files for validation", metavar="LIST")
+    val_data: Path | None = option(None, help="the validation data, in the same forms", metavar="FILES", several=True)
     features_name: str = option(
         "features", help="name of the dataset or group of features in each file", metavar="NAME"
     )
