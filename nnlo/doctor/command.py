@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import glob
 import json
+import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,7 +16,7 @@ from nnlo.doctor.look import Look
 from nnlo.doctor.verdict import as_plain, as_text, exit_code
 from nnlo.errors import OptionsError
 from nnlo.launcher import launched_rank
-from nnlo.options import Options, build, option
+from nnlo.options import Options, build, option, split_paths
 from nnlo.version import __version__
 
 PROG = "nnlo doctor"
@@ -26,14 +28,17 @@ class Looked(Options):
     """Checks"""
 
     data: Path = option(
-        Path("."), help="the training data: an HDF5 file, a file list, or the folder that will contain them"
+        Path("."),
+        help="the training data: HDF5 files, a glob, a file list, or the folder that will contain them",
+        several=True,
     )
     output: Path = option(Path("."), help="the folder for the output of runs", metavar="DIR")
     timeout: float = option(60.0, help="seconds to wait for MPI to start and for ranks to answer", metavar="S", above=0)
     json: bool = option(False, help="print a JSON document instead of lines of text")
 
     def check(self) -> None:
-        if not self.data.exists():
+        names = [str(self.data)] if os.path.exists(self.data) else split_paths(str(self.data))
+        if not all(os.path.exists(name) or glob.glob(name, recursive=True) for name in names):
             raise OptionsError(f"--data {self.data}: no such file: name an HDF5 file, a list of files or a folder")
 
 

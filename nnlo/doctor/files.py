@@ -12,7 +12,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from nnlo.doctor.verdict import FAIL, OK, WARN, Verdict
-from nnlo.errors import DataError
 
 #: The free space that a run needs at least, and the size of the file written as a test, in bytes.
 LEAST_ROOM, TRIED = 100 << 20, 1 << 20
@@ -24,16 +23,12 @@ BUSY = (errno.EAGAIN, errno.EACCES, errno.EWOULDBLOCK)
 
 
 def files_of(data: Path) -> list[str]:
-    """The HDF5 files that --data names, directly or in a list; none if it is a folder. Raises DataError."""
-    import h5py
+    """The HDF5 files that --data names; none for its default, the current folder. Raises DataError."""
+    from nnlo.data.lists import find_hdf5_files, read_list
 
-    from nnlo.data.lists import read_list
-
-    if data.is_dir():
-        return []
-    if not data.exists():
-        raise DataError(f"--data {data}: no such file: name a folder, a list of files or an HDF5 file")
-    return [str(data)] if h5py.is_hdf5(data) or data.suffix in (".h5", ".hdf5") else read_list(data, "--data")
+    if os.path.isdir(data):
+        return [] if data == Path() else find_hdf5_files(data)
+    return [str(data)] if os.path.isfile(data) and data.suffix in (".h5", ".hdf5") else read_list(data, "--data")
 
 
 def locks(data: Path) -> Verdict:
@@ -43,7 +38,7 @@ def locks(data: Path) -> Verdict:
         if holder := held(name):
             fix = "wait until that process has closed the file, or end it"
             return Verdict("file locks", FAIL, f"{name} is locked, open for writing in {holder}", fix)
-    folder = data if data.is_dir() else Path(names[0]).parent
+    folder = data if os.path.isdir(data) else Path(names[0]).parent
     fault = lock_fault(folder)
     if fault:
         fix = "nnlo reads without locks; for other programs set HDF5_USE_FILE_LOCKING=FALSE"
