@@ -86,7 +86,9 @@ def test_a_filter_that_is_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
 def test_filters_that_are_here(data: Path) -> None:
     assert files.filters(data / "train.list").found == "all that 1 of 1 files need: gzip, shuffle"
-    assert files.filters(data).found.startswith("gzip, shuffle")
+    assert files.filters(data).found == "all that 1 of 1 files need: gzip, shuffle"
+    (data / "empty").mkdir()
+    assert files.filters(data / "empty").found.startswith("gzip, shuffle")
 
 
 def test_a_full_disk(tmp_path: Path) -> None:
