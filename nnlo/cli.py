@@ -12,6 +12,7 @@ import dataclasses
 import difflib
 import functools
 import gc
+import re
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
@@ -123,6 +124,8 @@ class Command:
         for name, value in given.items():
             if value == [] and not self._fields[name][0].metadata["positional"]:
                 given[name] = "--"  # argparse drops this word, even as a value: --trial-name=--
+            elif isinstance(value, str) and plain_type(self.hint(name))[0] is Path and _has_literal_dollar(value):
+                given[name] = Path(value)
         flags = self.checked(given)
         return flags if config is None else {**self._read_config(Path(expand_path(str(config)))), **flags}
 
@@ -181,6 +184,11 @@ class Command:
             raise OptionsError(f"--config {path}: {error.describe('give a YAML file of options')}") from None
         except OptionsError as error:
             raise OptionsError(f"--config {path}: {error}") from None
+
+
+def _has_literal_dollar(path: str) -> bool:
+    """Whether a $ that the shell has left in a path is part of the name; in '$SCRATCH/run' it cannot be meant so."""
+    return "$" in path and not re.match(r"\$(\w+|\{\w+\})/", path)
 
 
 def positionals(sections: Sequence[type[Options]]) -> list[str]:

@@ -186,13 +186,11 @@ def join_paths(paths: Sequence[Path]) -> Path:
     """Join paths with commas into one value, which can be recorded and typed again.
 
     Args:
-        paths: At least one path. A comma or $ within a name is written as the glob `[,]` or `[$]`.
+        paths: The paths. A comma or $ within a name is written as the glob `[,]` or `[$]`.
 
     Returns:
-        The only path, or all of them in sorted order: that of a shell depends on the locale.
+        All of them in sorted order: that of a shell depends on the locale.
     """
-    if len(paths) == 1:
-        return paths[0]
     names = sorted(map(str, paths))
     escaped = (re.sub(r"[,$*?\[]", r"[\g<0>]", name) if "," in name or "$" in name else name for name in names)
     return Path(",".join(escaped))

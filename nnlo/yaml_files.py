@@ -26,7 +26,7 @@ from nnlo.text_files import MIB, TextError, read_text
 
 MAX_BYTES = 4 * MIB
 #: The limit of keys and values in a file, with its aliases expanded. A text counts once more per 100 characters.
-MAX_VALUES = 200_000
+MAX_VALUES = 100_000
 #: The limit of entries in one list or mapping.
 MAX_ENTRIES = 10_000
 
@@ -212,6 +212,8 @@ def convert_option(name: str, value: Any, hint: Any, several: bool = False) -> A
         OptionsError: If a text does not spell a value of that type, or a path has an unset variable.
     """
     kind, optional = plain_type(hint)
+    if several and isinstance(value, list) and len(value) == 1:
+        value = value[0]  # which may be "none"
     if is_null(value) and (optional or kind is not Path or value != "~"):
         return None
     if kind is bool and isinstance(value, str) and value.lower() in _BOOLEANS:

@@ -108,6 +108,12 @@ def test_values(path, monkeypatch, text, expected):
     assert repr(list(read_config(write(path, text)).values())) == repr([expected])
 
 
+def test_what_the_shell_leaves_on_the_command_line(monkeypatch):
+    monkeypatch.setenv("SCRATCH", "/scratch")
+    given = COMMAND.parse(["--output", "$SCRATCH/run", "--log-file", "a$SCRATCH", "--val-data", "none"])
+    assert given == {"output": Path("/scratch/run"), "log_file": Path("a$SCRATCH"), "val_data": None}
+
+
 def test_values_in_experiments_and_search_spaces(path, monkeypatch):
     monkeypatch.setenv("SCRATCH", "/scratch")
     text = (
@@ -150,8 +156,8 @@ def nested_aliases(form, count):
 @pytest.mark.parametrize(
     ("text", "limit"),
     [
-        (nested_aliases("[@, @, @, @, @, @, @, @, @]", 10), "200,000 values"),
-        (nested_aliases("{<<: [@, @, @, @, @, @, @, @, @]}", 10), "200,000 values"),
+        (nested_aliases("[@, @, @, @, @, @, @, @, @]", 10), "100,000 values"),
+        (nested_aliases("{<<: [@, @, @, @, @, @, @, @, @]}", 10), "100,000 values"),
         (nested_aliases("[@]", 60), "50 levels"),
         ("[" * 20_000, "50 levels"),
         ("a: [" + "1, " * 10_001 + "]", "10,000 entries"),
