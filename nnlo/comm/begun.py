@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from nnlo.comm.large_messages import call_mpi
 from nnlo.comm.motion import Motion, MpiCollective
 from nnlo.comm.watch import Watch
 
@@ -34,10 +35,10 @@ class Begun:
     def add(self, method: str, *parts: Any) -> MpiCollective:
         """Start a collective: call this method of mpi4py's communicator with `parts` as arguments."""
         watch = self._motion.watch
-        request = started(watch, getattr(self.comm, method), *parts)
+        request = started(watch, call_mpi, getattr(self.comm, method), *parts)
         self.count += 1
         self._forms.append([method, *map(form_of, parts)])
-        collective = MpiCollective(request, watch, self.comm, self._peers)
+        collective = MpiCollective(request, watch, self.comm, self._peers, parts)
         if request:
             self._motion.begin(collective)
         return collective

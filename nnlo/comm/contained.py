@@ -18,6 +18,7 @@ from nnlo.comm.agree import attempt, share
 from nnlo.comm.base import Main
 from nnlo.comm.begun import Begun
 from nnlo.comm.gathered import Gathered
+from nnlo.comm.large_messages import call_mpi
 from nnlo.comm.motion import Motion, MpiCollective
 from nnlo.comm.mpi import MPI, survives
 from nnlo.comm.mpi_blocking import gathered
@@ -201,5 +202,5 @@ class ContainedWorld(MpiWorld):
         status = MPI.Status()
         for comm in transport.comms():
             while comm.Iprobe(MPI.ANY_SOURCE, MPI.ANY_TAG, status):
-                scratch = bytearray(status.Get_count(MPI.BYTE))
-                comm.Recv([scratch, MPI.BYTE], status.Get_source(), status.Get_tag())
+                scratch = memoryview(bytearray(status.Get_elements(MPI.BYTE)))  # Get_count ends at 2 GiB
+                call_mpi(comm.Recv, scratch, status.Get_source(), status.Get_tag())

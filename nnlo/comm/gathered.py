@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from nnlo.comm.base import Send
+from nnlo.comm.large_messages import call_mpi
 from nnlo.comm.patience import Patience
 from nnlo.errors import PeerLost
 
@@ -78,7 +79,7 @@ class Gathered:
     def _fills(self, memory: np.ndarray[tuple[int], np.dtype[np.uint8]], peer: int) -> bool:
         """Receive a message from that rank into `memory`; False if it is lost."""
         patience = Patience(self._transport.spin)
-        request = self._transport.comm.Irecv(memory, self._transport.peers.index(peer), GATHERED)
+        request = call_mpi(self._transport.comm.Irecv, memory, self._transport.peers.index(peer), GATHERED)
         while True:
             gone = peer in self._watch.lost  # all that it sent before has arrived by now
             try:

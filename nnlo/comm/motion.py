@@ -56,8 +56,9 @@ class MpiRequest(Send):
 class MpiCollective(MpiRequest):
     """A collective on `comm`, whose ranks are `peers`; it can no longer complete once one of them is lost."""
 
-    def __init__(self, request: Any, watch: Watch, comm: Any, peers: frozenset[int]) -> None:
+    def __init__(self, request: Any, watch: Watch, comm: Any, peers: frozenset[int], buffers: object = None) -> None:
         super().__init__(request)
+        self._buffers = buffers  # mpi4py does not keep a collective's buffers from being freed while MPI uses them
         self._watch, self.comm, self._peers = watch, comm, peers
 
     @property

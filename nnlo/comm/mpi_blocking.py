@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import numpy as np
 
+from nnlo.comm.large_messages import call_mpi, is_large
 from nnlo.comm.mpi import MPI
 from nnlo.comm.patience import Patience
 from nnlo.errors import NnloError
@@ -34,5 +35,12 @@ def gathered(comm: MPI.Intracomm, data: bytes, check: Callable[[], object]) -> l
     size, sizes = np.array([len(data)], dtype=np.int64), np.empty(comm.size, dtype=np.int64)
     settle(comm.Iallgather(size, sizes), check, (size, sizes))
     mine, everything = np.frombuffer(data, np.uint8), np.empty(int(sizes.sum()), dtype=np.uint8)
-    settle(comm.Iallgatherv([mine, MPI.BYTE], [everything, sizes.tolist(), MPI.BYTE]), check, (mine, everything))
-    return [part.tobytes() for part in np.split(everything, np.cumsum(sizes)[:-1])]
+    parts = np.split(everything, np.cumsum(sizes)[:-1])
+    if is_large(everything.nbytes):  # the offsets of an allgatherv are C ints too
+        parts[comm.rank][:] = mine
+        requests = [call_mpi(comm.Ibcast, part, root) for root, part in enumerate(parts)]
+    else:
+        requests = [comm.Iallgatherv([mine, MPI.BYTE], [everything, sizes.tolist(), MPI.BYTE])]
+    for request in requests:
+        settle(request, check, (mine, everything))
+    return [part.tobytes() for part in parts]

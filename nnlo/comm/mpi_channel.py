@@ -11,6 +11,7 @@ from torch import Tensor
 
 from nnlo.comm.base import Channel, Send, Source
 from nnlo.comm.begun import Begun
+from nnlo.comm.large_messages import call_mpi, split_for_reduction
 from nnlo.comm.messages import Header
 from nnlo.comm.motion import Motion, MpiRequest
 from nnlo.comm.shared import SENT
@@ -44,7 +45,7 @@ class MpiChannel(Channel):
         self.gone = peer in transport.motion.watch.lost
         rank = transport.peers.index(peer)
         self._received = self.incoming.numpy().data
-        self.request = transport.comm.Recv_init(self._received, rank, tag)
+        self.request = call_mpi(transport.comm.Recv_init, self._received, rank, tag)
         self._send_init = partial(transport.comm.Send_init, dest=rank, tag=tag)
         self._persistent: Persistent | None = None
         self._short = 0 if transport.survives else SHORT  # a request that has failed is never started again
@@ -93,6 +94,17 @@ class MpiChannel(Channel):
         self._free_send()
 
 
+class _AllOf(Source):
+    """Ready once all of `sources` are."""
+
+    def __init__(self, sources: Sequence[Source]) -> None:
+        self._sources = sources
+
+    @property
+    def ready(self) -> bool:
+        return all(source.ready for source in self._sources)
+
+
 class MpiGroup:
     """The collectives of a communicator. `in_place`: MPI.IN_PLACE."""
 
@@ -101,7 +113,8 @@ class MpiGroup:
         self._in_place = in_place
 
     def allreduce(self, memory: Tensor) -> Source:
-        return self.begun.add("Iallreduce", self._in_place, memory.numpy())
+        pieces = split_for_reduction(memory)
+        return _AllOf([self.begun.add("Iallreduce", self._in_place, piece.numpy()) for piece in pieces])
 
     def gather_all(self, mine: Tensor, everyone: Tensor) -> Source:
         return self.begun.add("Iallgather", mine.numpy(), everyone.numpy())

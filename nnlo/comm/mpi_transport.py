@@ -17,6 +17,7 @@ from nnlo.comm.begun import Begun
 from nnlo.comm.ending import end_without_mpi
 from nnlo.comm.gathered import Gathered
 from nnlo.comm.huge_pages import zeros
+from nnlo.comm.large_messages import call_mpi
 from nnlo.comm.motion import Motion, MpiRequest
 from nnlo.comm.mpi import MPI, end_all
 from nnlo.comm.mpi_blocking import gathered, settle
@@ -120,7 +121,7 @@ class MpiTransport(Transport):
         if peer in self.motion.watch.lost:
             return SENT
         start = self.comm.Issend if until_taken else self.comm.Isend
-        return self.motion.begin(MpiRequest(start(memory, self.peers.index(peer), tag), peer))
+        return self.motion.begin(MpiRequest(call_mpi(start, memory, self.peers.index(peer), tag), peer))
 
     @property
     def _near(self) -> bool:
