@@ -11,7 +11,12 @@ Place = tuple[str, Sequence[int]]
 
 
 def own_place() -> Place:
-    return socket.gethostname(), sorted(os.sched_getaffinity(0))
+    return socket.gethostname(), allowed_cores()
+
+
+def allowed_cores() -> list[int]:
+    """The numbers of the cores that this process may use; all of them on systems that do not bind processes (macOS)."""
+    return sorted(os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else range(os.cpu_count() or 1))
 
 
 def fair_threads(rank: int, places: Sequence[Place], masters: Collection[int] = (0,)) -> int:

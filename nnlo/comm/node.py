@@ -45,10 +45,19 @@ SHORT = 0.01
 SELECTABLE = 1024
 
 
+def check_system() -> None:
+    """Raises OSError if this system lacks or forbids what ranks need to share memory."""
+    for module, name in ((os, "eventfd"), (select, "epoll"), (socket, "SO_PEERCRED")):
+        if not hasattr(module, name):
+            raise OSError(f"this system has no {name}")
+    Segments().storage(1)
+
+
 class Node:
     """This rank's connections to others on its host. `token` names the job; `peers` are all its ranks on this host."""
 
     def __init__(self, token: str, rank: int, peers: frozenset[int]) -> None:
+        check_system()
         self.rank, self.peers, self._token = rank, peers, token
         self.segments = Segments()
         self._links: dict[int, Link] = {}

@@ -8,10 +8,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from nnlo.doctor.hosts import Facts, by_host
-from nnlo.doctor.verdict import FAIL, OK, WARN, Verdict
+from nnlo.doctor.verdict import OK, WARN, Verdict
 from nnlo.mpi_library import Library
 
-TRIED = 4 << 20
 SHM = Path("/dev/shm")
 #: With fewer free bytes in SHM, MPI may crash.
 LEAST_SHM = 64 << 20
@@ -21,13 +20,13 @@ CUDA_GPUS = 0
 
 def own_memory() -> Verdict:
     """Whether the system provides shared memory of the kind that ranks on the same host exchange updates through."""
-    from nnlo.comm.segments import Segments
+    from nnlo.comm.node import check_system
 
     try:
-        Segments().storage(TRIED)
-    except (OSError, AttributeError) as error:
-        fix = "allow memfd_create (a kernel of 3.17 or later; the container's seccomp profile), or give --transport mpi"
-        return Verdict("shared memory", FAIL, f"none ({error})", fix)
+        check_system()
+    except OSError as error:
+        fix = "ranks exchange MPI messages instead; sharing needs Linux, and a container that allows memfd_create"
+        return Verdict("shared memory", WARN, f"none ({error})", fix)
     free = shutil.disk_usage(SHM).free if SHM.is_dir() else 0
     if free < LEAST_SHM:
         fix = "give the container more, docker run --shm-size=1g"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import socket
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -19,7 +20,7 @@ from nnlo.comm.segments import Bytes
 from nnlo.comm.shared import SharedChannel
 from nnlo.errors import LauncherLost, ProtocolError
 
-pytestmark = pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="this system has no memfd_create")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="this system has no memfd_create")
 
 
 class Box:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import gc
 import os
+import sys
 
 import pytest
 import torch
 
 from nnlo.comm.segments import PAGE, Segments, mapped
 
-pytestmark = pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="this system has no memfd_create")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="this system has no memfd_create")
 
 
 def open_descriptors() -> int:
@@ -68,3 +69,14 @@ def test_no_descriptor_is_left() -> None:
         del memory, segments
         gc.collect()
     assert open_descriptors() == before
+
+
+def test_a_python_without_memfd_create_makes_the_same_file(monkeypatch):
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    segments = Segments()
+    segment, _ = segments.find(segments.storage(100))
+    assert os.readlink(f"/proc/self/fd/{segment.descriptor}").startswith("/memfd:nnlo-1")
+    assert not os.get_inheritable(segment.descriptor)
+    monkeypatch.setattr(sys, "platform", "darwin")
+    with pytest.raises(OSError, match="no memfd_create"):
+        Segments().storage(100)

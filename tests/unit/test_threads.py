@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
 
-from nnlo.threads import Place, about_binding, fair_threads, has_own_core
+from nnlo.threads import Place, about_binding, allowed_cores, fair_threads, has_own_core
 
 ALL = list(range(4))
 
@@ -64,3 +66,9 @@ def test_the_first_rank_of_every_host_tells() -> None:
     assert about_binding(0, places, (0,), 4) is None
     assert (about_binding(2, places, (0,), 4) or "").startswith("2 workers on b share 1 of its 4 cores")
     assert about_binding(3, places, (0,), 4) is None
+
+
+def test_all_cores_are_allowed_on_a_system_without_affinity(monkeypatch):
+    monkeypatch.delattr(os, "sched_getaffinity")
+    monkeypatch.setattr(os, "cpu_count", lambda: 4)
+    assert allowed_cores() == ALL
