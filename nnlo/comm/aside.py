@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
-import threading
+import sys
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from typing import TypeVar
 
 import torch
@@ -14,6 +15,7 @@ from nnlo.comm.base import Task
 
 T = TypeVar("T")
 
+#: Added to the niceness of the process: only root may go below that.
 NICENESS = 10
 
 
@@ -50,5 +52,6 @@ class Aside:
 
 def begin_thread(niced: bool) -> None:
     torch.set_num_threads(1)
-    if niced:
-        os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), NICENESS)
+    if niced and sys.platform == "linux":  # elsewhere, all threads of a process have one priority
+        with suppress(OSError):  # a sandbox may forbid it
+            os.nice(NICENESS)
