@@ -1,12 +1,17 @@
 """Collectives of a few ranks through torch.distributed: gloo, or NCCL if each rank has a GPU of its own.
 
-The ranks meet at a store that the first of them opens on a free port, so that many groups can share a host, and no
-environment variable is read. Vectors stay in nnlo's own memory; NCCL works on a copy on the GPU.
+The ranks meet at a store that the first of them opens on a free port, so that many groups can share a host. Neither
+the store nor gloo authenticates its peers, so a group on one host listens on the loopback interface only. Vectors stay
+in nnlo's own memory; NCCL works on a copy on the GPU.
 """
 
 from __future__ import annotations
 
+import os
 import socket
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from datetime import timedelta
 from functools import partial
 from typing import Any, Protocol
@@ -14,13 +19,13 @@ from typing import Any, Protocol
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 from nnlo.comm.agree import everywhere, share
 from nnlo.comm.base import Source, Transport
 from nnlo.errors import OptionsError
 
 BACKENDS = ("gloo", "nccl")
+LOOPBACK = "127.0.0.1"
 #: How long ranks wait for one another when they form a group.
 PATIENCE = timedelta(seconds=60)
 #: How long a rank may wait for another in training: without limit, since MPI ends the job if a rank fails.
@@ -79,14 +84,16 @@ async def meet(world: Transport, group: Transport | None, backend: str) -> Torch
     host, name = own_address(), socket.gethostname()
     hosts = await share(world, name if group else None)
     await everywhere(world, partial(check_backend, backend, hosts.count(name)))
-    opened = await everywhere(world, lambda: open_store() if group and group.rank == 0 else None)
+    is_local = group is not None and set(await share(group, name)) == {name}
+    opened = await everywhere(world, lambda: open_store(is_local) if group and group.rank == 0 else None)
     if group is None:
         await everywhere(world, lambda: None)
         return None
     address, first, port = (await share(group, [host, name, opened and opened.port]))[0]
-    reached = "127.0.0.1" if first == name else address
+    reached = LOOPBACK if first == name else address
     device = torch.device("cuda", hosts[: world.rank].count(name)) if backend == "nccl" else torch.device("cpu")
-    return await everywhere(world, partial(join, backend, group, opened, (reached, port), device))
+    with _gloo_on_loopback() if is_local else nullcontext():
+        return await everywhere(world, partial(join, backend, group, opened, (reached, port), device))
 
 
 def check_backend(backend: str, ranks_here: int) -> None:
@@ -108,15 +115,32 @@ def own_address() -> str:
         return socket.gethostname()
 
 
-def open_store() -> Any:
-    """A store on a free port, where the ranks of a group meet."""
-    return TCPStore("0.0.0.0", 0, is_master=True, timeout=PATIENCE, wait_for_workers=False)
+def open_store(is_local: bool) -> Any:
+    """A store on a free port, where the ranks of a group meet; other hosts reach it unless the group `is_local`."""
+    listener = socket.create_server((LOOPBACK if is_local else "", 0))  # by itself, torch listens on all interfaces
+    port = listener.getsockname()[1]
+    return dist.TCPStore(
+        LOOPBACK, port, is_master=True, timeout=PATIENCE, wait_for_workers=False, master_listen_fd=listener.detach()
+    )
+
+
+@contextmanager
+def _gloo_on_loopback() -> Iterator[None]:
+    """Groups that are formed in this context use the loopback interface, unless the user has named another one."""
+    if "GLOO_SOCKET_IFNAME" in os.environ:
+        yield
+        return
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo" if sys.platform == "linux" else "lo0"
+    try:
+        yield
+    finally:
+        del os.environ["GLOO_SOCKET_IFNAME"]
 
 
 def join(backend: str, group: Transport, store: Any, address: tuple[str, int], device: torch.device) -> TorchGroup:
     """Join the group through the store of its first rank. Raises OptionsError if that cannot be reached."""
     try:
-        store = store or TCPStore(*address, is_master=False, timeout=PATIENCE)
+        store = store or dist.TCPStore(*address, is_master=False, timeout=PATIENCE)
         dist.init_process_group(backend, store=store, rank=group.rank, world_size=group.size, timeout=FOR_EVER)
     except RuntimeError as error:
         said, where = str(error).partition("\n")[0], ":".join(map(str, address))
