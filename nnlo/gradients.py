@@ -51,8 +51,11 @@ class Gradients:
 
     def begin(self) -> None:
         """Prepare for a backward pass."""
-        if self._cleared:
+        if self._cleared and hasattr(torch, "_foreach_zero_"):  # private, but one call for all of them
             torch._foreach_zero_(self._cleared)
+        else:
+            for place in self._cleared:
+                place.zero_()
         self._arrived.clear()
 
     def backward(self, loss: Tensor) -> None:
@@ -79,7 +82,8 @@ class Gradients:
         """
         diverted = set()
         for k, weight in self._linear.items() if graph.plain else ():
-            alone = len(weight._post_accumulate_grad_hooks) == 1  # no hook but `_take` expects torch's gradient
+            # No hook but `_take` may expect torch's gradient.
+            alone = len(getattr(weight, "_post_accumulate_grad_hooks", ())) == 1
             if alone and (found := graph.product(weight)):
                 node, x = found
                 node.register_prehook(partial(self._multiply, k, [x]))

@@ -3,7 +3,7 @@
 A linear layer y = x W^T + b gives W the gradient (dL/dy)^T x. Torch computes that into new memory. If the graph of a
 loss shows that W takes part in nothing else, the backward pass can leave W out, and a hook can make the same call with
 an `out`. The model and its forward pass stay as they are. Wherever a hook could tell the difference, W is left to
-torch.
+torch. So it is if this version of torch lacks one of the private attributes that show the graph's tensors and hooks.
 """
 
 from __future__ import annotations
@@ -54,7 +54,8 @@ class Graph:
         node = self._only_user(transposed)
         if node is None or transposed.name() != "TBackward0" or node.name() not in FIRST_FACTOR:
             return None
-        if node.next_functions[-1][0] is not transposed or getattr(node, "_saved_alpha", 1) != 1:
+        alpha = getattr(node, "_saved_alpha", None) if node.name() == "AddmmBackward0" else 1
+        if node.next_functions[-1][0] is not transposed or alpha != 1:
             return None
         x, factor = saved(node, FIRST_FACTOR[node.name()]), saved(node, "mat2")
         if x is None or factor is None or watched(factor) or watched(weight):
@@ -73,17 +74,17 @@ def operands(node: Any) -> Iterator[Any]:
 
 def saved(node: Any, name: str) -> Tensor | None:
     """A tensor that a node has kept, unless it is no ordinary one, or has to be restored first, as by a checkpoint."""
-    if getattr(getattr(node, f"_raw_saved_{name}"), "unpack_hook", True):  # older versions of torch do not tell
+    if getattr(getattr(node, f"_raw_saved_{name}", None), "unpack_hook", True):
         return None
-    tensor = getattr(node, f"_saved_{name}")
+    tensor = getattr(node, f"_saved_{name}", None)
     return tensor if type(tensor) is Tensor and tensor.layout is torch.strided else None
 
 
 def watched(tensor: Tensor) -> bool:
-    return bool(tensor._backward_hooks) or tensor.retains_grad
+    return bool(getattr(tensor, "_backward_hooks", True)) or tensor.retains_grad
 
 
 def has_hooks(register: Callable[[Callable[..., None]], RemovableHandle]) -> bool:
     """Whether a node has hooks of the kind that `register` adds: only the handle of another one shows them."""
     with register(lambda *_: None) as handle:
-        return len(handle.hooks_dict_ref() or ()) != 1
+        return not hasattr(handle, "hooks_dict_ref") or len(handle.hooks_dict_ref() or ()) != 1

@@ -48,10 +48,31 @@ class OptimizerKind:
         """The keywords that a user may set."""
         return [name for name in self.arguments if name not in INTERNAL | {"self", *self.fixed}]
 
-    @property
+    @cached_property
     def has_fused(self) -> bool:
-        """Whether torch has a fused step for this class on the CPU and the GPU."""
-        return self.torch_class in (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW, torch.optim.Adagrad)
+        """Whether this version of torch has a fused step for this class on the CPU."""
+        known = self.torch_class in (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW, torch.optim.Adagrad)
+        return known and self._try_fused_steps(None) is not None
+
+    @cached_property
+    def kernel(self) -> Kernel | None:
+        """The direct call of the fused step; None unless it does what the public `step()` of this torch does."""
+        kernel = KERNELS.get(self.torch_class)
+        found = self._try_fused_steps(kernel) if kernel else None
+        return kernel if found is not None and found == self._try_fused_steps(None) else None
+
+    def _try_fused_steps(self, kernel: Kernel | None) -> list[float] | None:
+        """A small vector after three fused steps, by `kernel` or by torch's class; None if they fail."""
+        vector = torch.linspace(-1, 2, 19, dtype=torch.float32, device="cpu")
+        part = Part(torch.nn.Parameter(vector), 0, 0, len(vector), whole=True)
+        settings: dict[str, Any] = {**self.defaults, **self.fixed, "lr": 0.1, "weight_decay": 0.1, "fused": True}
+        try:
+            optimizer = FlatOptimizer(self.torch_class([part.parameter], **settings), [part], NO_CLIP, kernel)
+            for _ in range(3):
+                optimizer.step(vector, vector.square())
+        except (AttributeError, LookupError, RuntimeError, TypeError):
+            return None
+        return vector.tolist()
 
 
 OPTIMIZERS: Registry[OptimizerKind] = Registry("optimizer")
@@ -101,7 +122,7 @@ class OptimizerSpec:
     def build(self, vector: Tensor, groups: Sequence[Group] = ()) -> FlatOptimizer:
         """An optimizer for `vector`, shape (n,); `groups`, if there are any, cover all of it. Raises OptionsError."""
         kind = OPTIMIZERS[self.name]
-        fused = self.fused and kind.has_fused and vector.dtype in FUSED_TYPES
+        fused = self.fused and vector.dtype in FUSED_TYPES and kind.has_fused
         how: dict[str, Any] = {"fused": True} if fused else {"foreach": False}
         parts, described = laid_out(self.name, vector, groups)
         try:
@@ -109,7 +130,7 @@ class OptimizerSpec:
         except (ValueError, TypeError, LookupError, OverflowError) as error:
             where = f" ({WHERE})" if groups else ""
             raise OptionsError(f"optimizer '{self.name}'{where}: {str(error).splitlines()[0]}") from None
-        return FlatOptimizer(optimizer, parts, self.clip, KERNELS.get(kind.torch_class) if fused else None)
+        return FlatOptimizer(optimizer, parts, self.clip, kind.kernel if fused else None)
 
 
 def checked_settings(name: str, settings: Mapping[str, Any]) -> dict[str, Any]:

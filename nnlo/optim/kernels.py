@@ -1,12 +1,14 @@
 """Direct calls of torch's fused steps: the same arithmetic on the same state, without torch's overhead around them.
 
 On 1e4 elements, that overhead is 73 of the 86 us of a step of Adam. A kernel needs the state that an ordinary torch
-step has created.
+step has created. These functions of torch are private, so a kernel is used only after it has given the same bits as
+torch's own step on a small example (flat_optimizer.py).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, TypeAlias
 
 import torch
@@ -24,9 +26,10 @@ def sgd(x: Tensor, gradient: Tensor, state: dict[str, Any], group: dict[str, Any
     )  # fmt: skip
 
 
-def adam(x: Tensor, gradient: Tensor, state: dict[str, Any], group: dict[str, Any]) -> None:
+def adam(x: Tensor, gradient: Tensor, state: dict[str, Any], group: dict[str, Any], decoupled: bool = False) -> None:
     state["step"] += 1
-    step = torch._fused_adamw_ if group["decoupled_weight_decay"] else torch._fused_adam_
+    # Before torch 2.7, only the class tells whether the weight decay is decoupled.
+    step = torch._fused_adamw_ if group.get("decoupled_weight_decay", decoupled) else torch._fused_adam_
     step(
         [x], [gradient], [state["exp_avg"]], [state["exp_avg_sq"]],
         [state["max_exp_avg_sq"]] if group["amsgrad"] else [], [state["step"]],
@@ -36,5 +39,5 @@ def adam(x: Tensor, gradient: Tensor, state: dict[str, Any], group: dict[str, An
 
 
 KERNELS: Mapping[type[torch.optim.Optimizer], Kernel] = {
-    torch.optim.SGD: sgd, torch.optim.Adam: adam, torch.optim.AdamW: adam,
+    torch.optim.SGD: sgd, torch.optim.Adam: adam, torch.optim.AdamW: partial(adam, decoupled=True),
 }  # fmt: skip

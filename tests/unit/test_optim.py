@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -11,6 +12,7 @@ from torch import nn
 from nnlo.errors import OptionsError
 from nnlo.flat import Layout
 from nnlo.optim import OPTIMIZERS, Clip, Group, OptimizerSpec, groups_of
+from nnlo.optim.kernels import KERNELS
 from nnlo.optim.shared_state import can_share, share, state_bytes
 
 NAMES = ("adadelta", "adagrad", "adam", "adamw", "momentum", "nesterov", "rmsprop", "sgd")
@@ -331,3 +333,25 @@ def test_a_state_is_taken_over_as_far_as_it_fits_new_settings(
     second.step(w, w - 0.5)
     assert w.isfinite().all()
     assert all(second.optimizer.param_groups[0][key] == value for key, value in after.items())
+
+
+@pytest.mark.parametrize("name", ["sgd", "momentum", "nesterov", "adam", "adamw"])
+@pytest.mark.parametrize(
+    "changed",
+    [lambda x, gradient, state, group: group["renamed"], lambda: None, lambda x, *_: x.add_(1)],
+    ids=["another key", "other arguments", "another result"],
+)
+def test_a_kernel_that_does_not_fit_this_torch_gives_way_to_the_public_step(name, changed, monkeypatch):
+    assert OPTIMIZERS[name].kernel is not None
+    expected = steps(OptimizerSpec.of(name, {}))
+    kind = replace(OPTIMIZERS[name])
+    monkeypatch.setitem(KERNELS, kind.torch_class, changed)
+    monkeypatch.setitem(vars(OPTIMIZERS[name]), "kernel", kind.kernel)
+    assert kind.kernel is None
+    assert torch.equal(steps(OptimizerSpec.of(name, {})), expected)
+
+
+def test_a_torch_without_a_fused_step_takes_the_plain_one(monkeypatch):
+    monkeypatch.delattr(torch, "_fused_adam_")
+    monkeypatch.setitem(vars(OPTIMIZERS["adam"]), "has_fused", replace(OPTIMIZERS["adam"]).has_fused)
+    assert torch.equal(steps(OptimizerSpec.of("adam", {})), steps(OptimizerSpec.of("adam", {}, fused=False)))
