@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from dataclasses import dataclass
 
 from nnlo.errors import OptionsError
@@ -42,7 +43,40 @@ LAUNCHERS = (
 
 def launcher() -> Launcher | None:
     """The launcher that started this process; None if there is none, or an unknown one."""
+    return None if _is_in_srun_shell() else _innermost_launcher()
+
+
+def _innermost_launcher() -> Launcher | None:
     return next((one for one in LAUNCHERS if one.mark in os.environ), None)
+
+
+def _is_in_srun_shell() -> bool:
+    """Whether this process was started by hand in the shell of `srun --pty`, whose variables describe all its tasks.
+
+    The tasks of an srun that is typed in that shell inherit SLURM_PTY_PORT, but have no terminal.
+    """
+    found = _innermost_launcher()
+    if found is None or found.name != "srun" or "SLURM_PTY_PORT" not in os.environ or launched_rank() != 0:
+        return False
+    import psutil
+
+    task = own = psutil.Process()
+    with suppress(psutil.Error):  # other users' processes may be hidden
+        for parent in own.parents():
+            if parent.name().startswith("slurmstepd"):
+                break
+            task = parent
+        else:
+            return True
+        return task is not own and task.terminal() is not None
+    return True
+
+
+def detach_from_srun_shell() -> None:
+    """In the shell of `srun --pty`, unset the variables with which MPI would wait for the shell's fellow tasks."""
+    if _is_in_srun_shell():
+        for name in [name for name in os.environ if name.startswith(("PMI_", "PMIX_"))]:
+            del os.environ[name]
 
 
 def launched_size() -> int:

@@ -15,12 +15,14 @@ from typing import NoReturn
 
 from nnlo.comm.ending import SURVIVES
 from nnlo.errors import MpiFault
-from nnlo.mpi_library import Library, check_alone, check_before, no_library
+from nnlo.launcher import detach_from_srun_shell
+from nnlo.mpi_library import Library, check_alone, check_before, no_library, thread_level
 
 try:
     import mpi4py
 
     mpi4py.rc.initialize, mpi4py.rc.finalize = False, True  # started below, if the library matches the launcher
+    _THREAD_LEVEL = thread_level(vars(mpi4py.rc))
     from mpi4py import MPI as MPI
 except (ImportError, RuntimeError) as error:
     raise MpiFault(no_library(error)) from None
@@ -64,10 +66,12 @@ def ends_at_once() -> Iterator[None]:
 
 def start_with_all_ranks() -> None:
     """Initialise MPI. With ULFM, faulthandler ends this process if that takes too long, since nothing else would."""
+    level = getattr(MPI, f"THREAD_{_THREAD_LEVEL.upper()}")
+    detach_from_srun_shell()
     if survives():
         faulthandler.dump_traceback_later(LONGEST_START, exit=True, file=STDERR)
     with ends_at_once():
-        MPI.Init_thread(MPI.THREAD_MULTIPLE)
+        MPI.Init_thread(level)
     if survives():
         faulthandler.cancel_dump_traceback_later()
 

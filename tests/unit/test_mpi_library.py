@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import re
 from pathlib import Path
+from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from nnlo import mpi_library
 from nnlo.errors import MpiFault, OptionsError
-from nnlo.launcher import LAUNCHERS, RANK_VARIABLES, check_single, launcher
-from nnlo.mpi_library import Library, check_alone, check_before, installed_wheels, no_library, own_mpirun
+from nnlo.launcher import LAUNCHERS, RANK_VARIABLES, check_single, detach_from_srun_shell, launcher
+from nnlo.mpi_library import Library, check_alone, check_before, installed_wheels, no_library, own_mpirun, thread_level
 
 MPICH = "MPICH Version:      5.0.2\nMPICH Release date: some day\nMPICH configure:    --with-pm=hydra\n"
 OPEN_MPI = "Open MPI v5.0.11, package: Open MPI, ident: 5.0.11\0"
@@ -26,6 +29,8 @@ def started(monkeypatch: pytest.MonkeyPatch):
     for name in (
         "PMIX_NAMESPACE",
         "PMI_FD",
+        "SLURM_PTY_PORT",
+        "MPI4PY_RC_THREAD_LEVEL",
         *RANK_VARIABLES,
         *(v for o in LAUNCHERS for v in (o.mark, o.size_variable)),
     ):
@@ -138,7 +143,7 @@ def test_where_there_is_no_library_both_ways_to_one_are_named(monkeypatch: pytes
     monkeypatch.delenv("MPI4PY_LIBMPI", raising=False)
     error = RuntimeError("cannot load MPI library\nlibmpi.so: no such file")
     said = no_library(error)
-    assert said.startswith("no MPI library can be loaded (cannot load MPI library): pip install 'nnlo[mpi]', or load ")
+    assert said.startswith("no MPI library can be loaded (cannot load MPI library): pip install mpich, or load ")
     assert said.endswith(mpi_library.CLUSTER_WAY) and "\n" not in said
     monkeypatch.setenv("MPI4PY_LIBMPI", "/nonexistent")
     assert "(MPI4PY_LIBMPI=/nonexistent cannot be loaded)" in no_library(error)
@@ -149,3 +154,45 @@ def test_a_command_that_is_one_process_is_not_several(started) -> None:
     started(BY_SRUN)
     with pytest.raises(OptionsError, match="4 processes were started for what takes one"):
         check_single()
+
+
+def set_ancestors(monkeypatch, names, terminal):
+    """Give this process ancestors of these names, the nearest first, and all of them this terminal."""
+    parents = [SimpleNamespace(name=lambda name=name: name, terminal=lambda: terminal) for name in names]
+    monkeypatch.setattr(psutil, "Process", lambda: SimpleNamespace(parents=lambda: parents, terminal=lambda: terminal))
+
+
+@pytest.mark.parametrize(
+    ("variables", "ancestors", "terminal", "size"),
+    [
+        ({}, ["bash", "slurmstepd"], "/dev/pts/0", None),
+        ({}, ["make", "bash", "slurmstepd"], "/dev/pts/0", None),
+        ({}, ["bash"], None, None),  # in a container
+        ({"PMI_SIZE": "4", "PMI_RANK": "0"}, ["bash", "slurmstepd"], "/dev/pts/0", None),
+        ({}, ["slurmstepd"], "/dev/pts/0", 4),  # srun --pty TrainingDriver
+        ({}, ["slurmstepd"], None, 4),  # srun TrainingDriver, typed in the shell
+        ({}, ["bash", "slurmstepd"], None, 4),  # srun script.sh, typed in the shell
+        ({"SLURM_PROCID": "2"}, ["bash"], None, 4),
+        (BY_HYDRA, ["hydra_pmi_proxy", "mpirun", "bash", "slurmstepd"], "/dev/pts/0", 3),
+    ],
+)
+def test_a_command_typed_in_the_shell_of_srun_is_one_process(
+    started, monkeypatch, variables, ancestors, terminal, size
+):
+    started(BY_SRUN | {"SLURM_PTY_PORT": "1", "PMI_FD": "9"} | variables)
+    set_ancestors(monkeypatch, ancestors, terminal)
+    found = launcher()
+    assert (found and found.size) == size
+    monkeypatch.setattr(os, "environ", dict(os.environ))
+    detach_from_srun_shell()
+    assert ("PMI_FD" in os.environ) == (size is not None)
+
+
+def test_the_thread_level_is_funneled_unless_another_is_asked_for(started):
+    assert thread_level({}) == "funneled"
+    assert thread_level({"thread_level": "multiple"}) == "multiple"
+    started({"MPI4PY_RC_THREAD_LEVEL": "Serialized"})
+    assert thread_level({"thread_level": "multiple"}) == "serialized"
+    started({"MPI4PY_RC_THREAD_LEVEL": "many"})
+    with pytest.raises(MpiFault, match=r"MPI4PY_RC_THREAD_LEVEL=many .*: give one of single, funneled, "):
+        thread_level({})

@@ -1,0 +1,147 @@
+"""Bodies for test_machines.py: MPI libraries with small counts, and systems that cannot share memory."""
+
+import os
+import select
+from contextlib import contextmanager
+from unittest.mock import patch
+
+import psutil
+import pytest
+import torch
+from mpi4py import MPI
+
+from nnlo.comm import large_messages, mpi_node, watch
+from nnlo.comm.contained import ContainedWorld
+from nnlo.comm.gathered import Gathered
+from nnlo.comm.mpi_world import MpiWorld
+from nnlo.comm.torch_group import meet
+from nnlo.errors import OptionsError, TrialFailed
+from tests import transport_bodies as bodies
+
+LIMIT = 1000
+
+
+class SmallCounts(MPI.Intracomm):
+    """A communicator that refuses counts above LIMIT, as MPI 3.1 does above 2**31 - 1."""
+
+    def __getattribute__(self, name):
+        method = super().__getattribute__(name)
+        names = "Isend Issend Irecv Recv Recv_init Iallreduce Ibcast Iallgather Iallgatherv"
+        if name not in names.split():
+            return method
+
+        def checked(*arguments):
+            for part in arguments:
+                has_count = isinstance(part, list) and isinstance(part[1], int)
+                buffer = part[0] if isinstance(part, list) else part
+                assert (part[1] if has_count else getattr(buffer, "nbytes", 0)) <= LIMIT, name
+            return method(*arguments)
+
+        return checked
+
+
+def run_with_small_counts(comm, *mains):
+    with patch.object(large_messages, "MAX_BYTES", LIMIT):
+        for main in mains:
+            MpiWorld(SmallCounts(comm), transport="mpi").run(main)
+
+
+async def finish(transport, source):
+    while not source.ready:
+        await transport.wait([source])
+
+
+def noise(rank, count):
+    return torch.randint(256, (count,), dtype=torch.uint8, generator=torch.Generator().manual_seed(rank))
+
+
+def body_large_messages_between_two_ranks(comm):
+    run_with_small_counts(comm, bodies.large_messages_cross, bodies.messages_may_change_their_memory_and_size)
+
+
+def body_large_collectives(comm):
+    async def main(transport):
+        assert isinstance(transport.comm, SmallCounts)
+        ranks = range(transport.size)
+        for count in (LIMIT // 8, LIMIT // 4, LIMIT, LIMIT + 1, 3 * LIMIT, 3 * LIMIT + 7):
+            rows = torch.stack([noise(rank, count) for rank in ranks])
+            mine = rows[transport.rank]
+
+            total = mine.float()
+            await finish(transport, transport.allreduce(total))
+            assert torch.equal(total, rows.float().sum(0))
+
+            copy = mine.float()
+            await finish(transport, transport.broadcast(copy, 1))
+            assert torch.equal(copy, rows[1].float())
+
+            everyone = torch.zeros(rows.shape)
+            await finish(transport, transport.gather_all(mine.float(), everyone))
+            assert torch.equal(everyone, rows.float())
+
+            others = [rank for rank in ranks if rank != transport.rank]
+            exchange = transport.neighbourhood(others, others, count).exchange(mine)
+            await finish(transport, exchange)
+            assert torch.equal(torch.stack(exchange.values()), rows[others])
+
+            texts = [rows[rank].numpy().tobytes() * rank for rank in ranks]
+            assert await transport.allgather(texts[transport.rank]) == texts
+            assert Gathered(transport).of(texts[transport.rank]) == texts
+
+    run_with_small_counts(comm, main)
+
+
+def body_a_failed_trial_discards_large_messages(comm):
+    async def main(transport):
+        if transport.rank == 0:
+            raise ArithmeticError("on purpose")
+        transport.channel(0, 3, bodies.LARGE).send(bodies.header(bodies.LARGE))
+        await finish(transport, transport.allreduce(torch.ones(LIMIT)))
+
+    world = ContainedWorld(SmallCounts(comm))
+    world.transport = "mpi"
+    with patch.object(large_messages, "MAX_BYTES", LIMIT), patch.object(watch, "INTERVAL", 0.05):
+        with pytest.raises(TrialFailed, match="on purpose"):
+            world.run(main)
+        world.run(bodies.groups_sum_among_themselves)
+
+
+@contextmanager
+def without(module, name):
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.delattr(module, name, raising=False)
+        yield
+
+
+def body_memory_is_shared_without_pythons_memfd_create(comm):
+    with without(os, "memfd_create"):
+        MpiWorld(comm, transport="shm").run(bodies.large_messages_cross)
+
+
+def body_the_fall_back_to_messages_is_logged_once(comm):
+    missing = "epoll" if comm.rank == comm.size - 1 else "nothing"
+    with without(select, missing), patch.object(mpi_node, "LOG") as log, patch.object(mpi_node, "_reported", set()):
+        for _ in range(2):
+            MpiWorld(comm).run(bodies.large_messages_cross)
+        with pytest.raises(OptionsError, match=r"--transport shm: .*has no epoll.*: give --transport auto"):
+            MpiWorld(comm, transport="shm").run(bodies.large_messages_cross)
+    assert ["has no epoll" in call.args[1] for call in log.warning.mock_calls] == [True] * (comm.rank == 0)
+
+
+def body_a_gloo_group_on_one_host_listens_on_loopback(comm):
+    def listening():
+        return {one.laddr for one in psutil.Process().net_connections("tcp") if one.status == psutil.CONN_LISTEN}
+
+    async def main(transport):
+        before = listening()
+        group = await meet(transport, transport, "gloo")
+        total = torch.ones(3)
+        await finish(transport, group.allreduce(total))
+        addresses = {address.ip for address in listening() - before}
+        await transport.allgather(b"")
+        group.close()
+        assert addresses == {"127.0.0.1"}
+        assert total.tolist() == [transport.size] * 3
+        assert "GLOO_SOCKET_IFNAME" not in os.environ
+
+    MpiWorld(comm).run(main)
