@@ -109,7 +109,7 @@ def filters(data: Path) -> Verdict:
     more = (
         " and those of hdf5plugin"
         if importlib.util.find_spec("hdf5plugin")
-        else "; more come with pip install 'nnlo[hdf5plugin]'"
+        else "; more come with pip install hdf5plugin"
     )
     return Verdict("HDF5 filters", OK, ", ".join(here) + more)
 

@@ -25,6 +25,8 @@ def versions() -> Verdict:
     if not faults and not missing:
         return Verdict("versions", OK, found)
     fix = f"pip install {' '.join(missing)}" if missing else "install again what cannot be imported"
+    if "nnlo" in missing:  # that name is another project's on the package index
+        fix = "run pip install . in nnlo's source folder"
     return Verdict("versions", FAIL, "; ".join([found, *faults]), fix)
 
 

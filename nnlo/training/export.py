@@ -85,7 +85,7 @@ def checked_formats(names: str | Sequence[str]) -> tuple[str, ...]:
     for name in found:
         packages = FORMATS[name].packages
         if not all(importlib.util.find_spec(package) for package in packages):
-            raise OptionsError(f"--export {name} needs {' and '.join(packages)}: pip install 'nnlo[export]'")
+            raise OptionsError(f"--export {name} needs {' and '.join(packages)}: pip install {' '.join(packages)}")
     return found
 
 
@@ -140,8 +140,8 @@ def own_memory(module: nn.Module) -> nn.Module:
     """A copy on the CPU with no parameter or buffer that is a view of a larger tensor, which would be saved whole."""
     twin = copy.deepcopy(module).cpu()
     for part in twin.modules():
-        for name, buffer in part._buffers.items():
-            part._buffers[name] = None if buffer is None else buffer.clone()
+        for name, buffer in list(part.named_buffers(recurse=False, remove_duplicate=False)):
+            setattr(part, name, buffer.clone())
     return twin
 
 

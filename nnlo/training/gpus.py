@@ -46,7 +46,7 @@ def find_gpus() -> Gpus | None:
     try:
         import pynvml
     except ImportError:
-        LOG.info("--monitor: no figures of the GPUs without nvidia-ml-py: pip install 'nnlo[monitor]'")
+        LOG.info("--monitor: no figures of the GPUs without nvidia-ml-py: pip install nvidia-ml-py")
         return None
     try:
         pynvml.nvmlInit()

@@ -167,7 +167,7 @@ def test_a_missing_package_is_told_where_there_is_a_gpu(
     monkeypatch.setitem(sys.modules, "pynvml", None)
     history = job(monitor=0.01).train()
     assert history is not None and set(history["monitor"]["0"]) == {"seconds", "cpu_percent", "memory_bytes"}
-    assert [line for line in lines if "pip install 'nnlo[monitor]'" in line] == lines[:1]
+    assert [line for line in lines if "pip install nvidia-ml-py" in line] == lines[:1]
     assert len([line for line in lines if "nvidia-ml-py" in line]) == 1
 
 

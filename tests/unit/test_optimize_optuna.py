@@ -112,7 +112,7 @@ def test_a_package_that_is_not_there(package: str, monkeypatch: pytest.MonkeyPat
     monkeypatch.setitem(sys.modules, package, None)
     with pytest.raises(OptionsError) as refused:
         SEARCHERS["optuna"](MIXED, 0, 10, sampler="cmaes")
-    assert str(refused.value) == f"--hyper-opt optuna needs {package}: pip install 'nnlo[optuna]'"
+    assert str(refused.value) == f"--hyper-opt optuna needs {package}: pip install {package}"
 
 
 def test_an_unknown_sampler() -> None:

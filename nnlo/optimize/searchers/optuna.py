@@ -136,4 +136,4 @@ def extra(package: str) -> Any:
     try:
         return importlib.import_module(package)
     except ImportError:
-        raise OptionsError(f"--hyper-opt optuna needs {package}: pip install 'nnlo[optuna]'") from None
+        raise OptionsError(f"--hyper-opt optuna needs {package}: pip install {package}") from None
