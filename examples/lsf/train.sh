@@ -1,6 +1,7 @@
 #!/bin/bash
 # Train under LSF with jsrun, as on machines of IBM's Power 9. From the checkout:
-#   bsub examples/lsf/train.sh
+#   bsub < examples/lsf/train.sh
+# bsub reads the #BSUB lines only from its standard input.
 # NOT TRIED: it was written by LSF's and jsrun's manuals, without either at hand. Only its shell was run.
 #BSUB -J nnlo
 # nodes
