@@ -5,14 +5,18 @@ from __future__ import annotations
 import pickle
 import textwrap
 from collections.abc import Mapping, MutableMapping
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
+from torch.torch_version import TorchVersion
 
 from nnlo.errors import DataError, describe
+from nnlo.launcher import launched_rank
+from nnlo.logs import LOG
 
 #: The most tensors named in one error.
 NAMED_TENSORS = 5
@@ -43,18 +47,31 @@ def load_weights(model: nn.Module, path: Path) -> None:
 
 
 def read_state(path: Path) -> MutableMapping[str, Any]:
-    """The tensors of a file by name, on the CPU. Never runs code from the file. Raises DataError."""
+    """The tensors of a file by name, on the CPU. From torch 2.10 on, runs no code from the file. Raises DataError."""
     if not path.is_file():
         raise DataError(f"weights file '{path}' is not there: give a .safetensors or .pt file ({FLAGS})")
     try:
         if path.suffix == ".safetensors":
             return load_file(path)
+        _warn_of_unsafe_torch(path)
         state = torch.load(path, map_location="cpu", weights_only=True)
     except Exception as error:
         raise unreadable(path, error) from error
     if not isinstance(state, MutableMapping) or not all(isinstance(name, str) for name in state):
         raise DataError(f"weights file '{path}' holds no state_dict: {WRITE}")
     return state
+
+
+@cache
+def _warn_of_unsafe_torch(path: Path) -> None:
+    """Warn once in a job if this torch's `weights_only=True` can be made to run code."""
+    if TorchVersion(torch.__version__) < (2, 10) and launched_rank() == 0:
+        LOG.warning(
+            "with torch %s, a crafted file can run code when it is loaded (GHSA-63cw-57p8-fm3p): unless you trust "
+            "'%s', use a .safetensors file or torch 2.10 or later",
+            torch.__version__,
+            path,
+        )
 
 
 def unreadable(path: Path, error: Exception) -> DataError:
