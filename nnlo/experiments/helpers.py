@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import multiprocessing
-import os
 import signal
 import threading
 from collections import deque
@@ -20,6 +19,7 @@ from nnlo.errors import TrainingError
 from nnlo.experiments.batches import Batches
 from nnlo.experiments.results import Result, failed
 from nnlo.experiments.runs import Run
+from nnlo.threads import allowed_cores
 
 Trained: TypeAlias = "tuple[Result, Batches | None]"
 
@@ -119,4 +119,4 @@ def serve(connection: Connection, train: Callable[[str], Trained], threads: int)
 
 def cores() -> int:
     """How many cores this process may use."""
-    return len(os.sched_getaffinity(0))
+    return len(allowed_cores())

@@ -62,4 +62,4 @@ def outcome(failure: NnloError | None, stopped: bool) -> str:
 
 def peak_memory() -> int:
     """The peak resident memory of this process, in bytes."""
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
