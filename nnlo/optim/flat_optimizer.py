@@ -262,6 +262,9 @@ class FlatOptimizer:
     def reset(self) -> None:
         """Clear the optimizer's state; the learning rate stays."""
         self.optimizer.state.clear()
+        if isinstance(self.optimizer, torch.optim.Adagrad):  # in torch 2.6, only its constructor creates the state
+            groups = [dict(group) for group in self.optimizer.param_groups]
+            self.optimizer.state.update(torch.optim.Adagrad(groups, **self.optimizer.defaults).state)
         self._begun = False
 
     def scale(self, factor: float) -> None:

@@ -87,8 +87,10 @@ def test_a_function_that_gives_no_gradient_gives_zeros_when_its_turn_comes() -> 
     module = nn.Linear(LARGE, 1, bias=False)
     gradients = Gradients(module, Layout.of(module), torch.full((LARGE,), torch.nan))
     gradients.begin()
+    seen = []
+    module.weight.register_post_accumulate_grad_hook(lambda _: seen.append(gradients.vector.count_nonzero()))
     Silent.apply(module.weight, torch.ones(1, requires_grad=True)).sum().backward()
-    assert not gradients.vector.any()
+    assert seen == [0] or (not seen and torch.__version__ < "2.13")  # there, its turn is the end of the pass
     gradients.end()
     assert not gradients.vector.any()
 

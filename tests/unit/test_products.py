@@ -18,6 +18,8 @@ from nnlo.gradients import Gradients
 from nnlo.model.batch_gradient import BatchGradient
 
 WIDE = 257  # no weight but the first is aligned
+SHOWS_HOOKS = hasattr(torch._C._autograd.SavedTensor, "unpack_hook")
+needs_hooks = pytest.mark.skipif(not SHOWS_HOOKS, reason="this torch computes all gradients itself")
 
 
 @pytest.fixture(autouse=True)
@@ -135,9 +137,10 @@ def test_they_are_torchs_bit_for_bit(name: str, copied: list[int]) -> None:
         ours.end()
         expected = [torch.zeros(p.numel()) if p.grad is None else p.grad.flatten() for p in plain.parameters()]
         assert torch.equal(ours.vector, torch.cat(expected))
-        assert set(copied) == left
+        assert set(copied) == left or not SHOWS_HOOKS
 
 
+@needs_hooks
 def test_a_long_graph_is_searched_only_once(copied: list[int]) -> None:
     module = layers()
     ours = collected(module)
@@ -158,6 +161,7 @@ def test_the_input_of_a_layer_is_freed_during_the_pass() -> None:
     assert gone == [True]
 
 
+@needs_hooks
 def test_workers_compute_them_so(copied: list[int]) -> None:
     module, x = layers(), torch.ones(2, WIDE)
     layout = Layout.of(module)
