@@ -22,7 +22,7 @@ class Purpose(IntEnum):
 
 def derived(seed: int, purpose: Purpose, peer: int = 0) -> int:
     """A 63-bit seed for one purpose of one rank."""
-    return int(np.random.SeedSequence([seed, purpose, peer]).generate_state(1, np.uint64)[0] >> 1)
+    return int(np.random.SeedSequence([seed, purpose, peer]).generate_state(1, np.uint64)[0]) >> 1
 
 
 def streams(seed: int, peers: Sequence[int]) -> dict[str, Any]:
