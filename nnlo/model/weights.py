@@ -65,7 +65,7 @@ def read_state(path: Path) -> MutableMapping[str, Any]:
 @cache
 def _warn_of_unsafe_torch(path: Path) -> None:
     """Warn once in a job if this torch's `weights_only=True` can be made to run code."""
-    if TorchVersion(torch.__version__) < (2, 10) and launched_rank() == 0:
+    if TorchVersion(torch.__version__) < "2.10.0" and launched_rank() == 0:
         LOG.warning(
             "with torch %s, a crafted file can run code when it is loaded (GHSA-63cw-57p8-fm3p): unless you trust "
             "'%s', use a .safetensors file or torch 2.10 or later",
