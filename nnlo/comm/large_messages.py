@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from nnlo.comm.mpi import MPI
@@ -20,7 +21,7 @@ def is_large(nbytes: int) -> bool:
 
 def split_for_reduction(memory: Tensor) -> Sequence[Tensor]:
     """Views that cover `memory`, none of which is large."""
-    return memory.view(-1).split(MAX_BYTES // memory.element_size()) if is_large(memory.nbytes) else [memory]
+    return torch.split(memory.view(-1), MAX_BYTES // memory.element_size()) if is_large(memory.nbytes) else [memory]
 
 
 def call_mpi(method: Callable[..., Any], *arguments: Any) -> Any:

@@ -41,7 +41,7 @@ def node_of(comm: MPI.Intracomm, transport: str) -> Node | None:
     return node
 
 
-def _first_obstacle(comm: MPI.Intracomm, own: str) -> str:
+def _first_obstacle(comm: MPI.Comm, own: str) -> str:
     """The reason of the first rank that cannot share memory; empty if all can."""
     first = comm.allreduce(comm.rank if own else comm.size, MPI.MIN)
     return str(comm.bcast(own, first)) if first < comm.size else ""

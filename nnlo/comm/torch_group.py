@@ -119,7 +119,7 @@ def open_store(is_local: bool) -> Any:
     """A store on a free port, where the ranks of a group meet; other hosts reach it unless the group `is_local`."""
     listener = socket.create_server((LOOPBACK if is_local else "", 0))  # by itself, torch listens on all interfaces
     port = listener.getsockname()[1]
-    return dist.TCPStore(
+    return dist.TCPStore(  # type: ignore[attr-defined]
         LOOPBACK, port, is_master=True, timeout=PATIENCE, wait_for_workers=False, master_listen_fd=listener.detach()
     )
 
@@ -140,7 +140,7 @@ def _gloo_on_loopback() -> Iterator[None]:
 def join(backend: str, group: Transport, store: Any, address: tuple[str, int], device: torch.device) -> TorchGroup:
     """Join the group through the store of its first rank. Raises OptionsError if that cannot be reached."""
     try:
-        store = store or dist.TCPStore(*address, is_master=False, timeout=PATIENCE)
+        store = store or dist.TCPStore(*address, is_master=False, timeout=PATIENCE)  # type: ignore[attr-defined]
         dist.init_process_group(backend, store=store, rank=group.rank, world_size=group.size, timeout=FOR_EVER)
     except RuntimeError as error:
         said, where = str(error).partition("\n")[0], ":".join(map(str, address))
