@@ -74,7 +74,7 @@ class Place:
     @property
     def stream(self) -> int:
         """A 63-bit seed for this rank's own random stream."""
-        return int(np.random.SeedSequence([self.seed, self.index]).generate_state(1, np.uint64)[0] >> 1)
+        return int(np.random.SeedSequence([self.seed, self.index]).generate_state(1, np.uint64)[0]) >> 1
 
     def build_optimizer(self, vector: Tensor) -> FlatOptimizer | None:
         """An optimizer for `vector`, shape (n,); None if the mode has none."""
