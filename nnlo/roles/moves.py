@@ -46,7 +46,7 @@ class Moves:
         if worker in self._weights:
             return self._weights[worker].copy_(weights)
         stream = np.random.SeedSequence([self._seed, worker, DOWNWARDS]).generate_state(1, np.uint64)[0]
-        self._weights[worker], self._states[worker] = weights.clone(), self._codec.init(int(stream >> 1), feedback=True)
+        self._weights[worker], self._states[worker] = weights.clone(), self._codec.init(int(stream) >> 1, feedback=True)
         return self._weights[worker]
 
     def state_dict(self, numbers: Mapping[int, int]) -> dict[int, Any]:
