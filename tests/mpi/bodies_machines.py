@@ -130,7 +130,8 @@ def body_the_fall_back_to_messages_is_logged_once(comm):
 
 def body_a_gloo_group_on_one_host_listens_on_loopback(comm):
     def listening():
-        return {one.laddr for one in psutil.Process().net_connections("tcp") if one.status == psutil.CONN_LISTEN}
+        own = [one for one in psutil.net_connections("tcp") if one.pid == os.getpid()]
+        return {one.laddr for one in own if one.status == psutil.CONN_LISTEN}
 
     async def main(transport):
         before = listening()
