@@ -120,7 +120,13 @@ def open_store(is_local: bool) -> Any:
     listener = socket.create_server((LOOPBACK if is_local else "", 0))  # by itself, torch listens on all interfaces
     port = listener.getsockname()[1]
     return dist.TCPStore(  # type: ignore[attr-defined]
-        LOOPBACK, port, is_master=True, timeout=PATIENCE, wait_for_workers=False, master_listen_fd=listener.detach()
+        LOOPBACK,
+        port,
+        is_master=True,
+        timeout=PATIENCE,
+        wait_for_workers=False,
+        master_listen_fd=listener.detach(),
+        use_libuv=False,  # in torch 2.6, that server takes no socket
     )
 
 
