@@ -87,8 +87,10 @@ def test_a_function_that_gives_no_gradient_gives_zeros_when_its_turn_comes() -> 
     module = nn.Linear(LARGE, 1, bias=False)
     gradients = Gradients(module, Layout.of(module), torch.full((LARGE,), torch.nan))
     gradients.begin()
+    seen = []
+    module.weight.register_post_accumulate_grad_hook(lambda _: seen.append(gradients.vector.count_nonzero()))
     Silent.apply(module.weight, torch.ones(1, requires_grad=True)).sum().backward()
-    assert not gradients.vector.any()
+    assert seen == [0] or (not seen and torch.__version__ < "2.13")  # there, its turn is the end of the pass
     gradients.end()
     assert not gradients.vector.any()
 
@@ -101,3 +103,12 @@ def test_what_was_handed_over_is_not_kept_and_a_closed_one_leaves_the_module_to_
     gradients.close()
     module(torch.ones(1, LARGE)).sum().backward()
     assert module.weight.grad is not None and module.bias.grad == 1.0
+
+
+def test_gradients_are_zeroed_without_torchs_private_function(monkeypatch):
+    monkeypatch.delattr(torch, "_foreach_zero_")
+    module = nn.Linear(2, 1)
+    gradients = Gradients(module, Layout.of(module), torch.full((3,), torch.nan))
+    gradients.begin()
+    module(torch.tensor([2.0, 3.0])).sum().backward()
+    assert gradients.vector.tolist() == [2.0, 3.0, 1.0]
