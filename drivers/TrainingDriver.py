@@ -270,7 +270,13 @@ def make_data(data: DataArguments, reading: ReadingArguments, source: ModelSourc
     features = data.features_name if "features_name" in given else source.features or data.features_name
     labels = data.labels_name if "labels_name" in given else source.labels or data.labels_name
     return H5Data(
-        data.batch, features, labels, reading.preload_data, cache=reading.cache_data, copy_command=reading.copy_command
+        data.batch,
+        features,
+        labels,
+        reading.preload_data,
+        cache=reading.cache_data,
+        copy_command=reading.copy_command,
+        sample_weights_name=reading.sample_weights_name,
     )
 
 

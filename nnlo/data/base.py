@@ -49,6 +49,8 @@ class Data:
     """
 
     shards_itself = False
+    #: Whether `y` is a list whose last element holds a weight for each sample: floats of shape (N,).
+    has_sample_weights = False
     #: Whether samples that cannot be read are left out, so that the others of their shuffle block can be used.
     skips = False
     #: Shuffle blocks to read ahead, beyond the one in use; each of them takes up memory.

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import h5py
 
-from nnlo.data.base import Arrays, Data, Span, checked_pair, joined, one_form, part, put
+from nnlo.data.base import Arrays, Data, Span, as_list, checked_pair, joined, one_form, part, put
 from nnlo.data.column import Column, Name, rows_at_once
 from nnlo.data.h5_files import SharedFiles, fault_of
 from nnlo.errors import DataError, OptionsError
@@ -40,6 +40,8 @@ class H5Data(Data):
         preloading: int = 0,
         cache: str | Path | None = None,
         copy_command: str | None = None,
+        *,
+        sample_weights_name: str | None = None,
     ) -> None:
         super().__init__(batch_size, cache, copy_command)
         if not isinstance(preloading, int) or preloading < 0:
@@ -47,6 +49,8 @@ class H5Data(Data):
         self.preloading = preloading
         self._features = Column.of(features_name, "--features-name")
         self._labels = Column.of(labels_name, "--labels-name")
+        self.sample_weights_name = sample_weights_name
+        self.has_sample_weights = sample_weights_name is not None
         self._open: OrderedDict[str, h5py.File] = OrderedDict()
         self._datasets: dict[tuple[str, Column], list[h5py.Dataset]] = {}
         self._shared = SharedFiles()
@@ -101,7 +105,7 @@ class H5Data(Data):
         with self._opened(file) as handle:
             raw = [column.chosen(handle, self._found(column, handle, file), spans) for column in columns]
         x, y = (column.adapted(arrays) for column, arrays in zip(columns, raw, strict=True))
-        return checked_pair(file, (x, y))
+        return checked_pair(file, (x, self._add_weights(file, spans, y)))
 
     def fill_spans(self, file: str, spans: Sequence[Span], x: Arrays, y: Arrays) -> None:
         """Spans are read directly into `x` and `y`, unless a chunk that holds several is better read at once."""
@@ -117,7 +121,7 @@ class H5Data(Data):
             return any(rows_at_once(one) > 1 for column in columns for one in self._found(column, handle, file))
 
     def fill_rows(self, file: str, start: int, stop: int, x: Arrays, y: Arrays) -> None:
-        if self.whole_files:
+        if self.whole_files or self.has_sample_weights:
             super().fill_rows(file, start, stop, x, y)
             return
         columns = ((self._features, x), (self._labels, y))
@@ -136,7 +140,15 @@ class H5Data(Data):
                 column.raw(handle, self._found(column, handle, file), start, stop)
                 for column in (self._features, self._labels)
             )
-        return checked_pair(file, (self._features.adapted(x), self._labels.adapted(y)))
+        y = self._add_weights(file, [(start, stop)], self._labels.adapted(y))
+        return checked_pair(file, (self._features.adapted(x), y))
+
+    def _add_weights(self, file: str, spans: Sequence[tuple[int, int | None]], y: Arrays) -> Arrays:
+        if self.sample_weights_name is None:
+            return y
+        with self._opened(file) as handle:
+            [dataset] = self._found(Column.of(self.sample_weights_name, "--sample-weights-name"), handle, file)
+            return [*as_list(y), joined([dataset[start:stop] for start, stop in spans]).astype(float)]
 
     def _found(self, column: Column, handle: h5py.File, file: str) -> list[h5py.Dataset]:
         """The column's datasets, kept open with their file so that HDF5 keeps its cache of decompressed chunks."""

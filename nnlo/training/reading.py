@@ -13,6 +13,12 @@ from nnlo.options import Options, option
 class ReadingArguments(Options):
     """Data loading"""
 
+    sample_weights_name: str | None = option(
+        None,
+        help="name of the dataset, or of the column in the table of the labels or features, that holds a weight for "
+        "each sample",
+        metavar="NAME",
+    )
     train_split: float | None = option(
         None,
         help="share of the training samples to train on, for runs without --val-data; the rest is used for validation",
