@@ -32,6 +32,7 @@ from nnlo.manager.given import (
 )
 from nnlo.manager.rehearsal import Rehearsal, told
 from nnlo.manager.run import Run
+from nnlo.manager.weighting import weighted_loss, weighting_of
 from nnlo.model import ModelBuilder
 from nnlo.optim import Schedule
 from nnlo.optim.schedules import Function
@@ -220,6 +221,7 @@ class MPIManager:
             replay=ReplayArguments(record=path_of(record), replay=path_of(replay)),
         )
         check_survival(self.job.survival, num_processes)
+        weighted_loss(self.job)  # refuses what cannot be weighted
         rules = stopping_rules(early_stopping, target_metric)
         self.settings = self._recorded(algo, num_epochs, rules)
         self.arguments = {**(arguments or {}), **self.settings}
@@ -239,6 +241,7 @@ class MPIManager:
         job = self.job
         return {
             **algo.recorded(),
+            **weighting_of(job.data).recorded(),
             "batch": job.data.batch_size,
             "epochs": num_epochs,
             "rounds": job.rounds,
@@ -277,7 +280,8 @@ class MPIManager:
         if history is None or self.model is None:
             return None
         one_process = isinstance(self.world, VirtualWorld)
-        return told(self.job, history, Layout.of(self.model), self.pools, rehearsal.tallies, one_process)
+        job = replace(self.job, loss=weighted_loss(self.job))
+        return told(job, history, Layout.of(self.model), self.pools, rehearsal.tallies, one_process)
 
     def stop(self, reason: str, at_once: bool = False) -> None:
         """Stop training at the next validation point; only to be called on rank 0.

@@ -15,7 +15,7 @@ from nnlo.model.losses import Loss
 from nnlo.model.metrics import Metric
 from nnlo.model.precision import ScaledStep
 from nnlo.model.replica import Replica
-from nnlo.model.step import GradientStep
+from nnlo.model.step import GradientStep, sum_names
 from nnlo.staging import CudaStream, Staging, Stream
 
 
@@ -31,7 +31,7 @@ class BatchGradient:
         self._step = ScaledStep(step, gradient) if amp is torch.float16 else step
 
     def __call__(self, x: Tensors, y: Tensors, sums: Tensor) -> None:
-        """Compute the gradient, and add [loss * N, each metric's sum] to `sums`, float64 of shape (1 + metrics,)."""
+        """Compute the gradient, and add to `sums`, float64 with an element for each of `sum_names`."""
         self._gradients.begin()
         self._step(x, y, sums)
         self._gradients.end()
@@ -63,7 +63,7 @@ class RemoteGradient(BatchGradient):
         self._replica, self._flat, self._gradient = replica, flat, gradient
         self._there = Flat(replica.module, layout, weights, flat.buffers.to(device, copy=True))
         self._counters = torch.zeros(total(layout.counters), dtype=torch.int64)
-        self._sums = torch.zeros(1 + len(metrics), dtype=torch.float64, device=device)
+        self._sums = torch.zeros(len(sum_names(loss, metrics)), dtype=torch.float64, device=device)
         self._weights, self._own = Staging(weights, stream), Staging(own, stream)
 
     def __call__(self, x: Tensors, y: Tensors, sums: Tensor) -> None:

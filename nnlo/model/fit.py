@@ -12,6 +12,7 @@ from nnlo.model.labels import FIX, LabelRule, LabelsError, Tensors, first, pairs
 from nnlo.model.losses import Loss
 from nnlo.model.metrics import Metric, OwnMetric, others
 from nnlo.model.step import eval_mode, evaluating, forward, training_mode
+from nnlo.model.weighted_loss import WeightedLoss
 
 
 def check_fit(module: nn.Module, x: Tensors, y: Tensors, loss: Loss, metrics: Sequence[Metric] = ()) -> None:
@@ -20,6 +21,9 @@ def check_fit(module: nn.Module, x: Tensors, y: Tensors, loss: Loss, metrics: Se
     Raises OptionsError if the model cannot take the input, or if its output does not fit the labels (with both shapes).
     """
     output = output_of(module, x)
+    if isinstance(loss, WeightedLoss):
+        y = loss.plain_labels(output, y)
+        loss = loss.unweighted
     with evaluating(module):
         if loss.labels is None:
             _check_pairs(f"loss '{loss.name}'", loss.function, output, y)

@@ -10,7 +10,7 @@ import inspect
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 
 import torch
 import torch.nn.functional as F
@@ -32,6 +32,8 @@ class Loss:
 
     `labels` converts and checks the labels; if it is None, `function` gets them unchanged, lists included.
     `classifies` says whether accuracy is meaningful. A single output above `threshold` means the second of two classes.
+    `unreduced` is `function` without the mean: a value for each element, or for each label where that spans the
+    classes. Only a loss that has it can be weighted.
     """
 
     name: str
@@ -39,6 +41,7 @@ class Loss:
     labels: LabelRule | None
     classifies: bool = False
     threshold: float = 0.0
+    unreduced: Callable[..., Tensor] | None = None
 
     def __call__(self, output: Tensors, target: Tensors) -> Tensor:
         if self.labels is None:
@@ -47,6 +50,14 @@ class Loss:
             return self.function(output, self.labels.prepare(output, target))
         terms = [self.function(one, self.labels.prepare(one, labels)) for one, labels in pairs(output, target)]
         return torch.stack(terms).sum()
+
+    def plain_labels(self, output: Tensors, target: Tensors) -> Tensors:
+        """The labels as the checks of labels expect them: without sample weights, and valid where they are ignored."""
+        return target
+
+    def sum_names(self, figures: tuple[str, ...]) -> tuple[str, ...]:
+        """The names of the sums behind these figures, "loss" and the metrics; see `nnlo.model.sums`."""
+        return figures
 
 
 LOSSES: Registry[Loss] = Registry("loss", "--loss")
@@ -58,7 +69,9 @@ def _keras(
     name: str, labels: LabelRule, *aliases: str, classifies: bool = False
 ) -> Callable[..., Callable[..., Tensor]]:
     def enter(function: Callable[..., Tensor]) -> Callable[..., Tensor]:
-        LOSSES.register(name, Loss(name, function, labels, classifies, _threshold(labels, classifies)), aliases)
+        unreduced = partial(function, reduction="none")
+        loss = Loss(name, function, labels, classifies, _threshold(labels, classifies), unreduced)
+        LOSSES.register(name, loss, aliases)
         return function
 
     return enter
@@ -77,10 +90,10 @@ _keras("binary_crossentropy", ShareLabels("binary_crossentropy"), classifies=Tru
 
 @_keras("sparse_categorical_crossentropy", _NUMBERS, classifies=True)
 @_keras("categorical_crossentropy", _CLASSES, classifies=True)
-def _categorical_crossentropy(output: Tensor, target: Tensor) -> Tensor:
+def _categorical_crossentropy(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
     """Cross entropy of logits."""
     try:
-        return F.cross_entropy(output, target, ignore_index=_IGNORE_NONE)
+        return F.cross_entropy(output, target, ignore_index=_IGNORE_NONE, reduction=reduction)
     except IndexError:
         raise DataError(
             f"labels hold the classes {int(target.min())} to {int(target.max())}, the model has 0 to"
@@ -89,48 +102,54 @@ def _categorical_crossentropy(output: Tensor, target: Tensor) -> Tensor:
 
 
 @_keras("mean_absolute_percentage_error", _ELEMENTS, "mape")
-def _percentage_error(output: Tensor, target: Tensor) -> Tensor:
-    return 100.0 * ((target - output).abs() / target.abs().clamp_min(_EPSILON)).mean()
+def _percentage_error(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
+    return 100.0 * _reduced((target - output).abs() / target.abs().clamp_min(_EPSILON), reduction)
 
 
 @_keras("mean_squared_logarithmic_error", _ELEMENTS, "msle")
-def _logarithmic_error(output: Tensor, target: Tensor) -> Tensor:
-    return F.mse_loss(output.clamp_min(_EPSILON).log1p(), target.clamp_min(_EPSILON).log1p())
+def _logarithmic_error(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
+    return F.mse_loss(output.clamp_min(_EPSILON).log1p(), target.clamp_min(_EPSILON).log1p(), reduction=reduction)
 
 
 @_keras("log_cosh", _ELEMENTS, "logcosh")
-def _log_cosh(output: Tensor, target: Tensor) -> Tensor:
+def _log_cosh(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
     error = output - target
-    return (error + F.softplus(-2.0 * error)).mean() - math.log(2.0)
+    return _reduced(error + F.softplus(-2.0 * error), reduction) - math.log(2.0)
 
 
 @_keras("poisson", _ELEMENTS)
-def _poisson(output: Tensor, target: Tensor) -> Tensor:
-    return (output - target * (output + _EPSILON).log()).mean()
+def _poisson(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
+    return _reduced(output - target * (output + _EPSILON).log(), reduction)
 
 
 @_keras("hinge", _ELEMENTS, classifies=True)
-def _hinge(output: Tensor, target: Tensor) -> Tensor:
+def _hinge(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
     """Labels -1 and 1, or 0 and 1."""
-    return _margins(output, target).mean()
+    return _reduced(_margins(output, target), reduction)
 
 
 @_keras("squared_hinge", _ELEMENTS, classifies=True)
-def _squared_hinge(output: Tensor, target: Tensor) -> Tensor:
-    return _margins(output, target).square().mean()
+def _squared_hinge(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
+    return _reduced(_margins(output, target).square(), reduction)
 
 
 @_keras("kl_divergence", _ROWS, "kullback_leibler_divergence", "kld", classifies=True)
-def _kl_divergence(output: Tensor, target: Tensor) -> Tensor:
+def _kl_divergence(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
     """KL(labels || softmax(output)), along the last axis."""
+    if reduction == "none":
+        return F.kl_div(F.log_softmax(output, -1), target, reduction="none").sum(-1, keepdim=True)
     total = F.kl_div(F.log_softmax(output, -1), target, reduction="sum")
     return total * (output.shape[-1] / output.numel())
 
 
 @_keras("cosine_similarity", _ROWS)
-def _cosine(output: Tensor, target: Tensor) -> Tensor:
+def _cosine(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
     """The negative cosine similarity along the last axis: -1 is best."""
-    return -F.cosine_similarity(output, target, dim=-1).mean()
+    return -_reduced(F.cosine_similarity(output, target, dim=-1).unsqueeze(-1), reduction)
+
+
+def _reduced(values: Tensor, reduction: str) -> Tensor:
+    return values if reduction == "none" else values.mean()
 
 
 def _margins(output: Tensor, target: Tensor) -> Tensor:
@@ -141,13 +160,13 @@ def _signs(target: Tensor) -> Tensor:
     return torch.where(target == 0, -1.0, target)
 
 
-def _soft_margin(output: Tensor, target: Tensor) -> Tensor:
-    return F.soft_margin_loss(output, _signs(target))
+def _soft_margin(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
+    return F.soft_margin_loss(output, _signs(target), reduction=reduction)
 
 
-def _share_crossentropy(output: Tensor, target: Tensor) -> Tensor:
+def _share_crossentropy(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
     try:
-        return F.binary_cross_entropy(output, target)
+        return F.binary_cross_entropy(output, target, reduction=reduction)
     except RuntimeError as error:
         if "between 0 and 1" not in str(error):
             raise
@@ -156,8 +175,19 @@ def _share_crossentropy(output: Tensor, target: Tensor) -> Tensor:
         ) from None
 
 
+def _unreduced_kl_div(output: Tensor, target: Tensor) -> Tensor:
+    """Values whose mean is KLDivLoss's "batchmean"."""
+    return F.kl_div(output, target, reduction="none") * output[0].numel()
+
+
 #: What stands for a class of torch.
 _INSTEAD = {"BCELoss": _share_crossentropy, "SoftMarginLoss": _soft_margin}
+#: What stands for a class of torch with reduction="none", where that is not a value for each label.
+_UNREDUCED: dict[str, Callable[..., Tensor]] = {
+    "KLDivLoss": _unreduced_kl_div,
+    "MultiLabelSoftMarginLoss": partial(F.binary_cross_entropy_with_logits, reduction="none"),
+    **{name: partial(function, reduction="none") for name, function in _INSTEAD.items()},
+}
 _TORCH_OPTIONS: dict[str, dict[str, object]] = {
     "CrossEntropyLoss": {"ignore_index": _IGNORE_NONE},
     "NLLLoss": {"ignore_index": _IGNORE_NONE},
@@ -231,6 +261,9 @@ def unknown_loss(spec: str) -> OptionsError:
 
 
 def _from_torch(name: str) -> Loss:
-    function = _INSTEAD.get(name) or torch_losses()[name](**_TORCH_OPTIONS.get(name, {}))
+    make = partial(torch_losses()[name], **_TORCH_OPTIONS.get(name, {}))
+    function = _INSTEAD.get(name) or make()
+    unreduced = _UNREDUCED.get(name) or make(reduction="none")
     labels, classifies = _TORCH_LABELS.get(name, _ELEMENTS), name in _TORCH_CLASSIFIERS
-    return Loss(name, function, labels, classifies, 0.5 if name == "BCELoss" else _threshold(labels, classifies))
+    threshold = 0.5 if name == "BCELoss" else _threshold(labels, classifies)
+    return Loss(name, function, labels, classifies, threshold, unreduced)

@@ -38,16 +38,20 @@ class Metric:
     threshold: float = 0.0
 
     def __call__(self, output: Tensors, target: Tensors) -> Tensor:
-        one, labels = first(output), first(target)
-        try:
-            prepared = self.labels.prepare(one, labels)
-        except LabelsError as error:
-            error.fix = f"choose other --metrics: {others(self)} (metric '{self.name}')"
-            raise
-        scores = self.function(one, prepared, self.threshold)
+        labels = first(target)
+        scores = self.scores(first(output), labels)
         total = scores.sum()
         samples = labels.shape[0]
         return total if scores.numel() == samples else total / (scores.numel() // samples)
+
+    def scores(self, output: Tensor, target: Tensor) -> Tensor:
+        """The score of each element of one output, or of each label where that spans the classes."""
+        try:
+            prepared = self.labels.prepare(output, target)
+        except LabelsError as error:
+            error.fix = f"choose other --metrics: {others(self)} (metric '{self.name}')"
+            raise
+        return self.function(output, prepared, self.threshold)
 
 
 class OwnMetric(Metric):

@@ -12,6 +12,8 @@ from nnlo.errors import DataError
 from nnlo.model.labels import Tensors, first
 from nnlo.model.losses import Loss
 from nnlo.model.metrics import Metric
+from nnlo.model.sums import means_of, weighted_sum_names
+from nnlo.model.weighted_loss import WeightedLoss
 
 
 class GradientStep:
@@ -35,10 +37,16 @@ class GradientStep:
     def __call__(self, x: Tensors, y: Tensors, sums: Tensor | None = None, scale: float = 1.0) -> Tensor:
         """Add `scale` times the gradient, and add [loss * N, sum of each metric] to `sums`; returns the loss.
 
-        Does not wait for the device. `sums` is float64 of shape (1 + metrics,) on the module's device, or None.
+        Does not wait for the device. `sums` is float64 on the module's device, or None; a weighted loss has further
+        sums, see `sum_names`.
         """
         if not self.module.training:
             self.module.train()
+        if sums is not None and isinstance(self.loss, WeightedLoss):
+            value, totals = self.loss.measure(self._forward(x), y, self.metrics)
+            self._differentiate(value * scale)
+            sums.add_(totals)
+            return value.detach()
         output, value = self.backward(x, y, scale)
         if sums is not None:
             _count(sums, value, output, y, self.metrics)
@@ -46,12 +54,14 @@ class GradientStep:
 
     def backward(self, x: Tensors, y: Tensors, scale: float = 1.0) -> tuple[Tensors, Tensor]:
         """Add `scale` times the gradient; returns the module's output and the loss."""
-        output = forward(self.module, x) if self._amp is None else self._narrow_forward(x)
+        output = self._forward(x)
         value: Tensor = self.loss(output, y)
         self._differentiate(value if scale == 1.0 else value * scale)
         return output, value
 
-    def _narrow_forward(self, x: Tensors) -> Tensors:
+    def _forward(self, x: Tensors) -> Tensors:
+        if self._amp is None:
+            return forward(self.module, x)
         with torch.autocast(self._device, self._amp):
             output = forward(self.module, x)
         return changed(output, Tensor.float)
@@ -69,15 +79,26 @@ def evaluate(
     with evaluating(module):
         for x, y in batches:
             labels = first(y)
-            if sums is None:
-                sums = torch.zeros(1 + len(metrics), dtype=torch.float64, device=labels.device)
             output = forward(module, x)
-            _count(sums, loss(output, y), output, y, metrics)
+            if isinstance(loss, WeightedLoss):
+                _, totals = loss.measure(output, y, metrics)
+                sums = totals if sums is None else sums + totals
+            else:
+                if sums is None:
+                    sums = torch.zeros(1 + len(metrics), dtype=torch.float64, device=labels.device)
+                _count(sums, loss(output, y), output, y, metrics)
             samples += labels.shape[0]
     if sums is None or samples == 0:
         raise DataError("there is no sample to evaluate: check the list of validation files (--val-data)")
-    names = ["loss", *(metric.name for metric in metrics)]
-    return dict(zip(names, (sums / samples).tolist(), strict=True))
+    names = ("loss", *(metric.name for metric in metrics))
+    if isinstance(loss, WeightedLoss):
+        names = weighted_sum_names(names, 1 if isinstance(output, Tensor) else len(output))
+    return means_of(names, sums.tolist(), samples)
+
+
+def sum_names(loss: Loss, metrics: Sequence[Metric]) -> tuple[str, ...]:
+    """The names of the sums that each batch adds to: "loss", the metrics and, with weights, further ones."""
+    return loss.sum_names(("loss", *(metric.name for metric in metrics)))
 
 
 def enter_training(module: nn.Module) -> None:

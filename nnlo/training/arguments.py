@@ -61,6 +61,15 @@ class DataArguments(Options):
         "features", help="name of the dataset or group of features in each file", metavar="NAME"
     )
     labels_name: str = option("labels", help="name of the dataset or group of labels in each file", metavar="NAME")
+    class_weights: tuple[str, ...] = option(
+        (),
+        help="weights of the classes in the loss and the metrics: a number for each class, or balanced to give all "
+        "classes of the training data the same total weight",
+        metavar="balanced|W0,W1,...",
+    )
+    ignore_label: int | None = option(
+        None, help="leave labels of this value out of the loss and the metrics", metavar="N"
+    )
     batch: int = option(100, help="samples per batch and worker", metavar="N", at_least=1)
     shuffle_buffer: int | None = option(
         None, help="number of samples to shuffle together (default as many as fit into 32 MiB)", metavar="N", at_least=1

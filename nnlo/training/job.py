@@ -17,6 +17,7 @@ from nnlo.data.fold import Fold
 from nnlo.data.partition import DataSplit
 from nnlo.flat import Layout
 from nnlo.model import Loss, Metric, ModelBuilder
+from nnlo.model.step import sum_names
 from nnlo.optim import Group, OptimizerSpec, Schedule
 from nnlo.topology import Topology
 from nnlo.training.checkpoint.arguments import CheckpointArguments
@@ -99,7 +100,8 @@ class Job:
 
     @property
     def metric_names(self) -> tuple[str, ...]:
-        return ("loss", *(metric.name for metric in self.metrics))
+        """The names of the sums that come with each update: "loss", the metrics and, with weights, further ones."""
+        return sum_names(self.loss, self.metrics)
 
     @property
     def server(self) -> ServerAlgorithm:

@@ -20,8 +20,9 @@ from typing import Any, TextIO
 
 from tqdm import tqdm
 
+from nnlo.model.sums import means_of
 from nnlo.training.callbacks import Callback, Logs
-from nnlo.training.record import figures_of
+from nnlo.training.record import WeightedLogs, figures_of
 
 LINE_SECONDS, BAR_SECONDS = 5.0, 0.2
 RATE_SECONDS = 10.0
@@ -143,18 +144,19 @@ class Recent:
         self.sums = [0.0] * len(self.names)
 
     def add(self, logs: Logs) -> None:
+        terms = dict(zip(logs.names, logs.sums, strict=True)) if isinstance(logs, WeightedLogs) else logs
         if not self.names:
-            self.names = tuple(name for name in logs if name not in NO_FIGURES)
+            self.names = tuple(name for name in terms if name not in NO_FIGURES)
             self.clear()
         self.updates += 1
         self.staleness += logs["staleness"]
         sums = self.sums
         for place, name in enumerate(self.names):
-            sums[place] += logs[name]
+            sums[place] += terms[name]
 
     def take(self) -> tuple[dict[str, float], float]:
         updates = max(1, self.updates)
-        figures = {name: total / updates for name, total in zip(self.names, self.sums, strict=True)}
+        figures = means_of(self.names, self.sums, updates)
         staleness = self.staleness / updates
         self.clear()
         return figures, staleness

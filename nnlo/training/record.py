@@ -8,6 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from nnlo.model.sums import has_weights, means_of, with_unit_weights
+
 Entry = dict[str, Any]
 
 COUNTS = ("epoch", "seconds", "samples", "updates", "bytes_up", "bytes_down")
@@ -27,6 +29,15 @@ class Tally:
         self.sums = [0.0] * metrics
 
 
+class WeightedLogs(dict[str, Any]):
+    """The logs of an update with weights. Its means do not tell how much it counts, so it keeps its `sums` as well."""
+
+    def __init__(self, names: Sequence[str], sums: Sequence[float]) -> None:
+        super().__init__()
+        self.names = tuple(names)
+        self.sums = sums
+
+
 class Recorder:
     """Totals of the current epoch, kept as plain Python numbers, since `update` is called for every update.
 
@@ -38,6 +49,7 @@ class Recorder:
         self.metric_names = tuple(metric_names)
         self.seconds = clock
         self._places = range(len(self.metric_names))
+        self._is_weighted = has_weights(self.metric_names)
         self._begin()
 
     def _begin(self) -> None:
@@ -64,8 +76,11 @@ class Recorder:
         self._refused_samples, self._late_samples = state["refused_samples"], state["late_samples"]
         self._skipped_samples = state["skipped_samples"]
         for worker, saved in state["tallies"].items():
+            tally = self._tallies[worker]
             for name, value in saved.items():
-                setattr(self._tallies[worker], name, value)
+                setattr(tally, name, value)
+            if self._is_weighted and len(tally.sums) <= len(self.metric_names) // 2:  # saved without weights
+                tally.sums = with_unit_weights(self.metric_names, tally.sums, tally.samples)
 
     def update(self, worker: int, samples: int, sums: Sequence[float], delay: int, busy_seconds: float) -> None:
         """Count an update of `worker` that was applied; `delay` is its staleness, in centre steps.
@@ -82,6 +97,13 @@ class Recorder:
             own[place] += sums[place]
         delays = self._delays
         delays[delay] = delays.get(delay, 0) + 1
+
+    def step_logs(self, position: Mapping[str, float], samples: int, sums: Sequence[float]) -> Entry:
+        """The logs of a step for callbacks: the entries of `position`, and the means of `sums` over its `samples`."""
+        logs = WeightedLogs(self.metric_names, sums) if self._is_weighted else {}
+        logs.update(position)
+        logs.update(means_of(self.metric_names, sums, samples))
+        return logs
 
     @property
     def begun(self) -> bool:
@@ -158,10 +180,8 @@ class Recorder:
 
     def _means(self, tallies: Sequence[Tally]) -> dict[str, float]:
         samples = sum(tally.samples for tally in tallies)
-        return {
-            name: ratio(sum(tally.sums[place] for tally in tallies), samples)
-            for place, name in enumerate(self.metric_names)
-        }
+        sums = [sum(tally.sums[place] for tally in tallies) for place in self._places]
+        return means_of(self.metric_names, sums, samples)
 
     def _rank(self, tally: Tally, elapsed: float) -> Entry:
         return {

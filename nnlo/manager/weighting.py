@@ -1,0 +1,152 @@
+"""Gives a job its weighted loss, for which the ranks read the training labels once, each a share of them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from weakref import WeakSet
+
+import torch
+
+from nnlo.comm.agree import everywhere, share
+from nnlo.comm.base import Transport
+from nnlo.data.base import Arrays, Data, as_list, rows
+from nnlo.data.feed import as_batch, copied
+from nnlo.data.index import Index
+from nnlo.errors import DataError, OptionsError
+from nnlo.model import Loss, check_fit, output_of
+from nnlo.model.weighted_loss import LabelWeightedLoss, OutputScale, with_weights
+from nnlo.model.weighting import BALANCED, LabelForm, Weighting, balanced_weights
+from nnlo.roles.inspect import SAMPLE_ROWS, first_batch
+from nnlo.roles.intake import enough, of_all, training_index
+from nnlo.roles.setup import built
+from nnlo.training.job import Job
+
+#: The most elements of labels that are read at once.
+_ELEMENTS_AT_ONCE = 1 << 22
+
+#: What a rank has counted: its samples, and for each output the labels of each class and their total sample weight.
+_Counts = tuple[int, list[list[list[float]]]]
+
+
+def weighted_loss(job: Job) -> Loss:
+    """The job's loss with the weights that its data ask for, as far as that is known without reading them.
+
+    Raises:
+        OptionsError: for invalid weights, a loss or metric that cannot take them, or other ones for validation.
+    """
+    weighting = weighting_of(job.data)
+    validation = weighting_of(job.val_data)
+    if validation.has_sample_weights != weighting.has_sample_weights:
+        raise OptionsError("only one of data and val_data has sample weights: give both a sample_weights_name")
+    for name in ("class_weights", "ignore_label"):
+        if getattr(validation, name) not in (None, getattr(weighting, name)):
+            raise OptionsError(f"the {name} of data holds for validation too: give it there, and none to val_data")
+    return with_weights(job.loss, job.metrics, weighting)
+
+
+def weighting_of(data: Data) -> Weighting:
+    """The weights that `data` asks for. Raises OptionsError if they are invalid."""
+    return Weighting.of(data.has_sample_weights, data.class_weights, data.ignore_label)
+
+
+def has_balanced_weights(job: Job) -> bool:
+    """Whether the class weights depend on the training labels."""
+    return weighting_of(job.data).class_weights == BALANCED
+
+
+async def resolve_weights(transport: Transport, job: Job, trains: bool = True) -> Job:
+    """The job with a loss that is ready to use, the same on every rank.
+
+    Args:
+        transport: all ranks of the job.
+        job: the job, with its files.
+        trains: False if the job only evaluates; then just balanced class weights need the training data.
+
+    Raises:
+        OptionsError: on every rank, if the weights do not fit the model.
+        DataError: on every rank, if weights are not finite or their total is not positive.
+    """
+    loss = weighted_loss(job)
+    if not isinstance(loss, LabelWeightedLoss) or not (trains or has_balanced_weights(job)):
+        return replace(job, loss=loss)
+    data = of_all(job.data, job)
+    index = None
+    if not data.makes_batches:
+        flag = "--train-data" if trains else f"--class-weights {BALANCED} counts the labels of --train-data"
+        index, _ = await training_index(transport, job, data)
+        await everywhere(transport, partial(enough, index, 1, flag))
+    forms, elements = await everywhere(transport, partial(_inspect_labels, job, loss, data, index))
+    labels = _own_labels(transport, data, index, elements, job.survival.on_bad_file == "skip")
+    counted = await share(transport, await everywhere(transport, partial(_count, loss.weighting, forms, labels)))
+    scales = await everywhere(transport, partial(_output_scales, loss.weighting, counted))
+    return replace(job, loss=LabelWeightedLoss(job.loss, loss.weighting, scales))
+
+
+def _inspect_labels(job: Job, loss: LabelWeightedLoss, data: Data, index: Index | None) -> tuple[list[LabelForm], int]:
+    """The form of each output's labels, which a few samples and a model tell, and their elements in one sample."""
+    if index is not None:
+        x, y = index.read(data, 0, min(SAMPLE_ROWS, index.samples))
+    elif sample := first_batch(data):
+        x, y = sample.x, sample.y
+    else:
+        raise DataError(f"generate_data() of {type(data).__name__} yields no sample: it must yield (x, y) batches")
+    module = built(replace(job, built=WeakSet()))
+    dtype = next((one.dtype for one in module.parameters() if one.is_floating_point()), torch.get_default_dtype())
+    batch = as_batch(x, y, dtype)
+    check_fit(module, batch.x, batch.y, loss, job.metrics)
+    labels, _ = loss.weighting.split(batch.y)
+    return loss.forms(output_of(module, batch.x), batch.y), sum(array[0].numel() for array in labels)
+
+
+def _own_labels(
+    transport: Transport, data: Data, index: Index | None, elements: int, skips: bool
+) -> Iterator[tuple[str, Arrays]]:
+    """This rank's share of the labels, piece by piece, each with the name of its source."""
+    if index is None:
+        if transport.rank == 0:
+            yield from (("generate_data()", y) for _, y in data.checked_batches() if rows(y))
+        return
+    step = min(max(1, _ELEMENTS_AT_ONCE // elements), -(-index.samples // transport.size))
+    if data.whole_files:
+        step = max(step, index.largest)
+    for start in range(transport.rank * step, index.samples, transport.size * step):
+        for file, spans in index.by_file(start, min(start + step, index.samples)):
+            try:
+                yield file, data.read_labels(file, spans)
+            except (DataError, OSError):
+                if not skips:
+                    raise
+
+
+def _count(weighting: Weighting, forms: Sequence[LabelForm], labels: Iterator[tuple[str, Arrays]]) -> _Counts:
+    totals = [torch.zeros(2, form.classes, dtype=torch.float64) for form in forms]
+    samples = 0
+    for source, y in labels:
+        arrays, weights = weighting.split([copied(array, torch.float64) for array in as_list(y)])
+        if weights is not None and not bool(weights.isfinite().all()):
+            raise DataError(f"{source}: the sample weights (--sample-weights-name) hold inf or nan: correct them")
+        samples += rows(y)
+        for total, form, array in zip(totals, forms, arrays, strict=True):
+            total += torch.stack([form.class_totals(array, None), form.class_totals(array, weights)])
+    return samples, [total.tolist() for total in totals]
+
+
+def _output_scales(weighting: Weighting, counted: Sequence[_Counts]) -> list[OutputScale]:
+    """The class weights and the mean weight of each output, from what all ranks have counted."""
+    samples = sum(count for count, _ in counted)
+    by_output = list(zip(*(totals for _, totals in counted), strict=True))
+    scales = []
+    for number, by_rank in enumerate(by_output, 1):
+        counts, weights = torch.tensor(by_rank, dtype=torch.float64).sum(0)
+        table = balanced_weights(counts) if weighting.class_weights == BALANCED else weighting.given_class_weights()
+        total = float(weights.sum() if table is None else weights @ table)
+        if not total > 0:
+            output = f" of output {number}" if len(by_output) > 1 else ""
+            raise DataError(
+                f"{weighting.flags}: the weights of the training labels{output} add up to {total:g}, and a mean needs "
+                "a total above 0: correct the weights or the labels"
+            )
+        scales.append(OutputScale(table, total / samples))
+    return scales

@@ -1,0 +1,52 @@
+"""The sums from which the means of loss and metrics are computed; sums of different batches and ranks add up.
+
+Without weights there is one sum for the loss and one for each metric, and the number of samples divides them. With
+weights, the losses of further outputs follow, and then the total weight that divides each of all these, in their order.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+_FURTHER_LOSS = "loss of output "
+_WEIGHT = "weight of "
+
+
+def weighted_sum_names(figures: Sequence[str], outputs: int) -> tuple[str, ...]:
+    """The names of the sums behind these weighted figures, "loss" and the metrics, for a model with so many outputs."""
+    terms = (*figures, *(f"{_FURTHER_LOSS}{number}" for number in range(1, outputs)))
+    return (*terms, *(_WEIGHT + name for name in terms))
+
+
+def has_weights(names: Sequence[str]) -> bool:
+    """Whether the sums of these names are weighted."""
+    return _WEIGHT + "loss" in names
+
+
+def means_of(names: Sequence[str], sums: Sequence[float], samples: int) -> dict[str, float]:
+    """The mean loss and metrics.
+
+    Args:
+        names: the names of the sums.
+        sums: the sums over any batches.
+        samples: the number of samples in these batches.
+
+    Returns:
+        The means by name; NaN for a mean over nothing. An output whose labels are all ignored adds nothing to the loss.
+    """
+    if not has_weights(names):
+        return {name: total / samples if samples else math.nan for name, total in zip(names, sums, strict=True)}
+    terms = len(names) // 2
+    parts: dict[str, list[float]] = {}
+    for name, total, weight in zip(names[:terms], sums[:terms], sums[terms:], strict=True):
+        figure = parts.setdefault("loss" if name.startswith(_FURTHER_LOSS) else name, [])
+        if weight:
+            figure.append(total / weight)
+    return {name: sum(means) if means else math.nan for name, means in parts.items()}
+
+
+def with_unit_weights(names: Sequence[str], sums: Sequence[float], samples: int) -> list[float]:
+    """Unweighted `sums` over so many `samples` as the weighted sums of these `names`, each sample with the weight 1."""
+    further = [0.0] * (len(names) // 2 - len(sums))
+    return [*sums, *further, *[float(samples)] * len(sums), *further]

@@ -1,0 +1,187 @@
+"""Losses whose labels have weights, so that a mean is sum(weight * value) / sum(weight) and not one over samples."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from nnlo.errors import OptionsError
+from nnlo.model.labels import Tensors, pairs
+from nnlo.model.losses import Loss
+from nnlo.model.metrics import METRICS, Metric, OwnMetric
+from nnlo.model.sums import weighted_sum_names
+from nnlo.model.weighting import LabelForm, Weighting
+
+#: A weighted sum and the total weight that divides it, both float64 scalars.
+_Term = tuple[Tensor, Tensor]
+
+
+class OutputScale(NamedTuple):
+    """The weights of one output's classes, shape (K,) or None, and the mean weight of a training sample's labels."""
+
+    class_weights: Tensor | None
+    mean_weight: float
+
+
+class WeightedLoss(Loss, ABC):
+    """A loss that measures itself and the metrics with weights.
+
+    Args:
+        unweighted: the loss as it was named.
+        outputs: the number of the model's outputs.
+    """
+
+    def __init__(self, unweighted: Loss, outputs: int = 1) -> None:
+        super().__init__(
+            unweighted.name, unweighted.function, unweighted.labels, unweighted.classifies, unweighted.threshold
+        )
+        self.unweighted = unweighted
+        self._outputs = outputs
+
+    def __call__(self, output: Tensors, target: Tensors) -> Tensor:
+        return self.measure(output, target, ())[0]
+
+    def sum_names(self, figures: tuple[str, ...]) -> tuple[str, ...]:
+        return weighted_sum_names(figures, self._outputs)
+
+    @abstractmethod
+    def measure(self, output: Tensors, target: Tensors, metrics: Sequence[Metric]) -> tuple[Tensor, Tensor]:
+        """The scalar whose gradient trains the model, and the batch's sums, float64 in the order of `sum_names`."""
+
+
+class LabelWeightedLoss(WeightedLoss):
+    """A named loss with sample weights, class weights or a label to ignore.
+
+    What is differentiated is sum(weight * loss) / (N * mean weight) for each output. That divisor does not depend on
+    the weights in the batch: it is never zero or negative, and the gradients of the parts of a batch, averaged by their
+    numbers of samples, are the gradient of the whole.
+
+    Args:
+        unweighted: the named loss.
+        weighting: the weights that are asked for.
+        scales: what the training labels of each output have shown. Without them, the loss can be tried out and,
+            unless its class weights are balanced, evaluated.
+    """
+
+    def __init__(self, unweighted: Loss, weighting: Weighting, scales: Sequence[OutputScale] = ()) -> None:
+        super().__init__(unweighted, max(1, len(scales)))
+        self.weighting = weighting
+        self._scales = scales
+        self._default_scale = OutputScale(weighting.given_class_weights(), 1.0)
+
+    def forms(self, output: Tensors, target: Tensors) -> list[LabelForm]:
+        """The form of the labels of each output.
+
+        Raises:
+            OptionsError: if the weights do not apply to them, or the numbers of outputs and label arrays differ.
+        """
+        labels, _ = self.weighting.split(target)
+        return [LabelForm.of(self, self.weighting, *pair) for pair in pairs(output, labels)]
+
+    def plain_labels(self, output: Tensors, target: Tensors) -> Tensors:
+        labels, _ = self.weighting.split(target)
+        return [form.valid_labels(array) for form, array in zip(self.forms(output, target), labels, strict=True)]
+
+    def measure(self, output: Tensors, target: Tensors, metrics: Sequence[Metric]) -> tuple[Tensor, Tensor]:
+        assert self.labels is not None
+        assert self.unweighted.unreduced is not None
+        arrays, samples = self.weighting.split(target)
+        values = []
+        terms = []
+        for number, (logits, stored) in enumerate(pairs(output, arrays)):
+            form = LabelForm.of(self, self.weighting, logits, stored)
+            labels = form.valid_labels(stored)
+            losses = self.unweighted.unreduced(logits, self.labels.prepare(logits, labels))
+            dtype = torch.promote_types(logits.dtype, torch.float32)
+            table, mean_weight = self._scales[number] if self._scales else self._default_scale
+            weights = form.weights(stored, samples, None if table is None else table.to(logits.device, dtype), dtype)
+            total, weight = _weighted_term(losses, weights)
+            values.append((total / (len(logits) * mean_weight)).to(dtype))
+            terms.append((total, weight))
+            if number == 0:
+                terms += [_weighted_term(metric.scores(logits.detach(), labels), weights) for metric in metrics]
+        return torch.stack(values).sum(), _as_sums(terms)
+
+
+class ModuleWeightedLoss(WeightedLoss):
+    """A user's instance of CrossEntropyLoss or NLLLoss, which divides by the total weight of the batch's labels.
+
+    It trains as it does in torch. Its `weight` is that of the loss alone; its `ignore_index` holds for the named
+    metrics too.
+    """
+
+    function: nn.CrossEntropyLoss | nn.NLLLoss
+
+    @staticmethod
+    def can_wrap(loss: Loss) -> bool:
+        """Whether `loss` is such an instance, which takes the mean as torch does."""
+        forward = getattr(type(loss.function), "forward", None)
+        is_torchs = forward in (nn.CrossEntropyLoss.forward, nn.NLLLoss.forward)
+        return loss.labels is None and is_torchs and getattr(loss.function, "reduction", None) == "mean"
+
+    def plain_labels(self, output: Tensors, target: Tensors) -> Tensors:
+        if not isinstance(target, Tensor) or target.is_floating_point():
+            return target
+        return target.masked_fill(target.long() == self.function.ignore_index, 0)
+
+    def measure(self, output: Tensors, target: Tensors, metrics: Sequence[Metric]) -> tuple[Tensor, Tensor]:
+        value = self.function(output, target)
+        assert isinstance(output, Tensor)
+        assert isinstance(target, Tensor)
+        samples = torch.tensor(len(target), dtype=torch.float64, device=target.device)
+        labels = self.plain_labels(output, target)
+        assert isinstance(labels, Tensor)
+        counts = None
+        weight = samples  # torch divides by the number of labels if they are probabilities
+        if not target.is_floating_point():
+            counts = (target.long() != self.function.ignore_index).unsqueeze(1).double()
+            table = self.function.weight
+            weight = (counts if table is None else counts * table[labels.long()].unsqueeze(1)).sum()
+            if weight == 0:  # torch gives 0 / 0
+                value = output.clamp(0, 0).sum() * 0
+        terms = [(value.double() * weight, weight)]
+        for metric in metrics:
+            if counts is None or isinstance(metric, OwnMetric):
+                terms.append((metric(output.detach(), target).to(samples), samples))
+            else:
+                terms.append(_weighted_term(metric.scores(output.detach(), labels), counts))
+        return value, _as_sums(terms)
+
+
+def with_weights(loss: Loss, metrics: Sequence[Metric], weighting: Weighting) -> Loss:
+    """The loss with the weights that are asked for, or that it has itself; `loss` if there are none.
+
+    Raises:
+        OptionsError: if weights are asked for, and the loss or a metric cannot take them.
+    """
+    if not weighting.flags:
+        return ModuleWeightedLoss(loss) if ModuleWeightedLoss.can_wrap(loss) else loss
+    if loss.unreduced is None or loss.labels is None:
+        raise OptionsError(
+            f"{weighting.flags}: loss '{loss.name}' gives a mean that cannot be weighted: choose a --loss by its name, "
+            "such as categorical_crossentropy or mse"
+        )
+    for metric in metrics:
+        if isinstance(metric, OwnMetric):
+            raise OptionsError(
+                f"{weighting.flags}: metric '{metric.name}' gives a mean that cannot be weighted: choose --metrics "
+                f"from {', '.join(METRICS)}"
+            )
+    return LabelWeightedLoss(loss, weighting)
+
+
+def _weighted_term(values: Tensor, weights: Tensor) -> _Term:
+    """sum(weights * values) and sum(weights); a label with several values counts with their mean."""
+    while values.dim() < weights.dim():
+        values = values.unsqueeze(1)
+    products = torch.where(weights == 0, 0.0, weights * values)  # even an infinite value does not count then
+    total = products.sum(dtype=torch.float64) / (products.numel() // weights.numel())
+    return total, weights.sum(dtype=torch.float64)
+
+
+def _as_sums(terms: Sequence[_Term]) -> Tensor:
+    return torch.stack([*(total.detach() for total, _ in terms), *(weight for _, weight in terms)])

@@ -1,0 +1,256 @@
+"""The weight of each label: the product of its sample's weight and its class's, or 0 if it is ignored.
+
+Shapes: N samples, K classes, `*` any further dimensions. The weights of one output have as many dimensions as that
+output, with size 1 along an axis that a label spans: (N, 1, *) for class labels.
+"""
+
+from __future__ import annotations
+
+import math
+import operator
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from nnlo.errors import OptionsError
+from nnlo.model.labels import ClassLabels, ElementLabels, ShareLabels, Tensors
+from nnlo.model.losses import Loss
+from nnlo.options import plain, split_words
+
+BALANCED = "balanced"
+
+
+@dataclass(frozen=True)
+class Weighting:
+    """The weights that a job asks for.
+
+    Attributes:
+        has_sample_weights: whether the labels are a list that ends with the weights of the samples, shape (N,).
+        class_weights: a weight for each class, "balanced", or None.
+        ignore_label: the value of labels that do not count, or None.
+    """
+
+    has_sample_weights: bool = False
+    class_weights: tuple[float, ...] | str | None = None
+    ignore_label: int | None = None
+
+    @classmethod
+    def of(cls, has_sample_weights: bool, class_weights: Any, ignore_label: Any) -> Weighting:
+        """The weighting for values as users give them.
+
+        Raises:
+            OptionsError: for invalid class weights, or a label to ignore that is no whole number.
+        """
+        if ignore_label is not None:
+            if isinstance(ignore_label, bool) or not hasattr(ignore_label, "__index__"):
+                raise OptionsError(f"--ignore-label must be a whole number, not {ignore_label!r}")
+            ignore_label = operator.index(ignore_label)
+        return cls(has_sample_weights, _parse_class_weights(class_weights), ignore_label)
+
+    @property
+    def flags(self) -> str:
+        """The flags that are in use, for a message; empty without any."""
+        used = {
+            "--sample-weights-name": self.has_sample_weights,
+            "--class-weights": self.class_weights is not None,
+            "--ignore-label": self.ignore_label is not None,
+        }
+        return " and ".join(flag for flag, is_used in used.items() if is_used)
+
+    def recorded(self) -> dict[str, Any]:
+        """The class weights and the label to ignore as plain values, for the history; only those that are given."""
+        values = {"class_weights": plain(self.class_weights), "ignore_label": self.ignore_label}
+        return {name: value for name, value in values.items() if value is not None}
+
+    def given_class_weights(self) -> Tensor | None:
+        """The class weights if they are given as numbers, float64 of shape (K,)."""
+        return torch.tensor(self.class_weights, dtype=torch.float64) if isinstance(self.class_weights, tuple) else None
+
+    def split(self, y: Tensors) -> tuple[list[Tensor], Tensor | None]:
+        """The label arrays of a batch, and the weights of its samples if it has any."""
+        arrays = [y] if isinstance(y, Tensor) else list(y)
+        return (arrays[:-1], arrays[-1]) if self.has_sample_weights else (arrays, None)
+
+
+def _parse_class_weights(given: Any) -> tuple[float, ...] | str | None:
+    if given is None:
+        return None
+    error = OptionsError(
+        f"--class-weights must be {BALANCED} or a number for each class, at least 0 and not all 0, such as 1,2.5; "
+        f"not {given!r}"
+    )
+    if isinstance(given, (Mapping, set)):
+        raise error
+    try:
+        words = split_words(given) if isinstance(given, str) else list(given)
+        if [str(word).lower() for word in words] == [BALANCED]:
+            return BALANCED
+        weights = tuple(float(word) for word in words)
+    except (TypeError, ValueError):
+        raise error from None
+    if not any(weights) or not all(0 <= weight < math.inf for weight in weights):
+        raise error
+    return weights
+
+
+class LabelKind(Enum):
+    """What one label of an output is."""
+
+    NUMBER = auto()  # the number of a class
+    ONE_HOT = auto()  # the shares of the classes along axis 1
+    BINARY = auto()  # an element that is the share of the second of two classes
+    VALUE = auto()  # an element without a class
+    VECTOR = auto()  # a row along the last axis, without a class
+
+
+@dataclass(frozen=True)
+class LabelForm:
+    """How the labels of one output are read. Labels without a class count as one class.
+
+    Attributes:
+        kind: what one label is.
+        classes: the number of classes.
+        dims: the number of dimensions of the output.
+        ignore_label: the value of labels that do not count, or None.
+    """
+
+    kind: LabelKind
+    classes: int
+    dims: int
+    ignore_label: int | None
+
+    @classmethod
+    def of(cls, loss: Loss, weighting: Weighting, output: Tensor, target: Tensor) -> LabelForm:
+        """The form of `target`, the labels of `output`, for a named loss.
+
+        Raises:
+            OptionsError: if `weighting` does not apply to such labels.
+        """
+        kind = _kind_of(loss, output, target)
+        classes = output.shape[1] if kind in (LabelKind.NUMBER, LabelKind.ONE_HOT) else 1 + (kind is LabelKind.BINARY)
+        form = cls(kind, classes, output.dim(), weighting.ignore_label)
+        if classes > 1 or kind is not LabelKind.NUMBER:  # the loss itself reports a single output
+            form._check(loss.name, weighting)
+        return form
+
+    def _check(self, loss: str, weighting: Weighting) -> None:
+        weights = weighting.class_weights
+        if weights is not None and self.kind in (LabelKind.VALUE, LabelKind.VECTOR):
+            raise OptionsError(
+                f"--class-weights: the labels of --loss {loss} are not classes: choose a loss for classification, or "
+                "weight the samples with --sample-weights-name"
+            )
+        if isinstance(weights, tuple) and len(weights) != self.classes:
+            raise OptionsError(
+                f"--class-weights has {len(weights)} numbers, and the model has {self.classes} classes for --loss "
+                f"{loss}: give one for each class, or {BALANCED}"
+            )
+        if self.ignore_label is None:
+            return
+        if self.kind is LabelKind.VECTOR:
+            raise OptionsError(
+                f"--ignore-label: each label of --loss {loss} is a vector: give such samples the weight 0 with "
+                "--sample-weights-name"
+            )
+        if self.kind is LabelKind.ONE_HOT and not 0 <= self.ignore_label < self.classes:
+            raise OptionsError(
+                f"--ignore-label {self.ignore_label}: the labels are one-hot, with the classes 0 to "
+                f"{self.classes - 1}: name one of these, or store the labels as class numbers"
+            )
+
+    def valid_labels(self, target: Tensor) -> Tensor:
+        """The labels with 0 in place of those that are ignored; one-hot labels are valid as they are."""
+        if self.ignore_label is None or self.kind is LabelKind.ONE_HOT:
+            return target
+        target = _widened(target)
+        return target.masked_fill(target == self.ignore_label, 0)
+
+    def weights(self, target: Tensor, samples: Tensor | None, table: Tensor | None, dtype: torch.dtype) -> Tensor:
+        """The weight of each label.
+
+        Args:
+            target: the labels as they are stored.
+            samples: the weights of the samples, shape (N,), or None.
+            table: the weights of the classes, shape (K,) and of `dtype`, or None.
+            dtype: the floating-point type of the result.
+        """
+        labels = self._aligned(target)
+        if self.kind is LabelKind.ONE_HOT:
+            weights = self._one_hot_weights(labels.to(dtype), table)
+        elif self.kind is LabelKind.VECTOR:
+            weights = torch.ones_like(labels[..., :1], dtype=dtype)
+        else:
+            if table is None:
+                weights = torch.ones_like(labels, dtype=dtype)
+            elif self.kind is LabelKind.NUMBER:
+                weights = table[self._numbers(labels)]
+            else:
+                second = labels.to(dtype).clamp(0, 1)
+                weights = table[0] * (1 - second) + table[1] * second
+            if self.ignore_label is not None:
+                weights = weights.masked_fill(labels == self.ignore_label, 0)
+        return weights if samples is None else weights * samples.to(dtype).reshape(-1, *[1] * (self.dims - 1))
+
+    def class_totals(self, target: Tensor, samples: Tensor | None) -> Tensor:
+        """The number of labels of each class that count, or their total weight by `samples`; float64, shape (K,)."""
+        target = _widened(target).nan_to_num(0.0, 0.0, 0.0)  # such labels are reported where they are trained on
+        labels = self._aligned(target)
+        if self.kind is LabelKind.ONE_HOT:
+            shares = labels.double().reshape(len(labels), self.classes, -1).sum(2)
+            totals = shares.sum(0) if samples is None else samples.double() @ shares
+            return self._without_ignored(totals)
+        weights = self.weights(target, samples, None, torch.float64)
+        if self.kind is LabelKind.NUMBER:
+            return torch.bincount(self._numbers(labels).flatten(), weights.flatten(), self.classes)
+        if self.kind is LabelKind.BINARY:
+            second = labels.double().clamp(0, 1)
+            return torch.stack([(weights * (1 - second)).sum(), (weights * second).sum()])
+        return weights.sum().reshape(1)
+
+    def _aligned(self, target: Tensor) -> Tensor:
+        """The labels with the dimensions of the output; they may be stored with other trailing ones of size 1."""
+        labels = _widened(target.unsqueeze(1) if self.kind is LabelKind.NUMBER else target)
+        return labels.reshape((*labels.shape, *[1] * self.dims)[: self.dims])
+
+    def _numbers(self, labels: Tensor) -> Tensor:
+        """Class numbers to index by; the loss reports those that are out of range."""
+        return labels.long().clamp(0, self.classes - 1)
+
+    def _one_hot_weights(self, labels: Tensor, table: Tensor | None) -> Tensor:
+        if table is None and self.ignore_label is None:
+            return torch.ones_like(labels[:, :1])
+        table = self._without_ignored(labels.new_ones(self.classes) if table is None else table)
+        return (labels * table.reshape(-1, *[1] * (self.dims - 2))).sum(1, keepdim=True)
+
+    def _without_ignored(self, by_class: Tensor) -> Tensor:
+        if self.ignore_label is None:
+            return by_class
+        return by_class * (torch.arange(self.classes, device=by_class.device) != self.ignore_label)
+
+
+def _kind_of(loss: Loss, output: Tensor, target: Tensor) -> LabelKind:
+    rule = loss.labels
+    if isinstance(rule, ClassLabels) and output.dim() > 1:
+        return LabelKind.ONE_HOT if target.shape[1:] == output.shape[1:] else LabelKind.NUMBER
+    if isinstance(rule, ElementLabels) and (rule.rows or rule.dtype is not None):
+        return LabelKind.ONE_HOT if loss.classifies and output.dim() == 2 else LabelKind.VECTOR
+    return LabelKind.BINARY if loss.classifies or isinstance(rule, ShareLabels) else LabelKind.VALUE
+
+
+def _widened(target: Tensor) -> Tensor:
+    """Labels that compare correctly with any number: in uint8, 255 equals -1."""
+    return target if target.is_floating_point() else target.long()
+
+
+def balanced_weights(counts: Tensor) -> Tensor:
+    """Class weights that give each class the same total, with a mean of 1 over the labels; 1 for absent classes.
+
+    Args:
+        counts: the number of labels of each class, float64 of shape (K,).
+    """
+    present = counts > 0
+    return torch.where(present, counts.sum() / (present.sum() * counts), 1.0)
