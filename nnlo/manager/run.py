@@ -21,6 +21,7 @@ from nnlo.errors import Finished, OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.leading import Leading
 from nnlo.manager.results import written_late
+from nnlo.manager.weighting import has_balanced_weights, resolve_weights, weighted_loss
 from nnlo.roles.caching import CachedFiles
 from nnlo.roles.checking import check_job
 from nnlo.roles.checkpoints import best_of, figures
@@ -61,17 +62,20 @@ class Run:
 
     async def evaluate(self, transport: Transport) -> dict[str, float] | None:
         job = await everywhere(transport, self._job)
-        if job.train_split is None:
+        if job.train_split is None and not has_balanced_weights(job):
             job = replace(job, train_files=[])  # not read, so not copied to the cache either
         with CachedFiles(job) as cached:
-            job = await cached.copied(transport)
+            job = await resolve_weights(transport, await cached.copied(transport), trains=False)
             device = (await self._deal(transport, {0})).devices[transport.rank]
             return await evaluated(transport, job, self._manager.model, device)
 
     async def check_data(self, transport: Transport) -> list[str]:
         job = await everywhere(transport, self._job)
         with CachedFiles(job) as cached:
-            return await check_job(transport, await cached.copied(transport), job)
+            copies = await cached.copied(transport)
+            lines = await check_job(transport, replace(copies, loss=weighted_loss(job)), job)
+            await resolve_weights(transport, copies)
+            return lines
 
     async def train(self, transport: Transport) -> History | None:
         manager = self._manager
@@ -81,7 +85,7 @@ class Run:
         await on_master(transport, self._check_files)
         dealt = await self._deal(transport, self._computing())
         with CachedFiles(await everywhere(transport, self._job)) as cached:
-            job = await cached.copied(transport)
+            job = await resolve_weights(transport, await cached.copied(transport))
             setup = await prepare(transport, job, dealt.devices[transport.rank])
             job = await everywhere(transport, partial(job.resolved, setup.intake.samples))
             await on_master(transport, partial(self._check_callbacks, setup))

@@ -31,7 +31,5 @@ class Account:
         for one in arrived[1:]:
             staleness, samples = max(staleness, one.lineage.delay), samples + one.lineage.samples
             sums = [mine + theirs for mine, theirs in zip(sums, one.sums, strict=True)]
-        logs = {"samples": clock, "epoch": clock / self._samples, "staleness": staleness}
-        for name, total in zip(self._recorder.metric_names, sums, strict=True):
-            logs[name] = total / samples
-        return logs
+        position = {"samples": clock, "epoch": clock / self._samples, "staleness": staleness}
+        return self._recorder.step_logs(position, samples, sums)

@@ -78,7 +78,8 @@ async def training_intake(transport: Transport, job: Job) -> Intake:
     return await from_files(transport, job, data)
 
 
-async def from_files(transport: Transport, job: Job, data: Data) -> Intake:
+async def training_index(transport: Transport, job: Job, data: Data) -> tuple[Index, Index | None]:
+    """The samples to train on, and those that a split holds out. Raises the same DataError on every rank."""
     index = await count_files(transport, data, job.train_files, "--train-data")
     if job.classes is not None and index.samples:
         index = await everywhere(transport, partial(of_classes, data, index, job.classes))
@@ -86,6 +87,11 @@ async def from_files(transport: Transport, job: Job, data: Data) -> Intake:
     if job.train_split is not None:
         shares = await everywhere(transport, partial(divided, job, index))
         index, held_out = (among(index, share) for share in shares)
+    return index, held_out
+
+
+async def from_files(transport: Transport, job: Job, data: Data) -> Intake:
+    index, held_out = await training_index(transport, job, data)
     sample = await everywhere(transport, lambda: first_rows(data, enough(index, data.num_workers, "--train-data")))
     buffer = job.shuffle_buffer or whole_batches(block_size(data, index, sample), data.batch_size)
     node = job.topology.nodes[transport.rank]

@@ -12,11 +12,11 @@ from torch import Tensor
 
 from nnlo.data.base import Arrays, part, rows
 from nnlo.data.blocks import each
-from nnlo.data.feed import Tensors, as_batch, copied
+from nnlo.data.feed import as_batch, copied
 from nnlo.data.partition import check_classes, one_file
 from nnlo.errors import OptionsError
 from nnlo.model import output_of
-from nnlo.model.labels import LabelRule, LabelsError, first, pairs
+from nnlo.model.labels import LabelRule, LabelsError, Tensors, first, pairs
 from nnlo.roles.inspect import SAMPLE_ROWS
 from nnlo.roles.setup import built, laid_out, try_on
 from nnlo.training.job import Job
@@ -40,7 +40,8 @@ class Trial:
         """
         numbers = np.arange(at, at + rows(y))
         if self._classes is not None:
-            chosen = np.isin(one_file(y, "these samples", f"--classes {self._job.classes}"), self._classes)
+            classes = one_file(y, "these samples", f"--classes {self._job.classes}", self._job.data.ignore_label)
+            chosen = np.isin(classes, self._classes)
             numbers = numbers[chosen]
             x, y = each(x, lambda array: np.asarray(array)[chosen]), each(y, lambda array: np.asarray(array)[chosen])
         if not len(numbers):
@@ -63,6 +64,7 @@ class Trial:
 
     def _ruled(self, y: Tensors) -> Iterator[tuple[LabelRule, Tensor, Tensor]]:
         """Each label rule, with an output of the model and the labels that must follow the rule."""
+        y = self._job.loss.plain_labels(self._outputs, y)
         if self._job.loss.labels is not None:
             for output, labels in pairs(self._outputs, y):
                 yield self._job.loss.labels, output, labels
