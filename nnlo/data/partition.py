@@ -65,17 +65,18 @@ def runs(mask: NDArray[np.bool_]) -> list[Span]:
 
 def classes_of(data: Data, index: Index, flag: str) -> Classes:
     """The class of every sample, from integer or one-hot labels. Raises DataError, naming `flag`, for other labels."""
-    found = [one_file(data.read_labels(file, spans), file, flag) for file, spans in index.by_file(0, index.samples)]
+    files = index.by_file(0, index.samples)
+    found = [one_file(data.read_labels(file, spans), file, flag, data.ignore_label) for file, spans in files]
     return np.concatenate(found)
 
 
-def one_file(labels: object, file: str, flag: str) -> Classes:
+def one_file(labels: object, file: str, flag: str, ignore_label: int | None = None) -> Classes:
     array = np.asarray(labels[0] if isinstance(labels, (list, tuple)) else labels)
     if array.ndim == 2 and array.shape[1] == 1:
         array = array[:, 0]
     if array.ndim == 2 and ((array == 0) | (array == 1)).all() and (array.sum(1) == 1).all():
         return np.asarray(array.argmax(1), dtype=np.int64)
-    if array.ndim == 1 and (array == np.floor(array)).all() and (array >= 0).all():
+    if array.ndim == 1 and (array == np.floor(array)).all() and ((array >= 0) | (array == ignore_label)).all():
         return np.asarray(array, dtype=np.int64)
     raise DataError(f"{file}: {flag} takes classes, and the labels are {array.dtype} of shape {array.shape}: drop it")
 
