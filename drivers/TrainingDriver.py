@@ -277,6 +277,8 @@ def make_data(data: DataArguments, reading: ReadingArguments, source: ModelSourc
         cache=reading.cache_data,
         copy_command=reading.copy_command,
         sample_weights_name=reading.sample_weights_name,
+        class_weights=data.class_weights or None,
+        ignore_label=data.ignore_label,
     )
 
 

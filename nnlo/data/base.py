@@ -51,6 +51,10 @@ class Data:
     shards_itself = False
     #: Whether `y` is a list whose last element holds a weight for each sample: floats of shape (N,).
     has_sample_weights = False
+    #: The weights of the classes in the loss and the metrics: a number for each class, or "balanced".
+    class_weights: Sequence[float] | Sequence[str] | None = None
+    #: The value of labels that count in neither the loss nor the metrics.
+    ignore_label: int | None = None
     #: Whether samples that cannot be read are left out, so that the others of their shuffle block can be used.
     skips = False
     #: Shuffle blocks to read ahead, beyond the one in use; each of them takes up memory.

@@ -29,6 +29,8 @@ class H5Data(Data):
     datasets, in alphabetical order of their keys. A name may come with an adaptor, `("name", function)`;
     the function gets the arrays that were read and returns the arrays to train on, of the same length.
     preloading: the number of shuffle blocks, of about one file each, that a thread reads ahead.
+    class_weights: the weights of the classes in the loss and the metrics, a number for each or "balanced".
+    ignore_label: the value of labels that count in neither the loss nor the metrics.
     batch_size, cache, copy_command: as for `Data`.
     """
 
@@ -42,6 +44,8 @@ class H5Data(Data):
         copy_command: str | None = None,
         *,
         sample_weights_name: str | None = None,
+        class_weights: Sequence[float] | Sequence[str] | None = None,
+        ignore_label: int | None = None,
     ) -> None:
         super().__init__(batch_size, cache, copy_command)
         if not isinstance(preloading, int) or preloading < 0:
@@ -51,6 +55,8 @@ class H5Data(Data):
         self._labels = Column.of(labels_name, "--labels-name")
         self.sample_weights_name = sample_weights_name
         self.has_sample_weights = sample_weights_name is not None
+        self.class_weights = class_weights
+        self.ignore_label = ignore_label
         self._open: OrderedDict[str, h5py.File] = OrderedDict()
         self._datasets: dict[tuple[str, Column], list[h5py.Dataset]] = {}
         self._shared = SharedFiles()
@@ -95,7 +101,7 @@ class H5Data(Data):
         low, high = min(start for start, _ in spans), max(stop for _, stop in spans)
         with self._opened(file) as handle:
             raw = self._labels.raw(handle, self._found(self._labels, handle, file), low, high)
-        labels = self._labels.adapted(raw)
+        labels = self._add_weights(file, [(low, high)], self._labels.adapted(raw))
         return joined([part(labels, start - low, stop - low) for start, stop in spans])
 
     def read_spans(self, file: str, spans: Sequence[Span]) -> tuple[Arrays, Arrays]:
