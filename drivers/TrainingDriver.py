@@ -205,7 +205,7 @@ def manager_of(line: Command, given: Values, comm: Any, **changes: Any) -> MPIMa
     source, layers, training = task.source, task.layers, task.training
     model, data = build(ModelArguments, *layers), build(DataArguments, *layers)
     recorded = (model, weights, data, reading, training, survival, checkpoints, replay, output, watched, callbacks)
-    reader = make_data(data, reading, source, given)
+    reader = make_data(data, reading, source, given, warns=getattr(comm, "rank", 0) == 0)
     wanted: dict[str, Any] = dict(
         train_list=task.train_list,
         val_list=task.val_list,
@@ -265,19 +265,35 @@ def make_schedule(layers: Sequence[Values]) -> Schedule:
     return Schedule.of(given.schedule, given.schedule_params, given.warmup)
 
 
-def make_data(data: DataArguments, reading: ReadingArguments, source: ModelSource, given: Values) -> H5Data:
-    """The reader of the files. Unless options name the datasets, the model may, with an adaptor for the samples."""
-    features = data.features_name if "features_name" in given else source.features or data.features_name
-    labels = data.labels_name if "labels_name" in given else source.labels or data.labels_name
+def make_data(
+    data: DataArguments, reading: ReadingArguments, source: ModelSource, given: Values, warns: bool
+) -> H5Data:
+    """The reader of the files. `warns`: whether this rank logs that a function of the model file is not used."""
     return H5Data(
         data.batch,
-        features,
-        labels,
+        _choose_dataset("features", data.features_name, source.features, given, warns),
+        _choose_dataset("labels", data.labels_name, source.labels, given, warns),
         reading.preload_data,
         cache=reading.cache_data,
         copy_command=reading.copy_command,
-        sample_weights_name=reading.sample_weights_name,
+        **named(reading, "feature_columns", "label_columns", "sample_axis", "sample_weights_name"),
     )
+
+
+def _choose_dataset(what: str, name: str, of_model: Any, given: Values, warns: bool) -> Any:
+    """The dataset that an option names, else the model's. The model's function stays with the model's dataset."""
+    if f"{what}_name" not in given:
+        return of_model or name
+    if isinstance(of_model, (tuple, list)) and of_model:
+        if str(of_model[0]).strip("/") == name.strip("/"):
+            return of_model
+        if warns:
+            LOG.warning(
+                "--%s-name %s is read without the function that get_%s() of the model gives for '%s': "
+                "to apply it, change the name there",
+                what, name, what, of_model[0],
+            )  # fmt: skip
+    return name
 
 
 def summary(manager: MPIManager) -> str:

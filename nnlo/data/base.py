@@ -5,12 +5,14 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, islice, starmap
 from pathlib import Path
 from typing import Any, TypeAlias
 
 import numpy as np
 
 from nnlo.data.cache import CacheSettings
+from nnlo.data.schema import FileLayout, Schema
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 
@@ -55,6 +57,8 @@ class Data:
     skips = False
     #: Shuffle blocks to read ahead, beyond the one in use; each of them takes up memory.
     preloading = 0
+    #: What the files of the list have in common; set on a job's copy of this object once they have been inspected.
+    schema: Schema | None = None
 
     def __init__(self, batch_size: int, cache: str | Path | None = None, copy_command: str | None = None) -> None:
         if not isinstance(batch_size, (int, np.integer)) or batch_size < 1:
@@ -133,7 +137,9 @@ class Data:
         if not isinstance(batches, Iterable):
             raise DataError(f"{what} returns {type(batches).__name__}: it must yield (x, y) batches")
         for batch in batches:
-            yield checked_pair(what, batch)
+            x, y = checked_pair(what, batch)
+            self._check_weights(what, y)
+            yield x, y
 
     @property
     def whole_files(self) -> bool:
@@ -145,9 +151,17 @@ class Data:
         x, y = self._load(file)
         return rows(y), form([*as_list(x), *as_list(y)])
 
+    def chunk_rows(self, file: str) -> int:
+        """The number of consecutive rows of a file that are stored together, and so are best read together."""
+        return 1
+
     def count_file(self, file: str) -> int:
         """The number of samples in one file."""
         return self.inspect_file(file)[0]
+
+    def describe_file(self, file: str) -> FileLayout:
+        """What one file says about its samples beyond their form, such as the names of its arrays."""
+        return FileLayout()
 
     def read_rows(self, file: str, start: int, stop: int | None) -> tuple[Arrays, Arrays]:
         """Samples [start, stop) of one file."""
@@ -165,7 +179,7 @@ class Data:
             x, y = self._load(file)
             return joined([part(x, *span) for span in spans]), joined([part(y, *span) for span in spans])
         pairs = [self.read_rows(file, *span) for span in spans]
-        return joined([x for x, _ in pairs]), joined([y for _, y in pairs])
+        return self._convert(file, joined([x for x, _ in pairs]), joined([y for _, y in pairs]))
 
     def read_labels(self, file: str, spans: Sequence[Span]) -> Arrays:
         """The labels of several spans of one file, concatenated."""
@@ -187,7 +201,47 @@ class Data:
         """Close the files that this object and its copies keep open. This object opens them again when needed."""
 
     def _load(self, file: str) -> tuple[Arrays, Arrays]:
-        return checked_pair(file, self.load_data(file))
+        x, y = checked_pair(file, self.load_data(file))
+        self._check_weights(file, y)
+        return self._convert(file, x, y)
+
+    def _check_weights(self, what: str, y: Arrays, spans: Sequence[Span] | None = None) -> None:
+        """Raises DataError unless `y`, the rows `spans` of a file, ends with valid weights if it should."""
+        if not self.has_sample_weights:
+            return
+        weights = np.asarray(as_list(y)[-1])
+        if len(as_list(y)) < 2 or weights.ndim != 1 or weights.dtype.kind != "f":
+            raise DataError(f"{what}: with sample weights, y must be a list of labels and then floats of shape (N,)")
+        valid = np.abs(weights) <= np.finfo(np.float32).max
+        if not valid.all():
+            at = int(valid.argmin())
+            row = next(islice(chain.from_iterable(starmap(range, spans)), at, None)) if spans else at
+            fix = "weights must be finite in float32: correct it (--sample-weights-name)"
+            raise DataError(f"{what}: the weight in row {row} is {weights[at]:g}: {fix}")
+
+    def _convert(self, file: str, x: Arrays, y: Arrays) -> tuple[Arrays, Arrays]:
+        """The samples in the types that all files share. Raises DataError if that would change a number."""
+        types = self.schema.types if self.schema else []
+        inputs = len(as_list(x))
+        if len(types) != inputs + len(as_list(y)):
+            return x, y
+        return convert_types(file, x, types[:inputs]), convert_types(file, y, types[inputs:])
+
+
+def convert_types(file: str, arrays: Arrays, types: Sequence[np.dtype[Any]]) -> Arrays:
+    """Integers in these types; floats are left for the model's type. Raises DataError if a number would change."""
+    converted = as_list(arrays)
+    for place, (array, dtype) in enumerate(zip(map(np.asarray, as_list(arrays)), types, strict=False)):
+        if array.dtype.kind in "biu" and array.dtype.name != dtype.name:
+            converted[place] = array.astype(dtype)
+            with np.errstate(invalid="ignore"):
+                changed = (converted[place].astype(array.dtype) != array) | ((converted[place] < 0) != (array < 0))
+            if changed.any():
+                raise DataError(
+                    f"{file}: the {array.dtype.name} {array[changed][0]} does not fit into {dtype.name}, in which the "
+                    "numbers of these files are read: store them in that type"
+                )
+    return converted if isinstance(arrays, (list, tuple)) else converted[0]
 
 
 def as_list(arrays: Arrays) -> list[Array]:

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 
 import numpy as np
 import torch
 
-from nnlo.data.base import Array, Arrays, Data, as_list, checked_pair, form, rows
+from nnlo.data.base import Array, Arrays, Data, as_list, form, rows
 from nnlo.data.blocks import stored_type
+from nnlo.data.feed import labels_type
 from nnlo.errors import DataError
 
 #: Bytes checked at a time, if a file can be read in parts.
@@ -28,7 +29,8 @@ def suits(x: Arrays, y: Arrays, at: int) -> str:
 class Values:
     """Statistics of one array over all batches; `first_bad` is the number of the first sample with a NaN or inf.
 
-    `low` and `high` are the range of the finite values, None for complex numbers.
+    `low` and `high` are the range of the finite values, None for complex numbers. `too_large` names the model's type
+    if a value is finite as stored and infinite in that type.
     """
 
     name: str
@@ -37,10 +39,15 @@ class Values:
     nans: int = 0
     infs: int = 0
     first_bad: int | None = None
+    too_large: str = ""
 
-    def add(self, array: Array, at: int) -> None:
-        """Add rows, of which the first is sample number `at`."""
+    def add(self, array: Array, at: int, dtype: torch.dtype) -> None:
+        """Add rows, of which the first is sample number `at`; floats are converted to `dtype` for training."""
         finite = np.isfinite(array)
+        if array.dtype.kind == "f" and float(np.finfo(array.dtype).max) > torch.finfo(dtype).max:
+            fits = np.abs(array) <= torch.finfo(dtype).max
+            self.too_large = self.too_large or (str(dtype).removeprefix("torch.") if (fits != finite).any() else "")
+            finite = fits
         if not finite.all():
             nans = int(np.isnan(array).sum())
             self.nans, self.infs = self.nans + nans, self.infs + int((~finite).sum()) - nans
@@ -56,7 +63,8 @@ class Values:
         told = self.name if self.low is None else f"{self.name} {self.low:.6g} .. {self.high:.6g}"
         if self.first_bad is None:
             return told
-        return f"{told}, {self.nans} NaN and {self.infs} inf, the first in row {self.first_bad}"
+        where = f" in {self.too_large}" if self.too_large else ""
+        return f"{told}, {self.nans} NaN and {self.infs} inf{where}, the first in row {self.first_bad}"
 
 
 @dataclass
@@ -73,8 +81,8 @@ class Report:
     misfit: str = ""
     values: list[Values] = field(default_factory=list)
 
-    def add(self, x: Arrays, y: Arrays) -> None:
-        """Add the next samples. Raises DataError if they cannot be trained on."""
+    def add(self, x: Arrays, y: Arrays, dtype: torch.dtype) -> None:
+        """Add the next samples, for a model of type `dtype`. Raises DataError if they cannot be trained on."""
         arrays = [np.asarray(array) for array in (*as_list(x), *as_list(y))]
         for array in arrays:
             stored_type(array.dtype, torch.float32)
@@ -83,8 +91,8 @@ class Report:
             self.form, self.values = form(arrays), [Values(told) for told in forms]
         if self.form != form(arrays):
             raise DataError(f"{self.name}: samples of form {form(arrays)} after such of form {self.form}")
-        for values, array in zip(self.values, arrays, strict=True):
-            values.add(array, self.samples)
+        for place, (values, array) in enumerate(zip(self.values, arrays, strict=True)):
+            values.add(array, self.samples, dtype if place < len(as_list(x)) else labels_type(dtype))
         self.samples += rows(y)
 
     def __str__(self) -> str:
@@ -108,23 +116,26 @@ def names(x: Arrays, y: Arrays) -> list[str]:
     ]
 
 
-def check_file(data: Data, file: str, name: str | None = None, trial: Judge = suits) -> Report:
+def check_file(
+    data: Data, file: str, name: str | None = None, trial: Judge = suits, dtype: torch.dtype = torch.float32
+) -> Report:
     """Check one file, reading it in parts unless `data` can only load it whole."""
-    return report(name or file, slices(data, file), trial)
+    return report(name or file, slices(data, file), trial, dtype)
 
 
-def check_generator(data: Data, trial: Judge = suits) -> Report:
+def check_generator(data: Data, trial: Judge = suits, dtype: torch.dtype = torch.float32) -> Report:
     """Check one epoch of `generate_data`."""
-    return report(f"generate_data() of {type(data).__name__}, worker {data.worker + 1}", data.checked_batches(), trial)
+    name = f"generate_data() of {type(data).__name__}, worker {data.worker + 1}"
+    return report(name, data.checked_batches(), trial, dtype)
 
 
-def report(name: str, batches: Iterable[tuple[Arrays, Arrays]], trial: Judge) -> Report:
+def report(name: str, batches: Iterable[tuple[Arrays, Arrays]], trial: Judge, dtype: torch.dtype) -> Report:
     """Check all batches, up to the first that cannot be used."""
     found = Report(name)
     try:
         for x, y in batches:
             at = found.samples
-            found.add(x, y)
+            found.add(x, y, dtype)
             found.misfit = found.misfit or trial(x, y, at)
     except DataError as error:
         found.fault = str(error) if name in str(error) else f"{name}: {error}"
@@ -136,7 +147,7 @@ def report(name: str, batches: Iterable[tuple[Arrays, Arrays]], trial: Judge) ->
 def slices(data: Data, file: str) -> Iterator[tuple[Arrays, Arrays]]:
     """All samples of a file, in slices of about SLICE_BYTES if it can be read in parts."""
     if data.whole_files:
-        yield checked_pair(file, data.load_data(file))
+        yield data.read_rows(file, 0, None)
         return
     samples = data.count_file(file)
     first = data.read_rows(file, 0, 1)
@@ -144,12 +155,3 @@ def slices(data: Data, file: str) -> Iterator[tuple[Arrays, Arrays]]:
     step = max(1, SLICE_BYTES // max(1, each))
     for start in range(0, max(1, samples), step):
         yield data.read_rows(file, start, start + step)
-
-
-def same_forms(reports: Sequence[Report]) -> list[Report]:
-    """The reports, with a fault added where samples differ in form from the first report's; empty files are ignored."""
-    first = next((one for one in reports if one.samples and not one.fault), None)
-    for one in reports:
-        if first and one.samples and not one.fault and one.form != first.form:
-            one.fault = f"{one.name}: samples of form {one.form}, while {first.name} has {first.form}"
-    return list(reports)

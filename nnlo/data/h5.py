@@ -1,35 +1,56 @@
-"""Samples in HDF5 files: one dataset (or a group of them) for the features, one for the labels."""
+"""Samples in HDF5 files: a dataset, a group or columns of a table for the features, and likewise the labels."""
 
 from __future__ import annotations
 
+import math
 import os
+import sys
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 import h5py
+import numpy as np
 
-from nnlo.data.base import Arrays, Data, Span, as_list, checked_pair, joined, one_form, part, put
-from nnlo.data.column import Column, Name, rows_at_once
+from nnlo.data.base import Arrays, Data, Span, as_list, checked_pair, convert_types, form, joined, part, put
+from nnlo.data.column import FEATURES_FLAG, LABELS_FLAG, WEIGHTS_FLAG, Column, Name, Selection, describe_layout, select
 from nnlo.data.h5_files import SharedFiles, fault_of
+from nnlo.data.schema import FileLayout
+from nnlo.data.stored import read_arrays
 from nnlo.errors import DataError, OptionsError
 
 #: The most files kept open at a time.
 OPEN_FILES = 4
+#: The samples of each file that a function of the user's is tried on, to learn the form of its result.
+TRIED_ROWS = 2
+SAMPLE_AXES = ("first", "last")
 
 
 class H5Data(Data):
     """Samples in HDF5 files.
 
-    Compressed and chunked datasets can be read as they are; filters that HDF5 itself lacks come with the
-    package hdf5plugin.
+    Datasets may be chunked, compressed, virtual or links to other files; filters that HDF5 itself lacks come with the
+    package hdf5plugin. netCDF4's `scale_factor` and `add_offset` are applied, and its missing values become NaN.
 
-    features_name, labels_name: datasets of equal length, or groups; a group stands for the list of its
-    datasets, in alphabetical order of their keys. A name may come with an adaptor, `("name", function)`;
-    the function gets the arrays that were read and returns the arrays to train on, of the same length.
-    preloading: the number of shuffle blocks, of about one file each, that a thread reads ahead.
-    batch_size, cache, copy_command: as for `Data`.
+    Args:
+        batch_size: As for `Data`.
+        features_name: A dataset, a table, or a group, which stands for the list of its datasets in alphabetical order.
+            With `("name", function)`, the function gets the values as they are stored, and returns the arrays to train
+            on, of the same length.
+        labels_name: The same for the labels.
+        preloading: The number of shuffle blocks that a thread reads ahead.
+        cache: As for `Data`.
+        copy_command: As for `Data`.
+        feature_columns: Columns to pick from a table (a compound dataset, a group of datasets or a pandas store) and to
+            stack as floats of shape (N, columns). The table need not be named if only one has them.
+        label_columns: The same for the labels, which keep their type; a single column has the shape (N,).
+        sample_axis: "first" or "last": the axis of each dataset along which the samples lie.
+        sample_weights_name: A dataset, or a column of the table of the labels or features, with a weight for each
+            sample. The labels are then read as a list that ends with the weights.
+
+    Raises:
+        OptionsError: If an argument is invalid.
     """
 
     def __init__(
@@ -41,18 +62,28 @@ class H5Data(Data):
         cache: str | Path | None = None,
         copy_command: str | None = None,
         *,
+        feature_columns: str | Sequence[str] | None = None,
+        label_columns: str | Sequence[str] | None = None,
+        sample_axis: str = "first",
         sample_weights_name: str | None = None,
     ) -> None:
         super().__init__(batch_size, cache, copy_command)
         if not isinstance(preloading, int) or preloading < 0:
             raise OptionsError(f"--preload-data must be a whole number, at least 0, not {preloading!r}")
+        if sample_axis not in SAMPLE_AXES:
+            raise OptionsError(f"--sample-axis must be first or last, not {sample_axis!r}")
+        if not isinstance(sample_weights_name, str | None):
+            raise OptionsError(f"{WEIGHTS_FLAG} must be a name, not {sample_weights_name!r}")
         self.preloading = preloading
-        self._features = Column.of(features_name, "--features-name")
-        self._labels = Column.of(labels_name, "--labels-name")
+        self.sample_axis = sample_axis
         self.sample_weights_name = sample_weights_name
-        self.has_sample_weights = sample_weights_name is not None
+        self._features = Column.of(features_name, FEATURES_FLAG, feature_columns)
+        self._labels = Column.of(labels_name, LABELS_FLAG, label_columns)
+        self._weights = [] if sample_weights_name is None else [Column.of(sample_weights_name, WEIGHTS_FLAG)]
+        if self._weights:
+            self.has_sample_weights = True
         self._open: OrderedDict[str, h5py.File] = OrderedDict()
-        self._datasets: dict[tuple[str, Column], list[h5py.Dataset]] = {}
+        self._selections: dict[str, list[Selection]] = {}
         self._shared = SharedFiles()
         self._pid = os.getpid()
 
@@ -70,97 +101,125 @@ class H5Data(Data):
         return type(self).load_data is not H5Data.load_data
 
     def load_data(self, file: str) -> tuple[Arrays, Arrays]:
-        return self._read(file, 0, None)
+        return self._read(file, [(0, sys.maxsize)])
 
     def inspect_file(self, file: str) -> tuple[int, str]:
-        """The number of samples and their form as stored, without reading any of them."""
+        """The number of samples and their form. A few are read if there is a function of the user's."""
         if self.whole_files:
             return super().inspect_file(file)
         with self._opened(file) as handle:
-            columns = (self._features, self._labels)
-            found = {column.name: self._found(column, handle, file) for column in columns}
-            lengths = {name: sorted({len(dataset) for dataset in datasets}) for name, datasets in found.items()}
-            if len({length for several in lengths.values() for length in several}) > 1:
-                told = ", ".join(f"'{name}' has {' and '.join(map(str, several))}" for name, several in lengths.items())
-                raise DataError(f"{file}: features and labels have different lengths: {told}")
-            datasets = [dataset for several in found.values() for dataset in several]
-            return len(datasets[0]), ", ".join(one_form(dataset.dtype, dataset.shape) for dataset in datasets)
+            selections = self._select(file, handle)
+            samples = self._count_samples(file, selections)
+            values = [
+                read_arrays(one.arrays, [(0, TRIED_ROWS)])
+                if one.column.adaptor
+                else [np.empty((0, *array.shape[1:]), array.find_value_type()) for array in one.arrays]
+                for one in selections
+            ]
+        if not samples:  # a function need not cope with that
+            return 0, form([array for arrays in values for array in arrays])
+        assembled = [one.assemble(arrays) for one, arrays in zip(selections, values, strict=True)]
+        return samples, form([array for arrays in assembled for array in as_list(arrays)])
+
+    def describe_file(self, file: str) -> FileLayout:
+        if self.whole_files and not self._selections.get(file):  # a subclass has read it in a way of its own
+            return super().describe_file(file)
+        with self._opened(file) as handle:
+            try:
+                return describe_layout(self._select(file, handle))
+            except (KeyError, RuntimeError, ValueError) as error:
+                raise DataError(f"{file}: cannot be read: damaged ({error.args[0]})") from None
+
+    def chunk_rows(self, file: str) -> int:
+        """The rows of a chunk of the dataset with the largest samples; 1 if that has no chunks."""
+        with self._opened(file) as handle:
+            arrays = [array for one in self._select(file, handle) for array in one.arrays]
+            largest = max(arrays, key=lambda one: math.prod(one.dataset.shape) * one.dataset.dtype.itemsize)
+            return largest.chunk_rows
 
     def read_rows(self, file: str, start: int, stop: int | None) -> tuple[Arrays, Arrays]:
-        return super().read_rows(file, start, stop) if self.whole_files else self._read(file, start, stop)
+        if self.whole_files:
+            return super().read_rows(file, start, stop)
+        if start < 0 or (stop is not None and stop < start):
+            start, stop, _ = slice(start, stop).indices(self.count_file(file))
+        return self._convert(file, *self._read(file, [(start, sys.maxsize if stop is None else max(start, stop))]))
 
     def read_labels(self, file: str, spans: Sequence[Span]) -> Arrays:
         if self.whole_files or not spans:
             return super().read_labels(file, spans)
-        low, high = min(start for start, _ in spans), max(stop for _, stop in spans)
-        with self._opened(file) as handle:
-            raw = self._labels.raw(handle, self._found(self._labels, handle, file), low, high)
-        labels = self._labels.adapted(raw)
+        low = min(start for start, _ in spans)
+        [labels] = self._read_sides(file, [(low, max(stop for _, stop in spans))], features=False)
         return joined([part(labels, start - low, stop - low) for start, stop in spans])
 
     def read_spans(self, file: str, spans: Sequence[Span]) -> tuple[Arrays, Arrays]:
-        if self.whole_files:
-            return super().read_spans(file, spans)
-        columns = self._features, self._labels
-        with self._opened(file) as handle:
-            raw = [column.chosen(handle, self._found(column, handle, file), spans) for column in columns]
-        x, y = (column.adapted(arrays) for column, arrays in zip(columns, raw, strict=True))
-        return checked_pair(file, (x, self._add_weights(file, spans, y)))
-
-    def fill_spans(self, file: str, spans: Sequence[Span], x: Arrays, y: Arrays) -> None:
-        """Spans are read directly into `x` and `y`, unless a chunk that holds several is better read at once."""
-        if self.whole_files or len(spans) == 1 or not self._has_large_chunks(file):
-            super().fill_spans(file, spans, x, y)
-            return
-        for arrays, into in zip(self.read_spans(file, spans), (x, y), strict=True):
-            put(file, arrays, into)
-
-    def _has_large_chunks(self, file: str) -> bool:
-        with self._opened(file) as handle:
-            columns = self._features, self._labels
-            return any(rows_at_once(one) > 1 for column in columns for one in self._found(column, handle, file))
+        return super().read_spans(file, spans) if self.whole_files else self._convert(file, *self._read(file, spans))
 
     def fill_rows(self, file: str, start: int, stop: int, x: Arrays, y: Arrays) -> None:
-        if self.whole_files or self.has_sample_weights:
+        if self.whole_files:
             super().fill_rows(file, start, stop, x, y)
+        else:
+            self.fill_spans(file, [(start, stop)], x, y)
+
+    def fill_spans(self, file: str, spans: Sequence[Span], x: Arrays, y: Arrays) -> None:
+        """Spans are read straight into `x` and `y` wherever the stored values need no more than a change of type."""
+        if self.whole_files:
+            super().fill_spans(file, spans, x, y)
             return
-        columns = ((self._features, x), (self._labels, y))
         with self._opened(file) as handle:
-            late = []
-            for column, into in columns:
-                datasets = self._found(column, handle, file)
-                if not column.fill(datasets, start, stop, into):
-                    late.append((column, column.raw(handle, datasets, start, stop), into))
-        for column, raw, into in late:
-            put(file, column.adapted(raw), into)
+            features, labels, *weights = self._select(file, handle)
+            reads_x = not features.fill(spans, as_list(x))
+            reads_y = bool(weights) or not labels.fill(spans, as_list(y))
+        types = self.schema.types if self.schema else []
+        left = [(x, types)] * reads_x + [(y, types[len(as_list(x)) :])] * reads_y
+        if left:
+            for arrays, (into, wanted) in zip(self._read_sides(file, spans, reads_x, reads_y), left, strict=True):
+                put(file, convert_types(file, arrays, wanted), into)
 
-    def _read(self, file: str, start: int, stop: int | None) -> tuple[Arrays, Arrays]:
+    def _read(self, file: str, spans: Sequence[Span]) -> tuple[Arrays, Arrays]:
+        return checked_pair(file, self._read_sides(file, spans))
+
+    def _read_sides(self, file: str, spans: Sequence[Span], features: bool = True, labels: bool = True) -> list[Arrays]:
+        """The features, the labels with their weights, or both."""
         with self._opened(file) as handle:
-            x, y = (
-                column.raw(handle, self._found(column, handle, file), start, stop)
-                for column in (self._features, self._labels)
-            )
-        y = self._add_weights(file, [(start, stop)], self._labels.adapted(y))
-        return checked_pair(file, (self._features.adapted(x), y))
+            selections = self._select(file, handle)[0 if features else 1 : None if labels else 1]
+            values = iter(read_arrays([array for one in selections for array in one.arrays], spans))
+        fields = self.schema.layout.fields if self.schema else {}
+        sides = [
+            one.assemble([next(values) for _ in one.arrays], fields.get(one.column.name, ())) for one in selections
+        ]
+        if labels and self._weights:
+            sides[-2:] = [[*as_list(sides[-2]), *as_list(sides[-1])]]
+            self._check_weights(file, sides[-1], spans)
+        return sides
 
-    def _add_weights(self, file: str, spans: Sequence[tuple[int, int | None]], y: Arrays) -> Arrays:
-        if self.sample_weights_name is None:
-            return y
-        with self._opened(file) as handle:
-            [dataset] = self._found(Column.of(self.sample_weights_name, "--sample-weights-name"), handle, file)
-            return [*as_list(y), joined([dataset[start:stop] for start, stop in spans]).astype(float)]
+    def _count_samples(self, file: str, selections: Sequence[Selection]) -> int:
+        arrays = [array for one in selections for array in one.arrays]
+        if len({array.shape[0] for array in arrays}) == 1:
+            return arrays[0].shape[0]
+        other, axis = ("last", -1) if self.sample_axis == "first" else ("first", 0)
+        if len({array.dataset.shape[axis] for array in arrays}) == 1:
+            fix = f"their {other} axes agree, so try --sample-axis {other}"
+        else:
+            fix = f"name others ({', '.join(one.column.flag for one in selections)})"
+        what = "features, labels and weights" if self._weights else "features and labels"
+        shapes = ", ".join(one.describe_shapes() for one in selections)
+        raise DataError(f"{file}: {what} have different lengths: {shapes}: {fix}")
 
-    def _found(self, column: Column, handle: h5py.File, file: str) -> list[h5py.Dataset]:
-        """The column's datasets, kept open with their file so that HDF5 keeps its cache of decompressed chunks."""
-        if (file, column) not in self._datasets:
-            self._datasets[file, column] = column.datasets(handle, file)
-        return self._datasets[file, column]
+    def _select(self, file: str, handle: h5py.File) -> list[Selection]:
+        """Features, labels and perhaps weights; kept open with their file, so that HDF5 keeps decompressed chunks."""
+        if file not in self._selections:
+            columns = [self._features, self._labels, *self._weights]
+            self._selections[file] = select(file, handle, columns, self.sample_axis == "last")
+        return self._selections[file]
 
     @contextmanager
     def _opened(self, file: str) -> Iterator[h5py.File]:
         """The open file. HDF5 handles do not survive a fork, so each process opens its own. Raises DataError."""
         if self._pid != os.getpid():
-            self._open, self._datasets, self._shared, self._pid = OrderedDict(), {}, SharedFiles(), os.getpid()
+            self._open = OrderedDict()
+            self._selections = {}
+            self._shared = SharedFiles()
+            self._pid = os.getpid()
         if file in self._open and not self._open[file]:  # closed by `close_files`
             self._close(file)
         if file not in self._open:
@@ -177,8 +236,7 @@ class H5Data(Data):
                 self._close(file)
 
     def _close(self, file: str) -> None:
-        for column in (self._features, self._labels):
-            self._datasets.pop((file, column), None)
+        self._selections.pop(file, None)
         self._open.pop(file).close()
 
     def close_files(self) -> None:
@@ -189,5 +247,6 @@ class H5Data(Data):
         """A copy for another rank or thread, with file handles of its own."""
         twin = type(self).__new__(type(self))
         twin.__dict__.update(self.__dict__)
-        twin._open, twin._datasets = OrderedDict(), {}
+        twin._open = OrderedDict()
+        twin._selections = {}
         return twin

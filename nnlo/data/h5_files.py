@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import importlib
 import os
+from collections.abc import Iterator
 from functools import cache
 from typing import Any
 from weakref import WeakValueDictionary
 
 import h5py
 
+from nnlo.data.packing import Packing, read_packing
 from nnlo.errors import DataError
 
 #: The most names listed in the error for a missing dataset.
 LISTED_NAMES = 20
 #: A dataset's filter as HDF5 describes it: number, flags, settings and name.
 Filter = tuple[int, int, tuple[int, ...], bytes]
-PLUGINS = "pip install 'nnlo[hdf5plugin]'"
+PLUGINS = "pip install hdf5plugin"
 ABSENT = "is not there or cannot be read (--cache-data copies only the files of the list)"
 
 
@@ -38,35 +40,76 @@ def missing_filter(dataset: h5py.Dataset) -> tuple[str, str] | None:
     return None
 
 
-def check_sources(file: str, dataset: h5py.Dataset) -> None:
-    """Raises DataError if a virtual dataset lacks another that its samples are in: HDF5 would put zeros there."""
-    folders = [os.path.dirname(dataset.file.filename), os.curdir, os.environ.get("HDF5_VDS_PREFIX", os.curdir)]
-    for source in dataset.virtual_sources() if dataset.is_virtual else ():
-        name, inner = source.file_name, source.dset_name.lstrip("/")
-        if "%" in name:
+def check_sources(file: str, dataset: h5py.Dataset, is_unpacked: bool) -> None:
+    """Check the datasets in which a virtual dataset has its samples.
+
+    Args:
+        file: The name of its file, for messages.
+        dataset: Any dataset.
+        is_unpacked: Whether its values are unpacked when they are read.
+
+    Raises:
+        DataError: If a source is missing, for which HDF5 would return zeros, or is packed in a way of its own.
+    """
+    for source, path, name in find_sources(dataset):
+        if _is_pattern(source):
             continue
-        there = [dataset.file.filename] if name == "." else [os.path.join(folder, name) for folder in folders]
+        what = f"{file}: '{dataset.name.lstrip('/')}' has samples in {source.file_name} ('{name}')"
         try:
-            check_source(next(filter(os.path.exists, there)), inner)
-        except (KeyError, StopIteration):
-            what = f"'{dataset.name.lstrip('/')}' has samples in {name} ('{inner}')"
-            raise DataError(f"{file}: {what}, which {ABSENT}") from None
+            if path is None:
+                raise KeyError(name)
+            packing = _check_source(path, name, os.stat(path).st_mtime_ns, is_unpacked)
+        except KeyError:
+            raise DataError(f"{what}, which {ABSENT}") from None
+        if packing is not None and packing != read_packing(file, dataset):
+            raise DataError(f"{what}, with a scale_factor, add_offset or fill value of its own: list the sources")
 
 
 @cache
-def check_source(file: str, name: str) -> None:
-    """Raises KeyError if a file lacks the dataset `name`, and DataError if that is virtual itself and lacks others."""
+def _check_source(file: str, name: str, modified: int, is_unpacked: bool) -> Packing | None:
+    """The packing of a source, once for each time the file was `modified`. Raises KeyError if the file lacks it."""
     with open_file(file) as handle:
-        check_sources(file, handle[name])
+        check_filters(file, handle[name])
+        check_sources(file, handle[name], is_unpacked)
+        return read_packing(file, handle[name]) if is_unpacked else None
 
 
-def broken_link(handle: h5py.File, name: str) -> str | None:
-    """What is wrong if `name` is a link to another file; None if it is none."""
+def find_sources(dataset: h5py.Dataset) -> Iterator[tuple[Any, str | None, str]]:
+    """Each source of a virtual dataset, the path at which HDF5 finds its file (else None), and its dataset's name."""
+    for source in dataset.virtual_sources() if dataset.is_virtual else ():
+        paths = () if _is_pattern(source) else _source_paths(dataset, source.file_name.replace("%%", "%"))
+        yield source, next(filter(os.path.isfile, paths), None), source.dset_name.replace("%%", "%").lstrip("/")
+
+
+def _is_pattern(source: Any) -> bool:
+    """Whether a source stands for any number of datasets, of which HDF5 takes as many as there are."""
+    return any("%b" in name.replace("%%", "") for name in (source.file_name, source.dset_name))
+
+
+def _source_paths(dataset: h5py.Dataset, name: str) -> Iterator[str]:
+    """The paths that HDF5 tries for the file of a source, in its order."""
+    own = dataset.file.filename
+    if name == ".":
+        yield own
+        return
+    if os.path.isabs(name):
+        yield name
+        name = os.path.basename(name)
+    prefixes = os.environ.get("HDF5_VDS_PREFIX", "").split(os.pathsep)
+    prefixes.append(os.fsdecode(dataset.id.get_access_plist().get_virtual_prefix()))  # with ${ORIGIN} replaced
+    for folder in (*filter(None, prefixes), os.path.dirname(own), os.curdir, os.path.dirname(os.path.realpath(own))):
+        yield os.path.join(folder, name)
+
+
+def open_member(file: str, group: h5py.Group, name: str) -> h5py.HLObject:
+    """`group[name]`. Raises DataError if it is a link to another file that cannot be followed."""
     try:
-        link = handle.get(name, getlink=True)
-    except (KeyError, RuntimeError, TypeError, ValueError):  # the file itself is damaged
-        return None
-    return f"'{name}' is a link to {link.filename}, which {ABSENT}" if isinstance(link, h5py.ExternalLink) else None
+        return group[name]
+    except KeyError:
+        link = group.get(name, getlink=True)
+        if isinstance(link, h5py.ExternalLink):
+            raise DataError(f"{file}: '{name}' is a link to {link.filename}, which {ABSENT}") from None
+        raise
 
 
 def filters_of(dataset: h5py.Dataset) -> list[Filter]:
@@ -137,5 +180,7 @@ def names_in(handle: h5py.File) -> str:
     """The names of a file's datasets and groups, as text."""
     names: list[Any] = []
     handle.visit(names.append)
+    stores = tuple(f"{name}/" for name in names if name.count("/") == 0 and "pandas_type" in handle[name].attrs)
+    names = [name for name in {*names, *handle} if not name.startswith(stores)]  # `visit` leaves out links
     more = f" and {len(names) - LISTED_NAMES} more" if len(names) > LISTED_NAMES else ""
     return (", ".join(sorted(names)[:LISTED_NAMES]) or "none") + more

@@ -10,9 +10,11 @@ from typing import Any
 from nnlo.comm.agree import agree, everywhere, share
 from nnlo.comm.base import Transport
 from nnlo.data.base import Data
-from nnlo.data.check import Report, Values, check_file, check_generator, same_forms
+from nnlo.data.check import Report, Values, check_file, check_generator
+from nnlo.data.schema import Schema
 from nnlo.errors import DataError
-from nnlo.roles.same_files import same_files
+from nnlo.roles.inspect import FileSummary, inspect_files
+from nnlo.roles.intake import training_intake, validation_intake
 from nnlo.roles.trial import Trial
 from nnlo.topology import Role, Topology
 from nnlo.training.job import Job
@@ -29,8 +31,12 @@ async def check_job(transport: Transport, job: Job, named: Job) -> list[str]:
     if job.val_files or job.val_data is not job.data:
         parts.append(("--val-data", job.val_data, job.val_files, named.val_files))
     lines, wrong, total = [], 0, 0
-    for flag, data, files, names in parts:
-        found = await check_part(transport, job.topology, copy.copy(data), files, names, flag, trial)
+    schema: Schema | None = None
+    for flag, given, files, names in parts:
+        data = copy.copy(given)
+        data.schema = schema if type(data) is type(job.data) else None
+        found = await check_part(transport, job.topology, data, files, names, flag, trial)
+        schema = data.schema
         samples = sum(one.samples for one in found)
         lines += [f"{'WRONG ' * (samples == 0)}{flag}: {samples} samples", *map(str, found)]
         wrong, total = wrong + (sum(one.wrong for one in found) or samples == 0), total + len(found)
@@ -38,6 +44,9 @@ async def check_job(transport: Transport, job: Job, named: Job) -> list[str]:
         print("\n".join(lines), flush=True)
     fault = f"--check-data: {wrong} of {total} files or generators are wrong: see the lines that begin with WRONG"
     await agree(transport, DataError(fault) if wrong else None)
+    if not job.data.makes_batches:  # what is refused of the lists as a whole, such as a split that leaves no sample
+        intake = await training_intake(transport, job)
+        await validation_intake(transport, job, intake.held_out, intake.sample)
     return lines
 
 
@@ -47,11 +56,27 @@ async def check_part(
     """A report on each file of one list, or on each worker's generator."""
     if data.makes_batches:
         return await check_generators(transport, topology, data, files, trial)
-    await same_files(transport, files, flag)
-    own = list(zip(files, names, strict=True))[transport.rank :: transport.size]
-    mine = await everywhere(transport, lambda: [check_file(data, file, name, trial) for file, name in own])
+    summaries = await inspect_files(transport, data, files, flag)
+    originals = dict(zip(files, names, strict=True))
+    own = list(zip(files, summaries, strict=True))[transport.rank :: transport.size]
+    mine = await everywhere(transport, lambda: [_check_file(data, *one, originals, trial) for one in own])
     told = await share(transport, [dataclasses.asdict(one) for one in mine])
-    return same_forms([restored(told[i % transport.size][i // transport.size]) for i in range(len(files))])
+    return [restored(told[i % transport.size][i // transport.size]) for i in range(len(files))]
+
+
+def _check_file(data: Data, file: str, summary: FileSummary, originals: dict[str, str], trial: Trial) -> Report:
+    """The report on a file; `originals` has the listed name for each path, which may be that of a cached copy."""
+    name = originals[file]
+    if summary.fault:
+        fault = summary.fault if file in summary.fault else f"{file}: {summary.fault}"
+        for path, original in originals.items():
+            fault = fault.replace(path, original)
+        return Report(name, summary.samples, fault=fault)
+    if not summary.samples:
+        return Report(name)
+    found = check_file(data, file, name, partial(trial, schema=data.schema), trial.dtype)
+    found.misfit = "; ".join(filter(None, [*summary.layout.unwritten, found.misfit]))
+    return found
 
 
 async def check_generators(
@@ -63,7 +88,7 @@ async def check_generators(
     data.file_names = files[data.worker :: data.num_workers]
     data.reads_files = False
     looks = node.role is Role.WORKER
-    mine = await everywhere(transport, partial(check_generator, data, trial) if looks else lambda: None)
+    mine = await everywhere(transport, partial(check_generator, data, trial, trial.dtype) if looks else lambda: None)
     alone = mine is not None and not data.reads_files and not data.shards_itself
     all_told = await share(transport, [dataclasses.asdict(mine) if mine else None, alone])
     told = [all_told[lead] for lead in topology.leads]

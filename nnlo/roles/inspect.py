@@ -5,9 +5,9 @@ Each rank inspects its share of the files. The results are shared, so each fault
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import TypeAlias
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass, field
 
 import numpy as np
 
@@ -16,7 +16,9 @@ from nnlo.comm.base import Transport
 from nnlo.data.absent import NoDataset, wrong_name
 from nnlo.data.base import Array, Arrays, Data, as_list, form, rows
 from nnlo.data.index import Index
-from nnlo.errors import DataError
+from nnlo.data.schema import FileLayout, Schema
+from nnlo.errors import DataError, OptionsError
+from nnlo.logs import LOG
 from nnlo.roles.same_files import same_files
 
 #: The number of bad files that an error message names.
@@ -24,17 +26,33 @@ NAMED_FILES = 10
 #: The number of samples to try the model on before training.
 SAMPLE_ROWS = 2
 
-#: Number and form of the samples in a file, or -1 and the fault; for a missing dataset also its name, those that the
-#: file has instead, and the flag that gave the name.
-Look: TypeAlias = "tuple[int, str, Sequence[str]]"
+
+@dataclass
+class FileSummary:
+    """What the inspection of one file has found.
+
+    Attributes:
+        samples: The number of samples.
+        form: The types and shapes of one sample.
+        layout: What else the file says about its samples.
+        fault: Why the file cannot be used; empty if it can.
+        absent: For a missing dataset or column, what `wrong_name` needs.
+    """
+
+    samples: int = 0
+    form: str = ""
+    layout: FileLayout = field(default_factory=FileLayout)
+    fault: str = ""
+    absent: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
 class Sample:
-    """A few samples; `bytes_each` is the size of one, `form` describes it in words, `shapes` those of its arrays."""
+    """A few samples; `bytes_each` is the size of one, `form` describes it in words, `schema` their files."""
 
     x: Arrays
     y: Arrays
+    schema: Schema | None = None
 
     @property
     def arrays(self) -> list[Array]:
@@ -48,56 +66,79 @@ class Sample:
     def form(self) -> str:
         return form(self.arrays)
 
-    @property
-    def shapes(self) -> list[tuple[int, ...]]:
-        return [a.shape[1:] for a in self.arrays]
-
 
 async def count_files(transport: Transport, data: Data, files: Sequence[str], flag: str) -> Index:
-    """The index of the file list that `flag` gave. Raises DataError on every rank, naming the bad files."""
+    """Inspect the files of a list as `inspect_files` does, and warn of rows that were never written.
+
+    Returns:
+        The index of their samples.
+
+    Raises:
+        DataError: On every rank, naming the bad files.
+    """
+    found = await inspect_files(transport, data, files, flag)
+    if files and (wrong := wrong_name(files, [one.absent for one in found], flag)):
+        await agree(transport, wrong)
+    if faults := [one.fault for one in found if one.fault]:
+        await agree(transport, DataError(f"{_join_first(faults)}: correct the list ({flag}) or the files"))
+    unwritten = {file: one.layout.unwritten for file, one in zip(files, found, strict=True) if one.layout.unwritten}
+    if unwritten and transport.rank == 0:
+        texts = _join_first([f"{file}: {', '.join(texts)}" for file, texts in unwritten.items()])
+        LOG.warning("%s: they are read as zeros or the fill value: complete the files, or drop them (%s)", texts, flag)
+    return Index.of(files, [one.samples for one in found])
+
+
+async def inspect_files(transport: Transport, data: Data, files: Sequence[str], flag: str) -> list[FileSummary]:
+    """Inspect the files of a list on all ranks, compare them, and set `data.schema` to what they have in common.
+
+    Args:
+        transport: All ranks of the job.
+        data: Reads the files. If it has a schema already, the files must match that as well.
+        files: The list.
+        flag: The flag that gave the list.
+
+    Returns:
+        A summary of each file; one that differs from those before it has a fault. Empty files are not compared.
+
+    Raises:
+        DataError: On every rank, if the ranks have different lists.
+    """
     await same_files(transport, files, flag)
     own = files[transport.rank :: transport.size]
-    mine = await everywhere(transport, lambda: [inspect_file(data, file) for file in own])
-    told: list[list[Look]] = await share(transport, mine)
-    looks = [told[i % transport.size][i // transport.size] for i in range(len(files))]
-    if files and (wrong := wrong_name(files, [absent for _, _, absent in looks], flag)):
-        await agree(transport, wrong)
-    found = [(count, what) for count, what, _ in looks]
-    faults = [what for count, what in found if count < 0] or odd_forms(files, found)
-    if faults:
-        more = [f"and {len(faults) - NAMED_FILES} more files"] if len(faults) > NAMED_FILES else []
-        await agree(
-            transport, DataError("; ".join(faults[:NAMED_FILES] + more) + f": correct the list ({flag}) or the files")
-        )
-    return Index.of(files, [count for count, _ in found])
+    told = await share(transport, await everywhere(transport, lambda: [asdict(_inspect(data, file)) for file in own]))
+    summaries = []
+    for number, file in enumerate(files):
+        sent = told[number % transport.size][number // transport.size]
+        one = FileSummary(**{**sent, "layout": FileLayout(**sent["layout"])})
+        if one.samples:
+            try:
+                data.schema = (data.schema or Schema(file, one.form, one.layout)).merge(file, one.form, one.layout)
+            except DataError as error:
+                one.fault = str(error)
+        summaries.append(one)
+    return summaries
 
 
-def inspect_file(data: Data, file: str) -> Look:
-    """The number of samples and their form; or -1, the fault and, for a missing dataset, what `wrong_name` needs."""
+def _inspect(data: Data, file: str) -> FileSummary:
     try:
-        return *data.inspect_file(file), ()
+        return FileSummary(*data.inspect_file(file), data.describe_file(file))
     except NoDataset as error:
-        return -1, str(error), (error.name, error.there, error.flag)
+        return FileSummary(fault=str(error), absent=(error.what, error.there, error.flag))
     except DataError as error:
-        return -1, str(error), ()
+        return FileSummary(fault=str(error))
     except OSError as error:
-        return -1, f"{file}: {error.strerror or error}", ()
+        return FileSummary(fault=f"{file}: {error.strerror or error}")
 
 
-def odd_forms(files: Sequence[str], found: Sequence[tuple[int, str]]) -> list[str]:
-    """Errors for files whose samples differ in form from those of the first file; empty files are ignored."""
-    forms = [(file, one) for file, (count, one) in zip(files, found, strict=True) if count]
-    return [
-        f"{file}: samples of form {one}, while {forms[0][0]} has {forms[0][1]}"
-        for file, one in forms
-        if one != forms[0][1]
-    ]
+def _join_first(texts: Sequence[str]) -> str:
+    more = [f"and {len(texts) - NAMED_FILES} more files"] if len(texts) > NAMED_FILES else []
+    return "; ".join([*texts[:NAMED_FILES], *more])
 
 
 def first_rows(data: Data, index: Index) -> Sample:
     """The first few samples."""
     x, y = index.read(data, 0, min(SAMPLE_ROWS, index.samples))
-    return Sample(x, y)
+    return Sample(x, y, data.schema)
 
 
 def first_batch(data: Data) -> Sample | None:
@@ -105,11 +146,12 @@ def first_batch(data: Data) -> Sample | None:
     return next((Sample(x, y) for x, y in data.checked_batches() if rows(y)), None)
 
 
-def alike(sample: Sample, trained: Sample | None) -> Sample:
-    """The validation sample, if its shapes match those of the training sample or that is None. Raises DataError."""
-    if trained is not None and sample.shapes != trained.shapes:
-        raise DataError(
-            f"--val-data: samples of form {sample.form}, while those of --train-data have {trained.form}: "
-            "list files with samples of one form"
-        )
-    return sample
+@contextmanager
+def add_data_hint(schema: Schema | None) -> Iterator[None]:
+    """Add to an error of trying the model which other way of reading the files of `schema` may be meant."""
+    try:
+        yield
+    except OptionsError as error:
+        if schema is None or not schema.layout.hint:
+            raise
+        raise OptionsError(f"{error}; in {schema.file}, {schema.layout.hint}") from error

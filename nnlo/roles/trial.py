@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Callable
+from functools import partial
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch import Tensor
 
-from nnlo.data.base import Arrays, part, rows
+from nnlo.data.base import Arrays, rows
 from nnlo.data.blocks import each
-from nnlo.data.feed import Tensors, as_batch, copied
+from nnlo.data.feed import Batch, as_batch
 from nnlo.data.partition import check_classes, one_file
+from nnlo.data.schema import Schema
 from nnlo.errors import OptionsError
-from nnlo.model import output_of
-from nnlo.model.labels import LabelRule, LabelsError, first, pairs
-from nnlo.roles.inspect import SAMPLE_ROWS
+from nnlo.model import check_fit
+from nnlo.roles.inspect import SAMPLE_ROWS, add_data_hint
 from nnlo.roles.setup import built, laid_out, try_on
 from nnlo.training.job import Job
 
@@ -29,71 +28,65 @@ class Trial:
         self._job = job
         self._module = built(job)
         self._layout, _ = laid_out(job, self._module, None)
-        self._outputs: list[Tensor] = []
         self._classes = None if job.classes is None else check_classes(job.classes)
 
-    def __call__(self, x: Arrays, y: Arrays, at: int) -> str:
-        """What is wrong with these samples, which start at row `at` of a file; empty if nothing is.
+    @property
+    def dtype(self) -> torch.dtype:
+        """The model's type."""
+        return self._layout.dtype
 
-        The model is tried only on a file's first samples; the others are assumed to have the same form. Samples of
-        classes that are not trained on are left out.
+    def __call__(self, x: Arrays, y: Arrays, at: int, schema: Schema | None = None) -> str:
+        """Pass samples through the model, the loss and the metrics, with the checks that a training begins with.
+
+        Args:
+            x: Their features.
+            y: Their labels. Samples of classes that are not trained on are left out.
+            at: The row of the first of them in its file.
+            schema: That of their files.
+
+        Returns:
+            What is wrong with them; empty if nothing is.
         """
-        numbers = np.arange(at, at + rows(y))
+        places = np.arange(rows(y))
         if self._classes is not None:
-            chosen = np.isin(one_file(y, "these samples", f"--classes {self._job.classes}"), self._classes)
-            numbers = numbers[chosen]
-            x, y = each(x, lambda array: np.asarray(array)[chosen]), each(y, lambda array: np.asarray(array)[chosen])
-        if not len(numbers):
-            return ""
-        fresh = at == 0 or not self._outputs
-        few = as_batch(part(x, 0, SAMPLE_ROWS), part(y, 0, SAMPLE_ROWS), self._layout.dtype)
+            places = places[np.isin(one_file(y, "these samples", f"--classes {self._job.classes}"), self._classes)]
+        fault = partial(self._find_fault, x, y)
+        size = max(SAMPLE_ROWS, self._job.data.batch_size)
+        for start in range(0, len(places), size):
+            batch = places[start : start + size]
+            if not fault(batch):
+                continue
+            if at == start == 0 and fault(batch[:SAMPLE_ROWS]) and fault(batch[-1:]) and fault(batch[:1]):
+                break  # no fault of single rows: `try_on` reports it as a training does
+            place = _first_bad(fault, batch)
+            return f"row {at + place[0]}: {(fault(place) or fault(batch)).partition('; ')[0]}"
+        if at == 0 and len(places):
+            try:
+                with add_data_hint(schema):
+                    try_on(self._job, self._module, self._batch(x, y, places[:SAMPLE_ROWS]))
+            except OptionsError as error:
+                return str(error)
+        return ""
+
+    def _find_fault(self, x: Arrays, y: Arrays, places: NDArray[np.int64]) -> str:
+        batch = self._batch(x, y, places)
         try:
-            if fresh:
-                output = output_of(self._module, few.x)
-                self._outputs = [output] if isinstance(output, Tensor) else list(output)
-            wrong = next(filter(None, (self._wrong(numbers, *one) for one in self._ruled(each(y, self._tensor)))), "")
-            if fresh and not wrong:
-                try_on(self._job, self._module, few)
+            check_fit(self._module, batch.x, batch.y, self._job.loss, self._job.metrics)
         except OptionsError as error:
             return str(error)
-        return wrong
+        return ""
 
-    def _tensor(self, array: Any) -> Tensor:
-        return copied(array, self._layout.dtype)
-
-    def _ruled(self, y: Tensors) -> Iterator[tuple[LabelRule, Tensor, Tensor]]:
-        """Each label rule, with an output of the model and the labels that must follow the rule."""
-        if self._job.loss.labels is not None:
-            for output, labels in pairs(self._outputs, y):
-                yield self._job.loss.labels, output, labels
-        for metric in self._job.metrics:
-            yield metric.labels, self._outputs[0], first(y)
-
-    def _wrong(self, numbers: NDArray[np.int64], rule: LabelRule, output: Tensor, labels: Tensor) -> str:
-        """The number of the first row with an invalid label, and what is wrong with it; empty if all are valid."""
-
-        def fault(start: int, stop: int) -> str:
-            return misfit(rule.inspect, output, labels[start:stop])
-
-        if misfit(rule.prepare, output, torch.zeros_like(labels[:1])) or not fault(0, len(labels)):
-            return ""  # `try_on` reports wrong shapes
-        row = first_row(fault, len(labels))
-        return f"row {numbers[row]}: {fault(row, row + 1)}"
+    def _batch(self, x: Arrays, y: Arrays, places: NDArray[np.int64]) -> Batch:
+        """The samples in these places; a single one twice, since a model may squeeze its axis away."""
+        chosen = np.resize(places, max(SAMPLE_ROWS, len(places)))
+        x, y = (each(arrays, lambda array: np.asarray(array)[chosen]) for arrays in (x, y))
+        with np.errstate(over="ignore"):  # the report names values that are too large
+            return as_batch(x, y, self.dtype)
 
 
-def misfit(check: Callable[[Tensor, Tensor], object], output: Tensor, labels: Tensor) -> str:
-    """What `check` says against labels, given zeros in the shape of `output` for as many samples; empty if nothing."""
-    try:
-        check(torch.zeros_like(output[:1]).expand(len(labels), *output.shape[1:]), labels)
-    except LabelsError as error:
-        return error.fault
-    return ""
-
-
-def first_row(fault: Callable[[int, int], str], count: int) -> int:
-    """Bisect for the first of `count` rows with a fault; there must be one. `fault(start, stop)` checks a range."""
-    low, high = 0, count
-    while high - low > 1:
-        middle = (low + high) // 2
-        low, high = (low, middle) if fault(low, middle) else (middle, high)
-    return low
+def _first_bad(fault: Callable[[NDArray[np.int64]], str], places: NDArray[np.int64]) -> NDArray[np.int64]:
+    """Bisect for the first of `places` with a fault; it is returned as an array of one."""
+    while len(places) > 1:
+        half = places[: len(places) // 2]
+        places = half if fault(half) else places[len(half) :]
+    return places

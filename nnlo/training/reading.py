@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from nnlo.data.h5 import SAMPLE_AXES
 from nnlo.options import Options, option
 
 
@@ -13,6 +14,23 @@ from nnlo.options import Options, option
 class ReadingArguments(Options):
     """Data loading"""
 
+    feature_columns: tuple[str, ...] | None = option(
+        None,
+        help="columns to stack as the features, for example pt,eta, from a compound dataset, a group of datasets or a "
+        "pandas store; --features-name names the table if a file has several",
+        metavar="NAMES",
+    )
+    label_columns: tuple[str, ...] | None = option(
+        None,
+        help="column or columns that hold the labels, from the table of the features or that of --labels-name",
+        metavar="NAMES",
+    )
+    sample_axis: str = option(
+        "first",
+        help="axis of each dataset along which the samples lie; MATLAB's files usually need last",
+        choices=lambda: SAMPLE_AXES,
+        metavar="AXIS",
+    )
     sample_weights_name: str | None = option(
         None,
         help="name of the dataset, or of the column in the table of the labels or features, that holds a weight for "

@@ -163,7 +163,9 @@ def test_what_is_no_dataset_of_samples(file, name, said):
 
 
 def test_different_lengths_are_named(file):
-    with pytest.raises(DataError, match="different lengths: 'features' has 6, 'short' has 5"):
+    with pytest.raises(
+        DataError, match=r"different lengths: 'features' has shape \(6, 2, 2\), 'short' has shape \(5,\)"
+    ):
         H5Data(1, "features", "short").count_file(file)
     with pytest.raises(DataError, match="different lengths: 5, 6"):
         H5Data(1, "features", "short").read_rows(file, 0, None)
@@ -416,7 +418,7 @@ def test_a_virtual_source_without_its_samples_is_missed(tmp_path):
 
 
 def test_spans_in_a_large_chunk_are_read_at_once(tmp_path, monkeypatch):
-    monkeypatch.setattr("nnlo.data.column.CACHED_CHUNK", 100)
+    monkeypatch.setattr("nnlo.data.stored.CACHED_CHUNK", 100)
     x, file, reads = np.arange(60.0, dtype=np.float32)[:, None] * [1, 2], str(tmp_path / "x.h5"), []
     with h5py.File(file, "w") as handle:
         handle.create_dataset("features", data=x, chunks=(20, 2), compression="gzip")

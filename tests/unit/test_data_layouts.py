@@ -78,7 +78,7 @@ def unknown_filter(path, code):
 
 
 @pytest.mark.parametrize(
-    ("installed", "fix"), [(False, "pip install 'nnlo[hdf5plugin]'"), (True, "name the folder of its plugin in")]
+    ("installed", "fix"), [(False, "pip install hdf5plugin"), (True, "name the folder of its plugin in")]
 )
 def test_a_filter_that_is_not_here(tmp_path, monkeypatch, installed, fix):
     path = unknown_filter(tmp_path / "x.h5", 305)

@@ -1,0 +1,88 @@
+"""Packed and missing values, as the attributes of a netCDF4 variable declare them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import h5py
+import numpy as np
+
+from nnlo.data.base import Array
+from nnlo.errors import DataError
+
+
+@dataclass(frozen=True)
+class Packing:
+    """How stored numbers become values: `stored * scale + offset`, and NaN for those in `missing`.
+
+    Attributes:
+        scale: `scale_factor`; None if the dataset has neither that nor `add_offset`.
+        offset: `add_offset`.
+        missing: `_FillValue` and `missing_value`, as stored.
+        unsigned: Whether signed integers stand for unsigned ones (`_Unsigned`).
+    """
+
+    scale: float | None
+    offset: float
+    missing: tuple[float, ...]
+    unsigned: bool
+
+    def unpack(self, stored: Array) -> Array:
+        """The values of stored numbers. Integers stay integers unless they are scaled or one of them is missing."""
+        missing = np.isin(stored, self.missing)
+        values = stored.view(stored.dtype.str.replace("i", "u")) if self.unsigned else stored
+        if self.scale is not None:
+            values = values.astype(np.float64) * self.scale + self.offset
+        return np.where(missing, np.nan, values) if missing.any() else values
+
+
+def read_packing(file: str, dataset: h5py.Dataset) -> Packing | None:
+    """The packing that a dataset's attributes declare.
+
+    Args:
+        file: The name of its file, for messages.
+        dataset: Any dataset.
+
+    Returns:
+        None if the stored numbers are the values.
+
+    Raises:
+        DataError: If one of these attributes does not hold what it should.
+    """
+    dtype = dataset.dtype.base
+    if not len(dataset.attrs) or dtype.kind not in "iuf":
+        return None
+    scale = _read_numbers(file, dataset, "scale_factor", most=1)
+    offset = _read_numbers(file, dataset, "add_offset", most=1)
+    missing = _read_numbers(file, dataset, "_FillValue")
+    is_netcdf = "_Netcdf4Coordinates" in dataset.attrs or "_NCProperties" in dataset.file.attrs
+    if not missing and is_netcdf and (dtype.kind == "f" or scale or offset) and dtype.itemsize > 1:
+        missing = [dataset.fillvalue.item()] if dataset.fillvalue else []  # netCDF's default has no attribute
+    missing += _read_numbers(file, dataset, "missing_value")
+    if dtype.kind == "f":
+        with np.errstate(over="ignore"):  # the attribute may be wider than the numbers that it marks
+            missing = [float(dtype.type(value)) for value in missing]
+    missing = [value for value in missing if not np.isnan(value)]
+    unsigned = dtype.kind == "i" and read_text(dataset, "_Unsigned").lower() == "true"
+    if not (scale or offset or missing or unsigned):
+        return None
+    factor = scale[0] if scale else 1.0 if offset else None
+    return Packing(factor, offset[0] if offset else 0.0, tuple(missing), unsigned)
+
+
+def read_text(node: h5py.HLObject, attribute: str) -> str:
+    """An attribute as text, without unpickling it; empty if there is none."""
+    value = node.attrs.get(attribute, "")
+    return value.decode(errors="replace") if isinstance(value, bytes) else str(value)
+
+
+def _read_numbers(file: str, dataset: h5py.Dataset, attribute: str, most: int | None = None) -> list[float]:
+    if attribute not in dataset.attrs:
+        return []
+    values = np.ravel(dataset.attrs[attribute])
+    if values.dtype.kind not in "iuf" or (most is not None and values.size > most):
+        raise DataError(
+            f"{file}: the {attribute} of '{dataset.name.lstrip('/')}' is {values.tolist()}, not a number: correct it, "
+            "or unpack the values with a function in the model file's get_features() or get_labels()"
+        )
+    return list(values.tolist())

@@ -1,0 +1,105 @@
+"""What the files of a job must have in common, and the types to which their numbers are converted."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+
+import numpy as np
+
+from nnlo.errors import DataError
+
+#: One array in the form of a sample, such as "float (28, 28)": its type and its shape.
+ARRAY_FORM = re.compile(r"\b(float|bool|u?int(?:8|16|32|64)|complex(?:64|128)) (\([\d, ]*\))")
+
+
+@dataclass(frozen=True)
+class FileLayout:
+    """What a file says about its samples beyond their types and shapes. It can be sent as JSON.
+
+    Attributes:
+        datasets: The datasets that are read, as text.
+        members: For each group that is read as a list, or each matrix with named columns, the names in order.
+        fields: For each compound dataset that a function of the user's gets, its fields in order.
+        enums: For each dataset or column of an enum type, the number of each name.
+        unwritten: A text on each dataset with rows that were never written.
+        hint: Which option may help if the samples do not fit the model.
+    """
+
+    datasets: str = ""
+    members: dict[str, list[str]] = field(default_factory=dict)
+    fields: dict[str, list[str]] = field(default_factory=dict)
+    enums: dict[str, dict[str, int]] = field(default_factory=dict)
+    unwritten: list[str] = field(default_factory=list)
+    hint: str = ""
+
+
+@dataclass(frozen=True)
+class Schema:
+    """What some files have in common.
+
+    Attributes:
+        file: The first of them.
+        form: The types and shapes of a sample in that file.
+        layout: The layout of that file.
+        others: The other forms that occur.
+        enums: All numberings of enums that occur, each with its dataset or column and its first file.
+    """
+
+    file: str
+    form: str
+    layout: FileLayout
+    others: frozenset[str] = frozenset()
+    enums: tuple[tuple[str, Mapping[str, int], str], ...] = ()
+
+    @cached_property
+    def types(self) -> list[np.dtype[np.generic]]:
+        """For each array of a sample, the type that holds the numbers of all files."""
+        forms = [[name for name, _ in ARRAY_FORM.findall(form)] for form in (self.form, *self.others)]
+        # torch computes with no uint64, and numpy would promote it to floats
+        return [np.result_type(*(name.replace("uint64", "int64") for name in one)) for one in zip(*forms, strict=True)]
+
+    def merge(self, file: str, form: str, layout: FileLayout) -> Schema:
+        """Add a file.
+
+        Args:
+            file: Its name.
+            form: The types and shapes of one of its samples.
+            layout: Its layout.
+
+        Returns:
+            The schema of all files, with this one.
+
+        Raises:
+            DataError: If its samples would mean something else than those of the others.
+        """
+        for name, members in layout.members.items():
+            known = self.layout.members.get(name, members)
+            if members != known:
+                raise DataError(
+                    f"{file}: '{name}' holds {', '.join(members)}, while in {self.file} it holds {', '.join(known)} "
+                    "(--feature-columns and --label-columns pick by name)"
+                )
+        if _without_real_types(form) != _without_real_types(self.form):
+            where = f" in {layout.datasets}" if layout.datasets else ""
+            raise DataError(f"{file}: samples of form {form}{where}, while {self.file} has {self.form}")
+        enums = self.enums
+        for what, numbers in layout.enums.items():
+            earlier = [(other, source) for name, other, source in enums if name == what]
+            for other, source in earlier:
+                pairs = {*numbers.items(), *other.items()}
+                if not len(pairs) == len({name for name, _ in pairs}) == len({number for _, number in pairs}):
+                    raise DataError(f"{file}: the enum of {what} has {_text(numbers)}, but {_text(other)} in {source}")
+            if all(numbers != other for other, _ in earlier):
+                enums += ((what, numbers, file),)
+        return replace(self, others=self.others | {form}, enums=enums)
+
+
+def _without_real_types(form: str) -> str:
+    return ARRAY_FORM.sub(lambda found: ("complex " if "complex" in found[1] else "") + found[2], form)
+
+
+def _text(numbers: Mapping[str, int]) -> str:
+    return ", ".join(f"{name}={numbers[name]}" for name in sorted(numbers, key=numbers.__getitem__))
