@@ -26,8 +26,9 @@ async def evaluated(
     module: the model that rank 0 evaluates, on `device`; None to have the job's builder build it. Raises the same
     OptionsError or DataError on every rank.
     """
-    held_out = (await training_intake(transport, job)).held_out if job.train_split is not None else None
-    validation = await validation_intake(transport, job, held_out)
+    intake = await training_intake(transport, job) if job.train_split is not None else None
+    held_out, trained = (intake.held_out, intake.sample) if intake else (None, None)
+    validation = await validation_intake(transport, job, held_out, trained)
     if validation is None:
         await agree(transport, OptionsError("there is nothing to evaluate on: name a list of files (--val-data)"))
         return None

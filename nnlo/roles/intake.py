@@ -22,7 +22,7 @@ from nnlo.data.shuffle import InOrder, Shuffle, training_batches
 from nnlo.data.split import split
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
-from nnlo.roles.inspect import Sample, alike, count_files, first_batch, first_rows
+from nnlo.roles.inspect import Sample, count_files, first_batch, first_rows
 from nnlo.topology import Node
 from nnlo.training.job import BUFFER_BYTES, Job
 from nnlo.training.seeds import Purpose, derived
@@ -241,7 +241,7 @@ async def validation_intake(
 ) -> Validation | None:
     """The validation data; None if there are none. Raises the same DataError on every rank.
 
-    trained: a few training samples, whose shapes the validation samples must match if the same class reads both.
+    trained: a few training samples, whose schema the validation files must match if the same class reads both.
     """
     data = copy.copy(job.val_data)
     data.worker, data.num_workers, data.file_names = 0, 1, job.val_files
@@ -254,11 +254,11 @@ async def validation_intake(
         if job.val_data is not job.data:
             raise OptionsError(f"val_data: the {type(data).__name__} reads files, and there are none: give a val_list")
         return None
+    data.schema = trained.schema if trained and type(job.val_data) is type(job.data) else None
     index = held_out or await count_files(transport, data, job.val_files, "--val-data")
     if job.classes is not None and held_out is None and index.samples:
         index = await everywhere(transport, partial(of_classes, data, index, job.classes))
-    like = trained if type(job.val_data) is type(job.data) else None
-    sample = await everywhere(transport, lambda: alike(first_rows(data, enough(index, 1, "--val-data")), like))
+    sample = await everywhere(transport, lambda: first_rows(data, enough(index, 1, "--val-data")))
     batch = max(data.batch_size, min(SAMPLES_TOGETHER, BYTES_TOGETHER // max(1, sample.bytes_each)))
     order = InOrder.of(index.samples, batch, block_size(data, index, sample))
     return Validation(index.samples, partial(SampleFeed, data, index, order), sample)

@@ -23,7 +23,7 @@ from nnlo.model.fit import unused_parameters
 from nnlo.model.step import enter_training
 from nnlo.optim import Group, OptimizerSpec, groups_of
 from nnlo.optim.groups import without_decay
-from nnlo.roles.inspect import Sample
+from nnlo.roles.inspect import Sample, add_data_hint
 from nnlo.roles.intake import Intake, Validation, training_intake, validation_intake
 from nnlo.roles.shared_centre import SharedCentre, shared_centre
 from nnlo.roles.team import Team, form_crew, form_team
@@ -129,7 +129,8 @@ def laid_out(job: Job, module: nn.Module, sample: Sample | None) -> tuple[Layout
     job.algorithm.wire(layout)
     check_sums(job, layout)
     if sample is not None:
-        try_on(job, module, as_batch(sample.x, sample.y, layout.dtype))
+        with add_data_hint(sample.schema):
+            try_on(job, module, as_batch(sample.x, sample.y, layout.dtype))
     return layout, checked_groups(job, module, layout)
 
 

@@ -284,12 +284,9 @@ def test_all_bad_files_are_named(tmp_path):
     (tmp_path / "text.h5").write_text("no data")
     with pytest.raises(DataError) as caught:
         trained(nnlo.H5Data(2), 2, [good, text, "nowhere.h5", odd])
-    faults = f"{text}: cannot be read: not an HDF5 file; nowhere.h5: no such file"
+    odd_form = f"{odd}: samples of form float (2), float (1) in 'features' and 'labels', while {good} has float (1),"
+    faults = f"{text}: cannot be read: not an HDF5 file; nowhere.h5: no such file; {odd_form} float (1)"
     assert str(caught.value) == f"{faults}: correct the list (--train-data) or the files"
-    with pytest.raises(DataError) as caught:
-        trained(nnlo.H5Data(2), 2, [good, odd])
-    odd_form = f"{odd}: samples of form float (2), float (1), while {good} has float (1), float (1)"
-    assert str(caught.value).startswith(f"{odd_form}: ")
     with pytest.raises(DataError, match=r"file 9: gone; and 3 more files: correct the list"):
         trained(Gone(2), 2, [f"file {i}" for i in range(13)])
 
@@ -340,9 +337,7 @@ def test_validation_samples_are_like_those_trained_on():
             VirtualWorld(2), Square(3), algo, builder, 1, ["2"], [width], output=None, **given
         ).train()
 
-    said = (
-        "--val-data: samples of form float (3), float (1), while those of --train-data have float (2), float (1): list"
-    )
+    said = "3: samples of form float (3), float (1), while 2 has float (2), float (1): correct the list (--val-data)"
     for val_data in ((), (Square(3),)):
         with pytest.raises(DataError) as caught:
             run(*val_data)
