@@ -66,7 +66,7 @@ class StoredArray:
         """The type of the unpacked values. Integers that may be missing are read to see whether any is."""
         if self.packing is None:
             return self.dtype
-        dtype = self.packing.unpack(np.empty(0, self.dtype)).dtype
+        dtype: np.dtype[Any] = self.packing.unpack(np.empty(0, self.dtype)).dtype
         if dtype.kind != "f" and self.packing.missing:
             for piece in self._split([(0, self.shape[0])]):
                 if read_arrays([self], [piece])[0].dtype.kind == "f":

@@ -48,7 +48,8 @@ LINES = [
     "good.h5: 20 samples; x float (2) 0 .. 39; y int64 () -1 .. 1",
     "WRONG bad.h5: 20 samples; x float (2) 0 .. 39, 1 NaN and 3 inf, the first in row 3; y int64 () 0 .. 0",
     "WRONG gone.h5: no such file",
-    "WRONG odd.h5: samples of form float (1), int64 () in 'features' and 'labels', while good.h5 has float (2), int64 ()",
+    "WRONG odd.h5: samples of form float (1), int64 () in 'features' and 'labels', "
+    "while good.h5 has float (2), int64 ()",
     "empty.h5: 0 samples",
 ]
 
