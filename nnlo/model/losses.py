@@ -51,10 +51,6 @@ class Loss:
         terms = [self.function(one, self.labels.prepare(one, labels)) for one, labels in pairs(output, target)]
         return torch.stack(terms).sum()
 
-    def plain_labels(self, output: Tensors, target: Tensors) -> Tensors:
-        """The labels as the checks of labels expect them: without sample weights, and valid where they are ignored."""
-        return target
-
     def sum_names(self, figures: tuple[str, ...]) -> tuple[str, ...]:
         """The names of the sums behind these figures, "loss" and the metrics; see `nnlo.model.sums`."""
         return figures

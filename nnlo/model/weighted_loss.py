@@ -49,6 +49,10 @@ class WeightedLoss(Loss, ABC):
         return weighted_sum_names(figures, self._outputs)
 
     @abstractmethod
+    def plain_labels(self, output: Tensors, target: Tensors) -> Tensors:
+        """The labels as the checks of labels expect them: without sample weights, and valid where they are ignored."""
+
+    @abstractmethod
     def measure(self, output: Tensors, target: Tensors, metrics: Sequence[Metric]) -> tuple[Tensor, Tensor]:
         """The scalar whose gradient trains the model, and the batch's sums, float64 in the order of `sum_names`."""
 
