@@ -18,7 +18,7 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.model import Loss, check_fit, output_of
 from nnlo.model.weighted_loss import LabelWeightedLoss, OutputScale, with_weights
 from nnlo.model.weighting import BALANCED, LabelForm, Weighting, balanced_weights
-from nnlo.roles.inspect import SAMPLE_ROWS, first_batch
+from nnlo.roles.inspect import add_data_hint, first_batch, first_rows
 from nnlo.roles.intake import enough, of_all, training_index
 from nnlo.roles.setup import built
 from nnlo.training.job import Job
@@ -75,7 +75,7 @@ async def resolve_weights(transport: Transport, job: Job, trains: bool = True) -
     index = None
     if not data.makes_batches:
         flag = "--train-data" if trains else f"--class-weights {BALANCED} counts the labels of --train-data"
-        index, _ = await training_index(transport, job, data)
+        index, _ = await training_index(transport, job, data, warns=False)
         await everywhere(transport, partial(enough, index, 1, flag))
     forms, elements = await everywhere(transport, partial(_inspect_labels, job, loss, data, index))
     labels = _own_labels(transport, data, index, elements, job.survival.on_bad_file == "skip")
@@ -86,16 +86,14 @@ async def resolve_weights(transport: Transport, job: Job, trains: bool = True) -
 
 def _inspect_labels(job: Job, loss: LabelWeightedLoss, data: Data, index: Index | None) -> tuple[list[LabelForm], int]:
     """The form of each output's labels, which a few samples and a model tell, and their elements in one sample."""
-    if index is not None:
-        x, y = index.read(data, 0, min(SAMPLE_ROWS, index.samples))
-    elif sample := first_batch(data):
-        x, y = sample.x, sample.y
-    else:
+    sample = first_batch(data) if index is None else first_rows(data, index)
+    if sample is None:
         raise DataError(f"generate_data() of {type(data).__name__} yields no sample: it must yield (x, y) batches")
     module = built(replace(job, built=WeakSet()))
     dtype = next((one.dtype for one in module.parameters() if one.is_floating_point()), torch.get_default_dtype())
-    batch = as_batch(x, y, dtype)
-    check_fit(module, batch.x, batch.y, loss, job.metrics)
+    batch = as_batch(sample.x, sample.y, dtype)
+    with add_data_hint(sample.schema):
+        check_fit(module, batch.x, batch.y, loss, job.metrics)
     labels, _ = loss.weighting.split(batch.y)
     return loss.forms(output_of(module, batch.x), batch.y), sum(array[0].numel() for array in labels)
 

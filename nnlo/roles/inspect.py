@@ -67,8 +67,8 @@ class Sample:
         return form(self.arrays)
 
 
-async def count_files(transport: Transport, data: Data, files: Sequence[str], flag: str) -> Index:
-    """Inspect the files of a list as `inspect_files` does, and warn of rows that were never written.
+async def count_files(transport: Transport, data: Data, files: Sequence[str], flag: str, warns: bool = True) -> Index:
+    """Inspect the files of a list as `inspect_files` does; with `warns`, warn of rows that were never written.
 
     Returns:
         The index of their samples.
@@ -82,7 +82,7 @@ async def count_files(transport: Transport, data: Data, files: Sequence[str], fl
     if faults := [one.fault for one in found if one.fault]:
         await agree(transport, DataError(f"{_join_first(faults)}: correct the list ({flag}) or the files"))
     unwritten = {file: one.layout.unwritten for file, one in zip(files, found, strict=True) if one.layout.unwritten}
-    if unwritten and transport.rank == 0:
+    if warns and unwritten and transport.rank == 0:
         texts = _join_first([f"{file}: {', '.join(texts)}" for file, texts in unwritten.items()])
         LOG.warning("%s: they are read as zeros or the fill value: complete the files, or drop them (%s)", texts, flag)
     return Index.of(files, [one.samples for one in found])

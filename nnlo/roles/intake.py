@@ -78,9 +78,9 @@ async def training_intake(transport: Transport, job: Job) -> Intake:
     return await from_files(transport, job, data)
 
 
-async def training_index(transport: Transport, job: Job, data: Data) -> tuple[Index, Index | None]:
+async def training_index(transport: Transport, job: Job, data: Data, warns: bool = True) -> tuple[Index, Index | None]:
     """The samples to train on, and those that a split holds out. Raises the same DataError on every rank."""
-    index = await count_files(transport, data, job.train_files, "--train-data")
+    index = await count_files(transport, data, job.train_files, "--train-data", warns)
     if job.classes is not None and index.samples:
         index = await everywhere(transport, partial(of_classes, data, index, job.classes))
     held_out = None
