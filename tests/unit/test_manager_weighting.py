@@ -44,9 +44,9 @@ def expected(model, table=BALANCED):
     return {"loss": float(weights @ losses_of(model) / weights.sum()), "acc": float(weights @ right / weights.sum())}
 
 
-def written(path, rows=slice(None), weights=W):
+def written(path, rows):
     with h5py.File(path, "w") as file:
-        file.update(features=X[rows], labels=Y[rows], w=weights[rows])
+        file.update(features=X[rows], labels=Y[rows], w=W[rows])
     return str(path)
 
 
@@ -200,11 +200,14 @@ def test_sums_that_were_saved_without_weights_count_by_their_samples():
 
 @pytest.mark.parametrize(
     ("weights", "message"),
-    [(-np.ones(48), "training labels add up to -37, and"), (np.where(Y == 3, np.nan, 1), r"bad.h5: .* inf or nan")],
+    [(-np.ones(48), "training labels add up to -37, and"), (np.where(Y == 3, np.nan, 1), "hold inf or nan")],
 )
-def test_weights_without_a_mean_are_refused(tmp_path, weights, message):
+def test_weights_without_a_mean_are_refused(weights, message):
+    data = Batches([(X, [Y, weights])])
+    data.has_sample_weights = True
+    data.ignore_label = -1
     with pytest.raises(DataError, match=message):
-        manager_of([written(tmp_path / "bad.h5", weights=weights)], VirtualWorld(3)).train()
+        train_here(VirtualWorld(3), data, Algo(), linear)
 
 
 def test_validation_data_cannot_have_other_weights(files):
