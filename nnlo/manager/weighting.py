@@ -98,13 +98,11 @@ def _inspect_labels(job: Job, loss: LabelWeightedLoss, data: Data, index: Index 
     return loss.forms(output_of(module, batch.x), batch.y), sum(array[0].numel() for array in labels)
 
 
-def _own_labels(
-    transport: Transport, data: Data, index: Index | None, elements: int, skips: bool
-) -> Iterator[tuple[str, Arrays]]:
-    """This rank's share of the labels, piece by piece, each with the name of its source."""
+def _own_labels(transport: Transport, data: Data, index: Index | None, elements: int, skips: bool) -> Iterator[Arrays]:
+    """This rank's share of the labels, piece by piece."""
     if index is None:
         if transport.rank == 0:
-            yield from (("generate_data()", y) for _, y in data.checked_batches() if rows(y))
+            yield from (y for _, y in data.checked_batches() if rows(y))
         return
     step = min(max(1, _ELEMENTS_AT_ONCE // elements), -(-index.samples // transport.size))
     if data.whole_files:
@@ -112,19 +110,17 @@ def _own_labels(
     for start in range(transport.rank * step, index.samples, transport.size * step):
         for file, spans in index.by_file(start, min(start + step, index.samples)):
             try:
-                yield file, data.read_labels(file, spans)
+                yield data.read_labels(file, spans)
             except (DataError, OSError):
                 if not skips:
                     raise
 
 
-def _count(weighting: Weighting, forms: Sequence[LabelForm], labels: Iterator[tuple[str, Arrays]]) -> _Counts:
+def _count(weighting: Weighting, forms: Sequence[LabelForm], labels: Iterator[Arrays]) -> _Counts:
     totals = [torch.zeros(2, form.classes, dtype=torch.float64) for form in forms]
     samples = 0
-    for source, y in labels:
+    for y in labels:
         arrays, weights = weighting.split([copied(array, torch.float64) for array in as_list(y)])
-        if weights is not None and not bool(weights.isfinite().all()):
-            raise DataError(f"{source}: the sample weights (--sample-weights-name) hold inf or nan: correct them")
         samples += rows(y)
         for total, form, array in zip(totals, forms, arrays, strict=True):
             total += torch.stack([form.class_totals(array, None), form.class_totals(array, weights)])

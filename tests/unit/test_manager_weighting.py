@@ -200,7 +200,7 @@ def test_sums_that_were_saved_without_weights_count_by_their_samples():
 
 @pytest.mark.parametrize(
     ("weights", "message"),
-    [(-np.ones(48), "training labels add up to -37, and"), (np.where(Y == 3, np.nan, 1), "hold inf or nan")],
+    [(-np.ones(48), "training labels add up to -37, and"), (np.where(Y == 3, np.nan, 1), "the weight in row 9 is nan")],
 )
 def test_weights_without_a_mean_are_refused(weights, message):
     data = Batches([(X, [Y, weights])])
