@@ -277,6 +277,8 @@ def make_data(
         cache=reading.cache_data,
         copy_command=reading.copy_command,
         **named(reading, "feature_columns", "label_columns", "sample_axis", "sample_weights_name"),
+        class_weights=data.class_weights or None,
+        ignore_label=data.ignore_label,
     )
 
 

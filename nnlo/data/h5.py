@@ -48,6 +48,8 @@ class H5Data(Data):
         sample_axis: "first" or "last": the axis of each dataset along which the samples lie.
         sample_weights_name: A dataset, or a column of the table of the labels or features, with a weight for each
             sample. The labels are then read as a list that ends with the weights.
+        class_weights: The weights of the classes in the loss and the metrics: a number for each, or "balanced".
+        ignore_label: The value of labels that count in neither the loss nor the metrics.
 
     Raises:
         OptionsError: If an argument is invalid.
@@ -66,6 +68,8 @@ class H5Data(Data):
         label_columns: str | Sequence[str] | None = None,
         sample_axis: str = "first",
         sample_weights_name: str | None = None,
+        class_weights: Sequence[float] | Sequence[str] | None = None,
+        ignore_label: int | None = None,
     ) -> None:
         super().__init__(batch_size, cache, copy_command)
         if not isinstance(preloading, int) or preloading < 0:
@@ -77,6 +81,8 @@ class H5Data(Data):
         self.preloading = preloading
         self.sample_axis = sample_axis
         self.sample_weights_name = sample_weights_name
+        self.class_weights = class_weights
+        self.ignore_label = ignore_label
         self._features = Column.of(features_name, FEATURES_FLAG, feature_columns)
         self._labels = Column.of(labels_name, LABELS_FLAG, label_columns)
         self._weights = [] if sample_weights_name is None else [Column.of(sample_weights_name, WEIGHTS_FLAG)]

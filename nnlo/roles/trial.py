@@ -49,7 +49,8 @@ class Trial:
         """
         places = np.arange(rows(y))
         if self._classes is not None:
-            places = places[np.isin(one_file(y, "these samples", f"--classes {self._job.classes}"), self._classes)]
+            classes = one_file(y, "these samples", f"--classes {self._job.classes}", self._job.data.ignore_label)
+            places = places[np.isin(classes, self._classes)]
         fault = partial(self._find_fault, x, y)
         size = max(SAMPLE_ROWS, self._job.data.batch_size)
         for start in range(0, len(places), size):
