@@ -71,6 +71,8 @@ class Data:
         self.cached = CacheSettings.of(cache, copy_command)
         self.num_workers = 1
         self.reads_files = self.reads_worker = False
+        #: The files whose unwritten rows have been warned of; shared with the copies of this object.
+        self.warned_files: set[str] = set()
         self._worker = 0
         self._file_names: list[str] = []
 

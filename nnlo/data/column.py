@@ -126,7 +126,9 @@ class Selection:
         return f"'{self.column.name}' has {' and '.join(map(' '.join, zip(names, shapes, strict=True)))}"
 
 
-def select(file: str, handle: h5py.File, columns: Sequence[Column], samples_last: bool) -> list[Selection]:
+def select(
+    file: str, handle: h5py.File, columns: Sequence[Column], samples_last: bool, ignore_label: int | None
+) -> list[Selection]:
     """Find the arrays of a file, without reading samples.
 
     Args:
@@ -134,6 +136,7 @@ def select(file: str, handle: h5py.File, columns: Sequence[Column], samples_last
         handle: The open file.
         columns: The features, the labels and perhaps the weights.
         samples_last: Whether the samples are on the last axis of a dataset.
+        ignore_label: A label that stays a number even if it is the file's fill value.
 
     Returns:
         A selection for each of `columns`.
@@ -145,7 +148,7 @@ def select(file: str, handle: h5py.File, columns: Sequence[Column], samples_last
     try:
         features = finder.locate_table(columns[0], columns[1])
         labels = finder.locate_table(columns[1], features)
-        found = [finder.select(features), finder.select(labels)]
+        found = [finder.select(features), finder.select(labels, ignore_label)]
         return found + [finder.select_weights(weights, (labels, features)) for weights in columns[2:]]
     except (KeyError, RuntimeError, TypeError, ValueError) as error:
         raise DataError(f"{file}: cannot be read: damaged ({error.args[0]})") from None
@@ -171,7 +174,7 @@ class _Finder:
         )
         return replace(column, name=fitting[0]) if len(fitting) == 1 else column
 
-    def select(self, column: Column) -> Selection:
+    def select(self, column: Column, not_missing: int | None = None) -> Selection:
         if not column.name or column.name not in self.handle:
             raise NoDataset(self.file, column.name, self._describe_contents(column), column.flag)
         found = self._pick_columns(column) if column.columns else self._take_whole(column)
@@ -183,7 +186,7 @@ class _Finder:
             check_sources(self.file, dataset, is_unpacked=column.adaptor is None)
         if column.adaptor is not None:
             return found
-        arrays = [replace(array, packing=read_packing(self.file, array.dataset)) for array in found.arrays]
+        arrays = [replace(array, packing=read_packing(self.file, array.dataset, not_missing)) for array in found.arrays]
         return replace(found, arrays=arrays)
 
     def select_weights(self, weights: Column, tables: Sequence[Column]) -> Selection:

@@ -215,7 +215,7 @@ class H5Data(Data):
         """Features, labels and perhaps weights; kept open with their file, so that HDF5 keeps decompressed chunks."""
         if file not in self._selections:
             columns = [self._features, self._labels, *self._weights]
-            self._selections[file] = select(file, handle, columns, self.sample_axis == "last")
+            self._selections[file] = select(file, handle, columns, self.sample_axis == "last", self.ignore_label)
         return self._selections[file]
 
     @contextmanager

@@ -36,12 +36,13 @@ class Packing:
         return np.where(missing, np.nan, values) if missing.any() else values
 
 
-def read_packing(file: str, dataset: h5py.Dataset) -> Packing | None:
+def read_packing(file: str, dataset: h5py.Dataset, not_missing: int | None = None) -> Packing | None:
     """The packing that a dataset's attributes declare.
 
     Args:
         file: The name of its file, for messages.
         dataset: Any dataset.
+        not_missing: A number that does not become NaN, unless the values are scaled.
 
     Returns:
         None if the stored numbers are the values.
@@ -62,7 +63,7 @@ def read_packing(file: str, dataset: h5py.Dataset) -> Packing | None:
     if dtype.kind == "f":
         with np.errstate(over="ignore"):  # the attribute may be wider than the numbers that it marks
             missing = [float(dtype.type(value)) for value in missing]
-    missing = [value for value in missing if not np.isnan(value)]
+    missing = [value for value in missing if not np.isnan(value) and (value != not_missing or scale or offset)]
     unsigned = dtype.kind == "i" and read_text(dataset, "_Unsigned").lower() == "true"
     if not (scale or offset or missing or unsigned):
         return None

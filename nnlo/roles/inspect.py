@@ -81,8 +81,13 @@ async def count_files(transport: Transport, data: Data, files: Sequence[str], fl
         await agree(transport, wrong)
     if faults := [one.fault for one in found if one.fault]:
         await agree(transport, DataError(f"{_join_first(faults)}: correct the list ({flag}) or the files"))
-    unwritten = {file: one.layout.unwritten for file, one in zip(files, found, strict=True) if one.layout.unwritten}
+    unwritten = {
+        file: one.layout.unwritten
+        for file, one in zip(files, found, strict=True)
+        if one.layout.unwritten and file not in data.warned_files
+    }
     if unwritten and transport.rank == 0:
+        data.warned_files.update(unwritten)
         texts = _join_first([f"{file}: {', '.join(texts)}" for file, texts in unwritten.items()])
         LOG.warning("%s: they are read as zeros or the fill value: complete the files, or drop them (%s)", texts, flag)
     return Index.of(files, [one.samples for one in found])

@@ -209,6 +209,7 @@ def test_unsigned_bytes_and_the_default_fill_value_of_netcdf():
 def test_integers_stay_unless_one_is_missing(fill, kind):
     file = write(attrs={"labels": {"_FillValue": fill}}, features=X, labels=np.arange(ROWS))
     assert H5Data(4).inspect_file(file)[1] == f"float (2, 3), {kind} ()"
+    assert_reads(H5Data(4, ignore_label=fill), file, X, np.arange(ROWS))
 
 
 @pytest.mark.parametrize("bad", [np.nan, -np.inf, 1e300])

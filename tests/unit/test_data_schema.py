@@ -122,7 +122,7 @@ def test_rows_that_were_never_written(warnings, capsys):
         handle["features"] = X
         handle.create_dataset("labels", (40,), "i8", chunks=(10,))[:20] = Y[:20]
     said = "'labels' of shape (40,) has rows that were never written, from row 20"
-    manager(["a.h5"], ranks=3).train()
+    manager(["a.h5"], data=H5Data(8, ignore_label=3), ranks=3).train()
     assert len(warnings) == 1 and warnings[0].startswith(f"a.h5: {said}")
     with pytest.raises(DataError, match="1 of 1"):
         manager(["a.h5"]).check_data()
@@ -147,6 +147,18 @@ def test_every_row_is_checked_as_the_model_gets_it(x, y, make, said, capsys):
     with pytest.raises(DataError, match="1 of 1"):
         manager([write(features=x, labels=y)], make=make).check_data()
     assert said in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("class_weights", [None, "balanced", [1, 2, 3, 4]])
+def test_the_check_knows_weights_and_ignored_labels(class_weights, capsys):
+    labels = np.where(np.arange(40) < 10, -1, np.arange(40) % 4)
+    data = H5Data(8, sample_weights_name="w", class_weights=class_weights, ignore_label=-1)
+    made = manager([write(features=X, labels=labels, w=late(np.ones(40), -1))], data=data, ranks=3)
+    assert made.check_data() and made.train()["outcome"] == "done"
+    for y, weight, said in ((late(labels, -2), 1, "row 29: labels hold -2"), (labels, np.nan, "weight in row 29")):
+        with pytest.raises(DataError, match="1 of 1"):
+            manager([write(features=X, labels=y, w=late(np.ones(40), weight))], data=data).check_data()
+        assert said in capsys.readouterr().out
 
 
 def test_the_check_refuses_a_split_as_a_training_does():
