@@ -45,7 +45,10 @@ def find_unwritten(dataset: h5py.Dataset, box: Box | None = None) -> Point | Non
 def _find_missing_chunk(dataset: h5py.Dataset, box: Box) -> Point | None:
     chunk = np.array(dataset.chunks)
     grid = (-(-np.array(dataset.shape) // chunk)).tolist()
-    count = dataset.id.get_num_chunks()
+    try:
+        count = dataset.id.get_num_chunks()
+    except (OSError, RuntimeError):  # a damaged index is reported by the reads that it affects, which may be skipped
+        return None
     if count == math.prod(grid):
         return None
     offsets: list[Point] = []
