@@ -64,7 +64,7 @@ def test_a_disk_without_locks(data: Path, monkeypatch: pytest.MonkeyPatch) -> No
 
 @pytest.mark.parametrize(
     ("installed", "fix"),
-    [(False, "pip install 'nnlo[hdf5plugin]'"), (True, "name the folder of its plugin in HDF5_PLUGIN_PATH")],
+    [(False, "pip install hdf5plugin"), (True, "name the folder of its plugin in HDF5_PLUGIN_PATH")],
 )
 def test_a_filter_that_is_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, installed: bool, fix: str) -> None:
     if installed:
