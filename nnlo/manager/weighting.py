@@ -18,7 +18,7 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.model import Loss, check_fit, output_of
 from nnlo.model.weighted_loss import LabelWeightedLoss, OutputScale, with_weights
 from nnlo.model.weighting import BALANCED, LabelForm, Weighting, balanced_weights
-from nnlo.roles.inspect import SAMPLE_ROWS, first_batch
+from nnlo.roles.inspect import add_data_hint, first_batch, first_rows
 from nnlo.roles.intake import enough, of_all, training_index
 from nnlo.roles.setup import built
 from nnlo.training.job import Job
@@ -75,7 +75,7 @@ async def resolve_weights(transport: Transport, job: Job, trains: bool = True) -
     index = None
     if not data.makes_batches:
         flag = "--train-data" if trains else f"--class-weights {BALANCED} counts the labels of --train-data"
-        index, _ = await training_index(transport, job, data)
+        index, _ = await training_index(transport, job, data, warns=False)
         await everywhere(transport, partial(enough, index, 1, flag))
     forms, elements = await everywhere(transport, partial(_inspect_labels, job, loss, data, index))
     labels = _own_labels(transport, data, index, elements, job.survival.on_bad_file == "skip")
@@ -86,27 +86,23 @@ async def resolve_weights(transport: Transport, job: Job, trains: bool = True) -
 
 def _inspect_labels(job: Job, loss: LabelWeightedLoss, data: Data, index: Index | None) -> tuple[list[LabelForm], int]:
     """The form of each output's labels, which a few samples and a model tell, and their elements in one sample."""
-    if index is not None:
-        x, y = index.read(data, 0, min(SAMPLE_ROWS, index.samples))
-    elif sample := first_batch(data):
-        x, y = sample.x, sample.y
-    else:
+    sample = first_batch(data) if index is None else first_rows(data, index)
+    if sample is None:
         raise DataError(f"generate_data() of {type(data).__name__} yields no sample: it must yield (x, y) batches")
     module = built(replace(job, built=WeakSet()))
     dtype = next((one.dtype for one in module.parameters() if one.is_floating_point()), torch.get_default_dtype())
-    batch = as_batch(x, y, dtype)
-    check_fit(module, batch.x, batch.y, loss, job.metrics)
+    batch = as_batch(sample.x, sample.y, dtype)
+    with add_data_hint(sample.schema):
+        check_fit(module, batch.x, batch.y, loss, job.metrics)
     labels, _ = loss.weighting.split(batch.y)
     return loss.forms(output_of(module, batch.x), batch.y), sum(array[0].numel() for array in labels)
 
 
-def _own_labels(
-    transport: Transport, data: Data, index: Index | None, elements: int, skips: bool
-) -> Iterator[tuple[str, Arrays]]:
-    """This rank's share of the labels, piece by piece, each with the name of its source."""
+def _own_labels(transport: Transport, data: Data, index: Index | None, elements: int, skips: bool) -> Iterator[Arrays]:
+    """This rank's share of the labels, piece by piece."""
     if index is None:
         if transport.rank == 0:
-            yield from (("generate_data()", y) for _, y in data.checked_batches() if rows(y))
+            yield from (y for _, y in data.checked_batches() if rows(y))
         return
     step = min(max(1, _ELEMENTS_AT_ONCE // elements), -(-index.samples // transport.size))
     if data.whole_files:
@@ -114,19 +110,17 @@ def _own_labels(
     for start in range(transport.rank * step, index.samples, transport.size * step):
         for file, spans in index.by_file(start, min(start + step, index.samples)):
             try:
-                yield file, data.read_labels(file, spans)
+                yield data.read_labels(file, spans)
             except (DataError, OSError):
                 if not skips:
                     raise
 
 
-def _count(weighting: Weighting, forms: Sequence[LabelForm], labels: Iterator[tuple[str, Arrays]]) -> _Counts:
+def _count(weighting: Weighting, forms: Sequence[LabelForm], labels: Iterator[Arrays]) -> _Counts:
     totals = [torch.zeros(2, form.classes, dtype=torch.float64) for form in forms]
     samples = 0
-    for source, y in labels:
+    for y in labels:
         arrays, weights = weighting.split([copied(array, torch.float64) for array in as_list(y)])
-        if weights is not None and not bool(weights.isfinite().all()):
-            raise DataError(f"{source}: the sample weights (--sample-weights-name) hold inf or nan: correct them")
         samples += rows(y)
         for total, form, array in zip(totals, forms, arrays, strict=True):
             total += torch.stack([form.class_totals(array, None), form.class_totals(array, weights)])
