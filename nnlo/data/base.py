@@ -143,6 +143,10 @@ class Data:
         x, y = self._load(file)
         return rows(y), form([*as_list(x), *as_list(y)])
 
+    def chunk_rows(self, file: str) -> int:
+        """The number of consecutive rows of a file that are stored together, and so are best read together."""
+        return 1
+
     def count_file(self, file: str) -> int:
         """The number of samples in one file."""
         return self.inspect_file(file)[0]

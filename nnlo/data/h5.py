@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
@@ -81,6 +82,13 @@ class H5Data(Data):
                 raise DataError(f"{file}: features and labels have different lengths: {told}")
             datasets = [dataset for several in found.values() for dataset in several]
             return len(datasets[0]), ", ".join(one_form(dataset.dtype, dataset.shape) for dataset in datasets)
+
+    def chunk_rows(self, file: str) -> int:
+        """The rows of a chunk of the dataset with the largest samples; 1 if that has no chunks."""
+        with self._opened(file) as handle:
+            datasets = [one for column in (self._features, self._labels) for one in self._found(column, handle, file)]
+            largest = max(datasets, key=lambda one: math.prod(one.shape[1:]) * one.dtype.itemsize)
+            return int(largest.chunks[0]) if largest.chunks else 1
 
     def read_rows(self, file: str, start: int, stop: int | None) -> tuple[Arrays, Arrays]:
         return super().read_rows(file, start, stop) if self.whole_files else self._read(file, start, stop)
