@@ -71,13 +71,17 @@ class Blocks:
 
     A block is read when it is first used. If `data` asks for preloading, a thread does all the reading, and reads
     expected blocks ahead of use. `aside` is the function that runs each read, and can be replaced. Only the reader
-    writes into a block, and only before anyone has been given that block.
+    writes into a block, and only before anyone has been given that block. `rows_per_read` limits the samples that are
+    asked of `data` at once, since reading may copy them.
     """
 
     aside: Callable[[Callable[[], Slot]], Reading]
 
-    def __init__(self, data: Data, index: Index, order: Order, dtype: torch.dtype) -> None:
+    def __init__(
+        self, data: Data, index: Index, order: Order, dtype: torch.dtype, rows_per_read: int | None = None
+    ) -> None:
         self._data, self._index, self._order, self._dtype = data, index, order, dtype
+        self._rows_per_read = rows_per_read or order.buffer
         self._kept: OrderedDict[int, Reading] = OrderedDict()
         self._room = KEPT_BLOCKS + data.preloading
         thread = ThreadPoolExecutor(1, "preloading") if data.preloading else None
@@ -148,10 +152,12 @@ class Blocks:
     def _read(self, block: int, slot: Slot | None) -> Slot:
         begin, end = self._order.bounds(block)
         at, lost, faults = 0, np.zeros(end - begin, np.bool_), list[str]()
-        for file, spans in self._index.by_file(begin, end):
-            slot, fault = self._read_all(file, spans, slot, at, lost)
-            faults += [fault] if fault else []
-            at += size(spans)
+        for file, in_file in self._index.locate(self._order.spans(block)):
+            for first in range(0, size(in_file), self._rows_per_read):
+                spans = list(within(in_file, first, first + self._rows_per_read))
+                slot, fault = self._read_all(file, spans, slot, at, lost)
+                faults += [fault] if fault and fault not in faults else []
+                at += size(spans)
         if slot is None:
             raise DataError(faults[0] if faults else f"block {block} of the training data holds no sample")
         return replace(slot, lost=lost if faults else None, fault="; ".join(faults))
@@ -188,9 +194,14 @@ class Blocks:
         slot = Slot.like(samples, min(self._order.buffer, self._order.samples), self._dtype)
         for arrays, into in zip(samples, slot.part(at, until), strict=True):
             put(file, arrays, into)
-        if slot.nbytes * self._order.blocks <= KEPT_BYTES:
+        if can_keep_all(slot.nbytes * self._order.blocks):
             self._room = max(self._room, self._order.blocks)
         return slot
+
+
+def can_keep_all(nbytes: int) -> bool:
+    """Whether data of this size stay in memory once they have been read."""
+    return nbytes <= KEPT_BYTES
 
 
 def size(spans: Sequence[Span]) -> int:

@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from nnlo.data.balance import BalanceMonitor
 from nnlo.data.base import Arrays, Data, rows
 from nnlo.data.blocks import Blocks, Tensors, each, stored_type
 from nnlo.data.dealing import UNBOUNDED, Range
@@ -101,9 +102,11 @@ class SampleFeed(Feed):
     for a reply.
     """
 
-    def __init__(self, data: Data, index: Index, order: Order, dtype: torch.dtype) -> None:
+    def __init__(
+        self, data: Data, index: Index, order: Order, dtype: torch.dtype, rows_per_read: int | None = None
+    ) -> None:
         self._order, self._dtype = order, dtype
-        self._blocks = Blocks(data, index, order, dtype)
+        self._blocks = Blocks(data, index, order, dtype, rows_per_read)
         self._preloads = data.preloading > 0
         self._wanted: dict[tuple[int, int], list[int]] = {}
 
@@ -157,10 +160,14 @@ class SampleFeed(Feed):
 class GeneratorFeed(Feed):
     """The batches of `generate_data`, which is called anew for each epoch; `turn` (i, n) takes batches i, i + n, ...
 
-    Epochs and their batches can only be read in order, each once. Empty batches are skipped.
+    Epochs and their batches can only be read in order, each once. Empty batches are skipped. `monitor` is shown
+    the labels.
     """
 
-    def __init__(self, data: Data, dtype: torch.dtype, turn: tuple[int, int] = (0, 1)) -> None:
+    def __init__(
+        self, data: Data, dtype: torch.dtype, turn: tuple[int, int] = (0, 1), monitor: BalanceMonitor | None = None
+    ) -> None:
+        self._monitor = monitor
         self._data, self._dtype, self._turn = data, dtype, turn
         self._epoch: int | None = None
         self._batches: Iterator[tuple[Arrays, Arrays]] = iter(())
@@ -170,7 +177,12 @@ class GeneratorFeed(Feed):
             self._epoch, self._batches = epoch, filter(lambda batch: rows(batch[1]) > 0, self._turns())
             deque(islice(self._batches, k), maxlen=0)  # when training resumes within an epoch
         for x, y in self._batches:
-            return as_batch(x, y, self._dtype)
+            batch = as_batch(x, y, self._dtype)
+            if self._monitor:
+                self._monitor.observe(each(batch.y, Tensor.cpu))
+            return batch
+        if self._monitor:
+            self._monitor.finish()
         return None
 
     def _turns(self) -> Iterator[tuple[Arrays, Arrays]]:

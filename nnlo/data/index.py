@@ -7,9 +7,42 @@ import os
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import accumulate, groupby
 
+import numpy as np
+from numpy.typing import NDArray
+
 from nnlo.data.base import Arrays, Data, Span, joined
+
+
+class SpanTable:
+    """Converts between the rows of a file and positions in the concatenation of some of its spans.
+
+    Args:
+        spans: At least one span, in ascending order.
+    """
+
+    def __init__(self, spans: Sequence[Span]) -> None:
+        self.starts, self.stops = np.array(spans, np.int64).T
+        self._ends = np.cumsum(self.stops - self.starts)
+
+    def rows_at(self, positions: NDArray[np.int64]) -> NDArray[np.int64]:
+        """The row at each of these positions."""
+        at = np.searchsorted(self._ends, positions, side="right")
+        return self.stops[at] - (self._ends[at] - positions)
+
+    def positions_of(self, rows: NDArray[np.int64]) -> NDArray[np.int64]:
+        """The position of each row, or of the next one that is in a span; there must be one."""
+        at = np.searchsorted(self.stops, rows, side="right")
+        return self._ends[at] - (self.stops[at] - np.maximum(rows, self.starts[at]))
+
+    def between(self, start: int, stop: int) -> Iterator[Span]:
+        """The rows at the positions [start, stop), an interval that is not empty."""
+        first, last = self._ends.searchsorted((start, stop - 1), side="right")
+        spans = list(zip(self.starts[first : last + 1].tolist(), self.stops[first : last + 1].tolist(), strict=True))
+        skipped = int(self._ends[first - 1]) if first else 0
+        return within(spans, start - skipped, stop - skipped)
 
 
 @dataclass(frozen=True)
@@ -51,18 +84,33 @@ class Index:
         while start < stop:
             begin = self._begin(at)
             until = min(stop, self.ends[at])
-            for low, high in within(self.spans(at), start - begin, until - begin):
+            for low, high in self.span_table(at).between(start - begin, until - begin) if start < until else ():
                 yield self.files[at], low, high
             start, at = until, at + 1
 
     def by_file(self, start: int, stop: int) -> Iterator[tuple[str, list[Span]]]:
         """Like `parts`, with all spans of a file together."""
-        for file, parts in groupby(self.parts(start, stop), key=lambda part: part[0]):
+        return self.locate([(start, stop)])
+
+    def locate(self, spans: Sequence[Span]) -> Iterator[tuple[str, list[Span]]]:
+        """The files that hold these spans of samples, in their order, with the spans of rows to read in each."""
+        found = (part for span in spans for part in self.parts(*span))
+        for file, parts in groupby(found, key=lambda part: part[0]):
             yield file, [(low, high) for _, low, high in parts]
 
     def spans(self, at: int) -> list[Span]:
         """The rows of file number `at` that belong to this index, in order."""
         return [(0, self.ends[at] - self._begin(at))]
+
+    def span_table(self, at: int) -> SpanTable:
+        """The `spans` of a file that has samples. They are computed once, as every shuffle buffer may need them."""
+        if at not in self._span_tables:
+            self._span_tables[at] = SpanTable(self.spans(at))
+        return self._span_tables[at]
+
+    @cached_property
+    def _span_tables(self) -> dict[int, SpanTable]:
+        return {}
 
     def _begin(self, at: int) -> int:
         return self.ends[at - 1] if at else 0

@@ -1,9 +1,9 @@
 """The order of an epoch's samples: a pure function of seed and epoch.
 
-Samples are numbered across the whole file list and cut into blocks of `buffer` consecutive samples. Each
-epoch visits the blocks in random order, and the samples within each block in random order. Batch k is the
-k-th slice of that order. The last batch may be short, but a single sample joins the batch before it, since layers such
-as BatchNorm cannot train on one.
+Samples are numbered across the whole file list and divided into blocks of up to `buffer` samples: consecutive ones in
+`Shuffle`, stretches from all over the list in `StratifiedShuffle`. Each epoch visits the blocks in random order, and
+the samples within each block in random order. Batch k is the k-th slice of that order. The last batch may be short, but
+a single sample joins the batch before it, since layers such as BatchNorm cannot train on one.
 """
 
 from __future__ import annotations
@@ -18,7 +18,12 @@ from itertools import accumulate
 import numpy as np
 from numpy.typing import NDArray
 
+from nnlo.data.base import Span
 from nnlo.data.dealing import Range
+from nnlo.data.index import within
+
+#: Multiples of this number, modulo 1, are spread evenly however few of them are taken.
+_GOLDEN_RATIO = (5**0.5 - 1) / 2
 
 
 def training_batches(samples: int, batch: int) -> int:
@@ -73,8 +78,12 @@ class Order(ABC):
         return self.samples % self.buffer or self.buffer
 
     def bounds(self, block: int) -> tuple[int, int]:
-        """The numbers [start, stop) of a block's samples in the file list."""
+        """The positions [start, stop) of a block's samples among those of all blocks."""
         return block * self.buffer, min((block + 1) * self.buffer, self.samples)
+
+    def spans(self, block: int) -> list[Span]:
+        """The numbers of a block's samples in the file list, in ascending order."""
+        return [self.bounds(block)]
 
     @abstractmethod
     def batch_pieces(self, epoch: int, k: int) -> list[Piece]:
@@ -120,7 +129,7 @@ def counted(samples: int) -> NDArray[np.int64]:
 
 
 class Shuffle(Order):
-    """A new random order in each epoch, shuffled in blocks of `buffer` as described above."""
+    """A new random order in each epoch, shuffled in blocks of `buffer` consecutive samples."""
 
     def __init__(self, samples: int, batch: int, buffer: int, seed: int) -> None:
         self.samples, self.batch, self.buffer, self.seed = samples, batch, buffer, seed
@@ -158,3 +167,71 @@ class Shuffle(Order):
     def _permute_samples(self, epoch: int, block: int) -> NDArray[np.int64]:
         low, high = self.bounds(block)
         return np.random.default_rng([self.seed, epoch, block + 1]).permutation(high - low)
+
+
+class StratifiedShuffle(Shuffle):
+    """A new random order in each epoch, in which every block is a stratified sample of the whole list.
+
+    The stretches form a table, filled row by row, with as many columns as there are blocks. So each row, a stratum, is
+    one region of the list. Each row is rotated at random, and the blocks are cut from the columns, one column after
+    another. The rows are taken in an order in which any part of a column is spread over the list, too.
+
+    All blocks are full, so that they match the ranges dealt to workers, except for the last two of an epoch. These
+    share the rest, which might otherwise be a single stretch.
+
+    Args:
+        edges: The first sample of each stretch, in ascending order, and at the end the number of samples.
+        batch: The number of samples in a batch.
+        buffer: The most samples in a block.
+        seed: Determines the order.
+        redraws: Whether other stretches meet in each epoch; blocks are then numbered on through the epochs. Without
+            it, blocks that stay in memory need not be read again.
+    """
+
+    def __init__(self, edges: NDArray[np.int64], batch: int, buffer: int, seed: int, redraws: bool) -> None:
+        super().__init__(int(edges[-1]), batch, buffer, seed)
+        self.redraws = redraws
+        strata = -(-(len(edges) - 1) // self.blocks)
+        self._edges = np.pad(edges, (0, strata * self.blocks + 1 - len(edges)), mode="edge")
+        self._strata = np.argsort(np.argsort(np.arange(strata) * _GOLDEN_RATIO % 1))
+        self._table = lru_cache(maxsize=2)(self._rotate_strata)
+        self._full_blocks = max(0, self.blocks - 2)
+        rest = self.samples - self._full_blocks * buffer
+        half = rest // 2 // batch * batch
+        if not half or rest - half > buffer:
+            half = rest // 2
+        self._last_start = self.samples - rest + half if self.blocks > 1 else 0
+
+    @property
+    def shortest(self) -> int:
+        return min(high - low for low, high in map(self.bounds, range(self._full_blocks, self.blocks)))
+
+    def bounds(self, block: int) -> tuple[int, int]:
+        block %= self.blocks
+        if block == self.blocks - 1:
+            return self._last_start, self.samples
+        return block * self.buffer, min((block + 1) * self.buffer, self._last_start)
+
+    def spans(self, block: int) -> list[Span]:
+        rotations, ends = self._table(block // self.blocks)
+        start, stop = self.bounds(block)
+        first, last = np.searchsorted(ends, (start, stop - 1), side="right")
+        columns = np.arange(first, last + 1)[:, None]
+        stretches = (self._strata * self.blocks + (columns + rotations) % self.blocks).ravel()
+        spans = list(zip(self._edges[stretches].tolist(), self._edges[stretches + 1].tolist(), strict=True))
+        skipped = int(ends[first - 1]) if first else 0
+        return sorted(within(spans, start - skipped, stop - skipped))
+
+    def _rotate_strata(self, epoch: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+        """The rotation of each row, and the position at which each column ends."""
+        rotations = np.random.default_rng([self.seed, epoch, 0, 1]).integers(self.blocks, size=len(self._strata))
+        sizes = np.zeros(self.blocks, np.int64)
+        for begin, rotation in zip(self._strata * self.blocks, rotations, strict=True):
+            sizes += np.roll(np.diff(self._edges[begin : begin + self.blocks + 1]), -rotation)
+        return rotations, np.cumsum(sizes)
+
+    def _permute_blocks(self, epoch: int) -> tuple[list[int], list[int]]:
+        full = np.random.default_rng([self.seed, epoch]).permutation(self._full_blocks).tolist()
+        first = epoch * self.blocks if self.redraws else 0
+        order = [first + block for block in (*full, *range(self._full_blocks, self.blocks))]
+        return order, list(accumulate(high - low for low, high in map(self.bounds, order)))

@@ -12,6 +12,7 @@ import torch
 from nnlo.algos import Pattern
 from nnlo.comm.agree import agree, everywhere, share
 from nnlo.comm.base import Transport
+from nnlo.data.balance import BalanceMonitor, has_simple_labels, label_skew, read_label_groups
 from nnlo.data.base import Data
 from nnlo.data.dealing import UNBOUNDED
 from nnlo.data.feed import Batch, Feed, GeneratorFeed, SampleFeed
@@ -29,6 +30,11 @@ from nnlo.training.seeds import Purpose, derived
 
 #: Smaller validation batches are enlarged to this many samples, as far as they fit into this many bytes.
 SAMPLES_TOGETHER, BYTES_TOGETHER = 256, 1 << 20
+#: The classes of a split are compared in lists of up to this many files (it takes runs from each, so those of a long
+#: list are many), in this many samples of each part. From this `label_skew` on, the user is warned.
+_SPLIT_FILES = 16
+_SPLIT_SAMPLES = 4096
+_SPLIT_SKEW = 0.1
 
 MakeFeed = Callable[[torch.dtype], Feed]
 
@@ -46,6 +52,29 @@ class Part:
 
 
 @dataclass(frozen=True)
+class FileSource:
+    """What `nnlo.roles.sample_order` needs to know of training data in files.
+
+    Attributes:
+        data: Reads the files.
+        index: The samples that this rank trains on.
+        order: Their order in blocks of consecutive samples.
+        sample: A few of the samples.
+        buffer: The size of the shuffle buffer, in samples.
+        capacity: That size before it is rounded to whole batches.
+        largest_part: The most samples in the index of any rank.
+    """
+
+    data: Data
+    index: Index
+    order: Shuffle
+    sample: Sample
+    buffer: int
+    capacity: int
+    largest_part: int
+
+
+@dataclass(frozen=True)
 class Intake:
     """The training data: how the master deals them, and how this rank reads them.
 
@@ -53,7 +82,8 @@ class Intake:
     worker's own. `grain`: the preferred length of a dealt range, in batches. `sample`: a few samples to try the model
     on, None if this rank has none. `ahead`: how many batches a worker should hold in advance, so that it can preload
     them. `held_out`: the samples that a split leaves for validation. `measured`: the training samples on which this
-    rank measures accuracy. `files`: a digest of the file list, None if a generator makes the batches.
+    rank measures accuracy. `files`: a digest of the file list; it and `source` are None if a generator makes the
+    batches. `order`: names the order of `feed` in checkpoints and records; None for blocks of consecutive samples.
     """
 
     samples: int
@@ -65,6 +95,8 @@ class Intake:
     ahead: int = 0
     held_out: Index | None = None
     files: str | None = None
+    source: FileSource | None = None
+    order: str | None = None
 
 
 async def training_intake(transport: Transport, job: Job) -> Intake:
@@ -87,7 +119,10 @@ async def from_files(transport: Transport, job: Job, data: Data) -> Intake:
         shares = await everywhere(transport, partial(divided, job, index))
         index, held_out = (among(index, share) for share in shares)
     sample = await everywhere(transport, lambda: first_rows(data, enough(index, data.num_workers, "--train-data")))
-    buffer = job.shuffle_buffer or whole_batches(block_size(data, index, sample), data.batch_size)
+    if held_out and transport.rank == 0 and is_classification(job) and has_simple_labels(sample.y):
+        _warn_of_uneven_split(job, data, index, held_out)
+    capacity = job.shuffle_buffer or block_size(data, index, sample)
+    buffer = job.shuffle_buffer or whole_batches(capacity, data.batch_size)
     node = job.topology.nodes[transport.rank]
     parts = await everywhere(transport, partial(parts_of, job, data, index))
     own = parts[data.worker] if parts else index
@@ -98,7 +133,33 @@ async def from_files(transport: Transport, job: Job, data: Data) -> Intake:
     pools = tuple(training_batches(part.samples, data.batch_size) for part in parts or [index])
     feed = partial(SampleFeed, data, own, shuffle)
     ahead = data.preloading * grain
-    return Intake(index.samples, pools, grain, sample, feed, measured, ahead, held_out, index.digest)
+    source = FileSource(data, own, shuffle, sample, buffer, capacity, max(part.samples for part in parts or [index]))
+    return Intake(index.samples, pools, grain, sample, feed, measured, ahead, held_out, index.digest, source)
+
+
+def is_classification(job: Job) -> bool:
+    """Whether the labels are classes: the loss says so, or a loss of the user's comes with an accuracy."""
+    return job.loss.classifies or any("acc" in metric.name for metric in job.metrics)
+
+
+def _warn_of_uneven_split(job: Job, data: Data, *parts: Index) -> None:
+    """Warn if the parts of a split have other classes, as in a sorted file with more classes than held-out runs."""
+    if len(parts[0].files) > _SPLIT_FILES:
+        return
+    labels = []
+    for part in parts:
+        count = min(part.samples, _SPLIT_SAMPLES)
+        spans = [(at * part.samples // count, at * part.samples // count + 1) for at in range(count)]
+        try:
+            labels += read_label_groups(data, part, [spans], classifies=True)
+        except (DataError, OSError):  # the rank that needs these samples reports it
+            return
+    if label_skew(labels, classifies=True) > _SPLIT_SKEW:
+        LOG.warning(
+            "%s holds out runs of consecutive samples, whose classes are far from those left to train on: "
+            "shuffle the samples once beforehand, or store each class in a file of its own",
+            "--n-fold" if isinstance(job.train_split, Fold) else "--train-split",
+        )
 
 
 def parts_of(job: Job, data: Data, index: Index) -> list[Index]:
@@ -185,7 +246,9 @@ async def from_generator(transport: Transport, job: Job, data: Data) -> Intake:
     turn = (data.worker, data.num_workers) if in_turn else (0, 1)
     own = partial(GeneratorFeed, copy.copy(data), turn=turn)
     part = Part(own if trains else partial(GeneratorFeed, of_all(data, job)))
-    return Intake(samples, (UNBOUNDED,) * len(told), 1, sample, partial(GeneratorFeed, data, turn=turn), part)
+    watches = is_classification(job) and transport.rank == job.topology.leads[0]
+    feed = partial(GeneratorFeed, data, turn=turn, monitor=BalanceMonitor(type(data).__name__) if watches else None)
+    return Intake(samples, (UNBOUNDED,) * len(told), 1, sample, feed, part)
 
 
 def of_all(data: Data, job: Job) -> Data:

@@ -20,7 +20,9 @@ from nnlo.logs import LOG
 from nnlo.options import Options, option, plain
 from nnlo.training.atomic import writing
 
-KEY, FORMAT = "nnlo record", 1
+KEY = "nnlo record"
+#: The format that is written. Format 1, which is read too, does not name the order of the samples.
+FORMAT = 2
 NOW, LOST, END = 0, 65535, 65534
 #: The length of that SHA-256 digest, in codes of two bytes.
 DIGEST_CODES = 16
@@ -109,7 +111,7 @@ def read_record(path: Path) -> Recorded:
     try:
         head, _, body = path.read_bytes().partition(b"\n")
         about = json.loads(head)
-        if about.pop(KEY) != FORMAT:
+        if about.pop(KEY) not in (1, FORMAT):
             raise ValueError
     except OSError as error:
         raise DataError(f"--replay {path}: cannot read ({error.strerror}): name what --record has written") from None

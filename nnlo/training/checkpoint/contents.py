@@ -46,8 +46,13 @@ def worker_file(number: int) -> str:
     return f"worker-{number}.safetensors"
 
 
-def fingerprint(job: Job, layout: Layout, samples: int, grain: int, files: str | None) -> dict[str, Any]:
-    """The properties that a job must share with the one whose checkpoint it resumes from; `files` only should."""
+def fingerprint(
+    job: Job, layout: Layout, samples: int, grain: int, files: str | None, order: str | None
+) -> dict[str, Any]:
+    """The properties that a job must share with the one whose checkpoint it resumes from.
+
+    `files` only should be the same, and `order`, that of the samples, is taken over (see `nnlo.roles.sample_order`).
+    """
     algorithm, server = job.algorithm, job.algorithm.pattern is Pattern.SERVER
     return {
         **said_by(algorithm.codec, "compress"),
@@ -69,6 +74,7 @@ def fingerprint(job: Job, layout: Layout, samples: int, grain: int, files: str |
         "grain": grain,
         "seed": job.seed,
         "files": files,
+        "order": order,
     }
 
 

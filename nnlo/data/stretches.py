@@ -1,0 +1,57 @@
+"""Cuts a file list into stretches: runs of consecutive samples that are read in one piece."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from nnlo.data.index import Index
+from nnlo.data.shuffle import Shuffle
+
+
+@dataclass(frozen=True)
+class MixingLevel:
+    """How finely the samples are mixed.
+
+    Attributes:
+        stretches: The number of stretches in a shuffle buffer, if the chunks allow so many.
+        reads: How many times as often as in sequential reading a chunk may be read for that.
+    """
+
+    stretches: int
+    reads: int
+
+
+#: From the cheapest to the finest. Each stretch costs a read, and in a long list the opening of a file.
+MIXING_LEVELS = (MixingLevel(64, 1), MixingLevel(256, 4), MixingLevel(1024, 16))
+
+
+def stretch_edges(index: Index, chunk_rows: Mapping[str, int], order: Shuffle, level: MixingLevel) -> NDArray[np.int64]:
+    """Where the stretches begin. None of them spans two files.
+
+    Args:
+        index: The samples to cut.
+        chunk_rows: For each file, the number of rows that can only be read together; 0 for all of its rows.
+        order: Gives the size and the number of the shuffle buffers.
+        level: How finely to cut.
+
+    Returns:
+        The number of each stretch's first sample, in ascending order, and at the end the number of samples.
+    """
+    edges = [np.array([index.samples])]
+    for at, (begin, end) in enumerate(zip((0, *index.ends), index.ends, strict=False)):
+        count = end - begin
+        if not count:
+            continue
+        pieces = min(count, max(1, round(count * level.stretches / order.buffer)))
+        spans = index.span_table(at)
+        rows = spans.rows_at(np.arange(pieces) * count // pieces)
+        chunk = chunk_rows[index.files[at]] or int(spans.stops[-1])
+        cuts = level.reads * max(1, round(chunk / order.buffer))
+        # No buffer reads a chunk twice, so from one cut for each buffer on, more of them cost nothing.
+        step = 1 if level.reads > 1 and cuts >= order.blocks else -(-chunk // cuts)
+        edges.append(begin + spans.positions_of(rows - rows % chunk % step))
+    return np.unique(np.concatenate(edges))
