@@ -31,6 +31,7 @@ from nnlo.roles.patterns import ROLES
 from nnlo.roles.peer import Peer
 from nnlo.roles.relay import Relay
 from nnlo.roles.release import release
+from nnlo.roles.sample_order import choose_order
 from nnlo.roles.setup import Setup, prepare
 from nnlo.roles.sharing import Member
 from nnlo.roles.time_slice import TimeSlice
@@ -86,6 +87,7 @@ class Run:
             job = await everywhere(transport, partial(job.resolved, setup.intake.samples))
             await on_master(transport, partial(self._check_callbacks, setup))
             setup = await self._checkpointed(transport, job, setup)
+            setup = await choose_order(transport, job, setup)
             exports = await on_master(transport, partial(self._exports, job, setup))
             threads = await self._threads(transport, places)
             setup = await self._in_turns(transport, job, setup, threads)

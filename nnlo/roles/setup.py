@@ -69,7 +69,7 @@ class Setup:
     def fingerprint(self, job: Job) -> dict[str, Any]:
         """What a checkpoint or a record tells of the job that wrote it."""
         intake = self.intake
-        return fingerprint(job, self.layout, intake.samples, intake.grain, intake.files)
+        return fingerprint(job, self.layout, intake.samples, intake.grain, intake.files, intake.order)
 
     @property
     def common(self) -> Tensor | None:

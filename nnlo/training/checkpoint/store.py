@@ -31,7 +31,8 @@ from nnlo.training.atomic import SCRATCH, discard, flush, replacing
 from nnlo.training.checkpoint.parcel import Tree, unpacked
 from nnlo.training.strict_json import dumps
 
-FORMAT = 1
+#: The format that is written. Format 1, which is read too, does not name the order of the samples.
+FORMAT = 2
 MANIFEST, BEST, STATUS = "manifest.json", "best", "status.json"
 NAME = re.compile(r"\d{6,}")
 #: How the names of checkpoints begin while they are written or deleted.
@@ -270,7 +271,7 @@ def read_manifest(folder: Path) -> dict[str, Any]:
         raise DataError(f"{path}: cannot read ({error.strerror})") from None
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         raise DataError(f"{path}: damaged: it is not as it was written") from None
-    if not isinstance(content, dict) or content.get("format") != FORMAT:
+    if not isinstance(content, dict) or content.get("format") not in (1, FORMAT):
         raise DataError(f"{folder}: a checkpoint of another version: use the nnlo of its run")
     return content
 
