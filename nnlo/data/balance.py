@@ -12,23 +12,29 @@ from numpy.typing import NDArray
 
 from nnlo.data.base import Arrays, Data, Span, as_list
 from nnlo.data.index import Index
+from nnlo.errors import DataError
 from nnlo.logs import LOG
 
-#: The skew from which finer mixing is worth its cost, and that from which the user is warned. With two classes of
-#: equal size, these are groups with shares of 61 to 39, and of 75 to 25.
-NOTABLE_SKEW = 0.05
+#: The `label_skew` above which the user is warned: with two classes of equal size, groups with shares of 75 to 25.
 HARMFUL_SKEW = 0.25
 #: The number of quantiles that stand in for classes where labels are continuous.
 _QUANTILES = 10
+#: Labels of more numbers than this are not looked at.
+_LONGEST_LABEL = 4096
+#: Of larger groups in files, a random sample of about this size is judged.
+_JUDGED_SAMPLES = 16384
+#: Spans that begin in the same range of this many rows are asked for together: the rows between them may be read too.
+_NEARBY_ROWS = 4096
 #: Consecutive batches of a generator are judged together until they have this many samples.
 _GROUP_SAMPLES = 32
 #: The most samples of a generator that are watched.
-_WATCHED_SAMPLES = 1 << 22
+_WATCHED_SAMPLES = 1 << 20
 
 
 def has_simple_labels(labels: Arrays) -> bool:
     """Whether each sample's (first) label is a number or a vector, and not an image, say."""
-    return np.ndim(as_list(labels)[0]) <= 2 and np.size(as_list(labels)[0][:1]) > 0
+    shape = np.shape(as_list(labels)[0])
+    return len(shape) <= 2 and 0 < math.prod(shape[1:]) <= _LONGEST_LABEL
 
 
 def label_values(labels: Arrays, classifies: bool) -> NDArray[Any]:
@@ -50,7 +56,7 @@ def read_label_groups(
         classifies: As for `label_values`.
 
     Returns:
-        The `label_values` of each group.
+        The `label_values` of each group, or of a random sample of a large one, which is always the same.
 
     Raises:
         DataError, OSError: If a file cannot be read.
@@ -59,11 +65,17 @@ def read_label_groups(
     parts = ((part, number) for span, number in spans for part in index.parts(*span))
     values = []
     owners = []
-    # Labels are read from the first row that is asked for to the last, so distant spans are asked for one by one.
-    for (file, _), same in groupby(parts, lambda one: (one[0][0], data.whole_files or one[0][1] >> 14)):
+    rng = np.random.default_rng(0)
+    share = _JUDGED_SAMPLES * len(groups) / sum(stop - start for (start, stop), _ in spans)
+    for (file, _), same in groupby(parts, lambda one: (one[0][0], data.whole_files or one[0][1] // _NEARBY_ROWS)):
         rows, numbers = zip(*((part[1:], number) for part, number in same), strict=True)
-        values.append(label_values(data.read_labels(file, rows), classifies))
-        owners.append(np.repeat(numbers, [stop - start for start, stop in rows]))
+        labels = label_values(data.read_labels(file, rows), classifies)
+        sizes = [stop - start for start, stop in rows]
+        if len(labels) != sum(sizes):
+            raise DataError(f"{file}: {len(labels)} labels where there were {sum(sizes)}: it has changed")
+        judged = rng.random(len(labels)) < share
+        values.append(labels[judged])
+        owners.append(np.repeat(numbers, sizes)[judged])
     found = np.concatenate(values)
     owner = np.concatenate(owners)
     return [found[owner == number] for number in range(len(groups))]

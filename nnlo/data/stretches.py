@@ -19,14 +19,22 @@ class MixingLevel:
     Attributes:
         stretches: The number of stretches in a shuffle buffer, if the chunks allow so many.
         reads: How many times as often as in sequential reading a chunk may be read for that.
+        tolerance: The `label_skew` of the buffers above which the next level is tried. With two classes of equal
+            size, 0.005 stands for buffers with shares of 54 to 46, and 0.05 for 61 to 39.
     """
 
     stretches: int
     reads: int
+    tolerance: float
 
 
 #: From the cheapest to the finest. Each stretch costs a read, and in a long list the opening of a file.
-MIXING_LEVELS = (MixingLevel(64, 1), MixingLevel(256, 4), MixingLevel(1024, 16))
+MIXING_LEVELS = (
+    MixingLevel(stretches=16, reads=1, tolerance=0.005),
+    MixingLevel(stretches=128, reads=1, tolerance=0.05),
+    MixingLevel(stretches=256, reads=4, tolerance=0.05),
+    MixingLevel(stretches=1024, reads=16, tolerance=0.05),
+)
 
 
 def stretch_edges(index: Index, chunk_rows: Mapping[str, int], order: Shuffle, level: MixingLevel) -> NDArray[np.int64]:

@@ -12,7 +12,7 @@ import torch
 
 from nnlo.comm.agree import everywhere, share
 from nnlo.comm.base import Transport
-from nnlo.data.balance import HARMFUL_SKEW, NOTABLE_SKEW, has_simple_labels, label_skew, read_label_groups
+from nnlo.data.balance import HARMFUL_SKEW, has_simple_labels, label_skew, read_label_groups
 from nnlo.data.blocks import KEPT_BLOCKS, can_keep_all, stored_type
 from nnlo.data.feed import SampleFeed
 from nnlo.data.shuffle import Shuffle, StratifiedShuffle
@@ -83,8 +83,9 @@ async def _mix(transport: Transport, job: Job, setup: Setup, source: FileSource)
     tried = []
     for level in MIXING_LEVELS:
         order = _stratify(source, chunk_rows, level, redraws=not stays_in_memory)
-        tried.append((await _measure_skew(transport, job, setup, order), level, order))
-        if tried[-1][0] <= NOTABLE_SKEW:
+        skew = await _measure_skew(transport, job, setup, order)
+        tried.append((skew, level, order))
+        if skew <= level.tolerance:
             break
     skew, level, order = min(tried, key=lambda one: one[0])
     fix = "store the samples in smaller files" if source.data.whole_files else "store the samples in smaller chunks"
