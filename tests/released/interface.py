@@ -79,9 +79,7 @@ def assigned_attributes(method):
     """The names in `self.name = ...`."""
     steps = list(dis.get_instructions(method))
     return {
-        step.argval
-        for before, step in pairwise(steps)
-        if step.opname == "STORE_ATTR" and "self" in str(before.argval)
+        step.argval for before, step in pairwise(steps) if step.opname == "STORE_ATTR" and "self" in str(before.argval)
     }
 
 

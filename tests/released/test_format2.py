@@ -1,0 +1,52 @@
+"""Checkpoints and records of format 2, which name the order of the samples, lead to the stored results."""
+
+import json
+import shutil
+import tarfile
+from pathlib import Path
+
+import h5py
+import pytest
+
+from nnlo.training.checkpoint.store import newest
+from tests.released.make_format2 import CHECKPOINTED, FORMAT2, RECORDED
+from tests.released.trainings import TRAIN_FILES, assert_close, read_expected, train
+
+pytestmark = pytest.mark.usefixtures("inputs")
+
+
+def expected(name):
+    return json.loads((FORMAT2 / "expected.json").read_text())[name]
+
+
+def unpack_checkpoint():
+    with tarfile.open(FORMAT2 / "checkpoint.tar.xz") as tar:
+        tar.extractall(filter="data")
+
+
+def test_checkpoint_resumes_in_the_stratified_order(caplog):
+    unpack_checkpoint()
+    about = newest(Path("checkpoint")).about
+    assert about["format"] == 2
+    assert about["job"]["order"].startswith("stratified")
+    result = train(CHECKPOINTED, checkpoint="checkpoint", restore="auto")
+    assert_close(result, expected("checkpoint"))
+    assert result["linear.weight"] == train(CHECKPOINTED)["linear.weight"]
+    assert result["linear.weight"] != pytest.approx(
+        read_expected("checkpoints")["synchronous"]["linear.weight"], abs=2e-3
+    )
+    assert "count twice" not in caplog.text
+
+
+def test_resuming_on_files_with_other_chunks_warns(caplog):
+    unpack_checkpoint()
+    for name in TRAIN_FILES:
+        with h5py.File(name, "r+") as file:
+            file.create_dataset("features", data=file.pop("features")[:], chunks=(8, 6))
+    train(CHECKPOINTED, checkpoint="checkpoint", restore="auto")
+    assert caplog.text.count("other chunks") == 1
+
+
+def test_record_replays_bit_for_bit_with_other_worker_speeds():
+    shutil.copy(FORMAT2 / "run.record", "run.record")
+    assert train(RECORDED, replay="run.record", slow_worker=1) == expected("record")
