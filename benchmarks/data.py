@@ -1,11 +1,15 @@
 """Training from lists of HDF5 files, compared with the same samples in memory, and a worker's memory for long lists.
 
     python benchmarks/data.py --rounds 20 --out data.json
+    python benchmarks/data.py --reading
 
 The mnist network with two workers. The contenders take turns (`turns.py`). Workers keep data of up to 256 MiB in
 memory, so the lists name each file four times; "gzip, kept" is a short list. The limit for compressed files is a
 training from memory whose workers decompress as many samples as they train on, with h5py alone. Finally, this trains
 for one epoch on lists that name the same files 1, 10 and 50 times.
+
+The long lists are read in stretches from all over the list, aligned to the chunks. `--reading` trains nothing: it
+compares the CPU time of an epoch's batches in that order with that in blocks of consecutive samples.
 """
 
 from __future__ import annotations
@@ -20,12 +24,19 @@ from typing import Any
 
 import h5py
 import numpy as np
+import torch
 from launch import ranks_of
 from throughput import SCRIPTS, SGD, training
 from turns import SPEED, Command, Speeds, compared
 from workloads import BATCH, FILES, RATE, WORKLOADS
 
 import nnlo
+from nnlo.data.feed import SampleFeed
+from nnlo.data.index import Index
+from nnlo.data.lists import read_list
+from nnlo.data.shuffle import Shuffle, StratifiedShuffle
+from nnlo.data.stretches import MIXING_LEVELS, stretch_edges
+from nnlo.training.job import BUFFER_BYTES
 
 MNIST, WORKERS = WORKLOADS["mnist"], 2
 EACH = MNIST.samples // FILES
@@ -129,11 +140,41 @@ def longer_lists(listed: Path) -> dict[str, dict[str, float]]:
     return found
 
 
+def reading_costs(listed: Path, epochs: int = 3) -> dict[str, float]:
+    """CPU microseconds per sample to read and assemble the batches of an epoch, by order; the least of `epochs`."""
+    data = nnlo.H5Data(BATCH)
+    files = read_list(listed, "LIST")
+    index = Index.of(files, [data.count_file(file) for file in files])
+    buffer = BUFFER_BYTES // sum(np.asarray(array).nbytes for array in index.read(data, 0, 1)) // BATCH * BATCH
+    consecutive = Shuffle(index.samples, BATCH, buffer, seed=0)
+    edges = stretch_edges(index, {file: data.chunk_rows(file) for file in files}, consecutive, MIXING_LEVELS[0])
+    orders = {"consecutive": consecutive, "stratified": StratifiedShuffle(edges, BATCH, buffer, seed=0, redraws=True)}
+    feeds = {name: SampleFeed(data, index, order, torch.float32) for name, order in orders.items()}
+    costs: dict[str, list[float]] = {name: [] for name in feeds}
+    for epoch in range(epochs):
+        for name, feed in feeds.items():
+            began = time.process_time()
+            count = sum(batch.samples for batch in feed.in_order(epoch))
+            costs[name].append((time.process_time() - began) / count * 1e6)
+    data.close_files()
+    return {name: min(values) for name, values in costs.items()}
+
+
+def print_reading_costs(lists: dict[str, Path]) -> None:
+    """Print a table of the `reading_costs` of each layout."""
+    torch.set_num_threads(1)
+    print("| CPU us per sample | consecutive | stratified |\n| --- | --- | --- |")
+    for layout, listed in lists.items():
+        costs = reading_costs(longer(listed, TOO_MANY))
+        print(f"| {layout} | {costs['consecutive']:.2f} | {costs['stratified']:.2f} |", flush=True)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--seconds", type=float, default=1.0, help="that each contender computes in a round")
     parser.add_argument("--out", type=Path, help="JSON file for all figures")
+    parser.add_argument("--reading", action="store_true", help="only measure the CPU time of reading, by order")
     parser.add_argument("--rank", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.rank:
@@ -141,6 +182,9 @@ def main() -> None:
         return
     with tempfile.TemporaryDirectory() as folder:
         lists = {layout: write(Path(folder), layout) for layout in LAYOUTS}
+        if arguments.reading:
+            print_reading_costs(lists)
+            return
         speeds = compared(commands(lists), [MEMORY, *LIMITS.values()], arguments.rounds, arguments.seconds)
         print(f"\n{table(speeds)}\n")
         memory = longer_lists(lists["contiguous"])
