@@ -123,7 +123,7 @@ def ranges(batches: int) -> list[tuple[int, Range]]:
 
 def dealing() -> Picture:
     picture = Picture("An epoch's batches, dealt in ranges", 262)
-    picture.text(20, 30, "the samples of all files, numbered", "left strong")
+    picture.text(20, 30, "blocks, each of stretches from all over the files", "left strong")
     for i in range(4):
         picture.named(20 + 130 * i, 40, 126, 26, f"block {i}")
     picture.text(20, 96, "shuffled: blocks in random order, samples in random order in each", "left strong")

@@ -64,7 +64,7 @@ class MPIManager:
     with the rest for validation; a `nnlo.data.fold.Fold` is the fold to validate on.
     data_split: how training samples are assigned to workers, "even", "shared", "label" or "dirichlet:alpha=0.5".
     classes: trains and validates on these classes only, for example "0-4".
-    shuffle_buffer: the number of samples that are shuffled together; None for as many as fit into 32 MiB.
+    shuffle_buffer: the number of samples that are shuffled together; None for all up to 256 MiB, else 32 MiB.
     rounds: the number of steps of the centre weights to train for, instead of `num_epochs`.
     num_masters: above 1, rank 0 is the head of `num_masters - 1` other masters, which share the workers.
     num_processes: the ranks of each worker; each of them computes a part of every batch.

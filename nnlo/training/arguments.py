@@ -63,7 +63,10 @@ class DataArguments(Options):
     labels_name: str = option("labels", help="name of the dataset or group of labels in each file", metavar="NAME")
     batch: int = option(100, help="samples per batch and worker", metavar="N", at_least=1)
     shuffle_buffer: int | None = option(
-        None, help="number of samples to shuffle together (default as many as fit into 32 MiB)", metavar="N", at_least=1
+        None,
+        help="number of samples to shuffle together (default all if they fit into 256 MiB, else 32 MiB of them)",
+        metavar="N",
+        at_least=1,
     )
 
     def check(self) -> None:
