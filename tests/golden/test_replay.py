@@ -128,7 +128,7 @@ def test_another_job_is_refused(more: dict[str, Any], said: str, tmp_path: Path)
 def test_what_is_no_record_is_refused(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="cannot read"):
         learn(1, sgd(), replay=tmp_path / "r")
-    for content in (b"", b"{}\n", b"[1]\n", b"\xff\xfe", b'{"nnlo record": 2}\n'):
+    for content in (b"", b"{}\n", b"[1]\n", b"\xff\xfe", b'{"nnlo record": 3}\n'):
         (tmp_path / "r").write_bytes(content)
         with pytest.raises(DataError, match="not a record: name what --record has written"):
             learn(1, sgd(), replay=tmp_path / "r")
