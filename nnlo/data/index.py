@@ -30,12 +30,12 @@ class SpanTable:
     def rows_at(self, positions: NDArray[np.int64]) -> NDArray[np.int64]:
         """The row at each of these positions."""
         at = np.searchsorted(self._ends, positions, side="right")
-        return self.stops[at] - (self._ends[at] - positions)
+        return np.asarray(self.stops[at] - (self._ends[at] - positions))
 
     def positions_of(self, rows: NDArray[np.int64]) -> NDArray[np.int64]:
         """The position of each row, or of the next one that is in a span; there must be one."""
         at = np.searchsorted(self.stops, rows, side="right")
-        return self._ends[at] - (self.stops[at] - np.maximum(rows, self.starts[at]))
+        return np.asarray(self._ends[at] - (self.stops[at] - np.maximum(rows, self.starts[at])))
 
     def between(self, start: int, stop: int) -> Iterator[Span]:
         """The rows at the positions [start, stop), an interval that is not empty."""

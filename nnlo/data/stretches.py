@@ -57,9 +57,10 @@ def stretch_edges(index: Index, chunk_rows: Mapping[str, int], order: Shuffle, l
         pieces = min(count, max(1, round(count * level.stretches / order.buffer)))
         spans = index.span_table(at)
         rows = spans.rows_at(np.arange(pieces) * count // pieces)
+        is_loaded_whole = not chunk_rows[index.files[at]]
         chunk = chunk_rows[index.files[at]] or int(spans.stops[-1])
         cuts = level.reads * max(1, round(chunk / order.buffer))
-        # No buffer reads a chunk twice, so from one cut for each buffer on, more of them cost nothing.
-        step = 1 if level.reads > 1 and cuts >= order.blocks else -(-chunk // cuts)
+        # No buffer loads a file twice, so from one cut for each buffer on, more of them cost nothing.
+        step = 1 if is_loaded_whole and level.reads > 1 and cuts >= order.blocks else -(-chunk // cuts)
         edges.append(begin + spans.positions_of(rows - rows % chunk % step))
     return np.unique(np.concatenate(edges))

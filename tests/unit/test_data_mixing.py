@@ -111,6 +111,14 @@ def test_stretches_of_a_part_begin_with_chunks_of_its_files():
     assert set(reads.values()) == {1}
 
 
+@pytest.mark.parametrize("level", range(len(MIXING_LEVELS)))
+def test_a_chunk_is_read_no_more_often_than_the_level_allows(level):
+    order = stratified([20_000], 100, 5000, chunk=1000, level=level)
+    spans = [span for block in range(order.blocks) for span in order.spans(block)]
+    reads = sum((stop - 1) // 1000 - start // 1000 + 1 for start, stop in spans)
+    assert reads <= 20 * MIXING_LEVELS[level].reads + order.blocks, "each buffer may end within a stretch"
+
+
 def test_label_skew():
     rng = np.random.default_rng(0)
     assert label_skew([np.full(5000, one) for one in range(3)], classifies=True) == pytest.approx(2, abs=0.01)
