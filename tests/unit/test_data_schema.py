@@ -71,6 +71,16 @@ def test_types_that_differ_are_converted(labels, ranks, split):
     assert manager(files, None if split else files[:1], **options).check_data()
 
 
+def test_validation_samples_of_another_type():
+    """Integers become the floats that are trained on; floats cannot become the integers that a model needs."""
+    counts = np.abs(X).round()
+    files = write("bytes.h5", features=counts.astype("u1"), labels=Y), write("floats.h5", features=counts, labels=Y)
+    assert losses(["a.h5"], [files[0]]) == losses(["a.h5"], [files[1]])
+    files = write("bytes.h5", features=Y, labels=Y), write("floats.h5", features=Y / 2, labels=Y)
+    with pytest.raises(OptionsError, match=r"^--val-data: the model cannot take input \(2,\) float32"):
+        manager([files[0]], [files[1]], make=partial(nn.Embedding, 4, 4)).train()
+
+
 @pytest.mark.parametrize(("value", "other"), [(np.uint64(2**63), "i8"), (np.int64(2**53 + 1), "f8")])
 def test_numbers_that_would_change_are_refused(value, other, capsys):
     write("a.h5", features=X, labels=Y.astype(other))

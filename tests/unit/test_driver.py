@@ -285,11 +285,3 @@ def test_small_losses_are_told_with_their_digits(capsys: pytest.CaptureFixture[s
     )
     TrainingDriver.evaluate(given, Path("weights.pt"))
     assert capsys.readouterr().out == "small: val_loss 2.3e-07 (weights.pt)\n"
-
-
-def test_validation_samples_of_a_type_that_the_model_cannot_take(refused: Driver) -> None:
-    x, y = labelled(10)
-    write_h5("bytes.h5", features=x.astype("uint8"), labels=y)
-    Path("bytes.list").write_text("bytes.h5")
-    said = refused(*OK, "--val-data", "bytes.list")
-    assert said.startswith("--val-data: the model cannot take input (2, 8) uint8")
