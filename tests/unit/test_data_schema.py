@@ -71,6 +71,16 @@ def test_types_that_differ_are_converted(labels, ranks, split):
     assert manager(files, None if split else files[:1], **options).check_data()
 
 
+def test_validation_samples_of_another_type():
+    """Integers become the floats that are trained on; floats cannot become the integers that a model needs."""
+    counts = np.abs(X).round()
+    files = write("bytes.h5", features=counts.astype("u1"), labels=Y), write("floats.h5", features=counts, labels=Y)
+    assert losses(["a.h5"], [files[0]]) == losses(["a.h5"], [files[1]])
+    files = write("bytes.h5", features=Y, labels=Y), write("floats.h5", features=Y / 2, labels=Y)
+    with pytest.raises(OptionsError, match=r"^--val-data: the model cannot take input \(2,\) float32"):
+        manager([files[0]], [files[1]], make=partial(nn.Embedding, 4, 4)).train()
+
+
 @pytest.mark.parametrize(("value", "other"), [(np.uint64(2**63), "i8"), (np.int64(2**53 + 1), "f8")])
 def test_numbers_that_would_change_are_refused(value, other, capsys):
     write("a.h5", features=X, labels=Y.astype(other))
@@ -122,7 +132,7 @@ def test_rows_that_were_never_written(warnings, capsys):
         handle["features"] = X
         handle.create_dataset("labels", (40,), "i8", chunks=(10,))[:20] = Y[:20]
     said = "'labels' of shape (40,) has rows that were never written, from row 20"
-    manager(["a.h5"], ranks=3).train()
+    manager(["a.h5"], data=H5Data(8, ignore_label=3), ranks=3).train()
     assert len(warnings) == 1 and warnings[0].startswith(f"a.h5: {said}")
     with pytest.raises(DataError, match="1 of 1"):
         manager(["a.h5"]).check_data()
@@ -147,6 +157,18 @@ def test_every_row_is_checked_as_the_model_gets_it(x, y, make, said, capsys):
     with pytest.raises(DataError, match="1 of 1"):
         manager([write(features=x, labels=y)], make=make).check_data()
     assert said in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("class_weights", [None, "balanced", [1, 2, 3, 4]])
+def test_the_check_knows_weights_and_ignored_labels(class_weights, capsys):
+    labels = np.where(np.arange(40) < 10, -1, np.arange(40) % 4)
+    data = H5Data(8, sample_weights_name="w", class_weights=class_weights, ignore_label=-1)
+    made = manager([write(features=X, labels=labels, w=late(np.ones(40), -1))], data=data, ranks=3)
+    assert made.check_data() and made.train()["outcome"] == "done"
+    for y, weight, said in ((late(labels, -2), 1, "row 29: labels hold -2"), (labels, np.nan, "weight in row 29")):
+        with pytest.raises(DataError, match="1 of 1"):
+            manager([write(features=X, labels=y, w=late(np.ones(40), weight))], data=data).check_data()
+        assert said in capsys.readouterr().out
 
 
 def test_the_check_refuses_a_split_as_a_training_does():
