@@ -9,7 +9,7 @@ import h5py
 import pytest
 
 from nnlo.training.checkpoint.store import newest
-from tests.released.make_format2 import CHECKPOINTED, FORMAT2, RECORDED
+from tests.released.make_format2_order import CHECKPOINTED, FORMAT2, RECORDED
 from tests.released.trainings import TRAIN_FILES, assert_close, read_expected, train
 
 pytestmark = pytest.mark.usefixtures("inputs")

@@ -1,6 +1,6 @@
-"""Writes format2/, from the inputs of format1/. Once format 2 is released, these files are never written again:
+"""Writes format2/order/, from the inputs of format1/. Once format 2 is released, these files are never written again:
 
-python -m tests.released.make_format2
+python -m tests.released.make_format2_order
 """
 
 import contextlib
@@ -13,14 +13,14 @@ from nnlo.errors import Preempted
 from tests.released import trainings
 from tests.released.make_format1 import read_folder, read_portable, scratch_folder
 
-FORMAT2 = trainings.FORMAT1.with_name("format2")
+FORMAT2 = trainings.FORMAT1.with_name("format2") / "order"
 CHECKPOINTED = trainings.CHECKPOINTS["synchronous"]
 RECORDED = trainings.RECORDS["asynchronous"]
 
 
 def main():
     torch.set_num_threads(1)
-    FORMAT2.mkdir(exist_ok=True)
+    FORMAT2.mkdir(parents=True, exist_ok=True)
     with scratch_folder():
         with contextlib.suppress(Preempted):
             trainings.train(CHECKPOINTED, interrupt_at=trainings.MID_EPOCH, checkpoint="checkpoint")
