@@ -11,7 +11,8 @@ from nnlo.errors import OptionsError
 from nnlo.experiments.choices import fitted, lost
 from nnlo.experiments.delays import Delay, delay_of
 from nnlo.experiments.document import Document, Place
-from nnlo.experiments.sweep import grid, slug
+from nnlo.experiments.file_names import slug
+from nnlo.experiments.sweep import grid
 from nnlo.manager import MPIManager
 from nnlo.options import build, plain
 from nnlo.topology import Topology
@@ -180,11 +181,11 @@ def run_of(name: str, options: dict[str, Any], place: Place) -> Run:
 
 
 def check_names(document: Document, runs: Sequence[Run], taken: Sequence[Run] = ()) -> None:
-    """Raises OptionsError if two runs would have the same file, or a run that of one in `taken`, which `solo` adds."""
-    seen, others = set[str](), {run.file for run in taken}
+    """Raises OptionsError if two runs have the same name, or a run that of one in `taken`, which `solo` adds."""
+    seen, others = set[str](), {run.name for run in taken}
     for run in runs:
-        if run.file in others:
+        if run.name in others:
             document.fail(run.place, f"the run '{run.name}' has the name of one that 'solo' adds: name it otherwise")
-        if run.file in seen:
+        if run.name in seen:
             document.fail(run.place, f"the run '{run.name}' has the name of another one: name it otherwise")
-        seen.add(run.file)
+        seen.add(run.name)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -41,8 +40,3 @@ def short(value: Any) -> str:
     if isinstance(value, (list, tuple)):
         return f"[{','.join(map(short, value))}]"
     return f"{value:g}" if isinstance(value, float) else str(value)
-
-
-def slug(name: str) -> str:
-    """The name of a run in characters that are safe in file names."""
-    return re.sub(r"[^\w.=+-]+", "_", name).strip("_.") or "run"

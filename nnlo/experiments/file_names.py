@@ -1,0 +1,53 @@
+"""The names of files for what users have named: runs, graphs and metrics."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections import Counter
+from collections.abc import Iterable
+from hashlib import blake2b
+
+#: File systems allow 255 bytes, and prefixes and endings need some of them.
+MAX_BYTES = 200
+#: What the file of a metric keeps besides: the colon of `file.py:function`.
+METRIC_CHARACTERS = ":"
+
+
+def slug(name: str, keep: str = "") -> str:
+    """The name with _ for all but letters, digits, `.=+-` and the characters in `keep`."""
+    return re.sub(rf"[^\w.=+\-{re.escape(keep)}]+", "_", name).strip("_.") or "run"
+
+
+def truncate(name: str) -> str:
+    """The first MAX_BYTES bytes of the name, in whole characters."""
+    return name.encode()[:MAX_BYTES].decode(errors="ignore")
+
+
+def file_stems(names: Iterable[str], keep: str = "") -> dict[str, str]:
+    """Give each name a file name of its own, without an ending.
+
+    It is the name's `slug`. A hash of the name is appended if that is too long, or if another name has the same one on
+    a file system that ignores case.
+
+    Args:
+        names: All names whose files share a folder.
+        keep: Further characters to keep, as for `slug`.
+
+    Returns:
+        The file name of each name, whatever their order.
+    """
+    slugs = {name: slug(name, keep) for name in names}
+    uses = Counter(map(_fold, slugs.values()))
+    return {
+        name: stem if uses[_fold(stem)] == 1 and stem == truncate(stem) else f"{truncate(stem)}-{_hash(name)}"
+        for name, stem in slugs.items()
+    }
+
+
+def _fold(stem: str) -> str:
+    return unicodedata.normalize("NFD", stem).casefold()
+
+
+def _hash(name: str) -> str:
+    return blake2b(name.encode(errors="surrogatepass"), digest_size=6).hexdigest()
