@@ -6,7 +6,6 @@ is running at that time, the checkpoint waits for its result. It is then complet
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -21,6 +20,7 @@ from nnlo.roles.setup import Setup
 from nnlo.training.callbacks import Callback
 from nnlo.training.checkpoint.arguments import CheckpointArguments
 from nnlo.training.checkpoint.contents import MASTER, RECORD, worker_file
+from nnlo.training.checkpoint.history_log import HistoryLog
 from nnlo.training.checkpoint.parcel import Tree, packed
 from nnlo.training.checkpoint.store import Draft, Store
 from nnlo.training.history import History
@@ -54,6 +54,7 @@ class Checkpoints:
             before = setup.restored.master
             self._epochs, self._at = before["marks"]["epochs_closed"], before["seconds"]
         self._draft: Draft | None = None
+        self._log = HistoryLog(RECORD, wanted.keep)
         self._about: dict[str, Any] = {}
         self._at_end = False  # whether the checkpoint under way is written at the end of an epoch
         self._task: Task[None] | None = None
@@ -160,18 +161,18 @@ class Checkpoints:
         if self._draft is None:
             return
         best = self._is_best()
-        self._add(RECORD, self._record())
+        self._add(RECORD, self._record(self._log.write(self._draft, self._history)))
         write = partial(self._write, self._draft, self._about, best)
         self._draft, self._task = None, self._transport.offload(write, "checkpoint")
 
-    def _record(self) -> Tree:
-        """The history, the callbacks and a request to stop.
+    def _record(self, history: History) -> Tree:
+        """The `history` without its entries, the callbacks and a request to stop.
 
         A request to stop at once is left out, since such a run may be resumed later.
         """
         stopping = self._owner.stop_training and not self._owner.stop_at_once
         return {
-            "history": json.loads(json.dumps(self._history, default=plainly)),
+            "history": history,
             "callbacks": states_of(self._owner.callbacks),
             "stop": self._owner.stop_reason if stopping else None,
             "stopping": stopping,
@@ -277,8 +278,3 @@ def figures(job: Job, setup: Setup) -> list[str]:
 def two(asked: Sequence[str]) -> tuple[str, str | None]:
     """The loss or metric that --keep-best names, and its direction (min or max), None if not given."""
     return asked[0], asked[1] if len(asked) > 1 else None
-
-
-def plainly(value: Any) -> Any:
-    """Convert a value that JSON cannot represent: arrays and tensors to lists or numbers, others to text."""
-    return value.tolist() if hasattr(value, "tolist") else str(value)

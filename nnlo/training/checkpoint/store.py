@@ -3,6 +3,7 @@
     BASE/000012/manifest.json         what the checkpoint holds, with the size and the SHA-256 of each file
     BASE/000012/master.safetensors    one file for each rank that has something to keep
     BASE/000012/worker-1.safetensors
+    BASE/000012/history.jsonl         the epochs and validations (see `history_log`); in format 1 the record has them
     BASE/best                         the name of the best checkpoint, if one is to be kept
     BASE/status.json                  how the run is doing, or how it ended
     BASE/lock                         locked while a job writes to the folder (see `claim`)
@@ -31,22 +32,26 @@ from nnlo.training.atomic import SCRATCH, discard, flush, replacing
 from nnlo.training.checkpoint.parcel import Tree, unpacked
 from nnlo.training.strict_json import dumps
 
-FORMAT = 1
+#: The format that is written. Format 1, which is read too, does not name the order of the samples.
+FORMAT = 2
 MANIFEST, BEST, STATUS = "manifest.json", "best", "status.json"
 NAME = re.compile(r"\d{6,}")
 #: How the names of checkpoints begin while they are written or deleted.
 UNFINISHED = ".unfinished-"
+HISTORY = "history.jsonl"
 
 
 class Draft:
     """A checkpoint that is being written to `folder`, one file after another.
 
-    After an error of the operating system, which is kept as `fault`, all further writes are ignored.
+    After an error of the operating system, which is kept as `fault`, all further writes are ignored. `finished` is
+    the folder of the complete checkpoint, or None.
     """
 
     def __init__(self, base: Path) -> None:
         self._base, self.folder = base, base / f"{UNFINISHED}{uuid.uuid4().hex}"
         self.fault: str | None = None
+        self.finished: Path | None = None
         self._files: dict[str, dict[str, Any]] = {}
         self._open: tuple[int, str, Any, int] | None = None
         self._attempt(lambda: self.folder.mkdir(parents=True))
@@ -82,6 +87,40 @@ class Draft:
 
         self._attempt(end)
 
+    def link(self, source: Path, size: int) -> bool:
+        """Take over a file of another checkpoint by a hard link, for `append` to continue.
+
+        Args:
+            source: The file, which keeps its name.
+            size: The bytes that it should have.
+
+        Returns:
+            False if it is gone, has another size or is read-only, or if the file system has no hard links.
+        """
+        try:
+            if source.stat().st_size != size or not os.access(source, os.W_OK):
+                return False
+            os.link(source, self.folder / source.name)
+        except OSError:
+            return False
+        return True
+
+    def append(self, name: str, data: bytes, about: Mapping[str, Any]) -> None:
+        """Append to a file, which is created unless it was linked.
+
+        Args:
+            name: The name of the file.
+            data: What it lacks.
+            about: Its entry in the manifest, with the size and the hash of the whole file.
+        """
+
+        def append() -> None:
+            with open(self.folder / name, "ab", buffering=0) as file:
+                write_all(file.fileno(), data)
+            self._files[name] = dict(about)
+
+        self._attempt(append)
+
     def drop(self, name: str) -> None:
         """Close the file if it is open, and delete it."""
 
@@ -111,7 +150,8 @@ class Draft:
             raise DataError(fault_of(self._base, error)) from error
         finally:
             self.discard()
-        return self._base / name
+        self.finished = self._base / name
+        return self.finished
 
     def _write_manifest(self, about: Mapping[str, Any]) -> None:
         content = {"format": FORMAT, **about, "files": self._files}
@@ -250,12 +290,20 @@ class Saved:
             data = (self.folder / name).read_bytes()
         except OSError as error:
             raise DataError(f"{self.folder / name}: cannot read ({error.strerror})") from None
+        if "part_of" in said:  # later checkpoints may have appended to it
+            data = data[: said["bytes"]]
         if len(data) != said["bytes"] or hashlib.sha256(data).hexdigest() != said["sha256"]:
             raise DataError(f"{self.folder / name}: damaged: it is not as it was written")
         return data
 
     def tree(self, name: str) -> Tree:
-        return unpacked(self.data(name), str(self.folder / name))
+        """The state in a file; that of the record includes the whole history. Raises DataError if it is damaged."""
+        tree = unpacked(self.data(name), str(self.folder / name))
+        if self.about["files"].get(HISTORY, {}).get("part_of") == name:
+            for line in self.data(HISTORY).splitlines():
+                ((kind, entry),) = json.loads(line).items()
+                tree["history"][kind].append(entry)
+        return tree
 
 
 def read_manifest(folder: Path) -> dict[str, Any]:
@@ -270,7 +318,7 @@ def read_manifest(folder: Path) -> dict[str, Any]:
         raise DataError(f"{path}: cannot read ({error.strerror})") from None
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         raise DataError(f"{path}: damaged: it is not as it was written") from None
-    if not isinstance(content, dict) or content.get("format") != FORMAT:
+    if not isinstance(content, dict) or content.get("format") not in (1, FORMAT):
         raise DataError(f"{folder}: a checkpoint of another version: use the nnlo of its run")
     return content
 
