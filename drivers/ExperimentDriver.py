@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from functools import partial
+from dataclasses import dataclass
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -130,9 +130,15 @@ def experiment(argv: Sequence[str] | None = None) -> None:
     )
 
 
+@cache
+def _read_once(arguments: ExperimentArguments) -> Experimenter:
+    """The experiment in a process that trains some of its runs: reading it takes the longer the more runs it has."""
+    return experimenter_of(arguments, warns=False)
+
+
 def train_one(arguments: ExperimentArguments, name: str) -> Trained:
     """Train the run of that name in a process of its own, on the virtual clock."""
-    experimenter = experimenter_of(replace(arguments, only=(name,)), warns=False)
+    experimenter = _read_once(arguments)
     found = trained(experimenter, next(one for one in experimenter.runs if one.name == name))
     assert found is not None
     return found

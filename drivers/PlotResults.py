@@ -14,8 +14,8 @@ import nnlo
 from nnlo.cli import Command, run
 from nnlo.errors import DataError, OptionsError
 from nnlo.experiments.comparison import draw_metric
+from nnlo.experiments.file_names import METRIC_CHARACTERS, file_stems, slug
 from nnlo.experiments.results import AXES, Result, read_result
-from nnlo.experiments.sweep import slug
 from nnlo.launcher import check_single
 from nnlo.options import Options, build, option
 from nnlo.training.plots.style import check_picture
@@ -46,7 +46,7 @@ class Plot(Options):
 
     @property
     def picture(self) -> Path:
-        return self.output or Path(f"{self.metric}.png")
+        return self.output or Path(f"{file_stems([self.metric], METRIC_CHARACTERS)[self.metric]}.png")
 
     def names(self) -> list[str]:
         """A name for each folder: its last part, or its whole path if others are named alike."""
@@ -95,10 +95,11 @@ def in_order(folder: Path) -> list[Path]:
     paths = sorted((folder / "runs").glob("*.json"))
     try:
         runs = yaml.safe_load((folder / "experiment.yaml").read_text(encoding="utf-8"))["runs"]
-        places = {f"{slug(one['name'])}.json": place for place, one in enumerate(runs)}
+        stems = file_stems(one["name"] for one in runs)
+        places = {stem: place for place, name in enumerate(stems) for stem in (slug(name), stems[name])}
     except (OSError, yaml.YAMLError, UnicodeDecodeError, TypeError, KeyError):
         return paths
-    return sorted(paths, key=lambda path: places.get(path.name, len(places)))
+    return sorted(paths, key=lambda path: places.get(path.stem, len(places)))
 
 
 def plot_results(argv: Sequence[str] | None = None) -> None:

@@ -15,7 +15,7 @@ from nnlo.experiments.sweep import short
 from nnlo.training.atomic import replacing
 from nnlo.training.plots.curves import head_lines
 from nnlo.training.plots.overlay import LOOKS, wrapped
-from nnlo.training.plots.style import sheet
+from nnlo.training.plots.style import measure_width, sheet
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -60,8 +60,9 @@ def draw_metric(path: Path, title: str, results: Sequence[Result], metric: str, 
             for place, axis in enumerate(axes):
                 draw_panel(panels[place], lines, metric, axis)
                 panels[place].tick_params(labelleft=place == 0)
-            panels[0].set_title(group.title, parse_math=False).set_in_layout(False)  # it may be wider than the panel
-        names = max(width_of(add_names(panels[-1], lines, metric)) for panels, lines in zip(grid, rows, strict=True))
+            panels[0].set_title(group.title).set_in_layout(False)  # it may be wider than the panel
+        legends = [add_names(panels[-1], lines, metric) for panels, lines in zip(grid, rows, strict=True)]
+        names = max(measure_width(legend, figure) for legend in legends) + MARGIN
         grid[0, 0].get_gridspec().set_width_ratios([*(WIDTH for _ in axes), names])
         figure.set_figwidth(WIDTH * len(axes) + names)
         share_heights([panel for row in grid for panel in row[:-1]], is_logarithmic(list(shown.values()), metric))
@@ -118,8 +119,9 @@ def share_heights(panels: Sequence[Axes], logarithmic: bool) -> None:
         for panel in panels:
             panel.set_yscale("log")
     ends = [panel.get_ylim() for panel in panels]
+    limits = min(low for low, _ in ends), max(high for _, high in ends)
     for panel in panels:
-        panel.set_ylim(min(low for low, _ in ends), max(high for _, high in ends))
+        panel.set_ylim(limits)
 
 
 def axis_name(axis: str, results: Sequence[Result]) -> str:
@@ -140,10 +142,3 @@ def add_names(panel: Axes, lines: Sequence[Line], metric: str) -> Legend:
 def height_of(lines: Sequence[Line]) -> float:
     """The height of a row with these names next to it, in inches."""
     return max(HEIGHT, 0.6 + sum(0.2 + 0.14 * wrapped(one.label, LONGEST).count("\n") for one in lines))
-
-
-def width_of(names: Legend) -> float:
-    """The width that the names need, in inches."""
-    figure = names.get_figure()
-    assert figure is not None
-    return float(names.get_window_extent().width) / figure.dpi + MARGIN

@@ -44,7 +44,7 @@ class Record:
         self.files.open(versions(), self._experimenter.graphs)
         complete = [one.name for one in self._all if self.files.result(one)]
         asked = self._experimenter.runs
-        there = sum(one.name in complete for one in asked)
+        there = len({one.name for one in asked}.intersection(complete))
         where = self.files.path if options.writeout else options.name
         done = f", {there} of them complete" if there else ""
         print(f"{where}: {len(asked)} run{'s' * (len(asked) != 1)}{done}", flush=True)
@@ -81,7 +81,7 @@ def run_all(
     work, and TrainingError at the end if any failed.
     """
     record = Record(experimenter)
-    complete = on_first(record.begin)
+    complete = set(on_first(record.begin))
     left = deque(one for one in experimenter.runs if one.name not in complete)
     most = (processes or cores()) if experimenter.virtual else 1
     with Helpers(max(0, min(most, len(left)) - 1), left, elsewhere, record.keep):

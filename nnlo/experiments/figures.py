@@ -5,17 +5,19 @@ from __future__ import annotations
 import math
 import textwrap
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 import networkx as nx
 
 from nnlo.experiments.comparison import draw_metric
+from nnlo.experiments.file_names import METRIC_CHARACTERS, file_stems
 from nnlo.experiments.lines import is_known
 from nnlo.experiments.results import AXES, Result
 from nnlo.training.atomic import replacing
 from nnlo.training.plots.curves import head_lines
-from nnlo.training.plots.style import COLORS, installed, sheet
+from nnlo.training.plots.style import COLORS, sheet, try_drawing
 
 Counts = Mapping[int, int]
 
@@ -47,7 +49,7 @@ def draw_shares(path: Path, title: str, what: str, bars: Sequence[tuple[str, Cou
             panel.bar(list(counts), shares, color=COLORS[0], width=0.9)
             panel.set_yscale("log")
             panel.set_ylim(10.0 ** math.floor(math.log10(min(filter(None, shares))) - 1), 1.0)
-            panel.set_title(textwrap.fill(name, 40), fontsize=8, parse_math=False)
+            panel.set_title(textwrap.fill(name, 40), fontsize=8)
             panel.set_xlabel(along)
             panel.xaxis.get_major_locator().set_params(integer=True)
         for panel in panels[len(bars) :]:
@@ -114,19 +116,16 @@ def draw_all(
 ) -> list[Path]:
     """Write all plots of an experiment to `folder` and return their paths; none without matplotlib.
 
-    separate: for each metric, also write one plot per horizontal axis. show: the metrics to plot (default all).
+    separate: for each metric, also write one plot per horizontal axis. show: the metrics to plot (default all). A plot
+    that fails is left out, with a warning.
     """
-    if not installed() or not results:
-        return []
-    folder.mkdir(parents=True, exist_ok=True)
-    left = []
-    metrics = dict.fromkeys(name for one in results for name in one.metrics(show))
-    for metric in (name for name in metrics if any(is_known(point, name) for one in results for point in one.points)):
-        parts = [[axis] for axis in AXES] if separate else []
-        for axes in ([*AXES], *parts):
-            left.append(folder / f"{'_'.join([metric, *(AXES[axis] for axis in axes if len(axes) == 1)])}.png")
-            draw_metric(left[-1], title, results, metric, axes)
-    for name, draw in (("staleness.png", draw_staleness), ("levels.png", draw_levels)):
-        if draw(folder / name, title, results):
-            left.append(folder / name)
-    return left
+    names = dict.fromkeys(name for one in results for name in one.metrics(show))
+    metrics = [name for name in names if any(is_known(point, name) for one in results for point in one.points)]
+    pictures: dict[str, Callable[..., object]] = {}
+    for metric, stem in file_stems(metrics, METRIC_CHARACTERS).items():
+        pictures[stem] = partial(draw_metric, metric=metric, axes=[*AXES])
+        for axis in AXES if separate else ():
+            pictures[f"{stem}_{AXES[axis]}"] = partial(draw_metric, metric=metric, axes=[axis])
+    pictures |= {"staleness": draw_staleness, "levels": draw_levels}
+    paths = {folder / f"{stem}.png": draw for stem, draw in pictures.items()}
+    return [path for path, draw in paths.items() if try_drawing(path, partial(draw, title=title, results=results))]

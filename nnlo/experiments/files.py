@@ -5,8 +5,10 @@ from __future__ import annotations
 import datetime
 import itertools
 import json
+import os
 import re
 from collections.abc import Mapping, Sequence
+from functools import partial
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any
@@ -20,15 +22,15 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.experiments.batches import Batches
 from nnlo.experiments.experiment import Experiment
 from nnlo.experiments.figures import draw_all, draw_graph
+from nnlo.experiments.file_names import file_stems, truncate
 from nnlo.experiments.results import Result, read_result
 from nnlo.experiments.runs import Run
 from nnlo.experiments.summary import as_csv
-from nnlo.experiments.sweep import slug
 from nnlo.model import load_model
 from nnlo.topology.mixing import Mixing
 from nnlo.training.arguments import ModelArguments
 from nnlo.training.atomic import replacing
-from nnlo.training.plots.style import installed
+from nnlo.training.plots.style import try_drawing
 from nnlo.yaml_numbers import NumberDumper
 
 DATE = "[0-9]" * 4 + "-[0-9][0-9]" * 2
@@ -68,7 +70,8 @@ class ExperimentFiles:
     def __init__(self, experiment: Experiment, today: datetime.date | None = None) -> None:
         self._experiment, self._recorded = experiment, experiment.recorded()
         self.title = experiment.options.name or "experiment"
-        folder, name = experiment.options.folder, re.sub(r"[^\w.=+-]+", "_", self.title)
+        folder, name = experiment.options.folder, truncate(re.sub(r"[^\w.=+-]+", "_", self.title))
+        self._stems = file_stems(run.name for run in (*experiment.runs, *experiment.references))
         self._inputs = inputs_of(experiment.runs)
         earlier = [path for path in folder.glob(f"{DATE}_{name}*") if self._same(path)]
         day = (today or datetime.date.today()).isoformat()
@@ -98,8 +101,8 @@ class ExperimentFiles:
             self.write("experiment.yaml", yaml.dump(self._recorded, Dumper=NumberDumper, sort_keys=False))
             self.write("versions.json", json.dumps(dict(versions), indent=1) + "\n")
             self.write(INPUTS, json.dumps(self._inputs, indent=1) + "\n")
-            for name, mixing in graphs.items():
-                self.graph(name, mixing)
+            for name, stem in file_stems(graphs).items():
+                self.graph(name, stem, graphs[name])
         except (OSError, DataError) as error:
             raise OptionsError(f"{self.path}: cannot be written: {error}: name another 'folder'") from None
 
@@ -107,29 +110,34 @@ class ExperimentFiles:
         with replacing(self.path / name) as scratch:
             scratch.write_text(text, encoding="utf-8")
 
+    def _path_of(self, run: Run) -> Path:
+        """The file of the run's result: the one without a hash in its name, if the folder has that for this run."""
+        plain = self.path / "runs" / run.file
+        path = plain.with_name(f"{self._stems[run.name]}.json")
+        return plain if path != plain and os.path.exists(plain) and read_result(plain).name == run.name else path
+
     def result(self, run: Run) -> Result | None:
         """The result of the run; None if it is not complete."""
-        path = self.path / "runs" / run.file
+        path = self._path_of(run)
         if not path.exists():
             return None
         found = read_result(path)
         return found if found.done else None
 
     def keep(self, run: Run, result: Result, batches: Batches | None) -> None:
-        path = self.path / "runs" / run.file
+        path = self._path_of(run)
         if batches is not None:
             batches.write(path.with_suffix(".safetensors"))
         result.write(path)
 
-    def graph(self, name: str, mixing: Mixing) -> None:
+    def graph(self, name: str, stem: str, mixing: Mixing) -> None:
         """Write the edges of a graph, and a plot of it if matplotlib is installed."""
         edges = sorted({(min(i, j), max(i, j)) for i in range(mixing.nodes) for j in mixing.heard_by(i)})
-        base = f"graph_{slug(name)}"
-        self.write(f"{base}.txt", "".join(f"{i} {j}\n" for i, j in edges))
-        if installed():
-            graph = nx.empty_graph(mixing.nodes)
-            graph.add_edges_from(edges)
-            draw_graph(self.path / f"{base}.png", f"{self.title}: {name}", graph, mixing.gap)
+        self.write(f"graph_{stem}.txt", "".join(f"{i} {j}\n" for i, j in edges))
+        graph = nx.empty_graph(mixing.nodes)
+        graph.add_edges_from(edges)
+        draw = partial(draw_graph, title=f"{self.title}: {name}", graph=graph, gap=mixing.gap)
+        try_drawing(self.path / f"graph_{stem}.png", draw)
 
     def finish(self, results: Sequence[Result]) -> list[Path]:
         """Write the table and the plots; returns their paths."""

@@ -46,9 +46,7 @@ def grouped(
         left.remove(chosen[-1])
         groups = by_options(options, chosen)
     return [
-        Group(title, {without(name, chosen): name for name in part})
-        for title, members in groups.items()
-        for part in parts(members, most)
+        Group(title, _label_runs(part, chosen)) for title, members in groups.items() for part in parts(members, most)
     ]
 
 
@@ -76,6 +74,12 @@ def parts(names: Sequence[str], most: int) -> Iterable[Sequence[str]]:
     count = -(-len(names) // most)
     ends = [len(names) * number // count for number in range(count + 1)] if count else []
     return (names[begin:end] for begin, end in itertools.pairwise(ends))
+
+
+def _label_runs(names: Sequence[str], options: Sequence[str]) -> dict[str, str]:
+    """{label: name}: the names without these options, or the whole names if some would be alike then."""
+    labels = {without(name, options): name for name in names}
+    return labels if len(labels) == len(names) else {name: name for name in names}
 
 
 def without(name: str, options: Sequence[str]) -> str:

@@ -110,7 +110,7 @@ def result_of(run: Run, history: Mapping[str, Any], virtual: bool) -> Result:
         divergence(points) or history["outcome"],
         history["seconds"],
         Topology.of(history["ranks"], *(history["arguments"][name] for name in ("n_masters", "n_processes"))).workers,
-        [placed(point, epochs) for point in points],
+        placed(points, epochs),
         epochs,
         virtual,
     )
@@ -125,14 +125,15 @@ def divergence(points: Sequence[Point]) -> str | None:
     return None
 
 
-def placed(point: Mapping[str, Any], epochs: Sequence[Mapping[str, Any]]) -> Point:
-    """The point with its numbers of updates and bytes so far, interpolated by samples between the ends of epochs."""
+def placed(points: Sequence[Mapping[str, Any]], epochs: Sequence[Mapping[str, Any]]) -> list[Point]:
+    """The points with their numbers of updates and bytes so far, interpolated by samples between the ends of epochs."""
     ends = [0.0, *(float(entry["samples"]) for entry in epochs)]
-    found: Point = {}
+    found = [dict(point) for point in points]
     for name, of_entry in (("updates", updates), ("bytes", travelled)):
-        totals = np.concatenate(([0.0], np.cumsum([of_entry(entry) for entry in epochs])))
-        found[name] = float(np.interp(point["samples"], ends, totals))
-    return {**point, **found}
+        totals = np.cumsum([0.0, *map(of_entry, epochs)])
+        for point, total in zip(found, np.interp([point["samples"] for point in points], ends, totals), strict=True):
+            point[name] = float(total)
+    return found
 
 
 def updates(entry: Mapping[str, Any]) -> float:

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import math
 from collections.abc import Sequence
 from typing import Any
 
 from nnlo.experiments.results import Result, spread, travelled, typical, updates
+from nnlo.training.csv_rows import csv_row
 
 FIXED = ("run", "outcome", "workers", "epochs", "updates", "seconds", "bytes")
-NODES_OF = "least {0},greatest {0},{0} of the mean"
+NODES_OF = ("least {}", "greatest {}", "{} of the mean")
 
 
 def rows(results: Sequence[Result], show: Sequence[str] = ()) -> tuple[list[str], list[list[Any]]]:
@@ -24,7 +23,7 @@ def rows(results: Sequence[Result], show: Sequence[str] = ()) -> tuple[list[str]
     of_nodes = {name for name in metrics for one in results if any(True for _ in spread(one, name))}
     head, body = [*FIXED], [fixed(one) for one in results]
     for name in metrics:
-        head += [name, f"best {name}", *(NODES_OF.format(name).split(",") if name in of_nodes else [])]
+        head += [name, f"best {name}", *(column.format(name) for column in NODES_OF if name in of_nodes)]
         for row, one in zip(body, results, strict=True):
             row += [typical(one.last, name), one.best(name), *(nodes(one, name) if name in of_nodes else [])]
     return head, body
@@ -51,18 +50,15 @@ def fixed(result: Result) -> list[Any]:
 
 
 def as_csv(results: Sequence[Result], show: Sequence[str] = ()) -> str:
-    text = io.StringIO()
     head, body = rows(results, show)
-    writer = csv.writer(text, lineterminator="\n")
-    writer.writerow([name.replace(" ", "_") for name in head])
-    writer.writerows([["" if missing(value) else value for value in row] for row in body])
-    return text.getvalue()
+    return "".join(map(csv_row, [[name.replace(" ", "_") for name in head], *body]))
 
 
 def as_text(results: Sequence[Result], show: Sequence[str] = ()) -> str:
     """The table in aligned columns, with only the last value of each metric, to fit a terminal."""
     head, body = rows(results, show)
-    kept = [place for place, name in enumerate(head) if " " not in name and name != "workers"]
+    wanted = {*FIXED, *(name for one in results for name in one.metrics(show))} - {"workers"}
+    kept = [place for place, name in enumerate(head) if name in wanted]
     cells = [[head[place] for place in kept], *([cell(row[place]) for place in kept] for row in body)]
     widths = [max(len(row[column]) for row in cells) for column in range(len(kept))]
     lines = (

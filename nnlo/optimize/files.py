@@ -22,6 +22,10 @@ from nnlo.training.weight_files import WeightFiles
 
 COMMAND = "best_command.sh"
 CHECKPOINTS = "trial-[0-9][0-9][0-9][0-9]*"
+#: A table of up to so many rows is written after every trial. A longer one waits so many seconds for each of its rows
+#: after it was last written, which keeps its share of the time constant.
+SHORT_TABLE = 100
+SECONDS_PER_ROW = 0.01
 
 
 def folder_of(folder: Path, number: int) -> Path:
@@ -51,6 +55,8 @@ class SearchFiles:
         self.weights = WeightFiles(folder / "best_weights.safetensors", folder / "best_weights.pt")
         self.origin = folder / "best_weights.json"
         self.left: list[Path] = []
+        self._table_is_stale = False
+        self._table_written_at = 0.0
 
     def clear(self) -> None:
         """Delete the checkpoints, weights and command of an earlier search, which could be mistaken for this one's."""
@@ -65,7 +71,17 @@ class SearchFiles:
             shutil.rmtree(folder_of(self.folder, trial.number), ignore_errors=True)
         if weights is not None:
             self._unkept = warned(attempted(partial(self._keep, trial, weights)))
-        warned(attempted(partial(self._table, search)))
+        self._table_is_stale = True
+        self.refresh_table(search)
+
+    def refresh_table(self, search: Search) -> None:
+        """Write the results table if it lacks a result, unless it is long and was written a moment ago."""
+        rows = len(search.trials)
+        is_due = rows <= SHORT_TABLE or search.clock() >= self._table_written_at + rows * SECONDS_PER_ROW
+        if self._table_is_stale and is_due:
+            self._table_is_stale = False
+            warned(attempted(partial(self._table, search)))
+            self._table_written_at = search.clock()
 
     def _keep(self, trial: Trial, weights: bytes) -> None:
         """Write a trial's weights, and then whose they are: a job may die or run out of disk space in between."""

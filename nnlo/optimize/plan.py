@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
@@ -179,6 +180,7 @@ class Reports(Watcher):
         self._search, self._files, self._journal = search, files, journal
         self.keeps = files is not None
         self._written = 0  # how many of the ended trials are in the journal
+        self._statuses: Counter[Status] = Counter()  # of the ended trials
         self._progress = SearchProgress(search.searcher.trials, len(search.ended)) if shows else None
 
     def ended(self, trial: Trial, weights: bytes | None) -> None:
@@ -199,20 +201,23 @@ class Reports(Watcher):
 
     def changed(self) -> None:
         self._keep_journal()
+        if self._files is not None:
+            self._files.refresh_table(self._search)
         if self._progress is not None and (self._search.running or self._search.ended):
-            self._progress.show(counts(self._search))
+            self._progress.show(self._count())
 
     def over(self) -> None:
         self._keep_journal()
         if self._progress is not None:
-            self._progress.show(counts(self._search))
+            self._progress.show(self._count())
             self._progress.close()
         if self._files is not None:
             self._files.finish(self._search)
 
-
-def counts(search: Search) -> Counts:
-    how = [search.trials[number].status for number in search.ended]
-    best = search.best
-    shown = (best.number, best.figure) if best and best.figure is not None else None
-    return Counts(len(how), len(search.running), how.count(Status.PRUNED), how.count(Status.FAILED), shown)
+    def _count(self) -> Counts:
+        search = self._search
+        statuses = self._statuses
+        statuses.update(search.trials[number].status for number in search.ended[statuses.total() :])
+        best = search.best
+        shown = (best.number, best.figure) if best and best.figure is not None else None
+        return Counts(len(search.ended), len(search.running), statuses[Status.PRUNED], statuses[Status.FAILED], shown)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import math
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -11,7 +10,7 @@ from typing import Any
 from nnlo.optimize.figure import FigureOfMerit
 from nnlo.optimize.trial import Status, Trial
 from nnlo.training.atomic import replacing
-from nnlo.training.loggers.csv_logger import cell
+from nnlo.training.csv_rows import csv_row
 
 NAME = "results.csv"
 COLUMNS = ("trial", "status", "figure", "spread", "epochs", "seconds")
@@ -47,9 +46,8 @@ def write_results(folder: Path, trials: Iterable[Trial], names: Sequence[str], m
     """
     path = folder / NAME
     with replacing(path) as scratch, open(scratch, "w", encoding="utf-8", newline="") as file:
-        writer = csv.writer(file, lineterminator="\n")
-        writer.writerow([*COLUMNS, *map(column, names)])
-        writer.writerows(row(trial, names) for trial in ranked(trials, merit))
+        file.write(csv_row([*COLUMNS, *map(column, names)]))
+        file.writelines(csv_row(row(trial, names)) for trial in ranked(trials, merit))
     return path
 
 
@@ -60,4 +58,5 @@ def column(name: str) -> str:
 
 def row(trial: Trial, names: Sequence[str]) -> list[Any]:
     own = (trial.number, trial.status, trial.figure, trial.spread, trial.epochs, trial.seconds)
-    return [*map(cell, own), *(str(trial.parameters[name]) for name in names)]
+    values = (trial.parameters[name] for name in names)
+    return [*own, *(value if isinstance(value, (int, float)) else str(value) for value in values)]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -69,6 +69,8 @@ class Search:
         self._resting: dict[int, int] = {}
         self._left: list[int] = []  # interrupted trials, which are to be resumed
         self._proposal: Trial | None = None
+        self._told: dict[int, Told] = {}  # by trial that has ended or rests: its result, for the searcher
+        self._best_done: Trial | None = None
 
     # Choosing points.
 
@@ -88,12 +90,9 @@ class Search:
 
     def question(self) -> tuple[int, list[Told], list[Asked]]:
         """The arguments of `Searcher.ask` for the next trial."""
-        tried = [self.trials[number] for number in [*self.ended, *self._resting]]
-        told = [Told(one.number, one.parameters, one.after, self._cost(one)) for one in tried]
-        known = {one.number for one in tried}
-        running = [
-            Asked(one.number, one.parameters, one.after) for one in self.trials.values() if one.number not in known
-        ]
+        told = [self._told[number] for number in [*self.ended, *self._resting]]
+        begun = (self.trials[number] for number in sorted([*self._given, *self._left]))
+        running = [Asked(one.number, one.parameters, one.after) for one in begun]
         return len(self.trials), told, running
 
     def propose(self, number: int, after: int, parameters: Parameters) -> None:
@@ -128,7 +127,7 @@ class Search:
         return self.trials[number].deaths >= DEATHS
 
     def _promoted(self) -> Work | None:
-        leg = self.pruner.next_leg(self._resting, self.curves, set(self.ended))
+        leg = self.pruner.next_leg(self._resting, self.curves, set(self.ended)) if self._resting else None
         if leg is None:
             return None
         del self._resting[leg.number]
@@ -265,7 +264,20 @@ class Search:
         trial = self.trials[trial.number] = replace(trial, at=round(self.clock(), 3))
         if self._record is not None:
             self._record.add(trial)
+        self._note_result(trial)
         return trial
+
+    def _note_result(self, trial: Trial) -> None:
+        """Keep what `question` and `best` need of a trial, so that they need not go through all trials each time."""
+        if trial.status is Status.RUNNING:
+            return
+        self._told[trial.number] = Told(trial.number, trial.parameters, trial.after, self._cost(trial))
+        if trial.status is Status.DONE:
+            self._best_done = self._best_of([self._best_done or trial, trial])
+
+    def _best_of(self, trials: Iterable[Trial]) -> Trial | None:
+        tried = (one for one in trials if self._cost(one) is not None)
+        return min(tried, key=lambda one: (self._cost(one), one.number), default=None)
 
     @property
     def running(self) -> list[int]:
@@ -275,11 +287,7 @@ class Search:
     @property
     def best(self) -> Trial | None:
         """The best trial that was trained to its end; if there is none, the best that was pruned, rests or goes on."""
-        for kinds in ((Status.DONE,), (Status.PRUNED, Status.RESTING, Status.RUNNING)):
-            tried = [one for one in self.trials.values() if one.status in kinds and self._cost(one) is not None]
-            if tried:
-                return min(tried, key=lambda one: (self._cost(one), one.number))
-        return None
+        return self._best_done or self._best_of(self.trials.values())
 
     def go_on(self, trials: Sequence[Trial], stretches: Sequence[Stretch] = ()) -> list[Trial]:
         """Restore the state that an earlier job has recorded; trials that were running then are to be resumed.
@@ -290,6 +298,7 @@ class Search:
         self.stretches += stretches
         for trial in sorted(trials, key=lambda one: one.number):
             self.trials[trial.number] = trial
+            self._note_result(trial)
             self.curves[trial.number] = [self.figure.cost(value) for value in trial.figures]
             self._look(trial.number, trial.figure)
         found = [self._put(self._found(trial)) for trial in trials if trial.status is Status.RUNNING]

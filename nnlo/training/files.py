@@ -17,6 +17,7 @@ from nnlo.errors import OptionsError
 from nnlo.training.atomic import Unwritten, discard, replacing, sweep
 from nnlo.training.export import FORMATS
 from nnlo.training.plots.curves import draw
+from nnlo.training.plots.style import try_drawing
 from nnlo.training.strict_json import dumps
 from nnlo.training.weight_files import WeightFiles, write_weights
 
@@ -154,13 +155,16 @@ class OutputFiles:
         return self.weights
 
     def write_curves(self, history: Mapping[str, Any]) -> Path | None:
-        """Write the plot of the curves; None if matplotlib is not installed."""
-        with replacing(self.curves) as scratch:
-            drawn = draw(history, scratch)
-        if not drawn:
-            discard(self.curves)
-        self.wrote(*([self.curves] if drawn else []))
-        return self.curves if drawn else None
+        """Write the plot of the curves; None if matplotlib is not installed, or if that fails, which is only logged."""
+
+        def write(path: Path) -> bool:
+            with replacing(path) as scratch:
+                return draw(history, scratch)
+
+        if not try_drawing(self.curves, write):
+            return None
+        self.wrote(self.curves)
+        return self.curves
 
 
 def time_stamp(seconds: float | None = None) -> str:

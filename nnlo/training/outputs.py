@@ -107,7 +107,7 @@ class LineFile(OutputCallback):
     def write(self, text: str) -> None:
         """Add `text`, which ends with a newline."""
         assert self._log is not None
-        self._log.write(text.encode())
+        self._log.write(text.encode(errors="backslashreplace"))
 
     def close(self) -> None:
         if self._log is not None:

@@ -83,7 +83,7 @@ def test_what_is_finished_is_read_back(tmp_path: Path) -> None:
     got = found.tree("master")
     assert torch.equal(got["w"], tree["w"]) and got["n"] == tree["n"] and found.data("empty") == b""
     about = {name: found.about[name] for name in ("format", "epoch", "job")}
-    assert about == {"format": 1, "epoch": 1.5, "job": {"seed": 3}}
+    assert about == {"format": 2, "epoch": 1.5, "job": {"seed": 3}}
     assert listed(store.base) == ["000001"] and listed(path) == ["empty", MANIFEST, "master"]
 
 

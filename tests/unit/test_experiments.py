@@ -24,11 +24,12 @@ from nnlo.experiments.delays import delay_of, drawn
 from nnlo.experiments.document import Document
 from nnlo.experiments.experiment import Experiment
 from nnlo.experiments.experimenter import Experimenter
+from nnlo.experiments.file_names import slug
 from nnlo.experiments.files import ExperimentFiles
 from nnlo.experiments.groups import grouped
 from nnlo.experiments.results import Result, placed, read_result, result_of, rises, spread, typical
 from nnlo.experiments.summary import as_csv, as_text
-from nnlo.experiments.sweep import grid, slug
+from nnlo.experiments.sweep import grid
 
 SMALL = """
 experiment:
@@ -301,9 +302,11 @@ def test_updates_and_bytes_of_a_point_lie_between_the_ends_of_epochs() -> None:
         {"samples": 100, "updates": 10, "bytes_up": 50, "bytes_down": 50},
         {"samples": 300, "updates": 20, "bytes_up": 0, "bytes_down": 100},
     ]
-    assert placed({"samples": 50}, epochs) == {"samples": 50, "updates": 5.0, "bytes": 50.0}
-    assert placed({"samples": 200}, epochs) == {"samples": 200, "updates": 20.0, "bytes": 150.0}
-    assert placed({"samples": 300}, epochs) == {"samples": 300, "updates": 30.0, "bytes": 200.0}
+    assert placed([{"samples": 50}, {"samples": 200}, {"samples": 300}], epochs) == [
+        {"samples": 50, "updates": 5.0, "bytes": 50.0},
+        {"samples": 200, "updates": 20.0, "bytes": 150.0},
+        {"samples": 300, "updates": 30.0, "bytes": 200.0},
+    ]
 
 
 def test_a_result_goes_through_its_file(tmp_path: Path) -> None:

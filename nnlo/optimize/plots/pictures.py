@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from nnlo.optimize.plots import best, blocks, dependence, parallel
 from nnlo.optimize.plots.view import View
-from nnlo.training.atomic import discard, replacing
+from nnlo.training.atomic import replacing
 from nnlo.training.plots.curves import head_lines
-from nnlo.training.plots.style import installed, sheet
+from nnlo.training.plots.style import sheet, try_drawing
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -33,19 +34,17 @@ PICTURES = {
 def draw(folder: Path, view: View) -> list[Path]:
     """Write all plots that have data to show, and return their paths; without matplotlib, there are none.
 
-    Earlier versions of plots that are not drawn are deleted. Raises DataError if a file cannot be written.
+    A plot that fails is left out, with a warning. Earlier versions of plots that are not drawn are deleted.
     """
-    shown = {"blocks.png": view.stretches}
-    drawn = [name for name in PICTURES if installed() and view.tried and shown.get(name, view.tried)]
-    for name, picture in PICTURES.items():
-        if name in drawn:
-            write(folder / name, picture, view)
-        else:
-            discard(folder / name)
-    return [folder / name for name in drawn]
+    return [folder / name for name in PICTURES if try_drawing(folder / name, partial(write, name, view))]
 
 
-def write(path: Path, picture: Picture, view: View) -> None:
+def write(name: str, view: View, path: Path) -> bool:
+    """Write the plot of that name to `path`; returns False if it has nothing to show."""
+    if not view.tried or (name == "blocks.png" and not view.stretches):
+        return False
+    picture = PICTURES[name]
     with replacing(path) as scratch, sheet(scratch, picture.inches(view)) as figure:
         picture.draw(figure, view)
         head_lines(figure, f"{view.name}: {picture.title(view)}", view.summary())
+    return True

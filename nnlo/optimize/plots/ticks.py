@@ -101,7 +101,6 @@ def aligned(ticks: Ticks) -> Ticks:
 
 
 def shortened(text: str, longest: int) -> str:
-    """The text without its middle if it is too long; `$` is escaped, since it would begin a formula."""
+    """The text without its middle if it is too long."""
     half = (longest - 1) // 2
-    cut = text if len(text) <= longest else f"{text[:half]}…{text[-half:]}"
-    return cut.replace("$", r"\$")
+    return text if len(text) <= longest else f"{text[:half]}…{text[-half:]}"

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import json
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import ClassVar
 
 from nnlo.optimize.space import Space
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.registry import Registry
+
+
+def point_key(point: Parameters) -> str:
+    """A string that identifies a point; it tells True from 1, unlike ==."""
+    return json.dumps(dict(point), sort_keys=True)
 
 
 @dataclass(frozen=True)
@@ -20,6 +27,11 @@ class Asked:
     number: int
     parameters: Parameters
     after: int
+
+    @cached_property
+    def key(self) -> str:
+        """The `point_key` of its parameters, which every later choice of a point compares with."""
+        return point_key(self.parameters)
 
 
 @dataclass(frozen=True)

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import itertools
-import json
 import math
 from collections.abc import Iterable, Sequence
 from enum import IntEnum
 
 import numpy as np
 
-from nnlo.optimize.searchers.base import Asked, Told
+from nnlo.optimize.searchers.base import Asked, Told, point_key
 from nnlo.optimize.space import Space
 from nnlo.optimize.trial import Parameters
 
@@ -44,12 +43,7 @@ def unlike(
     If all points of the space have been tried, points may repeat.
     """
     points = itertools.chain(proposals, iter(lambda: space.sample(rng), None))
-    taken = {key(space, one.parameters) for one in known}
+    taken = {one.key for one in known}
     if space.size is not None and len(taken) >= space.size:
         taken.clear()
-    return next(point for point in points if key(space, point) not in taken)
-
-
-def key(space: Space, point: Parameters) -> str:
-    """A string that identifies a point; it tells True from 1, unlike ==."""
-    return json.dumps([point[name] for name in space.names])
+    return next(point for point in points if point_key(point) not in taken)

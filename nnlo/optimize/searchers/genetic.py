@@ -6,7 +6,9 @@ Evolution Programs, 1996) in the coordinates of the unit cube.
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Mapping, Sequence
+from itertools import islice
 from typing import ClassVar
 
 import numpy as np
@@ -57,9 +59,9 @@ class Genetic(Searcher):
     def members(self, ended: Sequence[Told]) -> list[tuple[float, Told]]:
         """(cost, trial) of the population: the best trials so far, then those that ended last; none that failed."""
         known = succeeded(ended)
-        elite = sorted(known, key=cost_of)[: max(1, self.population // 5)]
-        recent = [one for one in reversed(known) if one not in elite]
-        return [*elite, *recent[: self.population - len(elite)]]
+        elite = heapq.nsmallest(max(1, self.population // 5), known, key=cost_of)
+        recent = (one for one in reversed(known) if one not in elite)
+        return [*elite, *islice(recent, self.population - len(elite))]
 
     def child(self, rng: np.random.Generator, members: Sequence[tuple[float, Told]], done: float) -> Unit:
         """A child of two members; `done` is the fraction of all generations that are complete."""

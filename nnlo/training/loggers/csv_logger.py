@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import csv
-import math
 from typing import Any
 
 from nnlo.training.callbacks import Logs
+from nnlo.training.csv_rows import csv_row
 from nnlo.training.outputs import LineFile
 from nnlo.training.record import figures_of
 
@@ -30,11 +29,11 @@ class CSVLogger(LineFile):
         self._columns: tuple[str, ...] = ()
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
-        writer, row = csv.writer(self, lineterminator="\n"), flat(logs)
+        row = flat(logs)
         if not self._columns:
             self._columns = tuple(row)
-            writer.writerow(self._columns)
-        writer.writerow([cell(row.get(name)) for name in self._columns])
+            self.write(csv_row(self._columns))
+        self.write(csv_row(row.get(name) for name in self._columns))
 
 
 def flat(entry: Logs) -> dict[str, Any]:
@@ -49,8 +48,3 @@ def flat(entry: Logs) -> dict[str, Any]:
         **trained,
         **validated,
     }
-
-
-def cell(value: Any) -> Any:
-    """The content of a cell: empty for NaN, as the csv module already does for None."""
-    return "" if isinstance(value, float) and math.isnan(value) else value

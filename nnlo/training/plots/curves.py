@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from nnlo.training.plots.marks import label_places
 from nnlo.training.plots.panels import draw_figure, draw_metrics, draw_speed, draw_staleness, draw_usages
 from nnlo.training.plots.series import History, axis_of, pair, usages
-from nnlo.training.plots.style import installed, sheet
+from nnlo.training.plots.style import installed, measure_width, sheet
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -48,12 +48,11 @@ def draw(history: History, path: Path, along: str = "epochs", metric: str | None
 def head_lines(figure: Figure, name: str, details: str) -> None:
     """Write two lines at the top left: the name of the run, and its details. They widen a figure that is too narrow."""
     height = figure.get_figheight()
-    plain: dict[str, Any] = {"va": "center", "parse_math": False}
     lines = [
-        figure.text(0.012, 1 - 0.22 / height, name, fontsize=12, fontweight="bold", color="0.1", **plain),
-        figure.text(0.012, 1 - 0.45 / height, details, fontsize=8.5, color="0.35", **plain),
+        figure.text(0.012, 1 - 0.22 / height, name, fontsize=12, fontweight="bold", color="0.1", va="center"),
+        figure.text(0.012, 1 - 0.45 / height, details, fontsize=8.5, color="0.35", va="center"),
     ]
-    widest = max(line.get_window_extent().width for line in lines) / figure.dpi
+    widest = max(measure_width(line, figure) for line in lines)
     figure.set_figwidth(max(figure.get_figwidth(), widest / 0.976))
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from nnlo.training.plots.curves import head_lines
 from nnlo.training.plots.marks import choose_scale, label_places, note, plot
 from nnlo.training.plots.series import Curve, History, axis_of, metric_names, pair, title_of
-from nnlo.training.plots.style import COLORS, sheet
+from nnlo.training.plots.style import COLORS, legend_label, sheet
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -96,5 +96,5 @@ def heading(histories: Sequence[History]) -> str:
 
 
 def wrapped(label: str, longest: int = LONGEST) -> str:
-    """The whole label, in lines of at most `longest` characters; matplotlib takes no part of it for a formula."""
-    return textwrap.fill(label.replace("$", r"\$"), longest, break_on_hyphens=False)
+    """The whole label, in lines of at most `longest` characters, for a legend."""
+    return legend_label(textwrap.fill(label, longest, break_on_hyphens=False))

@@ -34,7 +34,7 @@ from nnlo.training.plots.series import (
     usages,
     worker_rates,
 )
-from nnlo.training.plots.style import COLORS
+from nnlo.training.plots.style import COLORS, legend_label
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -89,7 +89,7 @@ def draw_metric(panel: Axes, three: tuple[Curve, Curve, Curve], color: str) -> N
     """Draw one of several metrics: training, validation and training set share one color and one legend entry."""
     trained, validated, whole = three
     values = " / ".join(last(one) for one in three if one.known)
-    plot(panel, trained, color, label=f"{trained.name}  {values}")
+    plot(panel, trained, color, label=legend_label(f"{trained.name}  {values}"))
     plot(panel, validated, color, "--", label=None if trained.known else f"{validated.name}  {values}")
     if trained.known and validated.known:
         panel.lines[-1].set_label("_" + validated.name)

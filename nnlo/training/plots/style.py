@@ -1,15 +1,20 @@
-"""The style of all plots, and the figure that they are drawn on."""
+"""The style of all plots, the figure that they are drawn on, and what happens if one fails."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import re
+import warnings
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from nnlo.errors import OptionsError
+from nnlo.errors import OptionsError, describe
+from nnlo.logs import LOG
+from nnlo.training.atomic import Unwritten, discard
 
 if TYPE_CHECKING:
+    from matplotlib.artist import Artist
     from matplotlib.figure import Figure
 
 STYLE = {
@@ -31,6 +36,7 @@ STYLE = {
     "lines.linewidth": 1.6,
     "lines.markersize": 4,
     "svg.fonttype": "none",
+    "text.parse_math": False,  # $ in a name begins no formula
 }
 COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9")
 """Distinguishable with color blindness and in print (Okabe and Ito)."""
@@ -39,6 +45,8 @@ HEAD_INCHES = 0.58
 """The height of the two lines above the panels."""
 
 ENDINGS = ("png", "pdf", "svg")
+
+_UNPRINTABLE = re.compile(r"[\x00-\x09\x0b-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
 def installed() -> bool:
@@ -55,24 +63,81 @@ def check_picture(path: Path) -> None:
     if path.suffix.removeprefix(".") not in ENDINGS:
         raise OptionsError(f"--output {path}: a picture's name ends in .{', .'.join(ENDINGS[:-1])} or .{ENDINGS[-1]}")
     if not installed():
-        raise OptionsError("a picture needs matplotlib: pip install 'nnlo[plot]'")
+        raise OptionsError("a picture needs matplotlib: pip install matplotlib")
+
+
+def try_drawing(path: Path, draw: Callable[[Path], object]) -> bool:
+    """Draw a picture that a training, search or experiment can do without: if that fails, only a warning is logged.
+
+    Args:
+        path: The file. An earlier one is deleted if none is drawn, since it would be mistaken for this one.
+        draw: Writes the file that it is given, or returns False if there is nothing to show.
+
+    Returns:
+        Whether the picture was written; False without matplotlib.
+    """
+    try:
+        if installed() and draw(path) is not False:
+            return True
+    except Exception as error:
+        reason = error.reason if isinstance(error, Unwritten) else describe(error)
+        LOG.warning("%s: the picture is left out (%s)", path, reason)
+    discard(path)
+    return False
+
+
+def legend_label(text: str) -> str:
+    """A user's text as a label: matplotlib would leave one that begins with _ out of the legend."""
+    return f"\N{ZERO WIDTH SPACE}{text}" if text.startswith("_") else text
+
+
+def measure_width(artist: Artist, figure: Figure) -> float:
+    """The width of a text or a legend on a `sheet`, in inches."""
+    _escape_unprintable(artist)
+    return float(artist.get_window_extent().width) / figure.dpi
 
 
 @contextmanager
 def sheet(path: Path, inches: tuple[float, float]) -> Iterator[Figure]:
     """Yield an empty figure with room for two lines above its panels, and write it to `path` at the end.
 
-    matplotlib's global settings are unchanged afterwards.
+    All text on it is drawn as it is, never as a formula. matplotlib's global settings are unchanged afterwards.
     """
     import matplotlib.style
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
     from matplotlib.layout_engine import ConstrainedLayoutEngine
 
-    with matplotlib.style.context(["default", STYLE]):
+    with matplotlib.style.context(["default", STYLE]), warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Glyph .* missing from")  # one for each character, which shows as a box
         below = (0, 0, 1, 1 - HEAD_INCHES / inches[1])
         layout = ConstrainedLayoutEngine(w_pad=0.14, h_pad=0.1, hspace=0.03, wspace=0.02, rect=below)
         figure = Figure(figsize=inches, dpi=150, layout=layout)
         FigureCanvasAgg(figure)
         yield figure
+        _escape_unprintable(figure)
+        _use_plain_log_ticks(figure)
         figure.savefig(path)
+
+
+def _escape_unprintable(artist: Artist) -> None:
+    """Write control characters, and bytes of file names that are not UTF-8, as Python does: no font has them."""
+    from matplotlib.text import Text
+
+    for text in artist.findobj(Text):
+        text.set_text(_UNPRINTABLE.sub(lambda found: ascii(found[0])[1:-1], text.get_text()))
+
+
+def _use_plain_log_ticks(figure: Figure) -> None:
+    """Label logarithmic axes with plain numbers, where matplotlib would use formulas."""
+    from matplotlib.ticker import LogFormatter, LogFormatterMathtext
+
+    class PlainFormatter(LogFormatter):
+        def __call__(self, x: float, pos: int | None = None) -> str:
+            return super().__call__(x, pos) and f"{x:g}"
+
+    for axis in (axis for panel in figure.axes for axis in (panel.xaxis, panel.yaxis)):
+        if isinstance(axis.get_major_formatter(), LogFormatterMathtext):
+            axis.set_major_formatter(PlainFormatter())
+        if isinstance(axis.get_minor_formatter(), LogFormatterMathtext):
+            axis.set_minor_formatter(PlainFormatter())

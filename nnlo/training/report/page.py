@@ -15,7 +15,7 @@ from nnlo.training.report import configuration, content, figures, load, tables
 def write_report(path: Path, history: History) -> None:
     """Write the page to `path`. Raises DataError if it cannot be written."""
     with replacing(path) as scratch:
-        scratch.write_text(page(history), encoding="utf-8")
+        scratch.write_text(page(history), encoding="utf-8", errors="backslashreplace")
 
 
 def page(history: History) -> str:
