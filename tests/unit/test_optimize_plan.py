@@ -293,3 +293,43 @@ def test_a_search_that_lacks_files_ends_with_an_error(tmp_path: Path, capsys: py
     search.close()
     made.files.finish(search)
     OptimizationDriver.tell(search, made.files)
+
+
+def long_search(folder, trials, clock):
+    searcher = SEARCHERS["random"](space_of(SPACE), 0, trials)
+    made = Plan(
+        searcher, pruner_of("none", 1, trials), FigureOfMerit.of("loss"), files=SearchFiles(folder, "s"), shows=True
+    )
+    return made.make(clock)
+
+
+def test_ten_times_the_trials_take_ten_times_the_work(tmp_path, monkeypatch):
+    """Every look at a trial's result, for the table, the best trial or the searcher, asks for its cost."""
+    looks = []
+    cost = FigureOfMerit.cost
+    monkeypatch.setattr(FigureOfMerit, "cost", lambda merit, value: looks.append(value) or cost(merit, value))
+    monkeypatch.setattr("nnlo.optimize.files.SHORT_TABLE", 1)
+    totals = []
+    for trials in (50, 500):
+        now = [0.0]
+        search, reports = long_search(tmp_path, trials, lambda now=now: now[0])
+        looks.clear()
+        for number in range(trials):
+            now[0] += 0.02
+            reports.ended(search.trials[work_on(search, abs(number - 20))], None)
+            reports.changed()
+        totals.append(len(looks))
+        assert search.best.number == 20
+    assert totals[1] < 13 * totals[0]
+
+
+def test_a_long_table_catches_up_without_another_result(tmp_path, monkeypatch):
+    monkeypatch.setattr("nnlo.optimize.files.SHORT_TABLE", 1)
+    now = [0.0]
+    search, reports = long_search(tmp_path, 3, lambda: now[0])
+    for figure in (1.0, 2.0):
+        reports.ended(search.trials[work_on(search, figure)], None)
+    assert (tmp_path / "results.csv").read_text().count("\n") == 2
+    now[0] = 1.0
+    reports.changed()
+    assert (tmp_path / "results.csv").read_text().count("\n") == 3

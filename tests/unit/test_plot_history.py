@@ -89,7 +89,7 @@ def test_without_matplotlib_a_report_alone_is_made(
 ) -> None:
     monkeypatch.setattr("nnlo.training.plots.style.installed", lambda: False)
     assert left("a_history.json") == 2
-    assert "pip install 'nnlo[plot]'" in capsys.readouterr().err
+    assert "pip install matplotlib" in capsys.readouterr().err
     assert left("a_history.json", "--report", "r.html") == 0
     assert "Learning" in Path("r.html").read_text() and not Path("curves.png").exists()
 
