@@ -21,6 +21,9 @@ from nnlo.training.plots.style import COLORS, sheet, try_drawing
 
 Counts = Mapping[int, int]
 
+#: The most runs in one picture: the time for its layout grows faster than the number of its panels.
+PAGE_RUNS = 96
+
 
 def draw_staleness(path: Path, title: str, results: Sequence[Result]) -> bool:
     """Plot the staleness of updates in each run in which some were stale; returns False if there is none."""
@@ -117,15 +120,27 @@ def draw_all(
     """Write all plots of an experiment to `folder` and return their paths; none without matplotlib.
 
     separate: for each metric, also write one plot per horizontal axis. show: the metrics to plot (default all). A plot
-    that fails is left out, with a warning.
+    that fails is left out, with a warning. Runs beyond the first PAGE_RUNS go to `<name>.2.png` and so on.
     """
-    names = dict.fromkeys(name for one in results for name in one.metrics(show))
-    metrics = [name for name in names if any(is_known(point, name) for one in results for point in one.points)]
+    stems = file_stems((name for one in results for name in one.metrics(show)), METRIC_CHARACTERS)
+    paths = []
+    for page, first in enumerate(range(0, len(results), PAGE_RUNS), 1):
+        runs = results[first : first + PAGE_RUNS]
+        for stem, draw in _list_pictures(runs, stems, separate).items():
+            path = folder / (f"{stem}.png" if page == 1 else f"{stem}.{page}.png")
+            if try_drawing(path, partial(draw, title=title, results=runs)):
+                paths.append(path)
+    return paths
+
+
+def _list_pictures(
+    results: Sequence[Result], stems: Mapping[str, str], separate: bool
+) -> dict[str, Callable[..., object]]:
+    """{file name without ending: function that draws it}; stems: those names for the metrics to plot."""
     pictures: dict[str, Callable[..., object]] = {}
-    for metric, stem in file_stems(metrics, METRIC_CHARACTERS).items():
-        pictures[stem] = partial(draw_metric, metric=metric, axes=[*AXES])
-        for axis in AXES if separate else ():
-            pictures[f"{stem}_{AXES[axis]}"] = partial(draw_metric, metric=metric, axes=[axis])
-    pictures |= {"staleness": draw_staleness, "levels": draw_levels}
-    paths = {folder / f"{stem}.png": draw for stem, draw in pictures.items()}
-    return [path for path, draw in paths.items() if try_drawing(path, partial(draw, title=title, results=results))]
+    for metric, stem in stems.items():
+        if any(is_known(point, metric) for one in results for point in one.points):
+            pictures[stem] = partial(draw_metric, metric=metric, axes=[*AXES])
+            for axis in AXES if separate else ():
+                pictures[f"{stem}_{AXES[axis]}"] = partial(draw_metric, metric=metric, axes=[axis])
+    return pictures | {"staleness": draw_staleness, "levels": draw_levels}

@@ -42,9 +42,12 @@ def grouped(
     left = list(dict.fromkeys(option for known in options.values() for option in known))
     groups = by_options(options, chosen)
     while left and largest(groups) > most:
-        chosen.append(min(left, key=fewest(options, chosen)))
-        left.remove(chosen[-1])
-        groups = by_options(options, chosen)
+        option = min(left, key=fewest(options, chosen))
+        left.remove(option)
+        finer = by_options(options, [*chosen, option])
+        if largest(finer) > 1:  # a panel for each run would compare nothing
+            chosen.append(option)
+            groups = finer
     return [
         Group(title, _label_runs(part, chosen)) for title, members in groups.items() for part in parts(members, most)
     ]

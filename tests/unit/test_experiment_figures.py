@@ -12,8 +12,10 @@ import networkx as nx
 import pytest
 
 from nnlo.drivers import PlotResults
+from nnlo.experiments import figures
 from nnlo.experiments.comparison import draw_metric, furthest
 from nnlo.experiments.figures import draw_all, draw_graph, in_common
+from nnlo.experiments.groups import grouped
 from nnlo.experiments.lines import Line, taking_turns
 from nnlo.experiments.results import Result, result_of
 from nnlo.experiments.runs import Run
@@ -114,3 +116,15 @@ def test_runs_in_one_panel_are_named() -> None:
     assert in_common(["sgd lr=1 seed=1", "sgd lr=1 seed=2"]) == "sgd lr=1 (2 runs)"
     assert in_common(["sgd", "adam"]) == "sgd, adam"
     assert len(in_common([f"run{number}" for number in range(99)])) <= 80
+
+
+def test_a_sweep_of_one_option_fills_its_panels():
+    assert [len(group.members) for group in grouped([f"a seed={seed}" for seed in range(18)])] == [6, 6, 6]
+
+
+def test_many_runs_are_spread_over_pictures(tmp_path, monkeypatch):
+    drawn = {}
+    monkeypatch.setattr(figures, "draw_metric", lambda path, results, **_: drawn.update({path.name: list(results)}))
+    runs = [result(f"a seed={seed}", [0.1]) for seed in range(200)]
+    assert [path.name for path in draw_all(tmp_path, "some", runs, False)] == list(drawn)
+    assert drawn == {"val_acc.png": runs[:96], "val_acc.2.png": runs[96:192], "val_acc.3.png": runs[192:]}
