@@ -14,8 +14,8 @@ from nnlo.experiments.results import ON_GRAPH, Result, spread, typical
 from nnlo.experiments.sweep import short
 from nnlo.training.atomic import replacing
 from nnlo.training.plots.curves import head_lines
-from nnlo.training.plots.overlay import LOOKS, wrapped
-from nnlo.training.plots.style import measure_width, sheet
+from nnlo.training.plots.overlay import LOOKS
+from nnlo.training.plots.style import measure_width, sheet, wrap_label
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -135,10 +135,10 @@ def add_names(panel: Axes, lines: Sequence[Line], metric: str) -> Legend:
 
     panel.set_axis_off()
     handles = [Line2D([], [], color=one.color, linestyle=one.dashes(shifted=False)) for one in lines]
-    texts = [f"{wrapped(one.label, LONGEST)}   {typical(one.result.last, metric):.4g}" for one in lines]
+    texts = [f"{wrap_label(one.label, LONGEST)}   {typical(one.result.last, metric):.4g}" for one in lines]
     return panel.legend(handles, texts, loc="upper left", bbox_to_anchor=(-0.08, 1.0), handlelength=1.8)
 
 
 def height_of(lines: Sequence[Line]) -> float:
     """The height of a row with these names next to it, in inches."""
-    return max(HEIGHT, 0.6 + sum(0.2 + 0.14 * wrapped(one.label, LONGEST).count("\n") for one in lines))
+    return max(HEIGHT, 0.6 + sum(0.2 + 0.14 * wrap_label(one.label, LONGEST).count("\n") for one in lines))

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from nnlo.optimize.plots.looks import INK, add_legend, draw_dots, draw_ring
 from nnlo.optimize.plots.view import View
 from nnlo.training.plots.marks import note
+from nnlo.training.plots.style import wrap_label
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -36,7 +37,7 @@ def draw(figure: Figure, view: View) -> None:
     longest = view.seconds / unit or 1.0
     panel.set_xlim(-0.01 * longest, 1.03 * longest)
     panel.set_xlabel(name)
-    panel.set_ylabel(view.merit.name)
+    panel.set_ylabel(wrap_label(view.merit.name))
     add_legend(figure)
 
 

@@ -10,6 +10,7 @@ from nnlo.optimize.plots.looks import INK, add_legend, draw_dots, draw_ring
 from nnlo.optimize.plots.model import Dependence, dependences
 from nnlo.optimize.plots.ticks import place_of, shortened, ticks_of
 from nnlo.optimize.plots.view import View
+from nnlo.training.plots.style import wrap_label
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -55,7 +56,7 @@ def draw(figure: Figure, view: View) -> None:
     for panel in panels[len(view.dimensions) :]:
         panel.set_visible(False)
     for panel in panels[:: shape(view)[1]]:
-        panel.set_ylabel(view.merit.name)
+        panel.set_ylabel(wrap_label(view.merit.name))
     if not view.scored:
         panels[0].set_yticks([])
     add_legend(figure)

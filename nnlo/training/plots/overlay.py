@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import textwrap
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -11,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from nnlo.training.plots.curves import head_lines
 from nnlo.training.plots.marks import choose_scale, label_places, note, plot
 from nnlo.training.plots.series import Curve, History, axis_of, metric_names, pair, title_of
-from nnlo.training.plots.style import COLORS, legend_label, sheet
+from nnlo.training.plots.style import COLORS, LABEL_CHARACTERS, sheet, wrap_label
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -19,9 +18,6 @@ if TYPE_CHECKING:
 
 LOOKS: tuple[tuple[Any, str], ...] = tuple(itertools.product(("-", "--", ":"), COLORS))
 """The line styles of the runs: when the colors are used up, they repeat with another dash pattern."""
-
-LONGEST = 44
-"""The most characters in a line of a label."""
 
 Pairs = list[tuple[Curve, Curve]]
 
@@ -36,7 +32,7 @@ def draw_overlay(runs: Mapping[str, History], path: Path, along: str = "epochs",
     axis = axis_of(histories, along)
     rows = {name: [pair(one, name, axis) for one in histories] for name in figures_to_compare(histories, metric)}
     columns = 2 if any(validated.known for row in rows.values() for _, validated in row) else 1
-    lines = -(-sum(1 + wrapped(label).count("\n") for label in runs) // columns)
+    lines = -(-sum(1 + wrap_label(label).count("\n") for label in runs) // columns)
     with sheet(path, (4.6 * columns, 0.8 + 2.7 * len(rows) + 0.2 * lines)) as figure:
         panels = figure.subplots(len(rows), columns, sharex=True, sharey="row", squeeze=False)
         for line, (name, row) in zip(panels, rows.items(), strict=True):
@@ -64,7 +60,7 @@ def draw_row(panels: Sequence[Axes], name: str, row: Pairs) -> None:
             plot(panel, curve, color, style)
         if not any(curve.known for curve in curves):
             note(panel, "no finite value")
-        panel.set_title(f"{title_of(name)}, {part}")
+        panel.set_title(wrap_label(f"{title_of(name)}, {part}"))
     choose_scale(panels[0], [curve for both in row for curve in both])
 
 
@@ -76,7 +72,7 @@ def add_legend(figure: Figure, labels: Sequence[str], row: Pairs, columns: int) 
         Line2D([], [], color=color, linestyle=style)
         for style, color in itertools.islice(itertools.cycle(LOOKS), len(labels))
     ]
-    texts = [f"{wrapped(label)}   {last(both)}" for label, both in zip(labels, row, strict=True)]
+    texts = [f"{wrap_label(label)}   {last(both)}" for label, both in zip(labels, row, strict=True)]
     figure.legend(handles, texts, loc="outside lower left", ncols=columns)
 
 
@@ -92,9 +88,4 @@ def heading(histories: Sequence[History]) -> str:
     """The names of the models that are compared, each once; their number if these are too long for a title."""
     names = dict.fromkeys(str(history.get("model", "?")) for history in histories)
     text = ", ".join(names)
-    return text if len(text) <= 2 * LONGEST else f"{len(names)} models"
-
-
-def wrapped(label: str, longest: int = LONGEST) -> str:
-    """The whole label, in lines of at most `longest` characters, for a legend."""
-    return legend_label(textwrap.fill(label, longest, break_on_hyphens=False))
+    return text if len(text) <= 2 * LABEL_CHARACTERS else f"{len(names)} models"

@@ -34,7 +34,7 @@ from nnlo.training.plots.series import (
     usages,
     worker_rates,
 )
-from nnlo.training.plots.style import COLORS, legend_label
+from nnlo.training.plots.style import COLORS, wrap_label
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -56,7 +56,7 @@ def draw_figure(panel: Axes, history: History, name: str, axis: Axis) -> None:
     if not any(one.known for one in (trained, validated, whole)):
         note(panel, "no finite value")
     choose_scale(panel, (trained, validated, whole))
-    head(panel, title_of(name))
+    head(panel, wrap_label(title_of(name)))
 
 
 def draw_metrics(panel: Axes, history: History, axis: Axis, only: str | None = None) -> None:
@@ -82,15 +82,15 @@ def draw_metrics(panel: Axes, history: History, axis: Axis, only: str | None = N
     if right:
         right.grid(False)
         right.spines["right"].set_visible(True)
-        right.set_ylabel(", ".join(large))
+        right.set_ylabel(wrap_label(", ".join(large)))
 
 
 def draw_metric(panel: Axes, three: tuple[Curve, Curve, Curve], color: str) -> None:
     """Draw one of several metrics: training, validation and training set share one color and one legend entry."""
     trained, validated, whole = three
     values = " / ".join(last(one) for one in three if one.known)
-    plot(panel, trained, color, label=legend_label(f"{trained.name}  {values}"))
-    plot(panel, validated, color, "--", label=None if trained.known else f"{validated.name}  {values}")
+    plot(panel, trained, color, label=f"{wrap_label(trained.name)}  {values}")
+    plot(panel, validated, color, "--", label=None if trained.known else f"{wrap_label(validated.name)}  {values}")
     if trained.known and validated.known:
         panel.lines[-1].set_label("_" + validated.name)
     plot(panel, whole, color, ":", label="_" + whole.name)

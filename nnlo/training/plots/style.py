@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import textwrap
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -43,6 +44,9 @@ COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9")
 
 HEAD_INCHES = 0.58
 """The height of the two lines above the panels."""
+
+LABEL_CHARACTERS = 44
+"""The most characters in a line of a label."""
 
 ENDINGS = ("png", "pdf", "svg")
 
@@ -86,9 +90,10 @@ def try_drawing(path: Path, draw: Callable[[Path], object]) -> bool:
     return False
 
 
-def legend_label(text: str) -> str:
-    """A user's text as a label: matplotlib would leave one that begins with _ out of the legend."""
-    return f"\N{ZERO WIDTH SPACE}{text}" if text.startswith("_") else text
+def wrap_label(text: str, longest: int = LABEL_CHARACTERS) -> str:
+    """A user's text for a title or a legend, whole, in lines of at most `longest` characters."""
+    lines = textwrap.fill(text, longest, break_on_hyphens=False)
+    return f"\N{ZERO WIDTH SPACE}{lines}" if lines.startswith("_") else lines  # which a legend would leave out
 
 
 def measure_width(artist: Artist, figure: Figure) -> float:
