@@ -249,12 +249,12 @@ def test_results_take_the_room_of_those_that_they_replace(tmp_path: Path, monkey
 
 
 def test_one_file_that_cannot_be_written_costs_no_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def full(history: object, path: Path) -> bool:
+    def full(history: object) -> str:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("nnlo.training.files.draw", full)
-    with pytest.raises(DataError, match=r"m_curves\.png|No space left"):
+    monkeypatch.setattr("nnlo.training.report.page.page", full)
+    with pytest.raises(DataError, match=r"m_report\.html.*No space left"):
         manager(None, tmp_path, trial_name="m", report=True, timeline=True, export=["torch-export"]).train()
     names = {path.name.removeprefix("Built_m_") for path in tmp_path.iterdir()}
-    assert names >= {"history.json", "weights.pt", "report.html", "timeline.json", "model.pt2"}
-    assert "curves.png" not in names
+    assert names >= {"history.json", "weights.pt", "curves.png", "timeline.json", "model.pt2"}
+    assert "report.html" not in names
