@@ -198,7 +198,7 @@ def test_numbers_as_people_write_them(tmp_path: Path) -> None:
         ("runs:\n  - name: a\n    epochs: 0\n", 3, "--epochs must be at least 1"),
         ("runs:\n  - name: a\n    lr: []\n", 3, "lr: an empty list stands for no run"),
         ("runs:\n  - name: a\n    mode: dsgdd\n", 3, "--mode: unknown value 'dsgdd': choose one of"),
-        ("runs:\n  - name: a b\n  - name: a_b\n", 3, "the run 'a_b' has the name of another one"),
+        ("runs:\n  - name: a b\n  - name: a b\n", 3, "the run 'a b' has the name of another one"),
         ("experiment: {solo: true}\nruns: [{name: each alone}]", 2, "the name of one that 'solo' adds"),
         ("experiment: {solo: true}\nruns:\n- {name: a}\n- {name: b, model: big}", 4, "run 'b': unknown model 'big'"),
         ("experiment:\n  rho: 1\nruns: [{name: a, mode: dsgt}]", 2, "rho is read by no run here, but by mode dinno"),

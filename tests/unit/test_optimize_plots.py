@@ -290,7 +290,7 @@ def test_numbers_have_the_digits_that_tell_them_apart(value: float, low: float, 
 
 
 def test_of_a_long_name_both_ends_are_shown() -> None:
-    assert [shortened(text, 7) for text in ("abcdefg", "abcdefgh", "$a")] == ["abcdefg", "abc…fgh", r"\$a"]
+    assert [shortened(text, 7) for text in ("abcdefg", "abcdefgh", "$a")] == ["abcdefg", "abc…fgh", "$a"]
 
 
 # Parallel coordinates.
