@@ -22,8 +22,8 @@ from paired import interleaved
 from workloads import BATCH, WORKLOADS
 
 from nnlo import H5Data
-from nnlo.comm.aside import Aside
-from nnlo.data.feed import SampleFeed
+from nnlo.comm.aside import BackgroundExecutor
+from nnlo.data.feed import IndexedLoader
 from nnlo.data.index import Index
 from nnlo.data.lists import read_list
 from nnlo.data.shuffle import Shuffle
@@ -31,7 +31,7 @@ from nnlo.data.shuffle import Shuffle
 BATCHES, AHEAD = 60, 4
 NOBODY = "nobody"
 
-Way = Callable[[SampleFeed], None]
+Way = Callable[[IndexedLoader], None]
 
 
 def work() -> None:
@@ -41,18 +41,18 @@ def work() -> None:
         torch.mm(matrix, matrix)
 
 
-def nobody(feed: SampleFeed) -> None:
+def nobody(feed: IndexedLoader) -> None:
     for _ in range(BATCHES):
         work()
 
 
-def itself(feed: SampleFeed) -> None:
+def itself(feed: IndexedLoader) -> None:
     for k in range(BATCHES):
         feed.read(0, k)
         work()
 
 
-def thread(feed: SampleFeed, aside: Aside) -> None:
+def thread(feed: IndexedLoader, aside: BackgroundExecutor) -> None:
     begun = [aside.submit(partial(feed.read, 0, k), "reading") for k in range(AHEAD)]
     for k in range(BATCHES):
         begun.pop(0).result()
@@ -60,7 +60,7 @@ def thread(feed: SampleFeed, aside: Aside) -> None:
         work()
 
 
-def microseconds(way: Way, feed: SampleFeed) -> dict[str, float]:
+def microseconds(way: Way, feed: IndexedLoader) -> dict[str, float]:
     """The processor time and the elapsed time per batch."""
     began, used = time.perf_counter(), time.process_time()
     way(feed)
@@ -79,7 +79,10 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         files, data = read_list(WORKLOADS["mnist"].write(Path(folder)), "--train-data"), H5Data(BATCH)
         index = Index.of(files, [data.count_file(file) for file in files])
-        feed, aside = SampleFeed(data, index, Shuffle(index.samples, BATCH, index.samples, 0), torch.float32), Aside()
+        feed, aside = (
+            IndexedLoader(data, index, Shuffle(index.samples, BATCH, index.samples, 0), torch.float32),
+            BackgroundExecutor(),
+        )
         feed.read(0, 0)
         ways: dict[str, Way] = {NOBODY: nobody, "the rank itself": itself, "a thread": partial(thread, aside=aside)}
         found = interleaved({name: partial(microseconds, way, feed) for name, way in ways.items()}, arguments.rounds)

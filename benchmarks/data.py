@@ -31,7 +31,7 @@ from turns import SPEED, Command, Speeds, compared
 from workloads import BATCH, FILES, RATE, WORKLOADS
 
 import nnlo
-from nnlo.data.feed import SampleFeed
+from nnlo.data.feed import IndexedLoader
 from nnlo.data.index import Index
 from nnlo.data.lists import read_list
 from nnlo.data.shuffle import Shuffle, StratifiedShuffle
@@ -149,7 +149,7 @@ def reading_costs(listed: Path, epochs: int = 3) -> dict[str, float]:
     consecutive = Shuffle(index.samples, BATCH, buffer, seed=0)
     edges = stretch_edges(index, {file: data.chunk_rows(file) for file in files}, consecutive, MIXING_LEVELS[0])
     orders = {"consecutive": consecutive, "stratified": StratifiedShuffle(edges, BATCH, buffer, seed=0, redraws=True)}
-    feeds = {name: SampleFeed(data, index, order, torch.float32) for name, order in orders.items()}
+    feeds = {name: IndexedLoader(data, index, order, torch.float32) for name, order in orders.items()}
     costs: dict[str, list[float]] = {name: [] for name in feeds}
     for epoch in range(epochs):
         for name, feed in feeds.items():

@@ -28,7 +28,7 @@ from nnlo.comm.base import Transport
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.drivers.ExperimentDriver import experiment
-from nnlo.optimize.block import Talk, Trainer, Weights
+from nnlo.optimize.block import CoordinatorLink, Trainer, Weights
 from nnlo.optimize.figure import FigureOfMerit
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.plan import Plan, searched
@@ -72,7 +72,9 @@ def run_epochs(epochs: int) -> None:
 class TinyTrainer(Trainer):
     """Trains each trial for one epoch."""
 
-    async def train(self, group: Transport, work: Work, talk: Talk | None) -> tuple[Outcome | None, Weights | None]:
+    async def train(
+        self, group: Transport, work: Work, talk: CoordinatorLink | None
+    ) -> tuple[Outcome | None, Weights | None]:
         if talk is None:
             return None, None
         await talk.epoch(1, await group.compute(partial(train, 1, work.parameters["lr"]), 1))

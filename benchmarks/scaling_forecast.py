@@ -13,7 +13,7 @@ from torch import Tensor
 
 from nnlo import Callback, MPIManager
 from nnlo.comm.costs import Costs, Host
-from nnlo.comm.tables import Rows
+from nnlo.comm.tables import BatchedHeaderLayout
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.flat import HEADER_BYTES, Arena, Layout
 from nnlo.topology import Topology
@@ -95,7 +95,7 @@ class Handling:
 
     def __init__(self, prices: Prices, topology: Topology, parameters: int) -> None:
         self.prices, self.topology = prices, topology
-        self.rows = Rows(topology.behind, SUMS)
+        self.rows = BatchedHeaderLayout(topology.behind, SUMS)
         self.plain = Arena.nbytes(Layout.of(Vector(parameters)), SUMS)
 
     def __call__(self, peer: int, message: Tensor) -> float:

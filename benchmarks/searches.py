@@ -21,14 +21,14 @@ from nnlo.comm.base import Transport
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.optimize.arguments import POPULATION
-from nnlo.optimize.block import Talk, Trainer, Weights
+from nnlo.optimize.block import CoordinatorLink, Trainer, Weights
 from nnlo.optimize.coordinator import Watcher
 from nnlo.optimize.figure import FigureOfMerit
 from nnlo.optimize.plan import searched
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.search import Limits, Search
 from nnlo.optimize.searchers import SEARCHERS, Asked, Searcher, Told
-from nnlo.optimize.trial import Parameters, Status, Stretch
+from nnlo.optimize.trial import BusyInterval, Parameters, Status
 from nnlo.optimize.work import Outcome, Work
 from nnlo.topology import Blocks
 from nnlo.training.signals import Signals
@@ -70,7 +70,9 @@ class Evaluation(Trainer):
     def __init__(self, function: Function) -> None:
         self._function = function
 
-    async def train(self, group: Transport, work: Work, talk: Talk | None) -> tuple[Outcome | None, Weights | None]:
+    async def train(
+        self, group: Transport, work: Work, talk: CoordinatorLink | None
+    ) -> tuple[Outcome | None, Weights | None]:
         if talk is None:
             return None, None
         value = await group.compute(partial(self._function, work.parameters.values()), 1)
@@ -115,7 +117,7 @@ def on_blocks(name: str, blocks: int, function: Function, seed: int, budget: int
     return Found([one for one in values if one is not None], ended, searcher.asks, idle(search.stretches, blocks))
 
 
-def idle(stretches: Sequence[Stretch], blocks: int) -> float:
+def idle(stretches: Sequence[BusyInterval], blocks: int) -> float:
     """The share of their time for which blocks were idle until the last trial began."""
     until = max(one.began for one in stretches)
     worked = sum(min(one.ended, until) - one.began for one in stretches)

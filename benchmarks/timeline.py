@@ -22,7 +22,7 @@ from throughput import SGD, nnlo
 from workloads import WORKLOADS
 
 from nnlo import Algo, Callback, H5Data, ModelPytorch, MPIManager
-from nnlo.comm.trace import Recording, Trace
+from nnlo.comm.trace import RecordingTrace, Trace
 
 CALLS = 200_000
 FLAGS = {"neither": "", "--timeline": "--timeline", "--monitor 1": "--monitor 1"}
@@ -69,7 +69,7 @@ def main() -> None:
     parser.add_argument("--epochs", type=int, default=1)
     parser.add_argument("--out", type=Path, help="folder for JSON files of all figures")
     arguments = parser.parse_args()
-    on, off = span_seconds(Recording(time.perf_counter)), span_seconds(Trace())
+    on, off = span_seconds(RecordingTrace(time.perf_counter)), span_seconds(Trace())
     print(f"a span: {1e9 * on:.0f} ns with --timeline, {1e9 * off:.0f} ns without", flush=True)
     with tempfile.TemporaryDirectory() as folder:
         mnist = WORKLOADS["mnist"]

@@ -12,9 +12,9 @@ import nnlo
 from nnlo import MPIManager
 from nnlo.algos import MODES
 from nnlo.cli import Command, run
-from nnlo.comm.agree import from_first, together
+from nnlo.comm.agree import broadcast_result, run_on_all_sync
 from nnlo.drivers import TrainingDriver
-from nnlo.drivers.TrainingDriver import Task, manager_of
+from nnlo.drivers.TrainingDriver import ResolvedConfig, manager_of
 from nnlo.errors import OptionsError
 from nnlo.experiments import dinno_files
 from nnlo.experiments.course import run_all, trained
@@ -88,7 +88,7 @@ class TrainingOptions(Trains):
 
     def bare(self, options: Mapping[str, Any]) -> dict[str, Any]:
         left = {name: value for name, value in options.items() if name != "mode" and not readers(name)}
-        task = Task.of(self._line, options)
+        task = ResolvedConfig.of(self._line, options)
         if MODES[task.training.mode].votes:
             task = task.changed(self._line, left)
         optimizer = build(OptimizerArguments, *task.layers)
@@ -123,10 +123,13 @@ def experiment(argv: Sequence[str] | None = None) -> None:
     if arguments.virtual:
         check_single()
     set_up("warning", None, launched_rank())
-    every: Callable[[Any], Any] = alone if arguments.virtual else partial(together, undo=lambda _: None)
+    every: Callable[[Any], Any] = alone if arguments.virtual else partial(run_on_all_sync, undo=lambda _: None)
     experimenter = every(lambda: experimenter_of(arguments))
     run_all(
-        experimenter, alone if arguments.virtual else from_first, partial(train_one, arguments), arguments.processes
+        experimenter,
+        alone if arguments.virtual else broadcast_result,
+        partial(train_one, arguments),
+        arguments.processes,
     )
 
 

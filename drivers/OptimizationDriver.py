@@ -16,10 +16,10 @@ from nnlo import MPIManager
 from nnlo.algos import MODES, SHARED
 from nnlo.cli import Command, run
 from nnlo.comm import world_comm
-from nnlo.comm.agree import from_first, together
+from nnlo.comm.agree import broadcast_result, run_on_all_sync
 from nnlo.data.fold import Fold
 from nnlo.data.lists import summary_of
-from nnlo.drivers.TrainingDriver import Task, manager_of
+from nnlo.drivers.TrainingDriver import ResolvedConfig, manager_of
 from nnlo.errors import OptionsError
 from nnlo.experiments.choices import fitted
 from nnlo.launcher import launched_rank
@@ -92,7 +92,7 @@ def command() -> Command:
     return Command(PROG, DESCRIPTION, sections, version=nnlo.__version__, notes=NOTES, hidden=FOR_ONE_TRAINING)
 
 
-class Wanted:
+class SearchConfig:
     """The search that the options describe, on one rank. Raises OptionsError if it cannot work."""
 
     def __init__(self, line: Command, given: Values) -> None:
@@ -105,7 +105,7 @@ class Wanted:
                 instead = "give --opt-restore to go on with a search" if name == "restore" else "drop it"
                 raise OptionsError(f"{flag_of(name)} is for one training: {instead}")
         set_up(self.output.level, self.output.log_file, launched_rank())
-        self.task = Task.of(line, self.given)
+        self.task = ResolvedConfig.of(line, self.given)
         self.source = self.task.source
         if "model_params" in self.source.defaults:
             self.given = {"model_params": self.source.defaults["model_params"], **self.given}
@@ -286,7 +286,7 @@ def tell(search: Search, files: SearchFiles) -> None:
         raise unwritten
 
 
-def dry_run(wanted: Wanted, space: Space, trials: int) -> None:
+def dry_run(wanted: SearchConfig, space: Space, trials: int) -> None:
     """Print the search space, and a description of a typical trial, without training."""
     over, ranks = ", ".join(space.names), world_comm()
     if ranks.rank == 0:
@@ -297,10 +297,12 @@ def dry_run(wanted: Wanted, space: Space, trials: int) -> None:
 
 def search(argv: Sequence[str] | None = None) -> None:
     line = command()
-    given = together(lambda: line.parse(argv), undo=lambda _: None)
-    wanted = together(lambda: Wanted(line, given), undo=lambda _: None)
-    space = space_of_record(from_first(lambda: wanted.space().recorded()))  # scikit-optimize takes seconds to import
-    plan = together(lambda: wanted.plan(space), undo=lambda _: None)
+    given = run_on_all_sync(lambda: line.parse(argv), undo=lambda _: None)
+    wanted = run_on_all_sync(lambda: SearchConfig(line, given), undo=lambda _: None)
+    space = space_of_record(
+        broadcast_result(lambda: wanted.space().recorded())
+    )  # scikit-optimize takes seconds to import
+    plan = run_on_all_sync(lambda: wanted.plan(space), undo=lambda _: None)
     wanted.device = device_on(world_comm(), wanted.blocks, wanted.devices)
     if wanted.output.dry_run:
         dry_run(wanted, space, plan.trials)

@@ -12,7 +12,7 @@ from nnlo import Algo, H5Data, ModelPytorch, MPIManager
 from nnlo.algos import MODES, SHARED
 from nnlo.cli import Command, run
 from nnlo.comm import world_comm
-from nnlo.comm.agree import together
+from nnlo.comm.agree import run_on_all_sync
 from nnlo.data.prepare import prepare, preparers, ready
 from nnlo.errors import OptionsError
 from nnlo.experiments.choices import consistent, fitted
@@ -158,7 +158,7 @@ def make_manager(line: Command, given: Values) -> MPIManager:
 
 
 @dataclass(frozen=True)
-class Task:
+class ResolvedConfig:
     """What to train: the model, its data, and the options in layers, of which earlier ones take precedence.
 
     suits: the default options of the data set.
@@ -171,7 +171,7 @@ class Task:
     layers: Sequence[Values]
 
     @classmethod
-    def of(cls, line: Command, given: Values) -> Task:
+    def of(cls, line: Command, given: Values) -> ResolvedConfig:
         """The task that the given options describe, with defaults in further layers. Raises OptionsError."""
         source = load_model(build(ModelArguments, given).model)
         weights, splits = build(WeightsArguments, given), build(ReadingArguments, given).train_split is not None
@@ -180,7 +180,7 @@ class Task:
         )
         return cls(source, train_list, val_list, suits, layers_of(line, source, suits, given))
 
-    def changed(self, line: Command, given: Values) -> Task:
+    def changed(self, line: Command, given: Values) -> ResolvedConfig:
         """The same model and data with other options. Raises OptionsError."""
         return replace(self, layers=layers_of(line, self.source, self.suits, given))
 
@@ -201,7 +201,7 @@ def manager_of(line: Command, given: Values, comm: Any, **changes: Any) -> MPIMa
     ranks, survival = build(RanksArguments, given), build(SurvivalArguments, given)
     devices = build(DeviceArguments, given)
     checkpoints, replay = build(CheckpointArguments, given), build(ReplayArguments, given)
-    task = Task.of(line, given)
+    task = ResolvedConfig.of(line, given)
     source, layers, training = task.source, task.layers, task.training
     model, data = build(ModelArguments, *layers), build(DataArguments, *layers)
     recorded = (model, weights, data, reading, training, survival, checkpoints, replay, output, watched, callbacks)
@@ -324,8 +324,8 @@ def evaluate(manager: MPIManager, weights: Path) -> None:
 
 def train(argv: Sequence[str] | None = None) -> None:
     line = command()
-    given = together(lambda: line.parse(argv), undo=lambda _: None)
-    manager = together(lambda: make_manager(line, given), undo=MPIManager.close)
+    given = run_on_all_sync(lambda: line.parse(argv), undo=lambda _: None)
+    manager = run_on_all_sync(lambda: make_manager(line, given), undo=MPIManager.close)
     if given.get("check_data"):
         manager.check_data()
     elif given.get("dry_run"):

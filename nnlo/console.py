@@ -13,7 +13,7 @@ from typing import Any, TextIO
 from nnlo.logs import LOG
 
 
-class Lasting(FileIO):
+class SafeStream(FileIO):
     """The file behind a standard stream. What cannot be written is dropped; for standard output, a warning says so."""
 
     warned = False
@@ -30,7 +30,7 @@ class Lasting(FileIO):
 
 def lasting(stream: TextIO) -> TextIO:
     """The same stream, whose writes do not fail."""
-    behind = BufferedWriter(Lasting(stream.fileno(), "w", closefd=False))
+    behind = BufferedWriter(SafeStream(stream.fileno(), "w", closefd=False))
     return TextIOWrapper(behind, stream.encoding, stream.errors, line_buffering=bool(stream.line_buffering))
 
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from nnlo.comm.base import Transport
 
 
-class Sight(NamedTuple):
+class VisibleDevices(NamedTuple):
     """What a rank sees: its host, its CUDA_VISIBLE_DEVICES, and the number of GPUs that torch finds."""
 
     host: str
@@ -23,7 +23,7 @@ class Sight(NamedTuple):
     gpus: int
 
     @classmethod
-    def own(cls) -> Sight:
+    def own(cls) -> VisibleDevices:
         """What this rank sees. Creates no CUDA context, which would take up GPU memory."""
         import torch
 
@@ -31,31 +31,31 @@ class Sight(NamedTuple):
         return cls(socket.gethostname(), os.environ.get("CUDA_VISIBLE_DEVICES", ""), count)
 
 
-class Dealt(NamedTuple):
+class DeviceAssignment(NamedTuple):
     """The device of each rank, and the assignment of GPUs as text, empty if no rank uses one."""
 
     devices: list[str]
     told: str
 
     @classmethod
-    def none(cls, ranks: int) -> Dealt:
+    def none(cls, ranks: int) -> DeviceAssignment:
         return cls([CPU] * ranks, "")
 
 
-async def deal(transport: Transport, wanted: DeviceArguments, users: Collection[int]) -> Dealt:
+async def deal(transport: Transport, wanted: DeviceArguments, users: Collection[int]) -> DeviceAssignment:
     """Choose each rank's device by its own `wanted`; they may differ between ranks. Raises OptionsError on all."""
-    from nnlo.comm.agree import everywhere, share
+    from nnlo.comm.agree import all_gather_object, run_on_all
 
-    sights = [Sight(*one) for one in await share(transport, Sight.own())]
-    asked = await share(transport, wanted.asks)
+    sights = [VisibleDevices(*one) for one in await all_gather_object(transport, VisibleDevices.own())]
+    asked = await all_gather_object(transport, wanted.asks)
     if not any(asked) and not any(sight.gpus for sight in sights):
-        return Dealt.none(transport.size)
-    own = await everywhere(transport, lambda: dealt(wanted, sights, users)[transport.rank])
-    devices = await share(transport, own)
-    return Dealt(devices, told(sights, devices))
+        return DeviceAssignment.none(transport.size)
+    own = await run_on_all(transport, lambda: dealt(wanted, sights, users)[transport.rank])
+    devices = await all_gather_object(transport, own)
+    return DeviceAssignment(devices, told(sights, devices))
 
 
-def dealt(wanted: DeviceArguments, sights: Sequence[Sight], users: Collection[int]) -> list[str]:
+def dealt(wanted: DeviceArguments, sights: Sequence[VisibleDevices], users: Collection[int]) -> list[str]:
     """The device of each rank, "cpu" for all but `users`. Raises OptionsError if there are too few GPUs.
 
     Ranks that see the same GPUs are assigned them in turn, in the order of `users`. If the launcher gives each rank its
@@ -66,7 +66,7 @@ def dealt(wanted: DeviceArguments, sights: Sequence[Sight], users: Collection[in
     if wanted.device == CPU or not (wanted.asks or seeing):
         return devices
     check_all_see(wanted, sights, users, seeing)
-    taken: Counter[Sight] = Counter()
+    taken: Counter[VisibleDevices] = Counter()
     for rank in users:
         sight = sights[rank]
         check_count(wanted, sight)
@@ -77,7 +77,7 @@ def dealt(wanted: DeviceArguments, sights: Sequence[Sight], users: Collection[in
 
 
 def check_all_see(
-    wanted: DeviceArguments, sights: Sequence[Sight], users: Collection[int], seeing: Collection[int]
+    wanted: DeviceArguments, sights: Sequence[VisibleDevices], users: Collection[int], seeing: Collection[int]
 ) -> None:
     """Raises OptionsError if a rank that should use a GPU sees none."""
     blind = [rank for rank in users if rank not in seeing]
@@ -100,7 +100,7 @@ def asked_for(wanted: DeviceArguments) -> list[tuple[str, bool]]:
     ]
 
 
-def check_count(wanted: DeviceArguments, sight: Sight) -> None:
+def check_count(wanted: DeviceArguments, sight: VisibleDevices) -> None:
     """Raises OptionsError if `wanted` needs more GPUs than a rank sees."""
     there = f"{sight.gpus} GPU{'s are' if sight.gpus > 1 else ' is'} visible on {sight.host}"
     if wanted.max_gpus is not None and wanted.max_gpus > sight.gpus:
@@ -110,7 +110,7 @@ def check_count(wanted: DeviceArguments, sight: Sight) -> None:
         raise OptionsError(f"--device {wanted.device}: {there}: give {last}")
 
 
-def told(sights: Sequence[Sight], devices: Sequence[str]) -> str:
+def told(sights: Sequence[VisibleDevices], devices: Sequence[str]) -> str:
     """The assignment as text, for example "node1: rank 1 cuda:0, rank 2 cuda:1; node2: rank 3 cuda:0"."""
     hosts: dict[str, list[str]] = {}
     for rank, (sight, device) in enumerate(zip(sights, devices, strict=True)):

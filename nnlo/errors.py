@@ -54,7 +54,7 @@ class Preempted(NnloError):
     exit_code = 85
 
 
-class Unsaved(Preempted):
+class PreemptedWithoutCheckpoint(Preempted):
     """A signal stopped the job, and there is no checkpoint to go on from. Drivers exit with 1."""
 
     exit_code = 1
@@ -85,7 +85,7 @@ class PeerLost(NnloError):
         self.peer, self.reason = peer, reason
 
 
-class Stranded(NnloError):
+class StrandedError(NnloError):
     """Another rank has died, in a job whose ranks cannot survive the loss of one."""
 
     def __init__(self, peer: int) -> None:

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from nnlo.flat import Layout
-from nnlo.products import Graph
+from nnlo.products import AutogradGraph
 
 #: From this number of elements on, the pass over memory that is saved costs more than calling a Python hook.
 LARGE = 1 << 16
@@ -25,7 +25,7 @@ HUGE = 1 << 20
 NODE = 1 << 12
 
 
-class Gradients:
+class FlatGradients:
     """The gradients of the parameters of `layout` in `vector`, shape (layout.numel,); 0 where a pass gives none."""
 
     def __init__(self, module: nn.Module, layout: Layout, vector: Tensor) -> None:
@@ -60,7 +60,7 @@ class Gradients:
 
     def backward(self, loss: Tensor) -> None:
         """As `loss.backward()`, but huge linear layers write their gradients straight into the vector."""
-        torch.autograd.backward(loss, inputs=self._divert(Graph(loss)) if self._linear else None)
+        torch.autograd.backward(loss, inputs=self._divert(AutogradGraph(loss)) if self._linear else None)
 
     def end(self) -> None:
         """Finish a backward pass: zero the gradients of large parameters that got none."""
@@ -75,7 +75,7 @@ class Gradients:
         for parameter in self._parameters:
             parameter.grad = None
 
-    def _divert(self, graph: Graph) -> list[Tensor] | None:
+    def _divert(self, graph: AutogradGraph) -> list[Tensor] | None:
         """Have hooks compute what they can; returns the leaves that are left to torch, or None for all.
 
         If that saves less than the search has cost, later graphs are not searched.

@@ -21,7 +21,7 @@ FIRST_FACTOR = {"AddmmBackward0": "mat1", "MmBackward0": "self"}
 ACCUMULATES = "torch::autograd::AccumulateGrad"
 
 
-class Graph:
+class AutogradGraph:
     """The graph of a loss. `leaves`: the tensors that get a gradient, each with the node that accumulates it."""
 
     def __init__(self, loss: Tensor) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Channel, Source, Transport
+from nnlo.comm.base import Channel, Transport, Waitable
 from nnlo.comm.messages import Header, Kind
 from nnlo.errors import ProtocolError
 from nnlo.flat import HEADER_BYTES
@@ -306,7 +306,7 @@ async def wait_gives_all_that_are_ready_and_no_other(transport: Transport) -> No
         channel.post()
     for channel in speaking:
         channel.send(header())
-    heard: set[Source] = set()
+    heard: set[Waitable] = set()
     while heard != set(speaking):
         ready = await transport.wait([*silent, *(c for c in speaking if c not in heard)])
         assert ready and not heard & set(ready) and not set(ready) & set(silent)
@@ -365,7 +365,7 @@ async def one_wait_covers_a_group_and_the_whole(transport: Transport) -> None:
         channel.post()
         channel.send(header())
     for one in (transport, group):
-        waiting: list[Source] = [*channels, *tasks]
+        waiting: list[Waitable] = [*channels, *tasks]
         while waiting:
             ready = await one.wait(waiting)
             assert ready
@@ -396,7 +396,7 @@ async def work_aside_comes_back(transport: Transport) -> None:
     done: list[int] = []
     tasks = [transport.offload(lambda k=k: done.append(k) or k * k, "one") for k in range(5)]
     other = transport.offload(lambda: "other", "two")
-    waiting: list[Source] = [*tasks, other]
+    waiting: list[Waitable] = [*tasks, other]
     while waiting:
         ready = await transport.wait(waiting)
         waiting = [source for source in waiting if source not in ready]

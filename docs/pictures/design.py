@@ -6,7 +6,7 @@ from pathlib import Path
 
 from docs.pictures.drawing import Picture
 from docs.pictures.timelines import Update, asynchronous, synchronous
-from nnlo.data.dealing import Dealer, Range
+from nnlo.data.dealing import BatchScheduler, BatchSpan
 
 PICTURES = Path(__file__).parent
 COLORS = ("first", "second", "third")
@@ -108,9 +108,9 @@ def times() -> Picture:
     return picture
 
 
-def ranges(batches: int) -> list[tuple[int, Range]]:
+def ranges(batches: int) -> list[tuple[int, BatchSpan]]:
     """What the workers 0 to 2, of which the second is the slowest, are dealt in an epoch, in order."""
-    dealer = Dealer([batches], range(3), epochs=2, grain=batches, unit=1, synchronous=False)
+    dealer = BatchScheduler([batches], range(3), epochs=2, grain=batches, unit=1, synchronous=False)
     busy, seconds, found = [0.0, 0.0, 0.0], (1.0, 1.7, 1.2), []
     while True:
         worker = busy.index(min(busy))

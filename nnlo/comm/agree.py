@@ -15,12 +15,12 @@ T = TypeVar("T")
 LONGEST_MESSAGE = 4000
 #: The classes of errors that all ranks can raise together, subclasses first.
 KINDS = (
-    errors.MpiFault, errors.OptionsError, errors.DataError, errors.ProtocolError, errors.TrainingError, errors.Unsaved,
+    errors.MpiFault, errors.OptionsError, errors.DataError, errors.ProtocolError, errors.TrainingError, errors.PreemptedWithoutCheckpoint,
     errors.Preempted, errors.Finished, errors.NnloError,
 )  # fmt: skip
 
 
-async def share(transport: Transport, value: Any) -> list[Any]:
+async def all_gather_object(transport: Transport, value: Any) -> list[Any]:
     """Every rank's `value` (plain JSON), in the order of the group."""
     gather = transport.everyone if transport.starting else transport.allgather
     told = await gather(json.dumps(value).encode())
@@ -29,13 +29,13 @@ async def share(transport: Transport, value: Any) -> list[Any]:
     return [known[data] for data in told]
 
 
-async def agree(transport: Transport, error: Exception | None) -> None:
+async def raise_on_all(transport: Transport, error: Exception | None) -> None:
     """Return on every rank if none has an error; otherwise, raise the same error on all of them.
 
     It has the type of the first error in rank order, and joins the different messages of that type. Errors that are not
     of this library take precedence: the first rank that has one raises it, which ends the job.
     """
-    told = await share(transport, None if error is None else [kind_of(error), str(error)])
+    told = await all_gather_object(transport, None if error is None else [kind_of(error), str(error)])
     complaints = [complaint for complaint in told if complaint is not None]
     if not complaints:
         return
@@ -55,21 +55,21 @@ def kind_of(error: Exception) -> str | None:
     return next((kind.__name__ for kind in KINDS if isinstance(error, kind)), None)
 
 
-async def everywhere(transport: Transport, work: Callable[[], T]) -> T:
-    """Run `work` on every rank and return this rank's result; if it fails on one, all raise, as in `agree`."""
+async def run_on_all(transport: Transport, work: Callable[[], T]) -> T:
+    """Run `work` on every rank and return this rank's result; if it fails on one, all raise, as in `raise_on_all`."""
     results, fault = attempt(work)
-    await agree(transport, fault)
+    await raise_on_all(transport, fault)
     return results[0]
 
 
-def together(work: Callable[[], T], undo: Callable[[T], None]) -> T:
-    """Like `everywhere`, but a plain function, to be called outside of roles on all ranks that the launcher started.
+def run_on_all_sync(work: Callable[[], T], undo: Callable[[T], None]) -> T:
+    """Like `run_on_all`, but a plain function, to be called outside of roles on all ranks that the launcher started.
 
     If `work` fails on another rank, `undo` is called with this rank's result.
     """
     results, fault = attempt(work)
     try:
-        _on_all_ranks(lambda transport: agree(transport, fault), fault)
+        _on_all_ranks(lambda transport: raise_on_all(transport, fault), fault)
     except NnloError:
         for result in results:
             undo(result)
@@ -77,17 +77,17 @@ def together(work: Callable[[], T], undo: Callable[[T], None]) -> T:
     return results[0]
 
 
-def from_first(work: Callable[[], T]) -> T:
+def broadcast_result(work: Callable[[], T]) -> T:
     """Run `work` on rank 0, and return its result (plain JSON) on all ranks that the launcher started.
 
-    If it fails, all raise, as in `agree`.
+    If it fails, all raise, as in `raise_on_all`.
     """
     found: list[T] = []
 
     async def told(transport: Transport) -> None:
         results, fault = ([None], None) if transport.rank else attempt(work)
-        await agree(transport, fault)
-        found.extend(await share(transport, results[0]))
+        await raise_on_all(transport, fault)
+        found.extend(await all_gather_object(transport, results[0]))
 
     _on_all_ranks(told)
     return found[0]

@@ -33,7 +33,7 @@ class ThreadTask(Task[T]):
         return self.future.result()
 
 
-class Aside:
+class BackgroundExecutor:
     """Runs work on threads that yield to training: one torch thread each, and low priority for names in `niced`."""
 
     def __init__(self, niced: frozenset[str] = frozenset({"validation"})) -> None:

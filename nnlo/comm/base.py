@@ -35,7 +35,7 @@ class Effect(Generic[T]):
         return result
 
 
-class Source(ABC):
+class Waitable(ABC):
     """Something that `wait` can wait for. `rings`: whether it wakes the waiting rank, so that it need not be polled."""
 
     rings = False
@@ -45,11 +45,11 @@ class Source(ABC):
     def ready(self) -> bool: ...
 
 
-class Send(Source):
+class SendRequest(Waitable):
     """A message that is being sent; once ready, its memory may be written again."""
 
 
-class Channel(Source):
+class Channel(Waitable):
     """Messages to and from one peer; ready when one has arrived (or the peer is lost).
 
     `incoming` and `outgoing` are uint8 tensors of shape (nbytes,) in memory of the transport.
@@ -85,20 +85,20 @@ class Channel(Source):
         `post` makes room for the next message.
         """
 
-    def send(self, header: Header, memory: Tensor | None = None) -> Send:
+    def send(self, header: Header, memory: Tensor | None = None) -> SendRequest:
         """Write `header` to the start of `memory` (default `outgoing`), and start sending `header.nbytes` of it."""
         memory = self.outgoing if memory is None else memory
         header.write(memory.numpy().data)
         return self.send_written(memory, header.nbytes)
 
-    def tell(self, opening: Opening) -> Send:
+    def tell(self, opening: Opening) -> SendRequest:
         """Send a message that consists of its opening."""
         memory = self._storage(opening.nbytes)
         opening.write(memory.numpy().data)
         return self.send_written(memory, opening.nbytes)
 
     @abstractmethod
-    def send_written(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> Send:
+    def send_written(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> SendRequest:
         """Start sending `nbytes` bytes of `memory`, which begins with a header; other channels may be sending it too.
 
         until_taken: the send is ready only once the peer has called `post` for this message, even if the message could
@@ -106,7 +106,7 @@ class Channel(Source):
         """
 
 
-class Task(Source, Generic[T]):
+class Task(Waitable, Generic[T]):
     """Background work, for example validation or reading a batch."""
 
     @abstractmethod
@@ -114,7 +114,7 @@ class Task(Source, Generic[T]):
         """What the work returned; raises what it raised. To be called only once ready."""
 
 
-class Exchange(Source):
+class Exchange(Waitable):
     """The data that a rank receives from its neighbours; ready once all of it has arrived."""
 
     @abstractmethod
@@ -125,7 +125,7 @@ class Exchange(Source):
         """
 
 
-class Bell(Source):
+class Doorbell(Waitable):
     """Ready once `over()` is true, which a waiting rank checks whenever another one rings for it."""
 
     def __init__(self, over: Callable[[], bool]) -> None:
@@ -160,11 +160,11 @@ class Averaging(ABC):
         """Whether vectors of this size are long, so that each rank sums one slice of them."""
 
     @abstractmethod
-    def average(self, memory: Tensor, samples: Sequence[int]) -> Source:
+    def average(self, memory: Tensor, samples: Sequence[int]) -> Waitable:
         """Replace `memory` with its mean over the group, weighted by each rank's `samples`, which all of them know."""
 
     @abstractmethod
-    def gather_and_average(self, record: Sequence[float], everyone: Tensor, memory: Tensor) -> Source:
+    def gather_and_average(self, record: Sequence[float], everyone: Tensor, memory: Tensor) -> Waitable:
         """`Transport.gather_all` of records into float64, and `average` of a short vector, as one collective.
 
         The first number of a record is its rank's samples. If no rank has any, `memory` stays as it is.
@@ -229,7 +229,7 @@ class Transport(ABC):
         """
 
     @abstractmethod
-    def bell(self, over: Callable[[], bool]) -> Bell:
+    def bell(self, over: Callable[[], bool]) -> Doorbell:
         """What to wait for until `over()` is true of memory that the group shares; each of its ranks creates one."""
 
     @abstractmethod
@@ -254,7 +254,7 @@ class Transport(ABC):
         """Run `work` in the background, one task at a time per `name`. Gradients need the caller's own thread."""
 
     @abstractmethod
-    async def wait(self, sources: Sequence[Source], deadline: float | None = None) -> list[Source]:
+    async def wait(self, sources: Sequence[Waitable], deadline: float | None = None) -> list[Waitable]:
         """Wait until a source is ready, and return all that are; an empty list if the clock passes `deadline` first.
 
         Raises PeerLost if one of them is a collective that can no longer complete, since one of its ranks is lost.
@@ -279,7 +279,7 @@ class Transport(ABC):
     # until the source is ready.
 
     @abstractmethod
-    def allreduce(self, memory: Tensor) -> Source:
+    def allreduce(self, memory: Tensor) -> Waitable:
         """Replace `memory`, which has the same type and shape on all ranks, with its sum over the group."""
 
     @property
@@ -288,11 +288,11 @@ class Transport(ABC):
         return None
 
     @abstractmethod
-    def gather_all(self, mine: Tensor, everyone: Tensor) -> Source:
+    def gather_all(self, mine: Tensor, everyone: Tensor) -> Waitable:
         """Fill `everyone`, shape (size, n), with each rank's `mine`, shape (n,), in the order of the group."""
 
     @abstractmethod
-    def broadcast(self, memory: Tensor, root: int) -> Source:
+    def broadcast(self, memory: Tensor, root: int) -> Waitable:
         """Replace `memory` with that of rank `root` of the group."""
 
     @abstractmethod

@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 
 from nnlo.comm.large_messages import call_mpi
-from nnlo.comm.motion import Motion, MpiCollective
-from nnlo.comm.watch import Watch
+from nnlo.comm.motion import MpiCollective, ProgressEngine
+from nnlo.comm.watch import LivenessMonitor
 
 #: A collective in plain JSON: the name of the communicator's method, and `form_of` each argument.
 Form = list[Any]
@@ -22,13 +22,13 @@ Form = list[Any]
 MOST = 4096
 
 
-class Begun:
+class CollectiveLog:
     """Starts and records the collectives of `comm`, whose ranks are `peers`; `count` is how many there were so far.
 
     in_place: MPI.IN_PLACE, if they use it.
     """
 
-    def __init__(self, comm: Any, peers: frozenset[int], motion: Motion, in_place: Any = None) -> None:
+    def __init__(self, comm: Any, peers: frozenset[int], motion: ProgressEngine, in_place: Any = None) -> None:
         self.comm, self._peers, self._motion, self._in_place = comm, peers, motion, in_place
         self.count, self._forms = 0, deque[Form](maxlen=MOST)
 
@@ -58,7 +58,7 @@ class Begun:
         self._motion.give_up(self.comm)
 
 
-def started(watch: Watch, start: Callable[..., Any], *parts: Any) -> Any:
+def started(watch: LivenessMonitor, start: Callable[..., Any], *parts: Any) -> Any:
     """Start a collective and return its request; None if MPI refuses, since it knows already that a rank has died."""
     try:
         return start(*parts)

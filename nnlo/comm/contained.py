@@ -14,35 +14,35 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
-from nnlo.comm.agree import attempt, share
+from nnlo.comm.agree import all_gather_object, attempt
 from nnlo.comm.base import Main
-from nnlo.comm.begun import Begun
-from nnlo.comm.gathered import Gathered
+from nnlo.comm.begun import CollectiveLog
+from nnlo.comm.gathered import FaultTolerantAllGather
 from nnlo.comm.large_messages import call_mpi
-from nnlo.comm.motion import Motion, MpiCollective
+from nnlo.comm.motion import MpiCollective, ProgressEngine
 from nnlo.comm.mpi import MPI, survives
 from nnlo.comm.mpi_blocking import gathered
 from nnlo.comm.mpi_transport import MpiTransport
 from nnlo.comm.mpi_world import MpiFailures, MpiWorld, drive
-from nnlo.comm.patience import Patience
-from nnlo.comm.watch import Watch
-from nnlo.errors import LauncherLost, NnloError, PeerLost, Stranded, TrialFailed, located
+from nnlo.comm.patience import Backoff
+from nnlo.comm.watch import LivenessMonitor
+from nnlo.errors import LauncherLost, NnloError, PeerLost, StrandedError, TrialFailed, located
 from nnlo.logs import note_error
 
 T = TypeVar("T")
 R = TypeVar("R")
 
 #: Errors after which a rank cannot continue, not even with another training.
-FATAL = (LauncherLost, Stranded, PeerLost)
+FATAL = (LauncherLost, StrandedError, PeerLost)
 #: Run numbers start again after this many: they serve as MPI tags, of which there are at least as many.
 MOST_RUNS = 30_000
 
 
-class GivenUp(NnloError):
+class TrialAborted(NnloError):
     """Raised on a rank that learns from an alarm that another one has failed."""
 
 
-class ContainedWorld(MpiWorld):
+class TrialWorld(MpiWorld):
     """The ranks of `comm`, on which `run` can be called many times.
 
     The only point-to-point messages on `_control` are alarms; their tag is the number of the run that has failed.
@@ -54,7 +54,7 @@ class ContainedWorld(MpiWorld):
         self._control, self._number = comm.Dup(), 0
         between = comm.Dup()
         failures = MpiFailures(between) if survives() else None
-        self._between = MpiTransport(between, tuple(range(self.size)), False, Motion(None, between, failures))
+        self._between = MpiTransport(between, tuple(range(self.size)), False, ProgressEngine(None, between, failures))
         self.lost = False
 
     def run(self, main: Main[T]) -> T | None:
@@ -107,7 +107,7 @@ class ContainedWorld(MpiWorld):
     def _check(self, complaint: str | None) -> None:
         """Raise TrialFailed on all ranks if one of them has a complaint or has died."""
         try:
-            told = drive(share(self._between, complaint))
+            told = drive(all_gather_object(self._between, complaint))
         except LauncherLost as fault:
             self.abort(fault)
         if len(told) < self.size:
@@ -116,22 +116,22 @@ class ContainedWorld(MpiWorld):
         if failed := list(dict.fromkeys(filter(None, told))):
             raise TrialFailed("; ".join(failed))
 
-    def _alarmed(self, watch: Watch) -> bool:
+    def _alarmed(self, watch: LivenessMonitor) -> bool:
         """Whether another rank has sent an alarm. Probes one by one: MPI refuses ANY_SOURCE once a rank has died."""
         with suppress(*watch.errors):
             return any(self._control.Iprobe(rank, self._number) for rank in self._others(watch))
         return False
 
-    def _others(self, watch: Watch) -> list[int]:
+    def _others(self, watch: LivenessMonitor) -> list[int]:
         return [rank for rank in range(self.comm.size) if rank != self.comm.rank and rank not in watch.lost]
 
-    def _heed(self, watch: Watch) -> None:
+    def _heed(self, watch: LivenessMonitor) -> None:
         if self._alarmed(watch):
-            raise GivenUp
+            raise TrialAborted
 
     def _together(self, transport: MpiTransport, error: BaseException | None) -> str | None:
         """Wait until all ranks have left the run; returns the messages of those that failed, or None if none has."""
-        failed = error is not None and not isinstance(error, GivenUp) and not getattr(error, "agreed", False)
+        failed = error is not None and not isinstance(error, TrialAborted) and not getattr(error, "agreed", False)
         if error is not None and failed:
             if transport.motion.watch.failures and transport.motion.goes_out:
                 self.abort(error)
@@ -148,7 +148,7 @@ class ContainedWorld(MpiWorld):
         return "; ".join(filter(None, texts)) or None
 
     def _finish(
-        self, transport: MpiTransport, begun: Mapping[str, Begun], everyone: Sequence[Mapping[str, int]]
+        self, transport: MpiTransport, begun: Mapping[str, CollectiveLog], everyone: Sequence[Mapping[str, int]]
     ) -> None:
         """Complete all pending MPI collectives: none can be cancelled, so ranks that have not started one join it.
 
@@ -161,7 +161,7 @@ class ContainedWorld(MpiWorld):
         for name, one in begun.items():
             most = max((forms.get(name, []) for forms in others), key=len)
             one.join(most[one.count - least[name] :])
-        patience = Patience(spin=False)
+        patience = Backoff(spin=False)
         while any(isinstance(item, MpiCollective) for item in transport.motion.under_way):
             patience.pause()
             self._drain(transport, True)
@@ -170,7 +170,7 @@ class ContainedWorld(MpiWorld):
     def _told(self, transport: MpiTransport, own: bytes, failed: bool) -> list[bytes]:
         """An allgather of `own` among the remaining ranks. Raises PeerLost if the first one is lost."""
         if transport.motion.watch.failures:
-            return Gathered(transport).of(own)
+            return FaultTolerantAllGather(transport).of(own)
         return gathered(self._control, own, lambda: self._drain(transport, failed))
 
     def _alarm(self, transport: MpiTransport) -> None:
@@ -178,12 +178,12 @@ class ContainedWorld(MpiWorld):
         others = self._others(transport.motion.watch)
         alarms = [self._control.Isend([b"", MPI.BYTE], rank, self._number) for rank in others]
         sends = [item.request for item in transport.motion.under_way if not isinstance(item, MpiCollective)]
-        patience = Patience(spin=False)
+        patience = Backoff(spin=False)
         while not all(request.Test() for request in [*alarms, *sends]):
             patience.pause()
             self._drain(transport, True)
 
-    def _hush(self, watch: Watch) -> None:
+    def _hush(self, watch: LivenessMonitor) -> None:
         """Receive and discard alarms that have not been received yet."""
         for rank in self._others(watch):
             with suppress(*watch.errors):

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 
 @dataclass(eq=False)
-class Job:
+class CpuJob:
     remaining: float
     done: Callable[[], None]
 
@@ -21,14 +21,14 @@ class Cpu:
 
     def __init__(self, cores: float, now: Callable[[], float], at: Callable[[float, Callable[[], None]], None]) -> None:
         self.cores, self._now, self._at = cores, now, at
-        self._jobs: list[Job] = []
+        self._jobs: list[CpuJob] = []
         self._since = 0.0
         self._plan = 0
 
     def run(self, seconds: float, done: Callable[[], None]) -> None:
         """Start a job, and call `done` once it has had `seconds` of core time."""
         self._advance()
-        self._jobs.append(Job(seconds, done))
+        self._jobs.append(CpuJob(seconds, done))
         self._replan()
 
     def _rate(self) -> float:
@@ -59,7 +59,7 @@ class Cpu:
             job.done()
 
 
-class Debt:
+class CpuBacklog:
     """The core time that a rank still owes for messages that it has already handled; it is paid in order."""
 
     def __init__(self, cpu: Cpu) -> None:

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from nnlo.comm.base import Send
+from nnlo.comm.base import SendRequest
 from nnlo.comm.large_messages import call_mpi
-from nnlo.comm.patience import Patience
+from nnlo.comm.patience import Backoff
 from nnlo.errors import PeerLost
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 GATHERED = 1 << 14
 
 
-class Gathered:
+class FaultTolerantAllGather:
     """One rank's end of the allgather."""
 
     def __init__(self, transport: MpiTransport) -> None:
@@ -50,21 +50,21 @@ class Gathered:
             self._received(peer)
 
     def _sent(self, data: bytes, peers: Sequence[int]) -> None:
-        sends: list[Send] = []
+        sends: list[SendRequest] = []
         for peer in peers:
             for part in (np.array([len(data)]).view(np.uint8), np.frombuffer(data, np.uint8)):
                 sends.append(self._transport.start_send(part, peer, GATHERED))
         self.see_out(sends)
 
-    def see_out(self, sends: Sequence[Send]) -> None:
+    def see_out(self, sends: Sequence[SendRequest]) -> None:
         """Wait until these sends are complete."""
-        patience = Patience(self._transport.spin)
+        patience = Backoff(self._transport.spin)
         while not all(send.ready for send in sends):
             self._rest(patience)
 
     def see_all_out(self) -> None:
         """Wait until all sends of this rank are complete, and all collectives that still can be."""
-        patience = Patience(self._transport.spin)
+        patience = Backoff(self._transport.spin)
         while self._transport.motion.under_way:
             self._rest(patience)
 
@@ -78,7 +78,7 @@ class Gathered:
 
     def _fills(self, memory: np.ndarray[tuple[int], np.dtype[np.uint8]], peer: int) -> bool:
         """Receive a message from that rank into `memory`; False if it is lost."""
-        patience = Patience(self._transport.spin)
+        patience = Backoff(self._transport.spin)
         request = call_mpi(self._transport.comm.Irecv, memory, self._transport.peers.index(peer), GATHERED)
         while True:
             gone = peer in self._watch.lost  # all that it sent before has arrived by now
@@ -93,7 +93,7 @@ class Gathered:
                 return False
             self._rest(patience)
 
-    def _rest(self, patience: Patience) -> None:
+    def _rest(self, patience: Backoff) -> None:
         patience.pause()
         self._transport.motion.progress()
         self._watch.check()

@@ -34,7 +34,7 @@ class Inbox(Protocol):
         """The rank at the other end is lost: no more messages will come."""
 
 
-class Link:
+class SocketLink:
     """The connection to one other rank; messages wait until it is established.
 
     `bell`: the descriptor of the other rank's doorbell, an eventfd. It comes in answer to the first `ring`: if all

@@ -11,11 +11,11 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import TypeVar
 
-from nnlo.comm.aside import Aside, ThreadTask
+from nnlo.comm.aside import BackgroundExecutor, ThreadTask
 from nnlo.comm.base import Main, Task, Transport, World
 from nnlo.comm.costs import Costs, Host
 from nnlo.comm.streams import RandomStates, SharedRandomState
-from nnlo.comm.virtual import Group, Process, VirtualWorld
+from nnlo.comm.virtual import VirtualGroup, VirtualProcess, VirtualWorld
 from nnlo.comm.virtual_transport import VirtualTransport
 
 T = TypeVar("T")
@@ -34,7 +34,7 @@ class LocalWorld(VirtualWorld):
         self._came = threading.Condition()
         self._ended: deque[Callable[[], None]] = deque()
         self._under_way = 0
-        self._aside: dict[int, Aside] = {}
+        self._aside: dict[int, BackgroundExecutor] = {}
         super()._begin()
 
     def now(self) -> float:
@@ -55,7 +55,7 @@ class LocalWorld(VirtualWorld):
         """Leave the number of torch's threads as it is: this process has the machine to itself."""
         return nullcontext()
 
-    def _transport(self, process: Process, group: Group) -> Transport:
+    def _transport(self, process: VirtualProcess, group: VirtualGroup) -> Transport:
         return LocalTransport(self, process, group)
 
     def _next_event(self) -> Callable[[], None] | None:
@@ -72,10 +72,10 @@ class LocalWorld(VirtualWorld):
                     return None
                 self._came.wait(wait)
 
-    def start(self, work: Callable[[], T], name: str, process: Process) -> Task[T]:
+    def start(self, work: Callable[[], T], name: str, process: VirtualProcess) -> Task[T]:
         """Run `work` on a background thread of that rank."""
         self._under_way += 1
-        future = self._aside.setdefault(process.id, Aside()).submit(work, name)
+        future = self._aside.setdefault(process.id, BackgroundExecutor()).submit(work, name)
         task = ThreadTask(future)
         future.add_done_callback(lambda _: self._end(partial(self.notify, process, task)))
         return task

@@ -10,17 +10,17 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, Protocol
 
-from nnlo.comm.base import Send, Source
-from nnlo.comm.node import LONGEST_AWAY, LONGEST_WAIT, Node
-from nnlo.comm.patience import Patience
-from nnlo.comm.watch import Failures, Watch
+from nnlo.comm.base import SendRequest, Waitable
+from nnlo.comm.node import LONGEST_AWAY, LONGEST_WAIT, HostEndpoint
+from nnlo.comm.patience import Backoff
+from nnlo.comm.watch import FailureSource, LivenessMonitor
 from nnlo.errors import PeerLost
 
 #: How often a rank that spins tests MPI's requests before it looks at anything else.
 SPINS = 20
 
 
-class UnderWay(Protocol):
+class PendingOp(Protocol):
     """An operation of MPI: `request` is that of mpi4py, and `posted` tells whether it is pending."""
 
     request: Any
@@ -30,7 +30,7 @@ class UnderWay(Protocol):
         """Called once MPI has completed the operation."""
 
 
-class End(UnderWay, Protocol):
+class PendingRecv(PendingOp, Protocol):
     """The receive operation of a channel's end."""
 
     peer: int
@@ -39,7 +39,7 @@ class End(UnderWay, Protocol):
         """Called if the peer is lost."""
 
 
-class MpiRequest(Send):
+class MpiRequest(SendRequest):
     """A send to `peer`; or a collective, which has none."""
 
     def __init__(self, request: Any, peer: int | None = None) -> None:
@@ -56,7 +56,9 @@ class MpiRequest(Send):
 class MpiCollective(MpiRequest):
     """A collective on `comm`, whose ranks are `peers`; it can no longer complete once one of them is lost."""
 
-    def __init__(self, request: Any, watch: Watch, comm: Any, peers: frozenset[int], buffers: object = None) -> None:
+    def __init__(
+        self, request: Any, watch: LivenessMonitor, comm: Any, peers: frozenset[int], buffers: object = None
+    ) -> None:
         super().__init__(request)
         self._buffers = buffers  # mpi4py does not keep a collective's buffers from being freed while MPI uses them
         self._watch, self.comm, self._peers = watch, comm, peers
@@ -73,7 +75,7 @@ class MpiCollective(MpiRequest):
         return not self.posted
 
 
-class Motion:
+class ProgressEngine:
     """All pending communication of a rank, in all its groups, so that one wait covers it; also the rank's clock.
 
     Ranks on the same host communicate through their `node`, if there is one, and all others through MPI, on `comm` and
@@ -82,17 +84,19 @@ class Motion:
     `Transport`. `own_core`: whether no other rank needs the core of this one.
     """
 
-    def __init__(self, node: Node | None, comm: Any, failures: Failures | None = None, direct: bool = False) -> None:
+    def __init__(
+        self, node: HostEndpoint | None, comm: Any, failures: FailureSource | None = None, direct: bool = False
+    ) -> None:
         self.began, self.node, self._comm = time.perf_counter(), node, comm
         self.goes_out = node is None or len(node.peers) < comm.size
         self.longest = LONGEST_AWAY if self.goes_out else LONGEST_WAIT
         self._waits = self.left_behind = self.own_core = False
         self._tasks: set[Future[Any]] = set()
         self.direct = direct
-        self.channels: list[End] = []
+        self.channels: list[PendingRecv] = []
         self.requests: list[MpiRequest] = []
         self._unread: list[MpiRequest] = []  # MPI may still read their memory
-        self.watch = Watch(failures, self._lose)
+        self.watch = LivenessMonitor(failures, self._lose)
         if node is not None:
             node.ended = self.watch.ended
 
@@ -105,7 +109,7 @@ class Motion:
         return not (self.goes_out or self.channels or self.requests)
 
     @property
-    def active(self) -> list[UnderWay]:
+    def active(self) -> list[PendingOp]:
         """The pending operations of MPI."""
         return [*[channel for channel in self.channels if channel.posted], *self.requests]
 
@@ -132,7 +136,7 @@ class Motion:
         elif self.goes_out:
             self._comm.Iprobe(self._comm.rank)  # lets MPI make progress; ANY_SOURCE would fail once a rank has died
 
-    def _test_some(self, active: list[UnderWay], tries: int) -> None:
+    def _test_some(self, active: list[PendingOp], tries: int) -> None:
         requests = [item.request for item in active]
         test = requests[0].Testsome
         try:
@@ -146,7 +150,7 @@ class Motion:
         if self.requests:
             self.requests = [request for request in self.requests if request.posted]
 
-    def _sort_out(self, active: list[UnderWay], error: Exception) -> None:
+    def _sort_out(self, active: list[PendingOp], error: Exception) -> None:
         """After an error of MPI, find out which ranks are lost, and complete the operations that can be.
 
         Raises `error` if no rank is lost.
@@ -163,7 +167,7 @@ class Motion:
         """Wait until MPI has ended the pending collectives of `comm`, which has been revoked."""
         given_up = [item for item in self.requests if isinstance(item, MpiCollective) and item.comm is comm]
         for item in given_up:
-            patience = Patience(spin=False)
+            patience = Backoff(spin=False)
             with suppress(*self.watch.errors):  # a collective that fails has ended
                 while not item.request.Test():
                     patience.pause()
@@ -183,10 +187,10 @@ class Motion:
 
     # Waiting.
 
-    def wait(self, sources: Sequence[Source], deadline: float | None, spin: bool) -> list[Source]:
+    def wait(self, sources: Sequence[Waitable], deadline: float | None, spin: bool) -> list[Waitable]:
         """Wait until a source is ready or the clock has passed `deadline`; sleeps meanwhile, unless `spin`."""
         rings = self.node is not None and not spin and all(source.rings for source in sources)
-        patience = None if rings and self.all_rings else Patience(spin, alert=self.own_core and not self._tasks)
+        patience = None if rings and self.all_rings else Backoff(spin, alert=self.own_core and not self._tasks)
         self.progress()  # even if a source is ready: delivered messages must not starve those on the sockets
         self._waits = True  # from now on `_wake` works; sources are checked again before the first sleep
         try:
@@ -200,7 +204,7 @@ class Motion:
         finally:
             self._waits = False
 
-    def _rest(self, patience: Patience | None, rings: bool, left: float) -> None:
+    def _rest(self, patience: Backoff | None, rings: bool, left: float) -> None:
         """Sleep a little, then test MPI's requests; without `patience`, there can be none.
 
         If MPI has none pending and all awaited sources ring (`rings`), sleep until woken, for `left` seconds at most.

@@ -8,7 +8,7 @@ import numpy as np
 
 from nnlo.comm.large_messages import call_mpi, is_large
 from nnlo.comm.mpi import MPI
-from nnlo.comm.patience import Patience
+from nnlo.comm.patience import Backoff
 from nnlo.errors import NnloError
 
 #: Requests that nobody waits for any more, with their memory, which is kept because MPI may still write to it.
@@ -20,7 +20,7 @@ def settle(request: MPI.Request, check: Callable[[], object] = lambda: None, mem
 
     memory: the buffers of the request.
     """
-    patience = Patience(spin=False)
+    patience = Backoff(spin=False)
     try:
         while not request.Test():
             patience.pause()

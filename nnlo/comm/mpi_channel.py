@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
-from nnlo.comm.base import Channel, Send, Source
-from nnlo.comm.begun import Begun
+from nnlo.comm.base import Channel, SendRequest, Waitable
+from nnlo.comm.begun import CollectiveLog
 from nnlo.comm.large_messages import call_mpi, split_for_reduction
 from nnlo.comm.messages import Header
-from nnlo.comm.motion import Motion, MpiRequest
+from nnlo.comm.motion import MpiRequest, ProgressEngine
 from nnlo.comm.shared import SENT
 from nnlo.errors import PeerLost, ProtocolError
 from nnlo.flat import HEADER_BYTES
@@ -32,7 +32,7 @@ class Persistent:
     memory: Tensor
     nbytes: int
     request: Any
-    last: Send = SENT
+    last: SendRequest = SENT
 
 
 class MpiChannel(Channel):
@@ -72,7 +72,7 @@ class MpiChannel(Channel):
         self._arrived = False
         return Header.read(self._received)
 
-    def send_written(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> Send:
+    def send_written(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> SendRequest:
         kept = self._persistent
         if until_taken or not HEADER_BYTES < nbytes <= self._short or (kept and not kept.last.ready):
             return self._transport.start_send(memory.numpy().data[:nbytes], self.peer, self._tag, until_taken)
@@ -94,10 +94,10 @@ class MpiChannel(Channel):
         self._free_send()
 
 
-class _AllOf(Source):
+class _AllOf(Waitable):
     """Ready once all of `sources` are."""
 
-    def __init__(self, sources: Sequence[Source]) -> None:
+    def __init__(self, sources: Sequence[Waitable]) -> None:
         self._sources = sources
 
     @property
@@ -108,18 +108,18 @@ class _AllOf(Source):
 class MpiGroup:
     """The collectives of a communicator. `in_place`: MPI.IN_PLACE."""
 
-    def __init__(self, comm: Any, peers: Sequence[int], motion: Motion, in_place: Any) -> None:
-        self.begun = Begun(comm, frozenset(peers), motion, in_place)
+    def __init__(self, comm: Any, peers: Sequence[int], motion: ProgressEngine, in_place: Any) -> None:
+        self.begun = CollectiveLog(comm, frozenset(peers), motion, in_place)
         self._in_place = in_place
 
-    def allreduce(self, memory: Tensor) -> Source:
+    def allreduce(self, memory: Tensor) -> Waitable:
         pieces = split_for_reduction(memory)
         return _AllOf([self.begun.add("Iallreduce", self._in_place, piece.numpy()) for piece in pieces])
 
-    def gather_all(self, mine: Tensor, everyone: Tensor) -> Source:
+    def gather_all(self, mine: Tensor, everyone: Tensor) -> Waitable:
         return self.begun.add("Iallgather", mine.numpy(), everyone.numpy())
 
-    def broadcast(self, memory: Tensor, root: int) -> Source:
+    def broadcast(self, memory: Tensor, root: int) -> Waitable:
         return self.begun.add("Ibcast", memory.numpy(), root)
 
     def give_up(self) -> None:

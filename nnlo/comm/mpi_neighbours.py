@@ -8,15 +8,15 @@ import torch
 from torch import Tensor
 
 from nnlo.comm.base import Exchange, Neighbourhood
-from nnlo.comm.begun import Begun
-from nnlo.comm.motion import Motion, MpiCollective
+from nnlo.comm.begun import CollectiveLog
+from nnlo.comm.motion import MpiCollective, ProgressEngine
 
 
 class MpiNeighbourhood(Neighbourhood):
     """`graph`: the communicator. `heard`: the number of neighbours that this rank receives from."""
 
-    def __init__(self, graph: Any, peers: frozenset[int], motion: Motion, heard: int, nbytes: int) -> None:
-        self.graph, self.begun = graph, Begun(graph, peers, motion)
+    def __init__(self, graph: Any, peers: frozenset[int], motion: ProgressEngine, heard: int, nbytes: int) -> None:
+        self.graph, self.begun = graph, CollectiveLog(graph, peers, motion)
         self._rows = torch.zeros((heard, nbytes), dtype=torch.uint8)
 
     def exchange(self, mine: Tensor) -> Exchange:

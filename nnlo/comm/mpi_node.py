@@ -5,14 +5,14 @@ from __future__ import annotations
 import os
 
 from nnlo.comm.mpi import MPI
-from nnlo.comm.node import Node
+from nnlo.comm.node import HostEndpoint
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 
 _reported: set[str] = set()
 
 
-def node_of(comm: MPI.Intracomm, transport: str) -> Node | None:
+def node_of(comm: MPI.Intracomm, transport: str) -> HostEndpoint | None:
     """This rank's connections to the others on its host; None if there are no others, or if `transport` is "mpi".
 
     If the ranks of a host cannot share memory, returns None there and warns or, if `transport` is "shm", raises the
@@ -25,7 +25,7 @@ def node_of(comm: MPI.Intracomm, transport: str) -> Node | None:
     node = None
     obstacle = ""
     try:
-        node = Node(token, comm.rank, frozenset(peers)) if len(peers) > 1 else None
+        node = HostEndpoint(token, comm.rank, frozenset(peers)) if len(peers) > 1 else None
     except OSError as error:
         obstacle = str(error)
     obstacle = _first_obstacle(host, obstacle)  # from here on, all ranks of the host listen

@@ -11,14 +11,14 @@ from typing import Any, NoReturn, TypeVar
 
 from torch import Tensor
 
-from nnlo.comm.aside import Aside, ThreadTask
-from nnlo.comm.base import Averaging, Channel, Neighbourhood, Send, Source, Task, Transport
-from nnlo.comm.begun import Begun
+from nnlo.comm.aside import BackgroundExecutor, ThreadTask
+from nnlo.comm.base import Averaging, Channel, Neighbourhood, SendRequest, Task, Transport, Waitable
+from nnlo.comm.begun import CollectiveLog
 from nnlo.comm.ending import end_without_mpi
-from nnlo.comm.gathered import Gathered
+from nnlo.comm.gathered import FaultTolerantAllGather
 from nnlo.comm.huge_pages import zeros
 from nnlo.comm.large_messages import call_mpi
-from nnlo.comm.motion import Motion, MpiRequest
+from nnlo.comm.motion import MpiRequest, ProgressEngine
 from nnlo.comm.mpi import MPI, end_all
 from nnlo.comm.mpi_blocking import gathered, settle
 from nnlo.comm.mpi_channel import MpiChannel, MpiGroup
@@ -26,7 +26,7 @@ from nnlo.comm.mpi_neighbours import MpiNeighbourhood
 from nnlo.comm.mutex import Mutex
 from nnlo.comm.node import SMALL, channel_name
 from nnlo.comm.shared import SENT, SharedChannel
-from nnlo.comm.shared_bell import SharedBell
+from nnlo.comm.shared_bell import SharedDoorbell
 from nnlo.comm.shared_group import SharedGroup
 from nnlo.comm.shared_neighbours import SharedNeighbourhood
 from nnlo.errors import PeerLost
@@ -46,14 +46,14 @@ class MpiTransport(Transport):
         comm: MPI.Intracomm,
         peers: tuple[int, ...],
         spin: bool,
-        motion: Motion,
+        motion: ProgressEngine,
         name: tuple[object, ...] = (),
     ) -> None:
         self.comm, self.peers, self.spin = comm, peers, spin
         self.id = peers[comm.rank]
         self.motion, self.name, self.direct = motion, name, motion.direct
         self.survives = motion.watch.failures is not None
-        self._aside = Aside()
+        self._aside = BackgroundExecutor()
         self._channels: list[MpiChannel] = []
         self._groups: list[MpiTransport] = []
         self._graphs: list[MpiNeighbourhood] = []
@@ -83,9 +83,9 @@ class MpiTransport(Transport):
     def mutex(self, memory: Tensor) -> Mutex:
         return Mutex(memory, creates=self.rank == 0)
 
-    def bell(self, over: Callable[[], bool]) -> SharedBell:
+    def bell(self, over: Callable[[], bool]) -> SharedDoorbell:
         assert self.motion.node is not None
-        return SharedBell(self.motion.node, self.peers, over)
+        return SharedDoorbell(self.motion.node, self.peers, over)
 
     def channel(self, peer: int, tag: int, nbytes: int) -> Channel:
         node = self.motion.node
@@ -105,7 +105,7 @@ class MpiTransport(Transport):
         self.motion.expect(future)
         return ThreadTask(future, rings=self.motion.node is not None)
 
-    async def wait(self, sources: Sequence[Source], deadline: float | None = None) -> list[Source]:
+    async def wait(self, sources: Sequence[Waitable], deadline: float | None = None) -> list[Waitable]:
         return self.motion.wait(sources, deadline, self.spin)
 
     def progress(self) -> None:
@@ -117,7 +117,7 @@ class MpiTransport(Transport):
     def look(self) -> None:
         self.motion.watch.check()
 
-    def start_send(self, memory: Any, peer: int, tag: int, until_taken: bool = False) -> Send:
+    def start_send(self, memory: Any, peer: int, tag: int, until_taken: bool = False) -> SendRequest:
         if peer in self.motion.watch.lost:
             return SENT
         start = self.comm.Issend if until_taken else self.comm.Isend
@@ -134,17 +134,17 @@ class MpiTransport(Transport):
             return SharedGroup(self.motion.node, self.peers, self.name)
         return MpiGroup(self.comm, self.peers, self.motion, MPI.IN_PLACE)
 
-    def allreduce(self, memory: Tensor) -> Source:
+    def allreduce(self, memory: Tensor) -> Waitable:
         return self._collectives.allreduce(memory)
 
     @property
     def averaging(self) -> Averaging | None:
         return self._collectives if isinstance(self._collectives, Averaging) else None
 
-    def gather_all(self, mine: Tensor, everyone: Tensor) -> Source:
+    def gather_all(self, mine: Tensor, everyone: Tensor) -> Waitable:
         return self._collectives.gather_all(mine, everyone)
 
-    def broadcast(self, memory: Tensor, root: int) -> Source:
+    def broadcast(self, memory: Tensor, root: int) -> Waitable:
         return self._collectives.broadcast(memory, root)
 
     def neighbourhood(self, heard: Sequence[int], hearers: Sequence[int], nbytes: int) -> Neighbourhood:
@@ -157,7 +157,7 @@ class MpiTransport(Transport):
 
     async def allgather(self, data: bytes) -> list[bytes]:
         if self.motion.watch.failures:
-            return Gathered(self).of(data)
+            return FaultTolerantAllGather(self).of(data)
         return gathered(self.comm, data, self.motion.watch.check)
 
     async def split(self, color: int | None) -> Transport | None:
@@ -205,7 +205,7 @@ class MpiTransport(Transport):
         graphs = (one.graph for one in self._graphs)
         return [self.comm, *graphs, *(comm for group in self._groups for comm in group.comms())]
 
-    def begun(self) -> dict[str, Begun]:
+    def begun(self) -> dict[str, CollectiveLog]:
         """The records of MPI collectives of this group and all derived from it, by names that all ranks share."""
         collectives = None if self._near else self._collectives
         found = {str(self.name): collectives.begun} if isinstance(collectives, MpiGroup) else {}
@@ -234,7 +234,7 @@ class MpiTransport(Transport):
         self._aside.close()
         for group in self._groups:
             group.close()
-        gathered = Gathered(self)
+        gathered = FaultTolerantAllGather(self)
         gathered.see_all_out()
         if self.motion.watch.failures:
             if not self.name:

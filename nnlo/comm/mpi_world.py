@@ -10,7 +10,7 @@ import traceback
 from typing import Any, NoReturn, TypeVar
 
 from nnlo.comm.base import Main, World
-from nnlo.comm.motion import Motion
+from nnlo.comm.motion import ProgressEngine
 from nnlo.comm.mpi import LOOKS, MPI, abort, survives
 from nnlo.comm.mpi_blocking import settle
 from nnlo.comm.mpi_node import node_of
@@ -53,7 +53,7 @@ class MpiWorld(World):
         settle(self.comm.Ibarrier(), Reminder(self.comm.rank))
         comm = self.comm.Dup()
         failures = MpiFailures(comm) if survives() else None
-        motion = Motion(node_of(self.comm, self.transport), comm, failures, direct=self.transport == "auto")
+        motion = ProgressEngine(node_of(self.comm, self.transport), comm, failures, direct=self.transport == "auto")
         return MpiTransport(comm, tuple(range(self.size)), self.spin, motion)
 
     def run(self, main: Main[T]) -> T | None:

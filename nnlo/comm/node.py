@@ -19,7 +19,7 @@ from hashlib import blake2b
 
 from torch import Tensor
 
-from nnlo.comm.link import ELSEWHERE, OPEN, RING, SHOWN, SUMMED, WAKE, Inbox, Link
+from nnlo.comm.link import ELSEWHERE, OPEN, RING, SHOWN, SUMMED, WAKE, Inbox, SocketLink
 from nnlo.comm.segments import Segments, mapped
 from nnlo.errors import ProtocolError
 
@@ -53,14 +53,14 @@ def check_system() -> None:
     Segments().storage(1)
 
 
-class Node:
+class HostEndpoint:
     """This rank's connections to others on its host. `token` names the job; `peers` are all its ranks on this host."""
 
     def __init__(self, token: str, rank: int, peers: frozenset[int]) -> None:
         check_system()
         self.rank, self.peers, self._token = rank, peers, token
         self.segments = Segments()
-        self._links: dict[int, Link] = {}
+        self._links: dict[int, SocketLink] = {}
         self._inboxes: dict[int, Inbox] = {}
         self._early: dict[int, list[Callable[[Inbox], None]]] = {}
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -100,10 +100,10 @@ class Node:
 
     # Links.
 
-    def link(self, peer: int) -> Link:
+    def link(self, peer: int) -> SocketLink:
         """The link to a rank, created on first use. Of two ranks, the one with the higher number connects."""
         if peer not in self._links:
-            self._links[peer] = Link(peer)
+            self._links[peer] = SocketLink(peer)
             if self.rank > peer:
                 connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
                 connection.connect(self._address(peer))
@@ -138,13 +138,13 @@ class Node:
         connection.settimeout(None)
         self._joined(self.link(peer), connection)
 
-    def _joined(self, link: Link, connection: socket.socket) -> None:
+    def _joined(self, link: SocketLink, connection: socket.socket) -> None:
         descriptor = connection.fileno()
         self._hear[descriptor] = lambda: self._listen(link, connection)
         self._poll.register(descriptor, select.EPOLLIN)
         link.connected(connection)
 
-    def _listen(self, link: Link, connection: socket.socket) -> None:
+    def _listen(self, link: SocketLink, connection: socket.socket) -> None:
         try:
             words, handed, flags, _ = connection.recvmsg(ROOM, ROOM_FOR_ONE)
         except ConnectionResetError:
@@ -157,7 +157,7 @@ class Node:
             raise ProtocolError("this process may open no more files: raise the limit (ulimit -n)")
         self._note(link, words, DESCRIPTOR.unpack(handed[0][2])[0] if handed else None)
 
-    def _note(self, link: Link, words: bytes, descriptor: int | None) -> None:
+    def _note(self, link: SocketLink, words: bytes, descriptor: int | None) -> None:
         """Act on a notice, and on the descriptor that came with it."""
         kind, name, number, start, nbytes = RING.unpack_from(words)
         if kind == WAKE:
@@ -174,7 +174,7 @@ class Node:
         else:
             tell(link, kind, words, number, start, nbytes, inbox)
 
-    def _hang_up(self, link: Link) -> None:
+    def _hang_up(self, link: SocketLink) -> None:
         """Close the connection to a rank that has ended or is lost."""
         if link.connection is not None and not link.over:
             self._poll.unregister(link.connection)
@@ -232,7 +232,7 @@ class Node:
             table.clear()
 
 
-def tell(link: Link, kind: int, words: bytes, number: int, start: int, nbytes: int, inbox: Inbox) -> None:
+def tell(link: SocketLink, kind: int, words: bytes, number: int, start: int, nbytes: int, inbox: Inbox) -> None:
     """Pass a message to the inbox that it is for."""
     if kind == OPEN:
         inbox.opened(link.segments[number][:nbytes])

@@ -24,7 +24,7 @@ def sharpen_timer() -> None:
         prctl(PR_SET_TIMERSLACK, 1, 0, 0, 0)
 
 
-class Patience:
+class Backoff:
     """The back-off of one wait, with a `pause` between two polls; `spin` keeps the core instead of sleeping.
 
     `alert`: nothing else needs the core, so the first spin is longer, and sleeps are a small SHARE of short waits too.

@@ -22,10 +22,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Channel, Send, Transport
+from nnlo.comm.base import Channel, SendRequest, Transport
 from nnlo.comm.link import ELSEWHERE, IN_PLACE, INLINE, RING
 from nnlo.comm.messages import Header
-from nnlo.comm.node import LONGEST_AWAY, SMALL, Node
+from nnlo.comm.node import LONGEST_AWAY, SMALL, HostEndpoint
 from nnlo.comm.segments import Bytes, Payload
 from nnlo.comm.tables import Opening
 from nnlo.errors import PeerLost, ProtocolError
@@ -42,7 +42,7 @@ BROUGHT = 1 << 19
 Message: TypeAlias = "tuple[int, Payload, int]"
 
 
-class SharedSend(Send):
+class SharedSend(SendRequest):
     """A message in flight; complete once `counter` of the other end has reached `least`, or that end is lost."""
 
     def __init__(self, channel: SharedChannel, counter: int, least: int) -> None:
@@ -63,7 +63,7 @@ def letterbox(memory: Bytes) -> memoryview:
     return memory[-HEADER_BYTES:].data
 
 
-class Sent(Send):
+class Sent(SendRequest):
     """A send that is complete from the start."""
 
     ready = True
@@ -75,7 +75,7 @@ SENT = Sent()
 class SharedChannel(Channel):
     """One end of a channel; `name` is the same on both."""
 
-    def __init__(self, node: Node, transport: Transport, peer: int, name: int, nbytes: int) -> None:
+    def __init__(self, node: HostEndpoint, transport: Transport, peer: int, name: int, nbytes: int) -> None:
         self._node, self._name, self._link = node, name, node.link(peer)
         self._progress, self._look = transport.progress, transport.look
         self._end = aligned(nbytes)
@@ -163,7 +163,7 @@ class SharedChannel(Channel):
             self._look()
         return self._node.storage(nbytes) if self._theirs is None else self._theirs[:nbytes]
 
-    def tell(self, opening: Opening) -> Send:
+    def tell(self, opening: Opening) -> SendRequest:
         if opening.nbytes > HEADER_BYTES or not isinstance(opening, Header):
             return super().tell(opening)
         self._sent += 1
@@ -177,7 +177,7 @@ class SharedChannel(Channel):
         self._link.say(RING.pack(INLINE, self._name, 0, 0, HEADER_BYTES) + words)
         return SENT
 
-    def send_written(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> Send:
+    def send_written(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> SendRequest:
         self._sent += 1
         while self._leaving and self._leaving[0][0] <= self.told(COPIED):
             self._leaving.popleft()
@@ -193,7 +193,7 @@ class SharedChannel(Channel):
         self._link.say(RING.pack(INLINE, self._name, 0, 0, nbytes) + bytes(memory.numpy().data[:nbytes]))
         return SharedSend(self, COPIED, self._sent) if until_taken else SENT
 
-    def _send_in_place(self, memory: Tensor, nbytes: int, free: bool) -> Send:
+    def _send_in_place(self, memory: Tensor, nbytes: int, free: bool) -> SendRequest:
         if self._theirs is None or memory.data_ptr() != self._theirs.data_ptr():
             raise ProtocolError("a channel whose slot is in use carries no message from elsewhere")
         if free:
@@ -202,7 +202,7 @@ class SharedChannel(Channel):
             self._link.say(RING.pack(IN_PLACE, self._name, 0, 0, nbytes))
         return SharedSend(self, ROOMS, self._sent + 1)
 
-    def _send_long(self, memory: Tensor, nbytes: int, free: bool) -> Send:
+    def _send_long(self, memory: Tensor, nbytes: int, free: bool) -> SendRequest:
         found = self._node.segments.find(memory)
         if found is None:
             raise ProtocolError("messages between ranks of one host are sent from memory of the transport")
@@ -213,7 +213,7 @@ class SharedChannel(Channel):
         self._link.say(RING.pack(ELSEWHERE, self._name, segment.number, start, nbytes), segment)
         return SharedSend(self, COPIED, self._sent)
 
-    def _bring(self, memory: Tensor, nbytes: int) -> Send:
+    def _bring(self, memory: Tensor, nbytes: int) -> SendRequest:
         """Copy a message to the other end, whose inbox is free, and deliver it."""
         message = memory.numpy().data[:nbytes]
         if nbytes > HEADER_BYTES:

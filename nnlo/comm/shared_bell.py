@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
-from nnlo.comm.base import Bell
-from nnlo.comm.node import Node
+from nnlo.comm.base import Doorbell
+from nnlo.comm.node import HostEndpoint
 
 
-class SharedBell(Bell):
+class SharedDoorbell(Doorbell):
     """One rank's bell, which rings the doorbells of the others among `peers`."""
 
     rings = True
 
-    def __init__(self, node: Node, peers: Sequence[int], over: Callable[[], bool]) -> None:
+    def __init__(self, node: HostEndpoint, peers: Sequence[int], over: Callable[[], bool]) -> None:
         super().__init__(over)
         self._links = {peer: node.link(peer) for peer in peers if peer != node.rank}
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Exchange, Source
+from nnlo.comm.base import Exchange, Waitable
 from nnlo.comm.link import SHOWN, SUMMED
 from nnlo.comm.segments import Bytes
 from nnlo.errors import PeerLost
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from nnlo.comm.shared_group import SharedGroup
 
 
-class Collective(Source):
+class ShmCollective(Waitable):
     """Collective number `number` of a group; `done`: whether it is complete."""
 
     rings = True
@@ -61,7 +61,7 @@ class Collective(Source):
         """Go as far as possible with what the others have shown."""
 
 
-class Sum(Collective):
+class ShmSum(ShmCollective):
     """An allreduce: `memory` becomes the sum over the group."""
 
     def __init__(self, group: SharedGroup, number: int, memory: Tensor) -> None:
@@ -101,7 +101,7 @@ class Sum(Collective):
         mine.copy_(sum_into(copy, parts))
 
 
-class Mean(Sum):
+class ShmMean(ShmSum):
     """`memory` becomes the mean over the group, weighted by the ranks' `samples`."""
 
     def __init__(self, group: SharedGroup, number: int, memory: Tensor, samples: Sequence[int]) -> None:
@@ -112,7 +112,7 @@ class Mean(Sum):
         average(parts, self._samples, mine, copy)
 
 
-class ShortSum(Collective):
+class ShmShortSum(ShmCollective):
     """An allreduce in which every rank sums the whole `memory`."""
 
     def __init__(self, group: SharedGroup, number: int, memory: Tensor) -> None:
@@ -129,7 +129,7 @@ class ShortSum(Collective):
             self.done = True
 
 
-class ShortMean(Collective):
+class ShmShortMean(ShmCollective):
     """`Averaging.gather_and_average`: each rank shows its record, followed by its vector, and averages all vectors."""
 
     def __init__(
@@ -158,7 +158,7 @@ class ShortMean(Collective):
         self.done = True
 
 
-class Gathering(Collective):
+class ShmAllGather(ShmCollective):
     """An allgather: each row of `everyone` becomes one rank's `mine`."""
 
     def __init__(self, group: SharedGroup, number: int, mine: Tensor, everyone: Tensor) -> None:
@@ -176,7 +176,7 @@ class Gathering(Collective):
             self.done = True
 
 
-class Neighbours(Collective, Exchange):
+class ShmNeighbourExchange(ShmCollective, Exchange):
     """An exchange with neighbours. The values lie in their memory, valid until this rank starts another collective."""
 
     def __init__(self, group: SharedGroup, number: int, mine: Tensor, heard: Sequence[int]) -> None:
@@ -197,7 +197,7 @@ class Neighbours(Collective, Exchange):
         return self._values
 
 
-class Broadcast(Collective):
+class ShmBroadcast(ShmCollective):
     """`memory` becomes that of rank `root`."""
 
     def __init__(self, group: SharedGroup, number: int, memory: Tensor, root: int) -> None:
@@ -215,7 +215,7 @@ class Broadcast(Collective):
             self.done = True
 
 
-class Common(Collective):
+class ShmAllocation(ShmCollective):
     """`memory`, uint8 of shape (nbytes,), is allocated by the first rank; all ranks may read and write it at any time.
 
     The others show something too, so that a rank that has heard from all of them knows that it is connected to each.

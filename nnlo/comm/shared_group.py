@@ -14,20 +14,20 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Averaging, Source
+from nnlo.comm.base import Averaging, Waitable
 from nnlo.comm.link import RING
-from nnlo.comm.node import Node, collective_name
+from nnlo.comm.node import HostEndpoint, collective_name
 from nnlo.comm.segments import Bytes, Payload
 from nnlo.comm.shared_collectives import (
-    Broadcast,
-    Collective,
-    Common,
-    Gathering,
-    Mean,
-    Neighbours,
-    ShortMean,
-    ShortSum,
-    Sum,
+    ShmAllGather,
+    ShmAllocation,
+    ShmBroadcast,
+    ShmCollective,
+    ShmMean,
+    ShmNeighbourExchange,
+    ShmShortMean,
+    ShmShortSum,
+    ShmSum,
 )
 from nnlo.errors import ProtocolError
 from nnlo.flat import ALIGNMENT
@@ -39,7 +39,7 @@ NUMBER = (1 << NUMBER_BITS) - 1
 SHORT = 1 << 19
 
 
-class Voice:
+class GroupInbox:
     """Receives the messages of rank `place` of the group."""
 
     def __init__(self, group: SharedGroup, place: int) -> None:
@@ -58,54 +58,54 @@ class Voice:
 class SharedGroup(Averaging):
     """One rank's end of a group of `peers`, all on this host; `name` is the same on all of them."""
 
-    def __init__(self, node: Node, peers: Sequence[int], name: tuple[object, ...]) -> None:
+    def __init__(self, node: HostEndpoint, peers: Sequence[int], name: tuple[object, ...]) -> None:
         self.node, self.size, self.rank = node, len(peers), peers.index(node.rank)
         self.peers = tuple(peers)
         self.lost: list[int] = []
         self._name = collective_name(name, node.rank)
         self._links = [node.link(peer) for peer in peers if peer != node.rank]
         self._started = 0
-        self._under_way: dict[int, Collective] = {}
+        self._under_way: dict[int, ShmCollective] = {}
         self._shown: defaultdict[int, dict[tuple[int, int], Bytes]] = defaultdict(dict)
         self._finished_by = [0] * self.size
         self._lent: deque[tuple[int, Tensor]] = deque()
         self._free: defaultdict[tuple[torch.dtype, tuple[int, ...]], list[Tensor]] = defaultdict(list)
         for place, peer in enumerate(peers):
             if place != self.rank:
-                node.listen(collective_name(name, peer), Voice(self, place), peer)
+                node.listen(collective_name(name, peer), GroupInbox(self, place), peer)
 
-    def allreduce(self, memory: Tensor) -> Source:
-        kind = Sum if self.slices(memory.nbytes) else ShortSum
+    def allreduce(self, memory: Tensor) -> Waitable:
+        kind = ShmSum if self.slices(memory.nbytes) else ShmShortSum
         return self._begin(kind(self, self._started, memory))
 
     def slices(self, nbytes: int) -> bool:
         return nbytes * (self.size - 1) > SHORT
 
-    def average(self, memory: Tensor, samples: Sequence[int]) -> Source:
-        return self._begin(Mean(self, self._started, memory, samples))
+    def average(self, memory: Tensor, samples: Sequence[int]) -> Waitable:
+        return self._begin(ShmMean(self, self._started, memory, samples))
 
-    def gather_and_average(self, record: Sequence[float], everyone: Tensor, memory: Tensor) -> Source:
-        return self._begin(ShortMean(self, self._started, record, everyone, memory))
+    def gather_and_average(self, record: Sequence[float], everyone: Tensor, memory: Tensor) -> Waitable:
+        return self._begin(ShmShortMean(self, self._started, record, everyone, memory))
 
-    def gather_all(self, mine: Tensor, everyone: Tensor) -> Source:
-        return self._begin(Gathering(self, self._started, mine, everyone))
+    def gather_all(self, mine: Tensor, everyone: Tensor) -> Waitable:
+        return self._begin(ShmAllGather(self, self._started, mine, everyone))
 
-    def broadcast(self, memory: Tensor, root: int) -> Source:
-        return self._begin(Broadcast(self, self._started, memory, root))
+    def broadcast(self, memory: Tensor, root: int) -> Waitable:
+        return self._begin(ShmBroadcast(self, self._started, memory, root))
 
-    def neighbours(self, mine: Tensor, heard: Sequence[int]) -> Neighbours:
+    def neighbours(self, mine: Tensor, heard: Sequence[int]) -> ShmNeighbourExchange:
         """Start an exchange with neighbours: this rank gets the `mine` of those in `heard` (ranks in the group)."""
-        neighbours = Neighbours(self, self._started, mine, heard)
+        neighbours = ShmNeighbourExchange(self, self._started, mine, heard)
         self._begin(neighbours)
         return neighbours
 
-    def common(self, nbytes: int) -> Common:
+    def common(self, nbytes: int) -> ShmAllocation:
         """Allocate memory on the first rank for all to use: it is the result's `memory` once that is ready."""
-        common = Common(self, self._started, nbytes)
+        common = ShmAllocation(self, self._started, nbytes)
         self._begin(common)
         return common
 
-    def _begin(self, collective: Collective) -> Source:
+    def _begin(self, collective: ShmCollective) -> Waitable:
         self._under_way[collective.number] = collective
         self._started += 1
         collective.start()
@@ -124,7 +124,7 @@ class SharedGroup(Averaging):
         if number in self._under_way:
             self._advance(self._under_way[number])
 
-    def _advance(self, collective: Collective) -> None:
+    def _advance(self, collective: ShmCollective) -> None:
         collective.advance()
         if collective.done:  # `ready` may raise, and this is called in the middle of any wait
             del self._under_way[collective.number]

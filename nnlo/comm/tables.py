@@ -20,7 +20,7 @@ NO_HEADER = bytes(HEADER_BYTES)
 
 
 @dataclass(frozen=True)
-class Rows:
+class BatchedHeaderLayout:
     """How the rows lie in an arena: `count` of them, with `sums` float64 sums each."""
 
     count: int
@@ -55,12 +55,12 @@ class Rows:
 
 
 @dataclass(frozen=True)
-class Table:
+class BatchedHeader:
     """The header of a message and those in its rows, None for workers that it does not concern."""
 
     header: Header
     headers: Sequence[Header | None]
-    rows: Rows
+    rows: BatchedHeaderLayout
 
     @property
     def nbytes(self) -> int:
@@ -77,4 +77,4 @@ class Table:
 
 
 #: What a message starts with.
-Opening: TypeAlias = Header | Table
+Opening: TypeAlias = Header | BatchedHeader

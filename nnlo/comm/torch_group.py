@@ -20,8 +20,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from nnlo.comm.agree import everywhere, share
-from nnlo.comm.base import Source, Transport
+from nnlo.comm.agree import all_gather_object, run_on_all
+from nnlo.comm.base import Transport, Waitable
 from nnlo.errors import OptionsError
 
 BACKENDS = ("gloo", "nccl")
@@ -35,12 +35,12 @@ FOR_EVER = timedelta(days=365)
 class Collectives(Protocol):
     """The collectives that a group needs; a `Transport` has them too."""
 
-    def allreduce(self, memory: Tensor) -> Source: ...
+    def allreduce(self, memory: Tensor) -> Waitable: ...
 
-    def broadcast(self, memory: Tensor, root: int) -> Source: ...
+    def broadcast(self, memory: Tensor, root: int) -> Waitable: ...
 
 
-class Working(Source):
+class Working(Waitable):
     """A collective in progress on `staged`, which is `memory` itself or a copy of it on another device."""
 
     def __init__(self, work: dist.Work, memory: Tensor, staged: Tensor) -> None:
@@ -64,11 +64,11 @@ class TorchGroup:
     def __init__(self, device: torch.device) -> None:
         self._device = device
 
-    def allreduce(self, memory: Tensor) -> Source:
+    def allreduce(self, memory: Tensor) -> Waitable:
         staged = memory.to(self._device)
         return Working(dist.all_reduce(staged, async_op=True), memory, staged)
 
-    def broadcast(self, memory: Tensor, root: int) -> Source:
+    def broadcast(self, memory: Tensor, root: int) -> Waitable:
         staged = memory.to(self._device)
         return Working(dist.broadcast(staged, root, async_op=True), memory, staged)
 
@@ -82,18 +82,18 @@ async def meet(world: Transport, group: Transport | None, backend: str) -> Torch
     Every rank of `world` calls this. Raises the same OptionsError on every rank if one of them cannot take part.
     """
     host, name = own_address(), socket.gethostname()
-    hosts = await share(world, name if group else None)
-    await everywhere(world, partial(check_backend, backend, hosts.count(name)))
-    is_local = group is not None and set(await share(group, name)) == {name}
-    opened = await everywhere(world, lambda: open_store(is_local) if group and group.rank == 0 else None)
+    hosts = await all_gather_object(world, name if group else None)
+    await run_on_all(world, partial(check_backend, backend, hosts.count(name)))
+    is_local = group is not None and set(await all_gather_object(group, name)) == {name}
+    opened = await run_on_all(world, lambda: open_store(is_local) if group and group.rank == 0 else None)
     if group is None:
-        await everywhere(world, lambda: None)
+        await run_on_all(world, lambda: None)
         return None
-    address, first, port = (await share(group, [host, name, opened and opened.port]))[0]
+    address, first, port = (await all_gather_object(group, [host, name, opened and opened.port]))[0]
     reached = LOOPBACK if first == name else address
     device = torch.device("cuda", hosts[: world.rank].count(name)) if backend == "nccl" else torch.device("cpu")
     with _gloo_on_loopback() if is_local else nullcontext():
-        return await everywhere(world, partial(join, backend, group, opened, (reached, port), device))
+        return await run_on_all(world, partial(join, backend, group, opened, (reached, port), device))
 
 
 def check_backend(backend: str, ranks_here: int) -> None:

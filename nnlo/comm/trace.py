@@ -48,7 +48,7 @@ class Trace:
         return work
 
 
-class Recording(Trace):
+class RecordingTrace(Trace):
     """Records spans by `clock` and keeps the newest `most`; several threads may add spans at the same time."""
 
     on = True

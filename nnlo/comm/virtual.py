@@ -19,27 +19,27 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 import numpy as np
 from torch import Tensor
 
-from nnlo.comm.base import Effect, Main, Source, Transport, World
+from nnlo.comm.base import Effect, Main, Transport, Waitable, World
 from nnlo.comm.costs import Costs, Fault, FaultInjected, FaultKind, Host
-from nnlo.comm.cpu import Cpu, Debt
+from nnlo.comm.cpu import Cpu, CpuBacklog
 from nnlo.comm.streams import RandomStates, one_torch_thread
 from nnlo.comm.virtual_links import Links
 from nnlo.errors import PeerLost, ProtocolError
 
 if TYPE_CHECKING:
-    from nnlo.comm.virtual_collective import Collective, Part
-    from nnlo.comm.virtual_neighbours import Ear, VirtualNeighbourhood
-    from nnlo.comm.virtual_transport import VirtualBell, VirtualChannel
+    from nnlo.comm.virtual_collective import CollectivePart, VirtualCollective
+    from nnlo.comm.virtual_neighbours import NeighbourInbox, VirtualNeighbourhood
+    from nnlo.comm.virtual_transport import VirtualChannel, VirtualDoorbell
 
 T = TypeVar("T")
 Action: TypeAlias = Callable[[], None]
 
 
-class Wait(Effect[list[Source]]):
-    def __init__(self, sources: Sequence[Source], deadline: float | None) -> None:
+class Wait(Effect[list[Waitable]]):
+    def __init__(self, sources: Sequence[Waitable], deadline: float | None) -> None:
         self.sources, self.deadline = sources, deadline
 
-    def ready(self) -> list[Source]:
+    def ready(self) -> list[Waitable]:
         """The sources that are ready. Raises PeerLost if one of them never will be."""
         return [source for source in self.sources if source.ready]
 
@@ -60,15 +60,15 @@ class Delay(Effect[None]):
 
 
 @dataclass
-class Meet(Effect[list[bytes]]):
+class Rendezvous(Effect[list[bytes]]):
     """An allgather: give `data` to the group, and get that of all its ranks."""
 
-    group: Group
+    group: VirtualGroup
     data: bytes
 
 
 @dataclass
-class Group:
+class VirtualGroup:
     """Ranks that communicate. `met` counts their allgathers, and `given` is what they gave to the current one.
 
     Their collectives occupy the links until the time `busy`. `common`: memory that all of them share, by the value of
@@ -81,11 +81,11 @@ class Group:
     met: int = 0
     busy: float = 0.0
     common: dict[int, Tensor] = field(default_factory=dict)
-    bells: dict[int, VirtualBell] = field(default_factory=dict)
+    bells: dict[int, VirtualDoorbell] = field(default_factory=dict)
 
 
 @dataclass
-class Process:
+class VirtualProcess:
     """One rank: its coroutine, the effect that it waits for, and the core time that it owes for messages."""
 
     id: int
@@ -99,7 +99,7 @@ class Process:
     alive: bool = True
 
     def __post_init__(self) -> None:
-        self.debt = Debt(self.cpu)
+        self.debt = CpuBacklog(self.cpu)
 
 
 class VirtualWorld(World):
@@ -134,17 +134,17 @@ class VirtualWorld(World):
         self.time = 0.0
         self._events: list[tuple[float, int, Action]] = []
         self._order = itertools.count()
-        self.groups: dict[tuple[Any, ...], Group] = {}
-        self.endpoints: dict[tuple[Any, ...], VirtualChannel | Ear] = {}
+        self.groups: dict[tuple[Any, ...], VirtualGroup] = {}
+        self.endpoints: dict[tuple[Any, ...], VirtualChannel | NeighbourInbox] = {}
         self.undelivered: dict[tuple[Any, ...], deque[tuple[Tensor, Action]]] = {}
-        self.collectives: dict[tuple[Any, ...], Collective] = {}
+        self.collectives: dict[tuple[Any, ...], VirtualCollective] = {}
         self.neighbourhoods: list[VirtualNeighbourhood] = []
         self.lost: set[int] = set()
         self._links = Links(self.costs)
         cpus = [Cpu(host.cores, self.now, self.at) for host in self.hosts]
         streams = np.random.SeedSequence(self.seed).spawn(self.size)
         self.processes = [
-            Process(i, cpus[self.host_of[i]], np.random.default_rng(streams[i])) for i in range(self.size)
+            VirtualProcess(i, cpus[self.host_of[i]], np.random.default_rng(streams[i])) for i in range(self.size)
         ]
 
     # The clock.
@@ -190,7 +190,7 @@ class VirtualWorld(World):
     def abandon(self, reason: str) -> None:
         """Does nothing: all ranks are in this process, so none is left waiting."""
 
-    def _transport(self, process: Process, group: Group) -> Transport:
+    def _transport(self, process: VirtualProcess, group: VirtualGroup) -> Transport:
         from nnlo.comm.virtual_transport import VirtualTransport
 
         return VirtualTransport(self, process, group)
@@ -203,7 +203,7 @@ class VirtualWorld(World):
                 raise ProtocolError(f"ranks {stuck} wait for what never comes")
             action()
 
-    def _resume(self, process: Process, value: Any, error: Exception | None = None) -> None:
+    def _resume(self, process: VirtualProcess, value: Any, error: Exception | None = None) -> None:
         if not process.alive or process.coroutine is None:
             return
         process.waiting = None
@@ -216,11 +216,11 @@ class VirtualWorld(World):
         if process.alive:
             process.debt.pay(partial(self._begin_effect, process, effect))
 
-    def _begin_effect(self, process: Process, effect: Effect[Any]) -> None:
+    def _begin_effect(self, process: VirtualProcess, effect: Effect[Any]) -> None:
         process.waiting = effect
         if isinstance(effect, Delay):
             process.cpu.run(effect.seconds, partial(self._resume, process, None))
-        elif isinstance(effect, Meet):
+        elif isinstance(effect, Rendezvous):
             self._meet(process, effect)
         elif isinstance(effect, Wait):
             if effect.over:
@@ -228,13 +228,13 @@ class VirtualWorld(World):
             elif effect.deadline is not None:
                 self._set_alarm(process, effect.deadline)
 
-    def _set_alarm(self, process: Process, deadline: float) -> None:
+    def _set_alarm(self, process: VirtualProcess, deadline: float) -> None:
         """Keep one alarm per rank, not one per wait: most waits end long before their deadlines."""
         if deadline < process.alarm:
             process.alarm = deadline
             self.at(max(self.now(), deadline), partial(self._ring, process))
 
-    def _ring(self, process: Process) -> None:
+    def _ring(self, process: VirtualProcess) -> None:
         process.alarm = math.inf
         wait = process.waiting
         if not isinstance(wait, Wait) or wait.deadline is None:
@@ -244,7 +244,7 @@ class VirtualWorld(World):
         else:
             self._set_alarm(process, wait.deadline)
 
-    def _wake(self, process: Process, wait: Wait) -> None:
+    def _wake(self, process: VirtualProcess, wait: Wait) -> None:
         """End this wait, unless it has ended already."""
         if process.waiting is not wait:
             return
@@ -254,26 +254,26 @@ class VirtualWorld(World):
             value, error = [], lost
         self._resume(process, value, error)
 
-    def wait_for(self, process: Process, source: Source) -> Wait | None:
+    def wait_for(self, process: VirtualProcess, source: Waitable) -> Wait | None:
         """What a rank waits for, if this source is among it."""
         wait = process.waiting
         return wait if isinstance(wait, Wait) and source in wait.sources else None
 
-    def notify(self, process: Process, source: Source) -> None:
+    def notify(self, process: VirtualProcess, source: Waitable) -> None:
         """Tell a rank that a source has become ready."""
         if wait := self.wait_for(process, source):
             self.at(self.now(), partial(self._wake, process, wait))
 
     # Groups.
 
-    def group(self, key: tuple[Any, ...], peers: tuple[int, ...]) -> Group:
-        return self.groups.setdefault(key, Group(key, peers))
+    def group(self, key: tuple[Any, ...], peers: tuple[int, ...]) -> VirtualGroup:
+        return self.groups.setdefault(key, VirtualGroup(key, peers))
 
-    def _meet(self, process: Process, meet: Meet) -> None:
+    def _meet(self, process: VirtualProcess, meet: Rendezvous) -> None:
         meet.group.given[process.id] = meet.data
         self._close_meeting(meet.group)
 
-    def _close_meeting(self, group: Group) -> None:
+    def _close_meeting(self, group: VirtualGroup) -> None:
         """Once all ranks that are not lost have given their data, give each of them all of it."""
         if len(group.given) + len(self.lost) < len(group.peers):
             return
@@ -287,7 +287,9 @@ class VirtualWorld(World):
 
     # Collectives.
 
-    def join(self, collective: Collective, process: Process, memory: Sequence[Tensor], source: Part) -> None:
+    def join(
+        self, collective: VirtualCollective, process: VirtualProcess, memory: Sequence[Tensor], source: CollectivePart
+    ) -> None:
         """A rank joins the collective with this `key`. Raises ProtocolError if others have started a different one."""
         shared = self.collectives.setdefault(collective.key, collective)
         if collective.what != shared.what:
@@ -295,7 +297,7 @@ class VirtualWorld(World):
         shared.parts[process.id] = (memory, process, source)
         self._close_collective(shared)
 
-    def _close_collective(self, collective: Collective) -> None:
+    def _close_collective(self, collective: VirtualCollective) -> None:
         """Carry out a collective once all ranks have joined; if one is known to be lost, the others get PeerLost."""
         if lost := self.lost.intersection(collective.group.peers):
             for _, process, source in collective.parts.values():
@@ -310,7 +312,7 @@ class VirtualWorld(World):
             late = self.costs.spread and self.costs.spread * process.stream.random()
             self.at(end + late, partial(self._finish, collective, process, source))
 
-    def _finish(self, collective: Collective, process: Process, source: Part) -> None:
+    def _finish(self, collective: VirtualCollective, process: VirtualProcess, source: CollectivePart) -> None:
         """Complete a rank's part in a collective, unless one of the ranks has died before all were done."""
         if not collective.torn:
             source.finish(self, process)
@@ -339,7 +341,7 @@ class VirtualWorld(World):
 
     # Faults.
 
-    def strike(self, process: Process) -> float:
+    def strike(self, process: VirtualProcess) -> float:
         """Apply the fault that is due at this computation of a rank, if any; returns the seconds that it adds."""
         fault = self.faults.get((process.id, process.steps))
         process.steps += 1
@@ -355,7 +357,7 @@ class VirtualWorld(World):
             return 0.0
         return fault.seconds
 
-    def die(self, process: Process) -> None:
+    def die(self, process: VirtualProcess) -> None:
         """End a rank; the others notice only after `Costs.notice`."""
         if not process.alive:
             return

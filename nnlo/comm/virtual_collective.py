@@ -9,15 +9,15 @@ from typing import Any
 
 from torch import Tensor
 
-from nnlo.comm.base import Send
+from nnlo.comm.base import SendRequest
 from nnlo.comm.costs import Costs
-from nnlo.comm.virtual import Group, Process, VirtualWorld
+from nnlo.comm.virtual import VirtualGroup, VirtualProcess, VirtualWorld
 from nnlo.errors import PeerLost
 
 Memories = Sequence[Sequence[Tensor]]
 
 
-class Done(Send):
+class Done(SendRequest):
     """An operation of a rank that takes virtual time, such as a send; ready once `finish` is called."""
 
     def __init__(self) -> None:
@@ -27,12 +27,12 @@ class Done(Send):
     def ready(self) -> bool:
         return self._done
 
-    def finish(self, world: VirtualWorld, process: Process) -> None:
+    def finish(self, world: VirtualWorld, process: VirtualProcess) -> None:
         self._done = True
         world.notify(process, self)
 
 
-class Part(Done):
+class CollectivePart(Done):
     """A rank's part in a collective, for which it waits."""
 
     def __init__(self) -> None:
@@ -45,7 +45,7 @@ class Part(Done):
             raise PeerLost(self._lost)
         return self._done
 
-    def lose(self, peer: int, world: VirtualWorld, process: Process) -> None:
+    def lose(self, peer: int, world: VirtualWorld, process: VirtualProcess) -> None:
         """Rank `peer` is lost, so this part can no longer be finished; has no effect if it already is."""
         if not self._done and self._lost is None:
             self._lost = peer
@@ -53,7 +53,7 @@ class Part(Done):
 
 
 @dataclass
-class Collective:
+class VirtualCollective:
     """One collective of a group: `work` is applied to the memory of all ranks.
 
     It takes `steps` messages one after another, and `nbytes` pass each link in all. `what` describes it and must be the
@@ -62,12 +62,12 @@ class Collective:
     """
 
     key: tuple[Any, ...]
-    group: Group
+    group: VirtualGroup
     what: str
     work: Callable[[Memories], None]
     steps: int
     nbytes: float
-    parts: dict[int, tuple[Sequence[Tensor], Process, Part]] = field(default_factory=dict)
+    parts: dict[int, tuple[Sequence[Tensor], VirtualProcess, CollectivePart]] = field(default_factory=dict)
     left: int = 0
     torn: bool = False
 

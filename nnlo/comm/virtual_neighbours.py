@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor
 
 from nnlo.comm.base import Exchange, Neighbourhood
-from nnlo.comm.virtual_collective import Part
+from nnlo.comm.virtual_collective import CollectivePart
 from nnlo.errors import ProtocolError
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ class VirtualNeighbourhood(Neighbourhood):
     ) -> None:
         self.transport, self._nbytes = transport, nbytes
         self._key = (transport.group.key, "neighbours", number)
-        self._ears = [Ear(self, (*self._key, transport.peers[place], transport.id)) for place in heard]
+        self._ears = [NeighbourInbox(self, (*self._key, transport.peers[place], transport.id)) for place in heard]
         self._hearers = [transport.peers[place] for place in hearers]
         self._under_way: VirtualExchange | None = None
         transport.world.neighbourhoods.append(self)
@@ -64,7 +64,7 @@ class VirtualNeighbourhood(Neighbourhood):
             self._under_way.lose(peer, self.transport.world, self.transport.process)
 
 
-class Ear:
+class NeighbourInbox:
     """Receives the messages of one neighbour."""
 
     def __init__(self, neighbourhood: VirtualNeighbourhood, key: tuple[Any, ...]) -> None:
@@ -89,8 +89,8 @@ class Ear:
         """Does nothing: the neighbourhood itself is told of lost ranks."""
 
 
-class VirtualExchange(Part, Exchange):
-    def __init__(self, ears: Sequence[Ear]) -> None:
+class VirtualExchange(CollectivePart, Exchange):
+    def __init__(self, ears: Sequence[NeighbourInbox]) -> None:
         super().__init__()
         self._ears = ears
 

@@ -11,14 +11,14 @@ from typing import Any, NoReturn, TypeVar
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Bell, Channel, Neighbourhood, Send, Source, Task, Transport
+from nnlo.comm.base import Channel, Doorbell, Neighbourhood, SendRequest, Task, Transport, Waitable
 from nnlo.comm.messages import Header
-from nnlo.comm.virtual import Delay, Group, Meet, Process, VirtualWorld, Wait
+from nnlo.comm.virtual import Delay, Rendezvous, VirtualGroup, VirtualProcess, VirtualWorld, Wait
 from nnlo.comm.virtual_collective import (
-    Collective,
+    CollectivePart,
     Done,
     Memories,
-    Part,
+    VirtualCollective,
     add_up,
     hand_out,
     pass_round,
@@ -33,7 +33,7 @@ T = TypeVar("T")
 
 
 class VirtualTransport(Transport):
-    def __init__(self, world: VirtualWorld, process: Process, group: Group) -> None:
+    def __init__(self, world: VirtualWorld, process: VirtualProcess, group: VirtualGroup) -> None:
         self.world, self.process, self.group = world, process, group
         self.id, self.peers, self.direct = process.id, group.peers, world.direct
         self._queues: dict[str, deque[VirtualTask[Any]]] = {}
@@ -59,8 +59,8 @@ class VirtualTransport(Transport):
     def mutex(self, memory: Tensor) -> AbstractContextManager[None]:
         return nullcontext()  # ranks take turns only where they await something
 
-    def bell(self, over: Callable[[], bool]) -> Bell:
-        return VirtualBell(self, over)
+    def bell(self, over: Callable[[], bool]) -> Doorbell:
+        return VirtualDoorbell(self, over)
 
     def channel(self, peer: int, tag: int, nbytes: int) -> Channel:
         return VirtualChannel(self, peer, tag, nbytes)
@@ -79,27 +79,27 @@ class VirtualTransport(Transport):
             task.begin(queue)
         return task
 
-    async def wait(self, sources: Sequence[Source], deadline: float | None = None) -> list[Source]:
+    async def wait(self, sources: Sequence[Waitable], deadline: float | None = None) -> list[Waitable]:
         return await Wait(sources, deadline)
 
-    def allreduce(self, memory: Tensor) -> Source:
+    def allreduce(self, memory: Tensor) -> Waitable:
         return self._collective("an allreduce", [memory], add_up, ring_allreduce(self.size, memory.nbytes))
 
-    def gather_all(self, mine: Tensor, everyone: Tensor) -> Source:
+    def gather_all(self, mine: Tensor, everyone: Tensor) -> Waitable:
         return self._collective("a gathering", [mine, everyone], pass_round, ring_gather(self.size, mine.nbytes))
 
-    def broadcast(self, memory: Tensor, root: int) -> Source:
+    def broadcast(self, memory: Tensor, root: int) -> Waitable:
         return self._collective(
             f"a broadcast from {root}", [memory], hand_out(root), tree_broadcast(self.size, memory.nbytes)
         )
 
     def _collective(
         self, kind: str, memory: Sequence[Tensor], work: Callable[[Memories], None], cost: tuple[int, float]
-    ) -> Source:
+    ) -> Waitable:
         """Start this rank's next collective of the group. `cost`: its number of steps and the bytes per link."""
         self._collectives += 1
-        source, what = Part(), f"{kind} of {memory[0].numel()} {memory[0].dtype}"
-        collective = Collective((*self.group.key, self._collectives), self.group, what, work, *cost)
+        source, what = CollectivePart(), f"{kind} of {memory[0].numel()} {memory[0].dtype}"
+        collective = VirtualCollective((*self.group.key, self._collectives), self.group, what, work, *cost)
         self.process.debt.pay(partial(self.world.join, collective, self.process, memory, source))
         return source
 
@@ -112,7 +112,7 @@ class VirtualTransport(Transport):
         self.process.debt.add(times * self.world.costs.handling_seconds(self.id, message))
 
     async def allgather(self, data: bytes) -> list[bytes]:
-        return await Meet(self.group, data)
+        return await Rendezvous(self.group, data)
 
     async def split(self, color: int | None) -> Transport | None:
         turn = self.group.met
@@ -174,7 +174,7 @@ class VirtualTask(Task[T]):
         return self._value  # type: ignore[return-value]
 
 
-class VirtualBell(Bell):
+class VirtualDoorbell(Doorbell):
     def __init__(self, transport: VirtualTransport, over: Callable[[], bool]) -> None:
         super().__init__(over)
         self._world, self._process, self._bells = transport.world, transport.process, transport.group.bells
@@ -235,7 +235,7 @@ class VirtualChannel(Channel):
         self._handle(self.incoming[: header.nbytes])
         return header
 
-    def send_written(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> Send:
+    def send_written(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> SendRequest:
         """Copy the message now, and send it once the core time that the rank owes has passed."""
         send, message = Done(), memory[:nbytes].clone()
         world, process = self._transport.world, self._transport.process

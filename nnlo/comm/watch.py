@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from typing import Protocol
 
-from nnlo.errors import LauncherLost, Stranded
+from nnlo.errors import LauncherLost, StrandedError
 
 #: Seconds between two checks.
 INTERVAL = 1.0
@@ -15,7 +15,7 @@ INTERVAL = 1.0
 GRACE = 10.0
 
 
-class Failures(Protocol):
+class FailureSource(Protocol):
     """What MPI knows of dead ranks, if it lets the others survive (ULFM); `error` is the type of its exceptions."""
 
     @property
@@ -25,14 +25,14 @@ class Failures(Protocol):
         """All ranks that are known to be dead."""
 
 
-class Watch:
+class LivenessMonitor:
     """Keeps the set of `lost` ranks, which this one has survived, and calls `lose` once for each.
 
     Without `failures`, no rank survives another: if one has ended, the launcher ends the job or, failing that, this
     rank does. `alarm` is called at every check, and may raise.
     """
 
-    def __init__(self, failures: Failures | None, lose: Callable[[int], None]) -> None:
+    def __init__(self, failures: FailureSource | None, lose: Callable[[int], None]) -> None:
         self.failures, self._lose = failures, lose
         self.errors = (failures.error,) if failures else ()
         self.lost: set[int] = set()
@@ -54,7 +54,7 @@ class Watch:
         self.alarm()
         for peer, since in self._ended.items():
             if now - since > GRACE:
-                raise Stranded(peer)
+                raise StrandedError(peer)
         return self.look()
 
     def look(self) -> bool:

@@ -21,7 +21,7 @@ TURNS, TURNS_AT_THE_END = 2, 8
 
 
 @dataclass(order=True, slots=True)
-class Range:
+class BatchSpan:
     """The batches `first` to `first + count - 1` of an epoch. Never changed once created, like a header."""
 
     epoch: int
@@ -52,7 +52,7 @@ class Pool:
     batches: int
     epoch: int = 0
     next: int = 0
-    returned: list[Range] = field(default_factory=list)
+    returned: list[BatchSpan] = field(default_factory=list)
     workers: set[int] = field(default_factory=set)
     served: set[int] = field(default_factory=set)
 
@@ -67,7 +67,7 @@ class Pool:
         self.served.clear()
 
 
-class Dealer:
+class BatchScheduler:
     """Deals the batches of `epochs` epochs to workers.
 
     `batches` holds the batches per epoch of the common pool, or of one pool for each of `workers`. `grain` is
@@ -88,7 +88,7 @@ class Dealer:
         self._pool_of = {worker: self.pools[i if len(batches) > 1 else 0] for i, worker in enumerate(workers)}
         for worker, pool in self._pool_of.items():
             pool.workers.add(worker)
-        self.granted: dict[int, list[Range]] = {worker: [] for worker in workers}
+        self.granted: dict[int, list[BatchSpan]] = {worker: [] for worker in workers}
         self._numbers = {worker: number for number, worker in enumerate(workers, 1)}
         self._epoch: int | None = None
 
@@ -119,7 +119,7 @@ class Dealer:
         pool = self._pool_of[worker]
         return min(self.most_ahead, (pool.batches - pool.next) // (TURNS * len(pool.workers)))
 
-    def grant(self, worker: int) -> Range | None:
+    def grant(self, worker: int) -> BatchSpan | None:
         """The next range for a worker; None if there is none now, or none any more."""
         pool = self._pool_of[worker]
         if pool.returned:
@@ -127,13 +127,13 @@ class Dealer:
         if pool.epoch >= self.epochs or (self.synchronous and pool.epoch > self.epoch):
             return None
         count = min(self._share(worker, pool), pool.batches - pool.next)
-        taken = Range(pool.epoch, pool.next, count)
+        taken = BatchSpan(pool.epoch, pool.next, count)
         pool.next += count
         if pool.next >= pool.batches:
             pool.turn()
         return self._record(worker, taken)
 
-    def _record(self, worker: int, taken: Range) -> Range:
+    def _record(self, worker: int, taken: BatchSpan) -> BatchSpan:
         insort(self.granted[worker], taken)
         return taken
 
@@ -154,20 +154,20 @@ class Dealer:
     def _whole(self, count: int) -> int:
         return -(-count // self.unit) * self.unit
 
-    def _take_returned(self, worker: int, pool: Pool) -> Range:
+    def _take_returned(self, worker: int, pool: Pool) -> BatchSpan:
         """A part of the oldest returned range, so that all remaining workers can share it."""
         oldest = pool.returned.pop(0)
         share = -(-oldest.count // len(pool.workers))
         share = min(oldest.count, self._whole(share if self.evenly else min(share, self.grain)))
         if share < oldest.count:
-            pool.returned.insert(0, Range(oldest.epoch, oldest.first + share, oldest.count - share))
-        return self._record(worker, Range(oldest.epoch, oldest.first, share))
+            pool.returned.insert(0, BatchSpan(oldest.epoch, oldest.first + share, oldest.count - share))
+        return self._record(worker, BatchSpan(oldest.epoch, oldest.first, share))
 
-    def done(self, worker: int, covered: Range) -> None:
+    def done(self, worker: int, covered: BatchSpan) -> None:
         """Record the batches behind an update. Raises ValueError unless one of the worker's ranges starts with them."""
         for index, granted in enumerate(self.granted[worker]):
             if (granted.epoch, granted.first) == (covered.epoch, covered.first) and covered.count <= granted.count:
-                rest = Range(granted.epoch, covered.stop, granted.count - covered.count)
+                rest = BatchSpan(granted.epoch, covered.stop, granted.count - covered.count)
                 self.granted[worker][index : index + 1] = [rest] if rest.count else []
                 self._epoch = self._epoch if rest.count else None
                 return
@@ -214,7 +214,7 @@ class Dealer:
             for saved in state["pools"]:
                 self._load_pool(self._own_pool(saved["workers"][0]), saved, kept)
             for number, ranges in state["granted"].items():
-                self._load_granted(number, [Range(*one) for one in ranges], number in kept)
+                self._load_granted(number, [BatchSpan(*one) for one in ranges], number in kept)
         self._epoch = None
         return anew
 
@@ -226,9 +226,9 @@ class Dealer:
         pool.served = {
             worker for worker, number in self._numbers.items() if number in kept and number in saved["served"]
         }
-        pool.returned = [Range(*one) for one in saved["returned"]]
+        pool.returned = [BatchSpan(*one) for one in saved["returned"]]
 
-    def _load_granted(self, number: int, ranges: list[Range], kept: bool) -> None:
+    def _load_granted(self, number: int, ranges: list[BatchSpan], kept: bool) -> None:
         if kept:
             self.granted[list(self._numbers)[number - 1]] = ranges
             return

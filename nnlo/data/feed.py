@@ -20,11 +20,11 @@ from torch import Tensor
 from nnlo.data.balance import BalanceMonitor
 from nnlo.data.base import Arrays, Data, rows
 from nnlo.data.blocks import Blocks, Tensors, each, stored_type
-from nnlo.data.dealing import UNBOUNDED, Range
+from nnlo.data.dealing import UNBOUNDED, BatchSpan
 from nnlo.data.index import Index
 from nnlo.data.shuffle import Order, Piece
 
-__all__ = ["Ahead", "Batch", "Feed", "GeneratorFeed", "SampleFeed", "Tensors", "as_batch"]
+__all__ = ["Batch", "BatchLoader", "GeneratorLoader", "IndexedLoader", "PendingBatch", "Tensors", "as_batch"]
 
 
 @dataclass(frozen=True)
@@ -44,7 +44,7 @@ class Batch:
 Aside: TypeAlias = "Callable[[Callable[[], Any]], Any]"
 
 
-class Ahead:
+class PendingBatch:
     """A batch that is being read; it can be assembled without waiting once all its `sources` are ready."""
 
     def __init__(self, sources: Sequence[Any], make: Callable[[], Batch | None]) -> None:
@@ -56,20 +56,20 @@ class Ahead:
         return self._make()
 
 
-class Feed(ABC):
+class BatchLoader(ABC):
     @abstractmethod
     def read(self, epoch: int, k: int) -> Batch | None:
         """Batch k of an epoch, in newly allocated memory; None past the epoch's end."""
 
-    def ahead(self, epoch: int, k: int, coming: Sequence[Range], aside: Aside) -> Ahead | None:
+    def ahead(self, epoch: int, k: int, coming: Sequence[BatchSpan], aside: Aside) -> PendingBatch | None:
         """Start reading batch k of an epoch in the background, by `aside`; `coming` are the ranges that follow it.
 
         None if there is no room for it until an earlier batch is taken, or `forget` is called.
         """
         task = aside(partial(self._read_on, epoch, k, coming))
-        return Ahead([task], task.result)
+        return PendingBatch([task], task.result)
 
-    def _read_on(self, epoch: int, k: int, coming: Sequence[Range]) -> Batch | None:
+    def _read_on(self, epoch: int, k: int, coming: Sequence[BatchSpan]) -> Batch | None:
         batch = self.read(epoch, k)
         self.expect(coming)
         return batch
@@ -81,7 +81,7 @@ class Feed(ABC):
     def forget(self) -> None:  # noqa: B027
         """The batches that were requested ahead will not be taken."""
 
-    def expect(self, coming: Sequence[Range]) -> None:  # noqa: B027
+    def expect(self, coming: Sequence[BatchSpan]) -> None:  # noqa: B027
         """Announce the ranges that follow the last batch; a feed that preloads starts reading them."""
 
     def in_order(self, epoch: int, first: int = 0, stop: int = UNBOUNDED) -> Iterator[Batch]:
@@ -90,11 +90,11 @@ class Feed(ABC):
             batch = self.read(epoch, k)
             if batch is None:
                 return
-            self.expect([Range(epoch, k + 1, stop - k - 1)])
+            self.expect([BatchSpan(epoch, k + 1, stop - k - 1)])
             yield batch
 
 
-class SampleFeed(Feed):
+class IndexedLoader(BatchLoader):
     """Any batch by its number, read block by block; floats are cast to `dtype`, integers keep their type.
 
     Only blocks are read in the background. Batches are assembled from them on the caller's thread: a background thread
@@ -118,7 +118,7 @@ class SampleFeed(Feed):
         x, y = parts[0] if len(parts) == 1 else (joined([x for x, _ in parts]), joined([y for _, y in parts]))
         return Batch(x, y, sum(piece.stop - piece.start for piece in pieces))
 
-    def ahead(self, epoch: int, k: int, coming: Sequence[Range], aside: Aside) -> Ahead | None:
+    def ahead(self, epoch: int, k: int, coming: Sequence[BatchSpan], aside: Aside) -> PendingBatch | None:
         if self._order.shortest < self._order.batch:  # a batch may span more blocks than there is room for
             return super().ahead(epoch, k, coming, aside)
         self._blocks.aside = aside
@@ -131,7 +131,7 @@ class SampleFeed(Feed):
             return None
         self._wanted[epoch, k] = blocks
         self.expect(coming, keep)
-        return Ahead(begun, partial(self._taken, (epoch, k), pieces))
+        return PendingBatch(begun, partial(self._taken, (epoch, k), pieces))
 
     def _taken(self, place: tuple[int, int], pieces: Sequence[Piece]) -> Batch:
         self._wanted.pop(place, None)
@@ -144,7 +144,7 @@ class SampleFeed(Feed):
     def forget(self) -> None:
         self._wanted.clear()
 
-    def expect(self, coming: Sequence[Range], keep: Collection[int] = ()) -> None:
+    def expect(self, coming: Sequence[BatchSpan], keep: Collection[int] = ()) -> None:
         if self._preloads:
             self._blocks.expect((block for dealt in coming for block in self._order.blocks_of(dealt)), keep)
 
@@ -157,7 +157,7 @@ class SampleFeed(Feed):
         return each(value, lambda t: cast(t.index_select(0, index), dtype))  # type: ignore[no-any-return]
 
 
-class GeneratorFeed(Feed):
+class GeneratorLoader(BatchLoader):
     """The batches of `generate_data`, which is called anew for each epoch; `turn` (i, n) takes batches i, i + n, ...
 
     Epochs and their batches can only be read in order, each once. Empty batches are skipped. `monitor` is shown

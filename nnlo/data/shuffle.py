@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from nnlo.data.base import Span
-from nnlo.data.dealing import Range
+from nnlo.data.dealing import BatchSpan
 from nnlo.data.index import within
 
 #: Multiples of this number, modulo 1, are spread evenly however few of them are taken.
@@ -89,7 +89,7 @@ class Order(ABC):
     def batch_pieces(self, epoch: int, k: int) -> list[Piece]:
         """The pieces of blocks that make up batch k, in order."""
 
-    def blocks_of(self, dealt: Range) -> Iterable[int]:
+    def blocks_of(self, dealt: BatchSpan) -> Iterable[int]:
         """The blocks that a range of batches reads, in order, each once."""
         start, stop = self.span(dealt.first, dealt.count)
         return self._blocks_between(dealt.epoch, start, stop) if start < stop else ()

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from nnlo.devices import Sight, dealt, told
+from nnlo.devices import VisibleDevices, dealt, told
 from nnlo.doctor.verdict import OK, WARN, Verdict, ranks_text
 from nnlo.errors import OptionsError
 from nnlo.threads import Place, about_binding, fair_threads, own_place
@@ -111,7 +111,7 @@ def gpus(job: Sequence[Facts]) -> Verdict:
     """Which GPU each worker would get in a training with one master, which itself gets none."""
     if not any(one.gpus for one in job):
         return no_gpu(job)
-    sights = [Sight(one.host, one.visible, len(one.gpus)) for one in job]
+    sights = [VisibleDevices(one.host, one.visible, len(one.gpus)) for one in job]
     users = range(1, len(job)) if len(job) > 1 else [0]
     try:
         devices = dealt(DeviceArguments(), sights, users)

@@ -66,18 +66,18 @@ class Look:
             self._of_job([Facts.own()])
 
     async def _together(self, transport: Transport) -> None:
-        from nnlo.comm.agree import share
+        from nnlo.comm.agree import all_gather_object
         from nnlo.comm.mpi import loaded
 
-        job = [Facts(**one) for one in await share(transport, asdict(Facts.own()))]
+        job = [Facts(**one) for one in await all_gather_object(transport, asdict(Facts.own()))]
         first_here = by_host(job)[job[transport.rank].host][0]
         mine = [*self.told, *self._of_rank(transport.rank == first_here, transport.rank == 0)]
-        told = await share(transport, [asdict(verdict) for verdict in mine])
+        told = await all_gather_object(transport, [asdict(verdict) for verdict in mine])
         self.told = merged([[Verdict(**verdict) for verdict in one] for one in told])
         self._of_job(job)
         if any(one.gpus for one in job):
             self.told.append(safely("CUDA-aware MPI", memory.cuda_aware, loaded()))
-        reached = await share(transport, cast("MpiTransport", transport).motion.node is not None)
+        reached = await all_gather_object(transport, cast("MpiTransport", transport).motion.node is not None)
         self.told += memory.shared(job, reached) + await network.between_ranks(transport, job)
 
     def _of_rank(self, first_here: bool, first: bool) -> list[Verdict]:

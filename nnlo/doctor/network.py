@@ -35,12 +35,12 @@ def pairs(job: Sequence[Facts]) -> tuple[list[Pair], list[Pair]]:
 
 async def between_ranks(transport: Transport, job: Sequence[Facts]) -> list[Verdict]:
     """Measure the network and return the same verdicts on every rank; all ranks must call it."""
-    from nnlo.comm.agree import share
+    from nnlo.comm.agree import all_gather_object
 
     told = []
     for name, among in zip(BETWEEN, pairs(job), strict=True):
         mine = [[*pair, *speed] for pair, speed in (await speeds(transport, among)).items()]
-        everyones = [one for found in await share(transport, mine) for one in found]
+        everyones = [one for found in await all_gather_object(transport, mine) for one in found]
         told += network(name, {(one, other): (latency, rate) for one, other, latency, rate in everyones}, job)
     return told
 

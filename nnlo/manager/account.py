@@ -8,7 +8,7 @@ from logging import ERROR, INFO
 
 from nnlo.errors import describe
 from nnlo.logs import LOG
-from nnlo.roles.checkpoints import Checkpoints
+from nnlo.roles.checkpoints import Checkpointer
 from nnlo.training.files import OutputFiles
 from nnlo.training.history import PREEMPTED, History
 
@@ -32,7 +32,7 @@ def accounted(files: OutputFiles | None, history: History, seconds: Callable[[],
 
 
 @contextmanager
-def told_of(checkpoints: Checkpoints) -> Iterator[None]:
+def told_of(checkpoints: Checkpointer) -> Iterator[None]:
     """If anything is raised inside, set the status in the checkpoint folder to "failed" as well."""
     try:
         yield

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from nnlo.comm.agree import agree, share
+from nnlo.comm.agree import all_gather_object, raise_on_all
 from nnlo.comm.base import Transport
 from nnlo.errors import DataError, TrainingError
 from nnlo.manager.account import accounted, told_of
@@ -12,7 +12,7 @@ from nnlo.manager.results import Results
 from nnlo.roles.checkpoints import put_back_states
 from nnlo.roles.patterns import ROLES, AtRankZero
 from nnlo.roles.release import release
-from nnlo.roles.setup import Setup
+from nnlo.roles.setup import RankContext
 from nnlo.training.atomic import joined
 from nnlo.training.callbacks import Callbacks
 from nnlo.training.checkpoint.claim import claimed
@@ -30,7 +30,7 @@ class Leading:
     """Rank 0's part of a training."""
 
     def __init__(
-        self, manager: MPIManager, transport: Transport, job: Job, setup: Setup, exports: Exports | None
+        self, manager: MPIManager, transport: Transport, job: Job, setup: RankContext, exports: Exports | None
     ) -> None:
         self._manager, self._transport, self._job, self._setup = manager, transport, job, setup
         self._exports = exports
@@ -59,7 +59,7 @@ class Leading:
             master.failure = master.failure or untrained(history)
             unwritten = await self._finish(master, callbacks, history)
         log.wrote(manager.files.written if manager.files else ())
-        await agree(transport, master.failure or unwritten)
+        await raise_on_all(transport, master.failure or unwritten)
         del manager.recorder
         release(master.milestones, master)
         return history
@@ -85,8 +85,8 @@ class Leading:
         results = Results(files, model, self._exports) if files is not None and model is not None else None
         lost = results.keep_weights() if results and not failed else None
         if self._job.worker_accuracy:
-            await agree(self._transport, None)
-            history["workers"] = dict(filter(None, await share(self._transport, None)))
+            await raise_on_all(self._transport, None)
+            history["workers"] = dict(filter(None, await all_gather_object(self._transport, None)))
         figures, spans = await self._manager.observation.end(self._transport)
         history.update(figures)
         try:

@@ -30,8 +30,8 @@ from nnlo.manager.given import (
     checked_devices,
     choose_world,
 )
-from nnlo.manager.rehearsal import Rehearsal, told
-from nnlo.manager.run import Run
+from nnlo.manager.rehearsal import DryRun, told
+from nnlo.manager.run import Session
 from nnlo.manager.weighting import weighted_loss, weighting_of
 from nnlo.model import ModelBuilder
 from nnlo.optim import Schedule
@@ -41,7 +41,7 @@ from nnlo.training.algo import Algo
 from nnlo.training.callbacks import Callback, Callbacks
 from nnlo.training.checkpoint.arguments import CheckpointArguments
 from nnlo.training.export import checked_formats
-from nnlo.training.files import OutputFiles, Wanted, write_history
+from nnlo.training.files import OutputFiles, OutputSelection, write_history
 from nnlo.training.history import History
 from nnlo.training.job import MAX_BAD_UPDATES, Job
 from nnlo.training.observe import Observation, ObserveArguments
@@ -229,7 +229,7 @@ class MPIManager:
         self.rules = [f"{rule.flag} {rule}" for rule in rules]
         self.signals = Signals()
         self.overwrite, self.verbose = overwrite, verbose
-        wanted = Wanted(save_model, report, timeline, checked_formats(export))
+        wanted = OutputSelection(save_model, report, timeline, checked_formats(export))
         wanted.check_folder(output)
         self.files = None if output is None else OutputFiles(output, model_builder.name, trial_name, overwrite, wanted)
         watched = ObserveArguments(timeline=timeline, monitor=monitor)
@@ -264,7 +264,7 @@ class MPIManager:
             self.stop_training = self.stop_at_once = False
             self.stop_reason = None
             keep_freed_memory()
-            self.history = self.world.run(Run(self).train)
+            self.history = self.world.run(Session(self).train)
         return self.history
 
     def rehearse(self) -> str | None:
@@ -273,7 +273,7 @@ class MPIManager:
         Returns a report on rank 0 about what a training takes: ranks, data, messages and memory; None elsewhere. Raises
         what `train()` raises. The manager cannot be used afterwards.
         """
-        rehearsal = Rehearsal(self.job.topology.leads)
+        rehearsal = DryRun(self.job.topology.leads)
         self.callbacks, self.files, self.verbose = [rehearsal], None, False
         self.job = replace(self.job, checkpoints=CheckpointArguments(), replay=ReplayArguments(), worker_accuracy=False)
         history = self.train()
@@ -301,7 +301,7 @@ class MPIManager:
         given. Raises OptionsError or DataError, the same on every rank.
         """
         with self._alone("evaluate()"), self.job.reading():
-            return self.world.run(Run(self).evaluate)
+            return self.world.run(Session(self).evaluate)
 
     def check_data(self) -> list[str] | None:
         """Check all files of both lists; every rank has to call this.
@@ -310,7 +310,7 @@ class MPIManager:
         something is wrong. `train()` may be called afterwards.
         """
         with self._alone("check_data()"), self.job.reading():
-            return self.world.run(Run(self).check_data)
+            return self.world.run(Session(self).check_data)
 
     @contextmanager
     def _alone(self, what: str) -> Iterator[None]:

@@ -9,7 +9,7 @@ from typing import Any
 from nnlo.algos import Pattern
 from nnlo.data.dealing import UNBOUNDED
 from nnlo.flat import Arena, Layout
-from nnlo.roles.wires import Wires
+from nnlo.roles.wires import WireFormat
 from nnlo.topology import Role
 from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.history import History
@@ -28,7 +28,7 @@ Tallies = Mapping[int, Mapping[str, Any]]
 Line = tuple[str, str]
 
 
-class Rehearsal(Callback):
+class DryRun(Callback):
     """Stops training once each worker has made an update; `tallies` are then the workers' counts."""
 
     def __init__(self, workers: Sequence[int]) -> None:
@@ -97,7 +97,7 @@ def exchange(job: Job, layout: Layout, tallies: Tallies) -> Iterator[Line]:
     sums = len(job.metric_names)
     yield "arena", f"{Arena.nbytes(layout, sums):,} bytes: the weights, buffers and sums of a message"
     if job.algorithm.pattern is Pattern.SERVER:
-        wires = Wires(job.server, layout, sums)
+        wires = WireFormat(job.server, layout, sums)
         up, down = wires.update_bytes, wires.told_bytes[1]
     else:
         tally = next(iter(tallies.values()))

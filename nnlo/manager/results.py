@@ -8,9 +8,9 @@ from functools import partial
 from torch import nn
 
 from nnlo.manager.account import write_account
-from nnlo.roles.setup import Setup
+from nnlo.roles.setup import RankContext
 from nnlo.roles.validator import Snapshot
-from nnlo.training.atomic import Unwritten, joined, superseding
+from nnlo.training.atomic import WriteError, joined, superseding
 from nnlo.training.checkpoint.contents import Restored
 from nnlo.training.checkpoint.store import Store
 from nnlo.training.export import Exports
@@ -25,11 +25,11 @@ class Results:
     def __init__(self, files: OutputFiles, model: nn.Module, exports: Exports | None) -> None:
         self._files, self._model, self._exports = files, model, exports
 
-    def keep_weights(self) -> Unwritten | None:
+    def keep_weights(self) -> WriteError | None:
         """Write the weights; returns the error if that fails."""
         return superseding(partial(self._files.keep, self._model))
 
-    def write(self, history: History, spans: Sequence[RankSpans], failed: bool) -> list[Unwritten | None]:
+    def write(self, history: History, spans: Sequence[RankSpans], failed: bool) -> list[WriteError | None]:
         """Write all other files, even if one of them cannot be written; returns the errors."""
         files, exports = self._files, self._exports
         parts: list[Callable[[], object]] = (
@@ -42,7 +42,9 @@ class Results:
         return [superseding(part) for part in parts]
 
 
-def written_late(restored: Restored, setup: Setup, files: OutputFiles, prepare: Callable[[], Exports | None]) -> bool:
+def written_late(
+    restored: Restored, setup: RankContext, files: OutputFiles, prepare: Callable[[], Exports | None]
+) -> bool:
     """Write the results of a training that ended without them, from its last checkpoint; returns whether it had.
 
     prepare: returns the exports to write. Raises Unwritten if the files cannot be written now either.

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from nnlo.comm.agree import agree, everywhere, share
+from nnlo.comm.agree import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.local import LocalWorld, on_virtual_clock
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.lists import file_list
-from nnlo.devices import Dealt, Sight, deal, dealt, told
+from nnlo.devices import DeviceAssignment, VisibleDevices, deal, dealt, told
 from nnlo.errors import Finished, OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.leading import Leading
@@ -25,16 +25,16 @@ from nnlo.manager.weighting import has_balanced_weights, resolve_weights, weight
 from nnlo.roles.caching import CachedFiles
 from nnlo.roles.checking import check_job
 from nnlo.roles.checkpoints import best_of, figures
-from nnlo.roles.evaluation import evaluated
+from nnlo.roles.evaluation import run_evaluation
 from nnlo.roles.exporting import tried_exports
-from nnlo.roles.measuring import measured
+from nnlo.roles.measuring import measure_worker
 from nnlo.roles.patterns import ROLES
 from nnlo.roles.peer import Peer
-from nnlo.roles.relay import Relay
+from nnlo.roles.relay import Aggregator
 from nnlo.roles.release import release
 from nnlo.roles.sample_order import choose_order
-from nnlo.roles.setup import Setup, prepare
-from nnlo.roles.sharing import Member
+from nnlo.roles.setup import RankContext, prepare
+from nnlo.roles.sharing import TeamMember
 from nnlo.roles.time_slice import TimeSlice
 from nnlo.roles.turns import turns_of
 from nnlo.roles.watchdog import Watchdog
@@ -55,23 +55,23 @@ if TYPE_CHECKING:
     from nnlo.manager.manager import MPIManager
 
 
-class Run:
+class Session:
     """The coroutines behind the manager's methods `evaluate`, `check_data` and `train`; every rank runs them."""
 
     def __init__(self, manager: MPIManager) -> None:
         self._manager, self._may_replace = manager, manager.overwrite
 
     async def evaluate(self, transport: Transport) -> dict[str, float] | None:
-        job = await everywhere(transport, self._job)
+        job = await run_on_all(transport, self._job)
         if job.train_split is None and not has_balanced_weights(job):
             job = replace(job, train_files=[])  # not read, so not copied to the cache either
         with CachedFiles(job) as cached:
             job = await resolve_weights(transport, await cached.copied(transport), trains=False)
             device = (await self._deal(transport, {0})).devices[transport.rank]
-            return await evaluated(transport, job, self._manager.model, device)
+            return await run_evaluation(transport, job, self._manager.model, device)
 
     async def check_data(self, transport: Transport) -> list[str]:
-        job = await everywhere(transport, self._job)
+        job = await run_on_all(transport, self._job)
         with CachedFiles(job) as cached:
             copies = await cached.copied(transport)
             lines = await check_job(transport, replace(copies, loss=weighted_loss(job)), job)
@@ -85,10 +85,10 @@ class Run:
         places = await introduced(transport)
         await on_master(transport, self._check_files)
         dealt = await self._deal(transport, self._computing())
-        with CachedFiles(await everywhere(transport, self._job)) as cached:
+        with CachedFiles(await run_on_all(transport, self._job)) as cached:
             job = await resolve_weights(transport, await cached.copied(transport))
             setup = await prepare(transport, job, dealt.devices[transport.rank])
-            job = await everywhere(transport, partial(job.resolved, setup.intake.samples))
+            job = await run_on_all(transport, partial(job.resolved, setup.intake.samples))
             await on_master(transport, partial(self._check_callbacks, setup))
             setup = await self._checkpointed(transport, job, setup)
             setup = await choose_order(transport, job, setup)
@@ -134,25 +134,25 @@ class Run:
         wanted, topology = self._manager.devices, self._manager.job.topology
         return [*(node.rank for node in topology.nodes if node.worker), *([0] if wanted.master_gpu else [])]
 
-    async def _deal(self, transport: Transport, users: Collection[int]) -> Dealt:
+    async def _deal(self, transport: Transport, users: Collection[int]) -> DeviceAssignment:
         """The device of each rank; if all ranks run in one process, they share one GPU, rank 0 included."""
         wanted = self._manager.devices
         if on_virtual_clock(self._manager.world):
-            return Dealt.none(transport.size)
+            return DeviceAssignment.none(transport.size)
         if isinstance(self._manager.world, LocalWorld):
-            own = Sight.own()
-            devices = await everywhere(transport, lambda: dealt(wanted, [own], [0]))
-            return Dealt(devices * transport.size, told([own], devices))
+            own = VisibleDevices.own()
+            devices = await run_on_all(transport, lambda: dealt(wanted, [own], [0]))
+            return DeviceAssignment(devices * transport.size, told([own], devices))
         return await deal(transport, wanted, users)
 
     async def _threads(self, transport: Transport, places: Sequence[Place]) -> list[int]:
         """Fit this rank's threads, and how it waits, to its cores; returns the number of threads of each rank."""
         if isinstance(self._manager.world, VirtualWorld):
-            return await share(transport, torch.get_num_threads())
+            return await all_gather_object(transport, torch.get_num_threads())
         masters = self._masters()
         if warning := about_binding(transport.rank, places, masters, os.cpu_count() or 1):
             LOG.warning(warning, extra={"rank": transport.id})
-        threads = await share(transport, set_threads(transport.rank, places, masters))
+        threads = await all_gather_object(transport, set_threads(transport.rank, places, masters))
         if has_own_core(transport.rank, places, threads):
             transport.stay_alert()
         return threads
@@ -167,18 +167,18 @@ class Run:
             return False
         return transport.rank not in masters and whole_cores(transport.rank, places, masters) == 0
 
-    async def _checkpointed(self, transport: Transport, job: Job, setup: Setup) -> Setup:
+    async def _checkpointed(self, transport: Transport, job: Job, setup: RankContext) -> RankContext:
         """`setup` with the checkpoint to resume from, if there is one. Raises the same error on every rank."""
         base, restored, restores = job.checkpoints.checkpoint, None, False
         if base is not None:
             await on_master(transport, partial(opened, base, job.checkpoints.source, self._may_replace))
         if job.checkpoints.source is not None:
             restored = await on_master(transport, partial(self._restored, job, setup, job.checkpoints.source))
-            restores = (await share(transport, restored is not None))[0]
+            restores = (await all_gather_object(transport, restored is not None))[0]
         keeps = restores or base is not None
         return replace(setup, keeps=keeps, restores=restores, restored=restored, signals=self._manager.signals)
 
-    def _restored(self, job: Job, setup: Setup, source: Path) -> Restored | None:
+    def _restored(self, job: Job, setup: RankContext, source: Path) -> Restored | None:
         own = setup.fingerprint(job)
         restored = Restored.of(source, own, fresh=job.checkpoints.automatic)
         if restored is None:
@@ -201,7 +201,7 @@ class Run:
             files.overwrite = False
             files.check()
 
-    async def _in_turns(self, transport: Transport, job: Job, setup: Setup, threads: list[int]) -> Setup:
+    async def _in_turns(self, transport: Transport, job: Job, setup: RankContext, threads: list[int]) -> RankContext:
         """`setup` with the record of message order that rank 0 writes or replays, if any.
 
         Raises the same error on every rank.
@@ -216,17 +216,17 @@ class Run:
         turns = await on_master(transport, partial(turns_of, job, about))
         return replace(setup, turns=turns) if turns else setup
 
-    def _check_callbacks(self, setup: Setup) -> None:
+    def _check_callbacks(self, setup: RankContext) -> None:
         callbacks = Callbacks(self._manager.callbacks)
         callbacks.set_manager(self._manager)
         callbacks.check(figures(self._manager.job, setup))
         best_of(self._manager.job.checkpoints, self._manager.job, setup)
 
-    def _exports(self, job: Job, setup: Setup) -> Exports | None:
+    def _exports(self, job: Job, setup: RankContext) -> Exports | None:
         files = self._manager.files
         return tried_exports(files.exports, job, setup) if files and files.exports else None
 
-    async def _work(self, transport: Transport, job: Job, setup: Setup, host: str) -> None:
+    async def _work(self, transport: Transport, job: Job, setup: RankContext, host: str) -> None:
         whose = {"rank": transport.id}
         LOG.info("begins on %s, torch threads: %d", host, torch.get_num_threads(), extra=whose)
         in_company = not isinstance(self._manager.world, VirtualWorld)
@@ -244,12 +244,12 @@ class Run:
         LOG.info("done", extra=whose)
         if job.worker_accuracy:
             trains = job.topology.nodes[transport.rank].role is Role.WORKER
-            found = await everywhere(transport, partial(measured, job, setup) if trains else lambda: None)
-            await share(transport, [str(transport.id), found] if trains else None)
+            found = await run_on_all(transport, partial(measure_worker, job, setup) if trains else lambda: None)
+            await all_gather_object(transport, [str(transport.id), found] if trains else None)
         await self._manager.observation.end(transport)
-        await agree(transport, None)
+        await raise_on_all(transport, None)
 
-    def _begin_line(self, setup: Setup) -> str:
+    def _begin_line(self, setup: RankContext) -> str:
         """A summary of the model, the data and the ranks, for the log."""
         alone = isinstance(self._manager.world, LocalWorld)
         ranks = "one process (for more: mpirun -np 3 ...)" if alone else str(self._manager.job.topology)
@@ -261,7 +261,7 @@ class Run:
     def _begin_history(
         self,
         peers: Sequence[int],
-        setup: Setup,
+        setup: RankContext,
         places: Sequence[Place],
         threads: list[int],
         devices: list[str],
@@ -301,22 +301,22 @@ def opened(base: Path, source: Path | None, overwrite: bool) -> None:
 
 async def introduced(transport: Transport) -> list[Place]:
     """Where each rank is. Raises OptionsError if ranks have different versions of nnlo."""
-    told = await share(transport, [__version__, own_place()])
+    told = await all_gather_object(transport, [__version__, own_place()])
     if other := next((f"{host} has {version}" for version, (host, _) in told if version != told[0][0]), None):
         fault = f"rank 0 has nnlo {told[0][0]}, and {other}: install the same version on all hosts"
-        await agree(transport, OptionsError(fault))
+        await raise_on_all(transport, OptionsError(fault))
     return [place for _, place in told]
 
 
-def role_of(transport: Transport, job: Job, setup: Setup) -> Worker | Peer | Relay | Member:
+def role_of(transport: Transport, job: Job, setup: RankContext) -> Worker | Peer | Aggregator | TeamMember:
     """The role of a rank other than 0."""
     if setup.crew is None:
-        return Member(transport, job, setup)
+        return TeamMember(transport, job, setup)
     if job.topology.nodes[transport.rank].role is Role.MASTER:
-        return Relay(setup.crew, job, setup)
+        return Aggregator(setup.crew, job, setup)
     return ROLES[job.algorithm.pattern].other(setup.crew, job, setup)
 
 
 async def on_master(transport: Transport, work: Callable[[], Any]) -> Any:
     """Do `work` on rank 0 and return its result there, None elsewhere. All ranks raise what it raises."""
-    return await everywhere(transport, work if transport.rank == 0 else lambda: None)
+    return await run_on_all(transport, work if transport.rank == 0 else lambda: None)

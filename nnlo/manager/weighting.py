@@ -9,7 +9,7 @@ from weakref import WeakSet
 
 import torch
 
-from nnlo.comm.agree import everywhere, share
+from nnlo.comm.agree import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import Arrays, Data, as_list, rows
 from nnlo.data.feed import as_batch, copied
@@ -20,7 +20,7 @@ from nnlo.model.weighted_loss import LabelWeightedLoss, OutputScale, with_weight
 from nnlo.model.weighting import BALANCED, LabelForm, Weighting, balanced_weights
 from nnlo.roles.inspect import add_data_hint, first_batch, first_rows
 from nnlo.roles.intake import enough, of_all, training_index
-from nnlo.roles.setup import built
+from nnlo.roles.setup import build_model
 from nnlo.training.job import Job
 
 #: The most elements of labels that are read at once.
@@ -76,11 +76,13 @@ async def resolve_weights(transport: Transport, job: Job, trains: bool = True) -
     if not data.makes_batches:
         flag = "--train-data" if trains else f"--class-weights {BALANCED} counts the labels of --train-data"
         index, _ = await training_index(transport, job, data, warns=False)
-        await everywhere(transport, partial(enough, index, 1, flag))
-    forms, elements = await everywhere(transport, partial(_inspect_labels, job, loss, data, index))
+        await run_on_all(transport, partial(enough, index, 1, flag))
+    forms, elements = await run_on_all(transport, partial(_inspect_labels, job, loss, data, index))
     labels = _own_labels(transport, data, index, elements, job.survival.on_bad_file == "skip")
-    counted = await share(transport, await everywhere(transport, partial(_count, loss.weighting, forms, labels)))
-    scales = await everywhere(transport, partial(_output_scales, loss.weighting, counted))
+    counted = await all_gather_object(
+        transport, await run_on_all(transport, partial(_count, loss.weighting, forms, labels))
+    )
+    scales = await run_on_all(transport, partial(_output_scales, loss.weighting, counted))
     return replace(job, loss=LabelWeightedLoss(job.loss, loss.weighting, scales))
 
 
@@ -89,7 +91,7 @@ def _inspect_labels(job: Job, loss: LabelWeightedLoss, data: Data, index: Index 
     sample = first_batch(data) if index is None else first_rows(data, index)
     if sample is None:
         raise DataError(f"generate_data() of {type(data).__name__} yields no sample: it must yield (x, y) batches")
-    module = built(replace(job, built=WeakSet()))
+    module = build_model(replace(job, built=WeakSet()))
     dtype = next((one.dtype for one in module.parameters() if one.is_floating_point()), torch.get_default_dtype())
     batch = as_batch(sample.x, sample.y, dtype)
     with add_data_hint(sample.schema):

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.flat import Flat, Layout, total
-from nnlo.gradients import Gradients
+from nnlo.gradients import FlatGradients
 from nnlo.model.labels import Tensors
 from nnlo.model.losses import Loss
 from nnlo.model.metrics import Metric
@@ -26,7 +26,7 @@ class BatchGradient:
         self, module: nn.Module, layout: Layout, gradient: Tensor, loss: Loss, metrics: Sequence[Metric] = (),
         amp: torch.dtype | None = None,
     ) -> None:  # fmt: skip
-        self._gradients = Gradients(module, layout, gradient)
+        self._gradients = FlatGradients(module, layout, gradient)
         step = GradientStep(module, loss, metrics, amp, self._gradients.backward)
         self._step = ScaledStep(step, gradient) if amp is torch.float16 else step
 

@@ -8,30 +8,30 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict
 from typing import Any
 
-from nnlo.comm.agree import share
+from nnlo.comm.agree import all_gather_object
 from nnlo.comm.base import Transport
 from nnlo.errors import PeerLost
-from nnlo.optimize.work import Outcome, Say, Verdict, Work
-from nnlo.roles.parcels import Parcels
+from nnlo.optimize.work import EpochDecision, Outcome, Verdict, Work
+from nnlo.roles.parcels import BlobChannel
 
 COORDINATOR = 0
 Weights = Callable[[], bytes]
 
 
-class Talk:
+class CoordinatorLink:
     """The messages between a block's master and the coordinator. `last`: the latest verdict on the current trial."""
 
     def __init__(self, transport: Transport) -> None:
-        self._transport, self._parcels = transport, Parcels(transport, transport.peers[COORDINATOR])
-        self.last = Verdict(Say.ON)
+        self._transport, self._parcels = transport, BlobChannel(transport, transport.peers[COORDINATOR])
+        self.last = Verdict(EpochDecision.ON)
 
     async def begin(self, until: int) -> None:
         """Reset the verdict for a new trial, which is to train until the end of epoch `until`."""
-        self.last = Verdict(Say.ON, until)
+        self.last = Verdict(EpochDecision.ON, until)
 
     async def epoch(self, epoch: int, figure: float) -> Verdict:
         """Report the figure of merit after epoch `epoch`, counted from 1; returns the coordinator's verdict."""
-        if self.last.say is Say.ON:
+        if self.last.say is EpochDecision.ON:
             await self._send({"epoch": epoch, "until": self.last.until, "figure": figure})
             self.last = verdict_of(await self._hear("say"))
         return self.last
@@ -43,7 +43,7 @@ class Talk:
     async def asked(self) -> Verdict:
         """The latest verdict; the coordinator may send one within an epoch, to end all trials."""
         self._transport.progress()
-        if self.last.say is Say.ON and self._parcels.listen().ready:
+        if self.last.say is EpochDecision.ON and self._parcels.listen().ready:
             self.last = verdict_of(await self._hear("say"))
         return self.last
 
@@ -79,14 +79,16 @@ class Talk:
 
 
 def verdict_of(told: Mapping[str, Any]) -> Verdict:
-    return Verdict(Say(told["say"]), told["until"], told["reason"])
+    return Verdict(EpochDecision(told["say"]), told["until"], told["reason"])
 
 
 class Trainer(ABC):
     """Trains trials on the ranks of a block."""
 
     @abstractmethod
-    async def train(self, group: Transport, work: Work, talk: Talk | None) -> tuple[Outcome | None, Weights | None]:
+    async def train(
+        self, group: Transport, work: Work, talk: CoordinatorLink | None
+    ) -> tuple[Outcome | None, Weights | None]:
         """Train a trial on all ranks of `group`, all of which call this; only the first one has a `talk`.
 
         Returns the outcome, and a function that serialises the weights, or None if there are none. Both matter only on
@@ -107,7 +109,7 @@ class Block:
         """Train trials until the search is over; `group` holds the ranks of the block."""
         talk = None
         if group.rank == 0:
-            talk = Talk(self._transport)
+            talk = CoordinatorLink(self._transport)
         try:
             await self._serve(group, talk)
         except PeerLost as lost:  # the block cannot train any more; its remaining ranks wait for the end of the search
@@ -116,8 +118,8 @@ class Block:
             if talk:
                 await talk.gone(lost.reason)
 
-    async def _serve(self, group: Transport, talk: Talk | None) -> None:
-        while (told := (await share(group, await talk.work() if talk else None))[0]) is not None:
+    async def _serve(self, group: Transport, talk: CoordinatorLink | None) -> None:
+        while (told := (await all_gather_object(group, await talk.work() if talk else None))[0]) is not None:
             work = Work(**told)
             await self._trainer.mend(group)
             if talk:

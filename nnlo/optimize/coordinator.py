@@ -9,13 +9,13 @@ from dataclasses import asdict
 from functools import partial
 from typing import Any
 
-from nnlo.comm.base import Source, Task, Transport
+from nnlo.comm.base import Task, Transport, Waitable
 from nnlo.errors import PeerLost, TrainingError
 from nnlo.logs import LOG
 from nnlo.optimize.search import Search
 from nnlo.optimize.trial import Parameters, Status, Trial
-from nnlo.optimize.work import Outcome, Say, Verdict, Work
-from nnlo.roles.parcels import Parcels
+from nnlo.optimize.work import EpochDecision, Outcome, Verdict, Work
+from nnlo.roles.parcels import BlobChannel
 from nnlo.topology import Blocks
 from nnlo.training.signals import Signals
 
@@ -38,7 +38,7 @@ class Watcher:
         """The search has ended, complete or not."""
 
 
-class Coordinator:
+class SearchCoordinator:
     """The main loop of the coordinator.
 
     free: the idle blocks. halted: how all running trials were told to end, None before that. signalled: the signal that
@@ -56,13 +56,14 @@ class Coordinator:
         self._transport, self.search, self._watcher = transport, search, watcher or Watcher()
         self._signals = signals or Signals()
         self._parcels = {
-            number: Parcels(transport, transport.peers[blocks.head(number)]) for number in range(1, blocks.count + 1)
+            number: BlobChannel(transport, transport.peers[blocks.head(number)])
+            for number in range(1, blocks.count + 1)
         }
         self.free = list(self._parcels)
         self._works: dict[int, Work] = {}  # by block
         self._asking: Task[Parameters] | None = None
         self._asked_for = (0, 0)
-        self.halted: Say | None = None
+        self.halted: EpochDecision | None = None
         self.signalled: str | None = None
 
     async def run(self) -> None:
@@ -74,12 +75,12 @@ class Coordinator:
                 await self._heard(block)
             await self._looked()
             self._watcher.changed()
-        if self.halted is not Say.LEAVE:
+        if self.halted is not EpochDecision.LEAVE:
             self.search.finish()
         self._watcher.over()
         await self._dismiss()
 
-    def _sources(self) -> list[Source]:
+    def _sources(self) -> list[Waitable]:
         asking = [self._asking] if self._asking is not None else []
         return [*(parcels.listen() for parcels in self._parcels.values()), *asking]
 
@@ -183,9 +184,9 @@ class Coordinator:
         """
         self.signalled = self.signalled or self._signals.caught
         if self.halted is None and self.signalled is not None:
-            await self._halt(Verdict(Say.LEAVE, reason=self.signalled))
+            await self._halt(Verdict(EpochDecision.LEAVE, reason=self.signalled))
         elif self.halted is None and self.search.halts:
-            say = Say.LEAVE if self.search.gave_up else Say.STOP
+            say = EpochDecision.LEAVE if self.search.gave_up else EpochDecision.STOP
             await self._halt(Verdict(say, reason=self.search.closing))
 
     async def _dismiss(self) -> None:

@@ -7,12 +7,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from nnlo.comm.agree import share
+from nnlo.comm.agree import all_gather_object
 from nnlo.comm.base import Transport
 from nnlo.comm.mpi_world import drive
 from nnlo.data.fold import Fold
 from nnlo.errors import Finished, NnloError, PeerLost, Preempted
-from nnlo.optimize.block import Talk, Trainer, Weights
+from nnlo.optimize.block import CoordinatorLink, Trainer, Weights
 from nnlo.optimize.figure import FigureOfMerit
 from nnlo.optimize.files import folder_of
 from nnlo.optimize.folds import FoldGroup, fold_groups, scored
@@ -31,7 +31,7 @@ Found = list[float] | str | None
 class Advances(Callback):
     """Tells the coordinator after each epoch of a fold that the trial gets on."""
 
-    def __init__(self, talk: Talk) -> None:
+    def __init__(self, talk: CoordinatorLink) -> None:
         self._talk = talk
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
@@ -48,20 +48,22 @@ class FoldTrainer(Trainer):
         self._folds, self._mine, self._figure, self._folder = folds, mine.folds, figure, folder
         self._group = Group(comm.Split(mine.ranks[0], comm.rank), build, signals)
 
-    async def train(self, group: Transport, work: Work, talk: Talk | None) -> tuple[Outcome | None, Weights | None]:
+    async def train(
+        self, group: Transport, work: Work, talk: CoordinatorLink | None
+    ) -> tuple[Outcome | None, Weights | None]:
         """Train all folds. Raises PeerLost on all remaining ranks if one has died, since folds need every rank."""
         found, lost = dict[int, Found](), False
         try:
             found = {fold: self._trained(work, fold, talk) for fold in self._mine}
         except PeerLost:
             lost = True
-        told = await share(group, [found if self._group.comm.rank == 0 else {}, lost or self._group.lost])
+        told = await all_gather_object(group, [found if self._group.comm.rank == 0 else {}, lost or self._group.lost])
         if len(told) < group.size or any(lost for _, lost in told):
             raise PeerLost(group.peers[0], "folds need all ranks of a block, and one has died")
         known = {int(fold): what for some, _ in told for fold, what in some.items()}
         return (outcome_of([known[fold] for fold in range(self._folds)]) if talk else None), None
 
-    def _trained(self, work: Work, fold: int, talk: Talk | None) -> Found:
+    def _trained(self, work: Work, fold: int, talk: CoordinatorLink | None) -> Found:
         checkpoints = self._folder and folder_of(self._folder, work.number) / f"fold-{fold}"
         try:
             manager = self._group.manager(work.parameters, checkpoints, train_split=Fold(fold, self._folds))

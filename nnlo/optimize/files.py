@@ -17,7 +17,7 @@ from nnlo.optimize.results import write_results
 from nnlo.optimize.search import Search
 from nnlo.optimize.trial import Status, Trial
 from nnlo.optimize.weights import write_packed
-from nnlo.training.atomic import Unwritten, attempted, discard, joined, replacing, superseding
+from nnlo.training.atomic import WriteError, attempted, discard, joined, replacing, superseding
 from nnlo.training.weight_files import WeightFiles
 
 COMMAND = "best_command.sh"
@@ -47,8 +47,8 @@ class SearchFiles:
     missing at the end.
     """
 
-    unwritten: Unwritten | None = None
-    _unkept: Unwritten | None = None  # the error if the best trial's weights could not be written
+    unwritten: WriteError | None = None
+    _unkept: WriteError | None = None  # the error if the best trial's weights could not be written
 
     def __init__(self, folder: Path, name: str, command: Callable[[Trial], str] | None = None) -> None:
         self.folder, self._name, self._command = folder, name, command
@@ -132,7 +132,7 @@ class SearchFiles:
         self.left += draw(self.folder, view)
 
 
-def warned(error: Unwritten | None) -> Unwritten | None:
+def warned(error: WriteError | None) -> WriteError | None:
     """The same error, if there is one, after a warning."""
     if error is not None:
         LOG.warning("%s", error)

@@ -7,7 +7,7 @@ from typing import Any
 
 from nnlo.comm.base import Transport
 from nnlo.comm.mpi_world import MpiWorld
-from nnlo.devices import Dealt, deal
+from nnlo.devices import DeviceAssignment, deal
 from nnlo.logs import LOG
 from nnlo.optimize.block import Trainer
 from nnlo.optimize.crossing import FoldTrainer
@@ -40,7 +40,7 @@ def device_on(comm: Any, blocks: Blocks, wanted: DeviceArguments) -> dict[str, A
     """
     heads = [blocks.head(number) for number in range(1, blocks.count + 1)]
     workers = [rank for rank in range(1, comm.size) if rank not in heads]
-    found: list[Dealt] = []
+    found: list[DeviceAssignment] = []
 
     async def main(transport: Transport) -> None:
         found.append(await deal(transport, wanted, [*workers, *(heads if wanted.master_gpu else [])]))

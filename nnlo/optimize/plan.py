@@ -8,12 +8,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from nnlo.comm.agree import agree, everywhere
+from nnlo.comm.agree import raise_on_all, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.errors import NnloError, OptionsError, Preempted, TrainingError
 from nnlo.logs import LOG
 from nnlo.optimize.block import Block, Trainer
-from nnlo.optimize.coordinator import Coordinator, Watcher
+from nnlo.optimize.coordinator import SearchCoordinator, Watcher
 from nnlo.optimize.figure import FigureOfMerit
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.progress import Counts, SearchProgress
@@ -22,7 +22,7 @@ from nnlo.optimize.record import Record, Recorded, read_record
 from nnlo.optimize.search import Limits, Search
 from nnlo.optimize.searchers import Searcher
 from nnlo.optimize.trial import Status, Trial
-from nnlo.optimize.work import Say
+from nnlo.optimize.work import EpochDecision
 from nnlo.topology import Blocks
 from nnlo.training.signals import Signals
 
@@ -38,28 +38,28 @@ async def searched(
     raises, TrainingError if too many trials failed or none succeeded, and Preempted if a signal ended the job.
     """
     number = blocks.block(transport.rank)
-    made = await everywhere(transport, (lambda: None) if number else partial(make, transport.clock))
+    made = await run_on_all(transport, (lambda: None) if number else partial(make, transport.clock))
     group = await transport.split(number or None)
     if made is None:
         assert group is not None
         await Block(transport, trainer).run(group)
-        await agree(transport, None)
+        await raise_on_all(transport, None)
         return None
-    coordinator = Coordinator(transport, blocks, *made, signals)
+    coordinator = SearchCoordinator(transport, blocks, *made, signals)
     try:
         await coordinator.run()
     finally:
         coordinator.search.close()
-    await agree(transport, failure(coordinator))
+    await raise_on_all(transport, failure(coordinator))
     return coordinator.search
 
 
-def failure(coordinator: Coordinator) -> NnloError | None:
+def failure(coordinator: SearchCoordinator) -> NnloError | None:
     """The error with which the job ends; None if the search succeeded."""
     search = coordinator.search
     if search.gave_up is not None:
         return TrainingError(search.gave_up)
-    if coordinator.halted is Say.LEAVE:
+    if coordinator.halted is EpochDecision.LEAVE:
         return Preempted(f"stopped by {coordinator.signalled}: --opt-restore goes on from there")
     if search.best is None:
         reasons = [search.trials[number].reason for number in search.ended]

@@ -20,8 +20,8 @@ from typing import Any
 
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
-from nnlo.optimize.trial import Status, Stretch, Trial
-from nnlo.training.atomic import Unwritten, flush, writing
+from nnlo.optimize.trial import BusyInterval, Status, Trial
+from nnlo.training.atomic import WriteError, flush, writing
 from nnlo.training.checkpoint.store import write_all
 from nnlo.training.report.text import plural
 from nnlo.training.saved import NUMBER, fits
@@ -46,7 +46,7 @@ class Record:
     `unwritten`: the error if lines are missing.
     """
 
-    unwritten: Unwritten | None = None
+    unwritten: WriteError | None = None
 
     def __init__(self, path: Path, size: int, waiting: bytes = b"") -> None:
         """Truncate the file to its first `size` bytes, and append the lines in `waiting`."""
@@ -91,7 +91,7 @@ class Record:
         try:
             self._write()
         except OSError as error:
-            self.unwritten = Unwritten([self.path], error.strerror)
+            self.unwritten = WriteError([self.path], error.strerror)
             missing = plural(self._waiting.count(b"\n"), "line")
             LOG.warning("%s: cannot write (%s): %s missing: make room there", self.path, error.strerror, missing)
 
@@ -140,13 +140,13 @@ class Recorded:
         return max((trial.at for trial in self.lines), default=0.0)
 
     @property
-    def stretches(self) -> list[Stretch]:
+    def stretches(self) -> list[BusyInterval]:
         """When each block worked on which trial, without work that was interrupted before it was recorded."""
         found, before = [], dict[int, float]()
         for one in self.lines:
             worked, before[one.number] = one.seconds - before.get(one.number, 0.0), one.seconds
             if worked > 0:
-                found.append(Stretch(one.block, one.number, one.at - worked, one.at, one.status))
+                found.append(BusyInterval(one.block, one.number, one.at - worked, one.at, one.status))
         return found
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from nnlo.comm.agree import attempt, together
+from nnlo.comm.agree import attempt, run_on_all_sync
 from nnlo.data.fold import Fold
 from nnlo.manager import MPIManager
 from nnlo.optimize.crossing import group_of
@@ -25,9 +25,9 @@ def rehearse(comm: Any, blocks: Blocks, space: Space, build: Build, folds: int) 
     if fold and comm.rank:
         group = group.Split(group_of(group.rank, group.size, folds).ranks[0], group.rank)
     point = space.from_unit(np.full(len(space.names), 0.5))
-    manager = together(lambda: build(group, point, **fold) if comm.rank else None, undo=leave)
+    manager = run_on_all_sync(lambda: build(group, point, **fold) if comm.rank else None, undo=leave)
     found, fault = attempt(manager.rehearse if manager else lambda: None)
-    told = together(lambda: given(found, fault), undo=lambda _: None)
+    told = run_on_all_sync(lambda: given(found, fault), undo=lambda _: None)
     return told if comm.rank == blocks.head(1) else None
 
 

@@ -12,9 +12,9 @@ from nnlo.optimize.pruners import Pruner
 from nnlo.optimize.record import Record
 from nnlo.optimize.results import cost_of
 from nnlo.optimize.searchers import Asked, Searcher, Told
-from nnlo.optimize.trial import Parameters, Status, Stretch, Trial
-from nnlo.optimize.work import Outcome, Say, Verdict, Work
-from nnlo.training.atomic import Unwritten
+from nnlo.optimize.trial import BusyInterval, Parameters, Status, Trial
+from nnlo.optimize.work import EpochDecision, Outcome, Verdict, Work
+from nnlo.training.atomic import WriteError
 
 DEATHS = 2
 """A trial whose ranks have died this many times is taken to be the cause, and fails.
@@ -60,7 +60,7 @@ class Search:
         self.trials: dict[int, Trial] = {}
         self.curves: dict[int, list[float]] = {}  # by trial: its cost after each epoch
         self.ended: list[int] = []
-        self.stretches: list[Stretch] = []
+        self.stretches: list[BusyInterval] = []
         self.closing: str | None = None
         self.halts = False
         self.gave_up: str | None = None
@@ -156,12 +156,12 @@ class Search:
         self.curves.setdefault(number, [])[epoch - 1 :] = [self.figure.cost(value)]
         self._look(number, value)
         if epoch >= self.pruner.epochs:
-            return Verdict(Say.ON, until)
+            return Verdict(EpochDecision.ON, until)
         if self._reached(value):
-            return Verdict(Say.STOP, reason=self.closing)
+            return Verdict(EpochDecision.STOP, reason=self.closing)
         if reason := self.pruner.stops(number, self.curves):
-            return Verdict(Say.STOP, reason=reason)
-        return Verdict(Say.ON, until) if epoch < until else self._rests(number, epoch)
+            return Verdict(EpochDecision.STOP, reason=reason)
+        return Verdict(EpochDecision.ON, until) if epoch < until else self._rests(number, epoch)
 
     def advances(self, number: int) -> None:
         """Note that a trial has finished another epoch of one of its folds, which has no figure of merit yet."""
@@ -182,7 +182,7 @@ class Search:
         """The verdict at a rung: the trial goes on at once if the pruner would choose it next, and rests otherwise."""
         resting = {**self._resting, number: epoch}
         leg = None if self.closed else self.pruner.next_leg(resting, self.curves, set(self.ended))
-        return Verdict(Say.ON, leg.until) if leg and leg.number == number else Verdict(Say.REST)
+        return Verdict(EpochDecision.ON, leg.until) if leg and leg.number == number else Verdict(EpochDecision.REST)
 
     def end(self, number: int, outcome: Outcome) -> Trial:
         """Note that a block has finished its work on a trial, which has ended or rests. Returns the trial."""
@@ -191,7 +191,7 @@ class Search:
             self.epoch(number, epoch, self.pruner.epochs, value)
         trial, seconds = self._judged(self.trials[number], outcome), self.clock() - began
         self._put(replace(trial, block=block, seconds=round(trial.seconds + seconds, 3)))
-        self.stretches.append(Stretch(block, number, began, began + seconds, trial.status))
+        self.stretches.append(BusyInterval(block, number, began, began + seconds, trial.status))
         if trial.status is Status.RESTING:
             self._resting[number] = trial.epochs
             self.failures = 0
@@ -237,7 +237,7 @@ class Search:
             self._left.append(number)
 
     @property
-    def unwritten(self) -> Unwritten | None:
+    def unwritten(self) -> WriteError | None:
         """The error if the record lacks lines that could not be written."""
         return self._record.unwritten if self._record is not None else None
 
@@ -289,7 +289,7 @@ class Search:
         """The best trial that was trained to its end; if there is none, the best that was pruned, rests or goes on."""
         return self._best_done or self._best_of(self.trials.values())
 
-    def go_on(self, trials: Sequence[Trial], stretches: Sequence[Stretch] = ()) -> list[Trial]:
+    def go_on(self, trials: Sequence[Trial], stretches: Sequence[BusyInterval] = ()) -> list[Trial]:
         """Restore the state that an earlier job has recorded; trials that were running then are to be resumed.
 
         They are not if one of them has reached the target, since the search is over then, or if jobs died whenever they

@@ -11,18 +11,18 @@ from typing import Any
 
 from torch import nn
 
-from nnlo.comm.agree import share
+from nnlo.comm.agree import all_gather_object
 from nnlo.comm.base import Transport
-from nnlo.comm.contained import ContainedWorld
+from nnlo.comm.contained import TrialWorld
 from nnlo.comm.mpi_world import MpiWorld, drive
 from nnlo.errors import Finished, NnloError, PeerLost, Preempted, TrialFailed, located
 from nnlo.manager import MPIManager
-from nnlo.optimize.block import Talk, Trainer, Weights
+from nnlo.optimize.block import CoordinatorLink, Trainer, Weights
 from nnlo.optimize.figure import FigureOfMerit
 from nnlo.optimize.files import folder_of
 from nnlo.optimize.trial import Parameters, Status
 from nnlo.optimize.weights import packed_weights
-from nnlo.optimize.work import Outcome, Say, Verdict, Work
+from nnlo.optimize.work import EpochDecision, Outcome, Verdict, Work
 from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.checkpoint.arguments import AUTO
 from nnlo.training.signals import Signals
@@ -32,7 +32,7 @@ from nnlo.training.signals import Signals
 Build = Callable[..., MPIManager]
 #: Seconds between checks within an epoch for a new verdict from the coordinator.
 LOOKS = 0.05
-STATUS = {Say.ON: Status.DONE, Say.REST: Status.RESTING, Say.STOP: Status.PRUNED}
+STATUS = {EpochDecision.ON: Status.DONE, EpochDecision.REST: Status.RESTING, EpochDecision.STOP: Status.PRUNED}
 
 
 class Asks(Callback):
@@ -43,7 +43,7 @@ class Asks(Callback):
 
     retells = True
 
-    def __init__(self, talk: Talk, figure: FigureOfMerit, known: int) -> None:
+    def __init__(self, talk: CoordinatorLink, figure: FigureOfMerit, known: int) -> None:
         self._talk, self._figure, self._known = talk, figure, known
         self._looked, self._measured = 0.0, b""
 
@@ -53,7 +53,7 @@ class Asks(Callback):
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
         if epoch >= self._known:
             verdict = drive(self._talk.epoch(epoch + 1, self._figure.value_of(logs)))
-            if verdict.say in (Say.REST, Say.STOP):
+            if verdict.say in (EpochDecision.REST, EpochDecision.STOP):
                 self._measured = packed_weights(self.manager.model)
             self._obey(verdict)
 
@@ -67,9 +67,9 @@ class Asks(Callback):
         return self._measured or packed_weights(last)
 
     def _obey(self, verdict: Verdict) -> None:
-        if verdict.say is Say.LEAVE:
+        if verdict.say is EpochDecision.LEAVE:
             self.manager.signals.caught = verdict.reason
-        if verdict.say is not Say.ON and not self.manager.stop_at_once:
+        if verdict.say is not EpochDecision.ON and not self.manager.stop_at_once:
             self.manager.stop(verdict.reason or f"it {verdict.say}s", at_once=True)
 
 
@@ -78,7 +78,7 @@ class Group:
 
     def __init__(self, comm: Any, build: Build, signals: Signals) -> None:
         self.comm, self._build, self._signals = comm, build, signals
-        self._world = ContainedWorld(comm)
+        self._world = TrialWorld(comm)
 
     def manager(self, parameters: Parameters, checkpoints: Path | None, **options: Any) -> MPIManager:
         """Build a training's manager; all ranks call this. Raises TrialFailed on all ranks if `build` fails on one."""
@@ -109,7 +109,7 @@ class Group:
     def shrink(self) -> None:
         """Continue with the remaining ranks, all of which call this."""
         self.comm = self.comm.Shrink()
-        self._world = ContainedWorld(self.comm)
+        self._world = TrialWorld(self.comm)
 
 
 class ManagerTrainer(Trainer):
@@ -118,7 +118,9 @@ class ManagerTrainer(Trainer):
     def __init__(self, group: Group, figure: FigureOfMerit, folder: Path | None) -> None:
         self._group, self._figure, self._folder = group, figure, folder
 
-    async def train(self, group: Transport, work: Work, talk: Talk | None) -> tuple[Outcome | None, Weights | None]:
+    async def train(
+        self, group: Transport, work: Work, talk: CoordinatorLink | None
+    ) -> tuple[Outcome | None, Weights | None]:
         checkpoints = self._folder and folder_of(self._folder, work.number)
         try:
             manager = self._group.manager(work.parameters, checkpoints)
@@ -136,23 +138,23 @@ class ManagerTrainer(Trainer):
         if talk is None or asks is None:
             return None, None
         verdict, history, model = talk.last, manager.history, manager.model
-        if history and history["outcome"] == "done" and verdict.say is not Say.ON:
+        if history and history["outcome"] == "done" and verdict.say is not EpochDecision.ON:
             # The verdict came after the end, so it is void, and the epochs since then have not been reported.
             figures = tuple(map(self._figure.value_of, history["epochs"]))
             return Outcome(Status.DONE, figures=figures), model and partial(packed_weights, model)
-        if verdict.say is Say.LEAVE:
+        if verdict.say is EpochDecision.LEAVE:
             return Outcome(Status.RUNNING, reason=verdict.reason), None
         return Outcome(STATUS[verdict.say], reason=verdict.reason), model and partial(asks.weights, model)
 
     async def _anew(
-        self, group: Transport, work: Work, talk: Talk | None, checkpoints: Path | None
+        self, group: Transport, work: Work, talk: CoordinatorLink | None, checkpoints: Path | None
     ) -> tuple[Outcome | None, Weights | None]:
         """Train the trial again from the beginning, since the weights of the finished training are not available."""
         if talk and checkpoints is not None:
             shutil.rmtree(checkpoints, ignore_errors=True)
-        await share(group, None)
+        await all_gather_object(group, None)
         return await self.train(group, work, talk)
 
     async def mend(self, group: Transport) -> None:
-        if len(await share(group, None)) < self._group.comm.size:
+        if len(await all_gather_object(group, None)) < self._group.comm.size:
             self._group.shrink()

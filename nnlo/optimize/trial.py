@@ -56,7 +56,7 @@ class Trial:
 
 
 @dataclass(frozen=True)
-class Stretch:
+class BusyInterval:
     """A period in which a block worked on a trial, in seconds of the search. status: that of the trial afterwards."""
 
     block: int

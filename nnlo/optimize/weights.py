@@ -9,7 +9,7 @@ from safetensors.torch import save
 from torch import Tensor, nn
 
 from nnlo.training.atomic import replacing
-from nnlo.training.checkpoint.parcel import packed, unpacked
+from nnlo.training.checkpoint.parcel import deserialize, serialize
 from nnlo.training.weight_files import WeightFiles, detached, untied
 
 
@@ -18,12 +18,12 @@ def packed_weights(module: nn.Module) -> bytes:
     state, plain = detached(module), io.BytesIO()
     torch.save(state, plain)
     files = {"safetensors": save(untied(state), metadata={"format": "pt"}), "pt": plain.getvalue()}
-    return packed({name: as_tensor(data) for name, data in files.items()})
+    return serialize({name: as_tensor(data) for name, data in files.items()})
 
 
 def write_packed(paths: WeightFiles, message: bytes) -> None:
     """Write the files in a message of `packed_weights` without parsing them. Raises DataError."""
-    files = unpacked(message, "a block")
+    files = deserialize(message, "a block")
     for path, data in ((paths.safetensors, files["safetensors"]), (paths.pt, files["pt"])):
         with replacing(path) as scratch:
             scratch.write_bytes(data.numpy().tobytes())

@@ -21,7 +21,7 @@ class Work:
     known: int = 0
 
 
-class Say(StrEnum):
+class EpochDecision(StrEnum):
     """What the coordinator tells a block about the trial that it trains, usually after an epoch."""
 
     ON = "on"  # train on, until the end of epoch `until`
@@ -32,7 +32,7 @@ class Say(StrEnum):
 
 @dataclass(frozen=True)
 class Verdict:
-    say: Say
+    say: EpochDecision
     until: int = 0
     reason: str | None = None
 

@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from nnlo.roles.stepping import Arrived
+from nnlo.roles.stepping import ReceivedUpdate
 from nnlo.training.callbacks import Callbacks
 from nnlo.training.record import Recorder
 
 
-class Account:
+class StepRecorder:
     """Adds steps to `recorder` and reports them to `callbacks`; `samples`: the size of an epoch."""
 
     def __init__(self, recorder: Recorder, callbacks: Callbacks, samples: int) -> None:
         self._recorder, self._callbacks, self._samples = recorder, callbacks, samples
 
-    def add(self, arrived: Sequence[Arrived], step: int, clock: int) -> None:
+    def add(self, arrived: Sequence[ReceivedUpdate], step: int, clock: int) -> None:
         """Record step number `step` (from 0) and the updates that it applied; `clock`: the master's clock after it."""
         for one in arrived:
             peer, _, delay, samples = one.lineage
@@ -25,7 +25,7 @@ class Account:
         if self._callbacks.wants_updates:
             self._callbacks.on_train_batch_end(step, self._logs(arrived, clock))
 
-    def _logs(self, arrived: Sequence[Arrived], clock: int) -> dict[str, Any]:
+    def _logs(self, arrived: Sequence[ReceivedUpdate], clock: int) -> dict[str, Any]:
         _, _, staleness, samples = arrived[0].lineage
         sums = arrived[0].sums
         for one in arrived[1:]:

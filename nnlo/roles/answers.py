@@ -8,14 +8,14 @@ from typing import TypeAlias
 
 from nnlo.algos import ServerAlgorithm
 from nnlo.comm.messages import Flag, Header, Kind
-from nnlo.data.dealing import Dealer, Range
+from nnlo.data.dealing import BatchScheduler, BatchSpan
 from nnlo.flat import HEADER_BYTES
 from nnlo.logs import LOG
-from nnlo.roles.centre import Pinned
-from nnlo.roles.links import Link
+from nnlo.roles.centre import SendBuffer
+from nnlo.roles.links import WorkerLink
 from nnlo.roles.prefetch import DEPTH
-from nnlo.roles.stepping import Stepper
-from nnlo.roles.wires import Wires
+from nnlo.roles.stepping import ParameterStore
+from nnlo.roles.wires import WireFormat
 from nnlo.training.record import Recorder
 
 #: The requests of workers, and the kind of answer that brings them weights; None if they only want batches.
@@ -23,7 +23,7 @@ QUESTIONS: dict[Kind, Kind | None] = {Kind.HELLO: Kind.WEIGHTS, Kind.REQUEST: Ki
 
 
 @dataclass(frozen=True, eq=False)
-class Answer:
+class Reply:
     """An answer that workers wait for; those behind one link that wait for the same object get it in one message.
 
     It has `nbytes` bytes. Its body, if it has one, is what a step has left in `pinned`, or else the centre weights at
@@ -34,12 +34,12 @@ class Answer:
     kind: Kind
     nbytes: int
     clock: int | None = None
-    pinned: Pinned | None = None
+    pinned: SendBuffer | None = None
 
 
-STOP = Answer(Kind.STOP, HEADER_BYTES)
-NOTHING = Range(0, 0, 0)
-Outbox: TypeAlias = "dict[tuple[Link, Answer], dict[int, Header]]"
+STOP = Reply(Kind.STOP, HEADER_BYTES)
+NOTHING = BatchSpan(0, 0, 0)
+Outbox: TypeAlias = "dict[tuple[WorkerLink, Reply], dict[int, Header]]"
 
 
 def low_water(algorithm: ServerAlgorithm) -> int:
@@ -56,7 +56,7 @@ def starts_again(algorithm: ServerAlgorithm, header: Header) -> bool:
     return algorithm.reply_is_weights or (header.samples > 0 and not algorithm.lockstep)
 
 
-class Answers:
+class ReplyQueue:
     """Answers the workers in `parked`, which maps each to its answer; ranges of batches are added as workers need them.
 
     A worker that is out of batches waits until it can be dealt some. While `saving`, all workers are asked to send
@@ -64,20 +64,20 @@ class Answers:
     """
 
     def __init__(
-        self, algorithm: ServerAlgorithm, dealer: Dealer, stepper: Stepper, recorder: Recorder,
-        links: Mapping[int, Link], wires: Wires,
+        self, algorithm: ServerAlgorithm, dealer: BatchScheduler, stepper: ParameterStore, recorder: Recorder,
+        links: Mapping[int, WorkerLink], wires: WireFormat,
     ) -> None:  # fmt: skip
         self._algorithm, self._dealer = algorithm, dealer
         self._stepper, self._recorder, self._links = stepper, recorder, links
         self._low_water = low_water(algorithm)
         weights_bytes, reply_bytes = wires.told_bytes
-        self._range = Answer(Kind.REPLY, HEADER_BYTES)
-        self._whole = {kind: Answer(kind, weights_bytes) for kind in (Kind.WEIGHTS, Kind.REPLY)}
-        self.move = Answer(Kind.REPLY, reply_bytes)
-        self.parked: dict[int, Answer] = {}
+        self._range = Reply(Kind.REPLY, HEADER_BYTES)
+        self._whole = {kind: Reply(kind, weights_bytes) for kind in (Kind.WEIGHTS, Kind.REPLY)}
+        self.move = Reply(Kind.REPLY, reply_bytes)
+        self.parked: dict[int, Reply] = {}
         self._clock, self._stopping = 0, False
         self.saving = False
-        self.owed: dict[int, Answer] = {}
+        self.owed: dict[int, Reply] = {}
 
     def drop(self, peer: int) -> None:
         """Forget a worker that is gone."""
@@ -86,11 +86,11 @@ class Answers:
         if answer and answer.pinned:
             answer.pinned.owed -= 1
 
-    def answer(self, kind: Kind | None) -> Answer:
+    def answer(self, kind: Kind | None) -> Reply:
         """The answer with the centre weights, as a reply or to start from; for None, one that only deals batches."""
         return self._whole[kind] if kind else self._range
 
-    def unmoved(self, header: Header) -> Answer | None:
+    def unmoved(self, header: Header) -> Reply | None:
         """The answer to an update that was not applied; None if its sender expects none."""
         if self._algorithm.pull_first and header.nbytes > HEADER_BYTES:
             return None
@@ -98,7 +98,7 @@ class Answers:
             return self.move
         return self.answer(Kind.WEIGHTS if starts_again(self._algorithm, header) else None)
 
-    def moved(self, pinned: Pinned | None, clock: int) -> Answer | None:
+    def moved(self, pinned: SendBuffer | None, clock: int) -> Reply | None:
         """The answer to the updates of a step taken at `clock`; None if their senders expect none."""
         if self._algorithm.pull_first:
             return None
@@ -130,7 +130,7 @@ class Answers:
             for peer in self._links
         )
 
-    def _reply(self, peer: int, answer: Answer, outbox: Outbox) -> bool:
+    def _reply(self, peer: int, answer: Reply, outbox: Outbox) -> bool:
         """Put the answer, perhaps with a range of batches, or a stop into `outbox`; False if the worker has to wait."""
         if self.saving:
             self._show(peer, answer, outbox)
@@ -147,7 +147,7 @@ class Answers:
         outbox.setdefault((self._links[peer], answer), {})[peer] = self.header(answer, self._clock, dealt or NOTHING)
         return True
 
-    def deal(self, peer: int, left: int) -> Range | None:
+    def deal(self, peer: int, left: int) -> BatchSpan | None:
         """More batches for a worker that has `left`, if it needs some and there are any."""
         dealer, spare = self._dealer, left - self._low_water
         dealt = dealer.grant(peer) if spare < dealer.most_ahead and spare < dealer.ahead(peer) else None
@@ -155,7 +155,7 @@ class Answers:
             LOG.debug("worker %d: epoch %d, batches %d to %d", peer, dealt.epoch + 1, dealt.first, dealt.stop - 1)
         return dealt
 
-    def _show(self, peer: int, answer: Answer, outbox: Outbox) -> None:
+    def _show(self, peer: int, answer: Reply, outbox: Outbox) -> None:
         """Ask a worker for its state. One without batches gets the weights later, as they are when it is dealt some."""
         if self._algorithm.catches_up and not answer.pinned and not self._dealer.outstanding(peer):
             self.owed[peer], answer = answer, self._range
@@ -166,12 +166,12 @@ class Answers:
         """A worker has sent its state: it waits for the weights that it is owed, or only for batches."""
         self.parked[peer] = self.owed.pop(peer, self._range)
 
-    def header(self, answer: Answer, clock: int, dealt: Range) -> Header:
+    def header(self, answer: Reply, clock: int, dealt: BatchSpan) -> Header:
         """The header of an answer that is sent at `clock`."""
         version, samples = self._stepper.version, clock if answer.clock is None else answer.clock
         return Header(answer.kind, Flag.NONE, version, samples, answer.nbytes, dealt.epoch, dealt.first, dealt.count)
 
-    def _send(self, link: Link, answer: Answer, headers: Mapping[int, Header], flags: int) -> None:
+    def _send(self, link: WorkerLink, answer: Reply, headers: Mapping[int, Header], flags: int) -> None:
         """Send one answer to workers behind one link, as one message."""
         opening = link.opening(headers, flags)
         if answer.pinned:

@@ -13,7 +13,7 @@ from functools import partial
 
 from torch import Tensor, nn
 
-from nnlo.comm.base import Source
+from nnlo.comm.base import Waitable
 from nnlo.errors import TrainingError
 from nnlo.flat import Layout, finite
 from nnlo.weighing import weighted
@@ -37,7 +37,7 @@ class Buckets:
         layout: Layout,
         gradient: Tensor,
         buffers: Tensor,
-        reduce: Callable[[Tensor], Source],
+        reduce: Callable[[Tensor], Waitable],
         progress: Callable[[], None],
         nbytes: int,
     ) -> None:
@@ -46,7 +46,7 @@ class Buckets:
         self._layout, self._buffers, self._reduce, self._progress = layout, buffers, reduce, progress
         self._part_of = {k: part for part, run in enumerate(self.runs) for k in run}
         self._open, self._watched, self._twice = False, False, False
-        self._samples, self._sources = 0, list[Source]()
+        self._samples, self._sources = 0, list[Waitable]()
         self._missing = [set(run) for run in self.runs]
         trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self._hooks = [
@@ -65,7 +65,7 @@ class Buckets:
         self._missing = [set(run) for run in self.runs]
         self.good, self.spoils = samples > 0, False
 
-    def finish(self) -> list[Source]:
+    def finish(self) -> list[Waitable]:
         """Start the remaining buckets; once all sources returned are ready, the gradient is the weighted sum."""
         self._open, self._watched = False, self._watched or self._samples > 0
         if not self._sources:

@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from types import TracebackType
 
-from nnlo.comm.agree import everywhere, share
+from nnlo.comm.agree import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.cache import CacheSettings, RunFolder
 from nnlo.errors import NnloError
@@ -44,11 +44,11 @@ class CachedFiles:
     async def copied(self, transport: Transport) -> Job:
         """The job, reading from copies if it asks for them. Raises the same error on every rank if copying fails."""
         wanted = self._wanted()
-        told: list[tuple[bool, str]] = await share(transport, [bool(wanted), uuid.uuid4().hex])
+        told: list[tuple[bool, str]] = await all_gather_object(transport, [bool(wanted), uuid.uuid4().hex])
         if not any(wants for wants, _ in told):
             return self._job
         runs = {settings: f"{told[0][1]}-{number}" for number, settings in enumerate(wanted)}
-        await everywhere(transport, partial(self._copy, wanted, runs))
+        await run_on_all(transport, partial(self._copy, wanted, runs))
         found: dict[CacheSettings | None, dict[str, str]] = {}
         found.update({settings: settings.paths(names, runs[settings]) for settings, names in wanted.items()})
         self._names = {path: name for paths in found.values() for name, path in paths.items()}

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from nnlo.comm.base import Channel, Send
+from nnlo.comm.base import Channel, SendRequest
 from nnlo.comm.tables import Opening
 from nnlo.flat import Arena
 
@@ -21,12 +21,12 @@ LOOKS = 8
 
 
 @dataclass(eq=False)
-class Pinned:
+class SendBuffer:
     """An arena, the header in it, the messages being sent from it, and how many more are `owed`."""
 
     arena: Arena
     header: Opening | None = None
-    sends: list[Send] = field(default_factory=list)
+    sends: list[SendRequest] = field(default_factory=list)
     owed: int = 0
 
     def leaving(self) -> bool:
@@ -40,29 +40,29 @@ class Pinned:
         return self.header is not None and self.header != header
 
 
-class Ring:
+class SendBufferPool:
     """A pool of arenas to send messages from; `make` allocates one in the transport's memory."""
 
     def __init__(self, make: Callable[[], Arena]) -> None:
         self._make = make
-        self._spare: deque[Pinned] = deque()
+        self._spare: deque[SendBuffer] = deque()
 
-    def fresh(self) -> Pinned:
+    def fresh(self) -> SendBuffer:
         """An arena that is not being sent. It belongs to the caller until it is given `back`."""
-        free: list[Pinned] = []
+        free: list[SendBuffer] = []
         for _ in range(min(LOOKS, len(self._spare))):
             spare = self._spare.popleft()
             (free if spare.free() else self._spare).append(spare)
         self._spare.extendleft(free[1 : KEPT_SPARES + 1])
-        found = free[0] if free else Pinned(self._make())
+        found = free[0] if free else SendBuffer(self._make())
         found.header = None
         return found
 
-    def back(self, pinned: Pinned) -> None:
+    def back(self, pinned: SendBuffer) -> None:
         """Return an arena to the pool, for reuse once all messages from it have been sent."""
         self._spare.append(pinned)
 
-    def send(self, channel: Channel, header: Opening, pinned: Pinned) -> None:
+    def send(self, channel: Channel, header: Opening, pinned: SendBuffer) -> None:
         """Send an arena that was given `back`, with this header; a copy if it is in flight with a different one."""
         pinned.owed = max(0, pinned.owed - 1)
         if pinned.says_other_than(header) and pinned.leaving():
@@ -73,12 +73,12 @@ class Ring:
         leave(channel, header, pinned)
 
 
-class Centre(Ring):
+class CopyOnWriteWeights(SendBufferPool):
     """The current weights and buffers, and earlier ones that replies are still being sent from."""
 
     def __init__(self, make: Callable[[], Arena]) -> None:
         super().__init__(make)
-        self._current = Pinned(make())
+        self._current = SendBuffer(make())
 
     @property
     def arena(self) -> Arena:
@@ -92,7 +92,7 @@ class Centre(Ring):
         self._current.header = None
         return self._current.arena
 
-    def freeze(self, owed: int) -> Pinned:
+    def freeze(self, owed: int) -> SendBuffer:
         """Keep the current weights for this many answers, whatever later steps do to the centre."""
         kept = self._current
         kept.owed += owed
@@ -111,7 +111,7 @@ class Centre(Ring):
         leave(channel, header, self._current)
 
 
-def leave(channel: Channel, header: Opening, pinned: Pinned) -> None:
+def leave(channel: Channel, header: Opening, pinned: SendBuffer) -> None:
     if pinned.header is None or pinned.header != header:
         header.write(pinned.arena.memory)
         pinned.header = header

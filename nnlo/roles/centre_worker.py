@@ -11,19 +11,19 @@ from nnlo.algos import Lineage, Update
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Header, Kind
 from nnlo.optim.schedules import Constant
-from nnlo.roles.setup import Setup
-from nnlo.roles.shared_centre import CLOCK, SharedCentre
+from nnlo.roles.setup import RankContext
+from nnlo.roles.shared_centre import CLOCK, SharedParameterStore
 from nnlo.roles.worker import Worker
 from nnlo.training.job import Job
 
 
-class CentreWorker(Worker):
+class SharedMemoryWorker(Worker):
     """Has the state of the master's algorithm, whose optimizer all ranks share."""
 
-    def __init__(self, transport: Transport, job: Job, setup: Setup) -> None:
+    def __init__(self, transport: Transport, job: Job, setup: RankContext) -> None:
         super().__init__(transport, job, setup)
         assert setup.centre is not None
-        self.shared: SharedCentre = setup.centre
+        self.shared: SharedParameterStore = setup.centre
         tree = job.topology.crew
         place = job.place(tree.nodes[transport.rank].worker, tree.workers, setup.layout, setup.groups)
         self.master_state, self.master_factor = self.algorithm.init_master(self.weights.vector, place), 1.0

@@ -12,19 +12,19 @@ from nnlo.comm.base import Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.errors import NnloError, PeerLost, ProtocolError, TrainingError
 from nnlo.flat import Arena
-from nnlo.roles.account import Account
-from nnlo.roles.chair_losses import ChairLosses
+from nnlo.roles.account import StepRecorder
+from nnlo.roles.chair_losses import Membership
 from nnlo.roles.chair_state import ChairState, load
-from nnlo.roles.checkpoints import Checkpoints
-from nnlo.roles.judge import Judge
-from nnlo.roles.losses import Losses
+from nnlo.roles.checkpoints import Checkpointer
+from nnlo.roles.judge import UpdateFilter
+from nnlo.roles.losses import FailureDetector
 from nnlo.roles.marks import ENDLESS
-from nnlo.roles.milestones import Milestones, Owner
-from nnlo.roles.notices import Notices
+from nnlo.roles.milestones import StopRequest, ValidationScheduler
+from nnlo.roles.notices import SnapshotRequester
 from nnlo.roles.reports import REPORT_BYTES, REPORTS, snapshot_bytes
-from nnlo.roles.round import NOTHING, SIGNALLED, Told, record_size
-from nnlo.roles.setup import Setup
-from nnlo.roles.stepping import Arrived
+from nnlo.roles.round import NOTHING, SIGNALLED, RoundStats, record_size
+from nnlo.roles.setup import RankContext
+from nnlo.roles.stepping import ReceivedUpdate
 from nnlo.training.callbacks import Callbacks
 from nnlo.training.checkpoint.contents import understood
 from nnlo.training.history import History
@@ -32,7 +32,7 @@ from nnlo.training.job import Job
 from nnlo.training.record import Recorder
 
 
-class Chair:
+class PeerCoordinator:
     """Takes no part in the maths: the first worker reports every round, and sends the weights at the run's points.
 
     A round is counted once all workers are known to have completed it: with the next report, or at a point of the run.
@@ -40,7 +40,13 @@ class Chair:
     """
 
     def __init__(
-        self, transport: Transport, job: Job, setup: Setup, callbacks: Callbacks, owner: Owner, history: History
+        self,
+        transport: Transport,
+        job: Job,
+        setup: RankContext,
+        callbacks: Callbacks,
+        owner: StopRequest,
+        history: History,
     ) -> None:
         self.transport, self.job = transport, job
         self.workers, self._samples = list(transport.peers[1:]), setup.intake.samples
@@ -52,21 +58,23 @@ class Chair:
         self._base = job.base_rate(setup.layout, setup.groups)
         self._began = transport.clock()
         self.recorder = Recorder(job.metric_names, self.seconds)
-        self.account = Account(self.recorder, callbacks, self._samples)
-        self.losses = Losses(transport, job, history, self.seconds)
-        self.judge = Judge(self.recorder, job.max_bad_updates, job.algorithm.rate_flag)
-        self.milestones = Milestones(transport, job, setup, self, self.recorder, callbacks, owner, history, self)
+        self.account = StepRecorder(self.recorder, callbacks, self._samples)
+        self.losses = FailureDetector(transport, job, history, self.seconds)
+        self.judge = UpdateFilter(self.recorder, job.max_bad_updates, job.algorithm.rate_flag)
+        self.milestones = ValidationScheduler(
+            transport, job, setup, self, self.recorder, callbacks, owner, history, self
+        )
         self.milestones.snapshot.put(self.arena)
         self.clock = self.batches = self.steps = self.rounds = 0
-        self._held: tuple[list[Told], int] | None = None
-        self.leaving = ChairLosses(self)
+        self._held: tuple[list[RoundStats], int] | None = None
+        self.leaving = Membership(self)
         self.rate = self._base
         self._figures: dict[str, Any] = {}
         self.finished = self.over = False
         self.failure: NnloError | None = None
-        self.checkpoints = Checkpoints(transport, job, setup, self.milestones, owner, history, self.seconds)
+        self.checkpoints = Checkpointer(transport, job, setup, self.milestones, owner, history, self.seconds)
         self.keeping = ChairState(self, setup) if setup.keeps else None
-        self._owner, self._notices = owner, Notices(transport)
+        self._owner, self._notices = owner, SnapshotRequester(transport)
         self._notices.open(self.workers[0])
         self.turns = setup.turns
         self._signals, self.restored, self._asked = setup.signals, setup.restored, NOTHING
@@ -140,12 +148,13 @@ class Chair:
         if self._hears:
             self.channel.post()
 
-    def told(self, header: Header) -> list[Told]:
+    def told(self, header: Header) -> list[RoundStats]:
         """The records in a report: what each worker did in the round."""
         if header.kind not in (Kind.REPORT, Kind.SNAPSHOT):
             raise ProtocolError(f"rank 0 got {header.kind.name} from rank {self.channel.peer}")
         return [
-            Told.read(record) for record in self.arena.sums.view(-1, self._record_size)[: len(self.workers)].tolist()
+            RoundStats.read(record)
+            for record in self.arena.sums.view(-1, self._record_size)[: len(self.workers)].tolist()
         ]
 
     def release(self) -> None:
@@ -154,7 +163,7 @@ class Chair:
         if held is not None:
             self.account_for(*held)
 
-    def account_for(self, records: list[Told], flags: int) -> None:
+    def account_for(self, records: list[RoundStats], flags: int) -> None:
         """Count a round: update the clock and the statistics from the workers' records."""
         told = dict(zip(self.workers, records, strict=True))
         self.rounds += 1
@@ -185,11 +194,11 @@ class Chair:
         why = ENDLESS if self.milestones.marks.endless(self.clock) else self.judge.failure
         self.failure = TrainingError(why) if why else self.failure
 
-    def arrived(self, peer: int, told: Told) -> Arrived:
+    def arrived(self, peer: int, told: RoundStats) -> ReceivedUpdate:
         """A worker's part of a round in the form of an update, for the statistics."""
         busy = round(1e6 * told.busy)
         header = Header(Kind.UPDATE, samples=told.samples, count=told.count, busy_us=busy)
-        return Arrived(Lineage(peer, self.steps, 0, told.samples), header, self.arena, told.sums)
+        return ReceivedUpdate(Lineage(peer, self.steps, 0, told.samples), header, self.arena, told.sums)
 
     async def point(self, header: Header) -> None:
         """Process a report with weights: pass a point of the run if one is due, then tell the workers how to go on."""
@@ -243,7 +252,7 @@ class Chair:
         if self.rounds < position["rounds"] and state is not None:
             for name, memory in self.weights.items():
                 memory.copy_(state[name])
-            self.account_for([Told.read(record) for record in state["told"]], state["flags"])
+            self.account_for([RoundStats.read(record) for record in state["told"]], state["flags"])
             self.rounds, self.clock, self.batches = (
                 position["rounds"],
                 state["alike"]["clock"],

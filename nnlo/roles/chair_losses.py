@@ -9,34 +9,34 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from nnlo.comm.base import Source
+from nnlo.comm.base import Waitable
 from nnlo.comm.messages import Kind
 from nnlo.errors import PeerLost, ProtocolError, TrainingError
-from nnlo.roles.parcels import Parcels
+from nnlo.roles.parcels import BlobChannel
 from nnlo.roles.shares import in_parts
-from nnlo.training.checkpoint.parcel import packed, unpacked
+from nnlo.training.checkpoint.parcel import deserialize, serialize
 
 if TYPE_CHECKING:
-    from nnlo.roles.chair import Chair
+    from nnlo.roles.chair import PeerCoordinator
 
 State = dict[str, Any]
 
 
-class ChairLosses:
+class Membership:
     """`present`: the workers that are neither lost nor done; `stopped`: the progress of those that have stopped."""
 
-    def __init__(self, chair: Chair) -> None:
+    def __init__(self, chair: PeerCoordinator) -> None:
         self._chair = chair
-        self.parcels = {peer: Parcels(chair.transport, peer, chair.losses) for peer in chair.workers}
+        self.parcels = {peer: BlobChannel(chair.transport, peer, chair.losses) for peer in chair.workers}
         self.present = list(chair.workers)
         self.stopped: dict[int, State] = {}
 
     async def begin(self) -> None:
         """Send the initial weights to the first worker, which broadcasts them."""
         with suppress(PeerLost):
-            await self.parcels[self._chair.workers[0]].send(packed(self._chair.weights))
+            await self.parcels[self._chair.workers[0]].send(serialize(self._chair.weights))
 
-    def sources(self) -> list[Source]:
+    def sources(self) -> list[Waitable]:
         """Sources that become ready when a worker has sent something or is lost."""
         return [self.parcels[peer].listen() for peer in self.present if peer not in self.stopped]
 
@@ -62,7 +62,7 @@ class ChairLosses:
             self.lose(peer, lost)
             return False
         if kind is Kind.STOPPED:
-            self.stopped[peer] = unpacked(said, f"rank {peer}")
+            self.stopped[peer] = deserialize(said, f"rank {peer}")
         elif kind is Kind.BYE:
             self.present.remove(peer)
         else:
@@ -102,7 +102,7 @@ class ChairLosses:
                 self.lose(lost.peer, lost)
         if chair.over:
             for peer in self.stopped:
-                await self.parcels[peer].send(packed({"shows": False, "peers": []}))
+                await self.parcels[peer].send(serialize({"shows": False, "peers": []}))
         else:
             await self._go_on(furthest, state)
         self.stopped.clear()
@@ -123,8 +123,8 @@ class ChairLosses:
 
     async def state_of(self, peer: int) -> State:
         """The state of a worker that has stopped (see `regrouping`). Raises PeerLost."""
-        await self.parcels[peer].send(packed({"shows": True}))
-        state: State = unpacked(await self.parcels[peer].receive_all(), f"rank {peer}")
+        await self.parcels[peer].send(serialize({"shows": True}))
+        state: State = deserialize(await self.parcels[peer].receive_all(), f"rank {peer}")
         return state
 
     async def _go_on(self, furthest: State, state: State | None) -> None:
@@ -134,5 +134,5 @@ class ChairLosses:
         told["dealt"] = None if chair.apart else in_parts(furthest["left"], len(peers))
         for peer in peers:
             behind = self.stopped[peer]["rounds"] < rounds
-            await self.parcels[peer].send(packed({**told, "state": state if behind else None}))
+            await self.parcels[peer].send(serialize({**told, "state": state if behind else None}))
         chair.gather(peers)

@@ -6,26 +6,26 @@ from typing import TYPE_CHECKING
 
 from nnlo.algos import Pattern
 from nnlo.roles.checkpoints import preempted
-from nnlo.roles.parcels import Parcels
+from nnlo.roles.parcels import BlobChannel
 from nnlo.roles.peer_state import dealt_again
-from nnlo.roles.setup import Setup
+from nnlo.roles.setup import RankContext
 from nnlo.training.checkpoint.contents import Restored, worker_file
-from nnlo.training.checkpoint.parcel import Tree, packed, unpacked
+from nnlo.training.checkpoint.parcel import Tree, deserialize, serialize
 from nnlo.training.seeds import random_state, set_random_state
 
 if TYPE_CHECKING:
-    from nnlo.roles.chair import Chair
+    from nnlo.roles.chair import PeerCoordinator
 
 
 class ChairState:
     """Rank 0 already has the weights (the mean, if each worker has its own); workers send the rest of their state."""
 
-    def __init__(self, chair: Chair, setup: Setup) -> None:
+    def __init__(self, chair: PeerCoordinator, setup: RankContext) -> None:
         self._chair = chair
         self._pools = setup.intake.pools
 
     @property
-    def _parcels(self) -> dict[int, Parcels]:
+    def _parcels(self) -> dict[int, BlobChannel]:
         """By worker number, from 1."""
         return {n: self._chair.leaving.parcels[peer] for n, peer in enumerate(self._chair.workers, 1)}
 
@@ -51,19 +51,19 @@ class ChairState:
     async def hand_out(self, restored: Restored) -> None:
         """Send the workers their saved states; those without one get only what is the same on all."""
         files = {number: restored.worker(number) for number in range(1, restored.master["workers"] + 1)}
-        states = {n: unpacked(data, f"worker {n} of {restored.saved.folder}") for n, data in files.items() if data}
+        states = {n: deserialize(data, f"worker {n} of {restored.saved.folder}") for n, data in files.items() if data}
         epoch, dealt = dealt_again(states, len(self._parcels), self._pools)
         alike = {**states[1]["alike"], "clock": self._chair.clock}
         if states[1]["weights"] and len(files) != len(self._parcels):  # their own weights: start from the mean
             files, dealt = {}, None
         for number, parcels in self._parcels.items():
             own = files.get(number)
-            await parcels.send(packed({"own": own is not None, "alike": alike, "epoch": epoch, "dealt": dealt}))
+            await parcels.send(serialize({"own": own is not None, "alike": alike, "epoch": epoch, "dealt": dealt}))
             if own is not None:
                 await parcels.send(own)
 
 
-def state_dict(chair: Chair) -> Tree:
+def state_dict(chair: PeerCoordinator) -> Tree:
     arena = chair.arena
     return {
         "vector": arena.vector,
@@ -81,7 +81,7 @@ def state_dict(chair: Chair) -> Tree:
     }
 
 
-def load(chair: Chair, restored: Restored) -> None:
+def load(chair: PeerCoordinator, restored: Restored) -> None:
     """Restore rank 0's state, before it sends out the weights. Raises KeyError if a worker's file is missing.
 
     The epoch starts over if each worker has a pool of its own and the number of workers has changed.

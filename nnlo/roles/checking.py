@@ -7,7 +7,7 @@ import dataclasses
 from functools import partial
 from typing import Any
 
-from nnlo.comm.agree import agree, everywhere, share
+from nnlo.comm.agree import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import Data
 from nnlo.data.check import Report, Values, check_file, check_generator
@@ -15,7 +15,7 @@ from nnlo.data.schema import Schema
 from nnlo.errors import DataError
 from nnlo.roles.inspect import FileSummary, inspect_files
 from nnlo.roles.intake import training_intake, validation_intake
-from nnlo.roles.trial import Trial
+from nnlo.roles.trial import DataCheck
 from nnlo.topology import Role, Topology
 from nnlo.training.job import Job
 
@@ -26,7 +26,7 @@ async def check_job(transport: Transport, job: Job, named: Job) -> list[str]:
     `named` is the job whose lists give the names to print, since those of `job` may name cached copies. Raises
     DataError on every rank if anything is wrong, once rank 0 has printed the report.
     """
-    trial = await everywhere(transport, partial(Trial, job))
+    trial = await run_on_all(transport, partial(DataCheck, job))
     parts = [("--train-data", job.data, job.train_files, named.train_files)]
     if job.val_files or job.val_data is not job.data:
         parts.append(("--val-data", job.val_data, job.val_files, named.val_files))
@@ -43,7 +43,7 @@ async def check_job(transport: Transport, job: Job, named: Job) -> list[str]:
     if transport.rank == 0:
         print("\n".join(lines), flush=True)
     fault = f"--check-data: {wrong} of {total} files or generators are wrong: see the lines that begin with WRONG"
-    await agree(transport, DataError(fault) if wrong else None)
+    await raise_on_all(transport, DataError(fault) if wrong else None)
     if not job.data.makes_batches:  # what is refused of the lists as a whole, such as a split that leaves no sample
         intake = await training_intake(transport, job)
         await validation_intake(transport, job, intake.held_out, intake.sample)
@@ -51,7 +51,13 @@ async def check_job(transport: Transport, job: Job, named: Job) -> list[str]:
 
 
 async def check_part(
-    transport: Transport, topology: Topology, data: Data, files: list[str], names: list[str], flag: str, trial: Trial
+    transport: Transport,
+    topology: Topology,
+    data: Data,
+    files: list[str],
+    names: list[str],
+    flag: str,
+    trial: DataCheck,
 ) -> list[Report]:
     """A report on each file of one list, or on each worker's generator."""
     if data.makes_batches:
@@ -59,12 +65,12 @@ async def check_part(
     summaries = await inspect_files(transport, data, files, flag)
     originals = dict(zip(files, names, strict=True))
     own = list(zip(files, summaries, strict=True))[transport.rank :: transport.size]
-    mine = await everywhere(transport, lambda: [_check_file(data, *one, originals, trial) for one in own])
-    told = await share(transport, [dataclasses.asdict(one) for one in mine])
+    mine = await run_on_all(transport, lambda: [_check_file(data, *one, originals, trial) for one in own])
+    told = await all_gather_object(transport, [dataclasses.asdict(one) for one in mine])
     return [restored(told[i % transport.size][i // transport.size]) for i in range(len(files))]
 
 
-def _check_file(data: Data, file: str, summary: FileSummary, originals: dict[str, str], trial: Trial) -> Report:
+def _check_file(data: Data, file: str, summary: FileSummary, originals: dict[str, str], trial: DataCheck) -> Report:
     """The report on a file; `originals` has the listed name for each path, which may be that of a cached copy."""
     name = originals[file]
     if summary.fault:
@@ -80,7 +86,7 @@ def _check_file(data: Data, file: str, summary: FileSummary, originals: dict[str
 
 
 async def check_generators(
-    transport: Transport, topology: Topology, data: Data, files: list[str], trial: Trial
+    transport: Transport, topology: Topology, data: Data, files: list[str], trial: DataCheck
 ) -> list[Report]:
     """A report on one epoch of each worker's generator; just the first if workers take turns with the same batches."""
     node = topology.nodes[transport.rank]
@@ -88,9 +94,9 @@ async def check_generators(
     data.file_names = files[data.worker :: data.num_workers]
     data.reads_files = False
     looks = node.role is Role.WORKER
-    mine = await everywhere(transport, partial(check_generator, data, trial, trial.dtype) if looks else lambda: None)
+    mine = await run_on_all(transport, partial(check_generator, data, trial, trial.dtype) if looks else lambda: None)
     alone = mine is not None and not data.reads_files and not data.shards_itself
-    all_told = await share(transport, [dataclasses.asdict(mine) if mine else None, alone])
+    all_told = await all_gather_object(transport, [dataclasses.asdict(mine) if mine else None, alone])
     told = [all_told[lead] for lead in topology.leads]
     return [restored(one) for one, _ in (told[:1] if told[0][1] else told)]
 

@@ -12,26 +12,26 @@ from functools import partial
 from typing import Any
 
 from nnlo.comm.base import Task, Transport
-from nnlo.errors import DataError, PeerLost, Preempted, TrainingError, Unsaved, describe
+from nnlo.errors import DataError, PeerLost, Preempted, PreemptedWithoutCheckpoint, TrainingError, describe
 from nnlo.logs import LOG
-from nnlo.roles.milestones import Milestones
-from nnlo.roles.parcels import Parcels
-from nnlo.roles.setup import Setup
+from nnlo.roles.milestones import ValidationScheduler
+from nnlo.roles.parcels import BlobChannel
+from nnlo.roles.setup import RankContext
 from nnlo.training.callbacks import Callback
 from nnlo.training.checkpoint.arguments import CheckpointArguments
 from nnlo.training.checkpoint.contents import MASTER, RECORD, worker_file
 from nnlo.training.checkpoint.history_log import HistoryLog
-from nnlo.training.checkpoint.parcel import Tree, packed
+from nnlo.training.checkpoint.parcel import Tree, serialize
 from nnlo.training.checkpoint.store import Draft, Store
 from nnlo.training.history import History
 from nnlo.training.job import Job
-from nnlo.training.measured import Monitor, monitor_of
+from nnlo.training.measured import MetricMonitor, monitor_of
 from nnlo.version import __version__
 
 FLAG = "--keep-best"
 
 
-class Checkpoints:
+class Checkpointer:
     """`owner`: the manager; `seconds`: the training clock.
 
     `best`: the best value so far of the loss or metric that --keep-best names, or NaN; `last`: the name of the latest
@@ -41,7 +41,7 @@ class Checkpoints:
     fault: DataError | None = None
 
     def __init__(
-        self, transport: Transport, job: Job, setup: Setup, milestones: Milestones, owner: Any, history: History,
+        self, transport: Transport, job: Job, setup: RankContext, milestones: ValidationScheduler, owner: Any, history: History,
         seconds: Callable[[], float],
     ) -> None:  # fmt: skip
         wanted = job.checkpoints
@@ -113,7 +113,7 @@ class Checkpoints:
             "job": self._setup.fingerprint(self._job),
         }
 
-    async def collect(self, numbered: Sequence[tuple[int, Parcels]], all_of_them: bool = False) -> bool:
+    async def collect(self, numbered: Sequence[tuple[int, BlobChannel]], all_of_them: bool = False) -> bool:
         """Receive the states of workers, each under its number, without those of workers that are lost meanwhile.
 
         all_of_them: drop the checkpoint if one of them is missing. Returns whether there still is a checkpoint.
@@ -153,7 +153,7 @@ class Checkpoints:
     def _add(self, name: str, tree: Tree) -> None:
         assert self._draft is not None
         self._draft.begin(name)
-        self._draft.add(packed(tree))
+        self._draft.add(serialize(tree))
         self._draft.end()
 
     def _finish(self) -> None:
@@ -239,7 +239,7 @@ def states_of(callbacks: Sequence[Callback]) -> list[list[Any]]:
     for callback in callbacks:
         name = type(callback).__name__
         try:
-            packed(state := callback.state_dict())
+            serialize(state := callback.state_dict())
         except Exception as error:
             raise TrainingError(f"callback {name}, state_dict: {describe(error)}") from error
         states.append([name, state])
@@ -259,18 +259,18 @@ def put_back_states(callbacks: Sequence[Callback], states: Sequence[Sequence[Any
 def preempted(signal: str, checkpoint: str | None) -> Preempted:
     """The error with which a job ends after a signal has told it to leave."""
     if checkpoint is None:
-        return Unsaved(f"stopped by {signal}, and no checkpoint could be written")
+        return PreemptedWithoutCheckpoint(f"stopped by {signal}, and no checkpoint could be written")
     return Preempted(f"stopped by {signal} after checkpoint {checkpoint}: --restore auto goes on from there")
 
 
-def best_of(wanted: CheckpointArguments, job: Job, setup: Setup) -> Monitor | None:
+def best_of(wanted: CheckpointArguments, job: Job, setup: RankContext) -> MetricMonitor | None:
     """The monitor of --keep-best, None without it. Raises OptionsError if its loss or metric is not measured."""
     if not wanted.keep_best:
         return None
     return monitor_of(*two(wanted.keep_best), figures(job, setup), FLAG)
 
 
-def figures(job: Job, setup: Setup) -> list[str]:
+def figures(job: Job, setup: RankContext) -> list[str]:
     """The names of the losses and metrics that are measured, as in histories."""
     return [*job.metric_names, *(f"val_{name}" for name in job.metric_names if setup.validation)]
 

@@ -10,18 +10,18 @@ from typing import Any
 from torch import Tensor
 
 from nnlo.comm.base import Transport
-from nnlo.data.dealing import Range
+from nnlo.data.dealing import BatchSpan
 from nnlo.data.feed import Batch
 from nnlo.flat import Arena, Flat
 from nnlo.model import BatchGradient, RemoteGradient
-from nnlo.roles.prefetch import Prefetch
-from nnlo.roles.setup import Setup
+from nnlo.roles.prefetch import Prefetcher
+from nnlo.roles.setup import RankContext
 from nnlo.training.job import Job
 from nnlo.training.seeds import random_state, set_random_state
 
 
 @dataclass
-class Work:
+class ComputeResult:
     """The batches computed for one update: `first` to `first + count - 1` of an epoch, with `samples` samples in all.
 
     `busy`: the seconds that they took. `ended`: the user's generator has ended. `unread`: the number of samples in a
@@ -41,7 +41,7 @@ class Work:
         return round(1e6 * self.busy)
 
 
-class Computing:
+class GradientEngine:
     """Computes gradients of batches at the weights `x` into `gradient`, both of shape (n,).
 
     Loss and metrics, summed over samples, are added to `sums`. The float buffers lie in the arena `up`. `waited`: the
@@ -49,7 +49,7 @@ class Computing:
     """
 
     def __init__(
-        self, transport: Transport, job: Job, setup: Setup, x: Tensor, gradient: Tensor, up: Arena, sums: Tensor
+        self, transport: Transport, job: Job, setup: RankContext, x: Tensor, gradient: Tensor, up: Arena, sums: Tensor
     ) -> None:
         self._transport, self._sums = transport, sums
         self.flat = Flat(setup.module, setup.layout, x, up.buffers, adopts=setup.common is not None)
@@ -63,13 +63,13 @@ class Computing:
         self.waited = 0.0
         self._watchdog, self._time_slice, self._delay = setup.watchdog, setup.time_slice, job.delay
         self._skips = job.survival.on_bad_file == "skip"
-        self.prefetch = Prefetch(transport, setup.intake.feed(setup.layout.dtype), self._skips)
+        self.prefetch = Prefetcher(transport, setup.intake.feed(setup.layout.dtype), self._skips)
 
-    def add(self, dealt: Range) -> None:
+    def add(self, dealt: BatchSpan) -> None:
         """Add a range of batches to compute."""
         self.prefetch.add(dealt)
 
-    async def deal_again(self, dealt: Sequence[Range]) -> None:
+    async def deal_again(self, dealt: Sequence[BatchSpan]) -> None:
         """Replace all ranges that are still to be computed by these."""
         self.prefetch.restart(dealt)
 
@@ -88,7 +88,7 @@ class Computing:
     async def work(
         self, most: int, before: Callable[[int], None], after: Callable[[int], None],
         deal: Callable[[], None] | None = None,
-    ) -> Work:  # fmt: skip
+    ) -> ComputeResult:  # fmt: skip
         """Compute the gradients of at most `most` batches; `before` and `after` are called for each, as in `one`.
 
         All are from one range unless `deal` is given: it is called before each batch, to add the next range in time.
@@ -96,7 +96,7 @@ class Computing:
         self._sums.zero_()
         self.keep_buffers()
         first = self.prefetch.ranges[0]
-        done = Work(first.epoch, first.first)
+        done = ComputeResult(first.epoch, first.first)
         over = None  # the number of batches done when the generator last ended
         while done.count < (most if deal else min(most, first.count)):
             self._watchdog.begin()

@@ -7,24 +7,24 @@ from collections.abc import Sequence
 from nnlo.algos import Lineage
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Header
-from nnlo.data.dealing import Range
+from nnlo.data.dealing import BatchSpan
 from nnlo.flat import HEADER_BYTES
-from nnlo.roles.answers import Answer
-from nnlo.roles.gathering import Gathering
+from nnlo.roles.answers import Reply
+from nnlo.roles.gathering import StepBarrier
 from nnlo.roles.marks import NEVER
 from nnlo.roles.master import Master
-from nnlo.roles.milestones import Owner
+from nnlo.roles.milestones import StopRequest
 from nnlo.roles.prefetch import DEPTH
-from nnlo.roles.setup import Setup
-from nnlo.roles.shared_centre import HOLDER, READS, WRITTEN, Entry, SharedCentre
-from nnlo.roles.stepping import Arrived
-from nnlo.roles.wires import Wires
+from nnlo.roles.setup import RankContext
+from nnlo.roles.shared_centre import HOLDER, READS, WRITTEN, JournalEntry, SharedParameterStore
+from nnlo.roles.stepping import ReceivedUpdate
+from nnlo.roles.wires import WireFormat
 from nnlo.training.callbacks import Callbacks
 from nnlo.training.history import History
 from nnlo.training.job import Job
 
 
-class DirectMaster(Master):
+class SharedMemoryMaster(Master):
     """Reads in the journal of the shared centre which updates were applied, and accounts for them like for its own.
 
     Workers send messages to get batches, when the centre is closed, and while a checkpoint is under way. In synchronous
@@ -35,19 +35,25 @@ class DirectMaster(Master):
     least_range = 2 * DEPTH
 
     def __init__(
-        self, transport: Transport, job: Job, setup: Setup, callbacks: Callbacks, owner: Owner, history: History
+        self,
+        transport: Transport,
+        job: Job,
+        setup: RankContext,
+        callbacks: Callbacks,
+        owner: StopRequest,
+        history: History,
     ) -> None:
         super().__init__(transport, job, setup, callbacks, owner, history)
         assert setup.centre is not None
-        self.shared: SharedCentre = setup.centre
+        self.shared: SharedParameterStore = setup.centre
         self.shared.take_over(self.stepper.state, keeps=True)
         self.shared.count_from(self.stepper.version, self.clock, self.batches)
-        self._read: list[Entry] = []  # and not accounted for yet
+        self._read: list[JournalEntry] = []  # and not accounted for yet
         self._applied = False  # whether the updates of the current step have been applied
         self.bell = transport.bell(lambda: True)
         self._held = -1, 0  # at the last look: who held the lock, and how many updates there had been
         self._last = NEVER if job.rounds is None else job.rounds
-        wires = Wires(job.server, setup.layout, len(job.metric_names), shares=job.server.in_place)
+        wires = WireFormat(job.server, setup.layout, len(job.metric_names), shares=job.server.in_place)
         self._reply_bytes = wires.told_bytes[1]
 
     @property
@@ -62,14 +68,14 @@ class DirectMaster(Master):
             self._applied = False
         self.serve()
 
-    def _next_read(self) -> list[Entry]:
+    def _next_read(self) -> list[JournalEntry]:
         """The journal's next entries that belong to one step; empty if there are none, or not all of them yet."""
         ends = (k for k, entry in enumerate(self._read, 1) if entry.moves or not self.algorithm.synchronous)
         count = next(ends, 0)
         step, self._read = self._read[:count], self._read[count:]
         return step
 
-    def _noted(self, entry: Entry) -> Arrived:
+    def _noted(self, entry: JournalEntry) -> ReceivedUpdate:
         """An update that has been applied."""
         peer, header = entry.peer, entry.header
         if peer in self.links:  # it may have been given up while it was still applying an update
@@ -77,14 +83,14 @@ class DirectMaster(Master):
             del self.pending[peer]
         self.recorder.received(peer, header.nbytes)
         lineage = Lineage(peer, header.version, entry.version - header.version, header.samples)
-        return Arrived(lineage, header, self.stepper.centre.arena, entry.sums)
+        return ReceivedUpdate(lineage, header, self.stepper.centre.arena, entry.sums)
 
-    def release(self, answers: dict[int, Answer | None]) -> None:
+    def release(self, answers: dict[int, Reply | None]) -> None:
         """Nobody waits for an answer to an update that has been applied; `catch_up` serves once for all of them."""
         if not self._applied:
             super().release(answers)
 
-    def step(self, good: Sequence[Arrived], headers: dict[int, Header], clock: int) -> dict[int, Answer | None]:
+    def step(self, good: Sequence[ReceivedUpdate], headers: dict[int, Header], clock: int) -> dict[int, Reply | None]:
         if not self._applied:
             answers = super().step(good, headers, clock)
             self.stepper.finish()  # the workers read the centre weights once they are answered
@@ -107,7 +113,7 @@ class DirectMaster(Master):
         if self.shared.gathering:
             self.bell.ring(self.links)
 
-    def _settle(self, peer: int, gathering: Gathering) -> None:
+    def _settle(self, peer: int, gathering: StepBarrier) -> None:
         """Before a worker's batches are dealt to others: leave out those behind a step that has been taken for it."""
         with self.shared:
             self._read += self.shared.read()
@@ -116,7 +122,7 @@ class DirectMaster(Master):
             self._read.pop()
         for entry in self._read:
             if entry.peer == peer:
-                self.dealer.done(peer, Range(entry.header.epoch, entry.header.first, entry.header.count))
+                self.dealer.done(peer, BatchSpan(entry.header.epoch, entry.header.first, entry.header.count))
 
     def serve(self) -> None:
         # If a point is still due, the job has been told to leave: workers go on until the checkpoint, and the point is

@@ -10,26 +10,26 @@ from nnlo.comm.base import Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.flat import HEADER_BYTES
 from nnlo.roles.answers import low_water, starts_again
-from nnlo.roles.centre_worker import CentreWorker
-from nnlo.roles.setup import Setup
+from nnlo.roles.centre_worker import SharedMemoryWorker
+from nnlo.roles.setup import RankContext
 from nnlo.roles.shared_centre import CALLS, OVER, READS
-from nnlo.roles.stepping import Arrived, merge_buffers
-from nnlo.roles.worker import UnderWay
+from nnlo.roles.stepping import ReceivedUpdate, merge_buffers
+from nnlo.roles.worker import PendingRequest
 from nnlo.training.job import Job
 
 
-class DirectWorker(CentreWorker):
+class AsyncSharedMemoryWorker(SharedMemoryWorker):
     """Does with each update what a master would, and asks the master for batches before it runs out of them.
 
     `asked`: the question that the master has not answered yet.
     """
 
-    def __init__(self, transport: Transport, job: Job, setup: Setup) -> None:
+    def __init__(self, transport: Transport, job: Job, setup: RankContext) -> None:
         super().__init__(transport, job, setup)
         # What `receive` needs along with the update that was sent, which the step needs first.
         self.before = torch.zeros_like(self.x) if self.algorithm.recalls else None
         self.low_water = low_water(self.algorithm) + setup.intake.ahead
-        self.asked: UnderWay | None = None
+        self.asked: PendingRequest | None = None
         self.next_look = 0.0
 
     # Messages.
@@ -76,7 +76,7 @@ class DirectWorker(CentreWorker):
         began = self.transport.trace.now()
         self.channel.post()
         header = Header(kind, version=self.version)
-        self.asked = UnderWay(header, self.leave(header), began)
+        self.asked = PendingRequest(header, self.leave(header), began)
 
     async def told(self, kind: Kind) -> Header:
         """The master's answer to the question under way, or else to one of this kind."""
@@ -143,10 +143,10 @@ class DirectWorker(CentreWorker):
 
     def _merge_buffers(self, lineage: Lineage, header: Header) -> None:
         if self.up.has_buffers:
-            merge_buffers(self.weights, [[Arrived(lineage, header, self.up, [])]], 1 / self.shared.workers)
+            merge_buffers(self.weights, [[ReceivedUpdate(lineage, header, self.up, [])]], 1 / self.shared.workers)
 
 
-class MeetingWorker(DirectWorker):
+class MeetingWorker(AsyncSharedMemoryWorker):
     """Has the algorithm change its weights and the centre's at once, so that neither are copied."""
 
     async def work(self) -> Header:

@@ -7,18 +7,18 @@ from functools import partial
 import torch
 from torch import nn
 
-from nnlo.comm.agree import agree, everywhere
+from nnlo.comm.agree import raise_on_all, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.errors import OptionsError
 from nnlo.model import check_fit, replica_of
-from nnlo.roles.intake import Validation, training_intake, validation_intake
-from nnlo.roles.setup import built
+from nnlo.roles.intake import ValidationDataPlan, training_intake, validation_intake
+from nnlo.roles.setup import build_model
 from nnlo.roles.validator import Validator
 from nnlo.training.devices import CPU
 from nnlo.training.job import Job
 
 
-async def evaluated(
+async def run_evaluation(
     transport: Transport, job: Job, module: nn.Module | None, device: str = CPU
 ) -> dict[str, float] | None:
     """Loss and metrics on the validation data, {"val_loss": 0.1, "val_acc": 0.98}, on rank 0; None on other ranks.
@@ -30,15 +30,17 @@ async def evaluated(
     held_out, trained = (intake.held_out, intake.sample) if intake else (None, None)
     validation = await validation_intake(transport, job, held_out, trained)
     if validation is None:
-        await agree(transport, OptionsError("there is nothing to evaluate on: name a list of files (--val-data)"))
+        await raise_on_all(
+            transport, OptionsError("there is nothing to evaluate on: name a list of files (--val-data)")
+        )
         return None
     found = partial(figures, job, validation, module, device)
-    return await everywhere(transport, found if transport.rank == 0 else nothing)
+    return await run_on_all(transport, found if transport.rank == 0 else nothing)
 
 
-def figures(job: Job, validation: Validation, module: nn.Module | None, device: str) -> dict[str, float] | None:
+def figures(job: Job, validation: ValidationDataPlan, module: nn.Module | None, device: str) -> dict[str, float] | None:
     """Loss and metrics of the module over all validation data."""
-    module = built(job) if module is None else module
+    module = build_model(job) if module is None else module
     dtype = next((one.dtype for one in module.parameters() if one.is_floating_point()), torch.get_default_dtype())
     batch = validation.feed(dtype).read(0, 0)
     if batch is not None:

@@ -11,13 +11,13 @@ from torch import Tensor
 
 from nnlo.data.feed import as_batch
 from nnlo.errors import DataError
-from nnlo.roles.inspect import Sample, first_batch
-from nnlo.roles.setup import Setup
+from nnlo.roles.inspect import ProbeBatch, first_batch
+from nnlo.roles.setup import RankContext
 from nnlo.training.export import Exports
 from nnlo.training.job import Job
 
 
-def tried_exports(paths: Mapping[str, Path], job: Job, setup: Setup) -> Exports:
+def tried_exports(paths: Mapping[str, Path], job: Job, setup: RankContext) -> Exports:
     """The exports of the model to `paths`, by format, each tried once. Only for rank 0.
 
     Raises OptionsError if the model cannot be exported in one of the formats.
@@ -27,7 +27,7 @@ def tried_exports(paths: Mapping[str, Path], job: Job, setup: Setup) -> Exports:
     return exports
 
 
-def own_batch(job: Job) -> Sample:
+def own_batch(job: Job) -> ProbeBatch:
     """The first batch of a user's generator, of which rank 0 has no sample yet. Raises DataError if there is none."""
     data = copy.copy(job.data)
     data.worker, data.num_workers, data.file_names = 0, 1, job.train_files
@@ -37,7 +37,7 @@ def own_batch(job: Job) -> Sample:
     return found
 
 
-def inputs(sample: Sample, dtype: torch.dtype) -> list[Tensor]:
+def inputs(sample: ProbeBatch, dtype: torch.dtype) -> list[Tensor]:
     """The inputs of a sample as the model's positional arguments."""
     x = as_batch(sample.x, sample.y, dtype).x
     return [x] if isinstance(x, Tensor) else list(x)

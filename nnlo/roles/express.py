@@ -10,18 +10,18 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from nnlo.comm.messages import Header, Kind
-from nnlo.data.dealing import Range
+from nnlo.data.dealing import BatchSpan
 from nnlo.roles.answers import NOTHING
-from nnlo.roles.links import Link
-from nnlo.roles.setup import Setup
-from nnlo.roles.stepping import Arrived
+from nnlo.roles.links import WorkerLink
+from nnlo.roles.setup import RankContext
+from nnlo.roles.stepping import ReceivedUpdate
 from nnlo.training.job import Job
 
 if TYPE_CHECKING:
     from nnlo.roles.master import Master
 
 
-def suits(job: Job, setup: Setup) -> bool:
+def suits(job: Job, setup: RankContext) -> bool:
     """Whether each message brings one worker's update, for a step of its own, after which the centre is the reply."""
     server = job.server
     if setup.centre or job.topology.masters > 1 or job.replay.replay is not None:
@@ -37,7 +37,7 @@ class Express:
     def __init__(self, master: Master) -> None:
         self._master = master
 
-    def serves(self, link: Link, header: Header) -> bool:
+    def serves(self, link: WorkerLink, header: Header) -> bool:
         """Apply and answer the message that has arrived, if it is a routine update; otherwise, change nothing."""
         master, peer = self._master, link.channel.peer
         if header.kind is not Kind.UPDATE or header.flags or not header.samples:
@@ -45,7 +45,7 @@ class Express:
         left, lineage = master.dealer.outstanding(peer) - header.count, master.stepper.lineage(peer, header)
         if left <= 0 or self._eventful(header) or not master.stepper.accepts(lineage):
             return False
-        one = Arrived(lineage, header, link.arena(peer), link.sums(peer))
+        one = ReceivedUpdate(lineage, header, link.arena(peer), link.sums(peer))
         self._step(one)
         self._reply(link, master.answers.deal(peer, left) or NOTHING)
         self._book(one)
@@ -64,7 +64,7 @@ class Express:
             or master.checkpoints.due(False, master.saving.told_to_leave())
         )
 
-    def _step(self, one: Arrived) -> None:
+    def _step(self, one: ReceivedUpdate) -> None:
         master = self._master
         began = master.transport.trace.now()
         master.schedule(master.scheduled)
@@ -73,16 +73,16 @@ class Express:
         master.batches += one.header.count
         master.trace((one,), began)
 
-    def _reply(self, link: Link, dealt: Range) -> None:
+    def _reply(self, link: WorkerLink, dealt: BatchSpan) -> None:
         master = self._master
         header = master.answers.header(master.answers.move, master.scheduled, dealt)
         link.channel.post()
         master.stepper.send_centre(link.channel, header, link.workers, False)
 
-    def _book(self, one: Arrived) -> None:
+    def _book(self, one: ReceivedUpdate) -> None:
         master, peer, header = self._master, one.peer, one.header
         master.losses.heard(peer)
-        master.dealer.done(peer, Range(header.epoch, header.first, header.count))
+        master.dealer.done(peer, BatchSpan(header.epoch, header.first, header.count))
         master.judge.good()
         master.recorder.received(peer, header.nbytes)
         master.recorder.replied(peer, master.answers.move.nbytes)

@@ -19,7 +19,7 @@ from torch import Tensor
 from nnlo.flat import aligned
 
 if TYPE_CHECKING:
-    from nnlo.roles.shared_centre import SharedCentre
+    from nnlo.roles.shared_centre import SharedParameterStore
 
 # The first words: how many workers have arrived, and the version, plus 1, whose updates go to the master. Then follow
 # two for each worker: how many updates it can still compute after its last, and the version, plus 1, at which it has
@@ -30,11 +30,11 @@ LEFT, AT = range(2)
 PLENTY = 1 << 62
 
 
-class Gathering:
+class StepBarrier:
     """memory: uint8 of `gathering_bytes`, all zero at first. All methods but `over` need the centre's lock."""
 
-    def __init__(self, centre: SharedCentre, memory: Tensor, peers: Sequence[int], update_bytes: int) -> None:
-        self._centre: SharedCentre = weakref.proxy(centre)  # which has this as a part
+    def __init__(self, centre: SharedParameterStore, memory: Tensor, peers: Sequence[int], update_bytes: int) -> None:
+        self._centre: SharedParameterStore = weakref.proxy(centre)  # which has this as a part
         start = words_bytes(len(peers))
         self._words = memory[:start].numpy().data.cast("q")
         self._own = {peer: OWN + 2 * place for place, peer in enumerate(peers)}

@@ -14,33 +14,33 @@ from torch import Tensor
 from nnlo.algos import Place
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Header, Kind
-from nnlo.data.dealing import Range
+from nnlo.data.dealing import BatchSpan
 from nnlo.flat import Arena, finite
-from nnlo.roles.computing import Work
-from nnlo.roles.mixing import Neighbours
+from nnlo.roles.computing import ComputeResult
+from nnlo.roles.mixing import NeighbourExchange
 from nnlo.roles.reports import MASTER
-from nnlo.roles.round import Told
-from nnlo.roles.rounds import NOT_BEGUN, Rounds
-from nnlo.roles.setup import Setup
+from nnlo.roles.round import RoundStats
+from nnlo.roles.rounds import NOT_BEGUN, PeerWorker
+from nnlo.roles.setup import RankContext
 from nnlo.training.job import Job
 
 VIEWS = 5  # the tag of the channel by which each node sends its weights to rank 0
 AHEAD = 2  # how many of its own epochs a node has batches of, for reading ahead
 
 
-class GossipRounds(Rounds):
+class GossipWorker(PeerWorker):
     """`own_epoch`: the next of its own epochs to deal; `bad`: this round's samples whose gradient is not finite."""
 
-    reducing: Neighbours
+    reducing: NeighbourExchange
 
-    def __init__(self, transport: Transport, workers: Transport, job: Job, setup: Setup) -> None:
+    def __init__(self, transport: Transport, workers: Transport, job: Job, setup: RankContext) -> None:
         self.vectors, self.own_epoch, self.bad = job.gossip.vectors, 0, 0
         super().__init__(transport, workers, job, setup)
         self._view = Arena(setup.layout, 0, transport.storage(Arena.nbytes(setup.layout, 0)))
         self._channel = transport.channel(transport.peers[MASTER], VIEWS, self._view.storage.numel())
 
-    def exchanging(self) -> Neighbours:
-        return Neighbours(self.workers, self.job.gossip, self.place(), self.update)
+    def exchanging(self) -> NeighbourExchange:
+        return NeighbourExchange(self.workers, self.job.gossip, self.place(), self.update)
 
     def place(self) -> Place:
         mixing = self.job.gossip.mixings(self.workers.size)[0]
@@ -55,7 +55,7 @@ class GossipRounds(Rounds):
         first, stop = self.shares.own
         self.own_epoch = max([self.own_epoch, *(one.epoch + 1 for one in self.ranges)])
         while len({one.epoch for one in self.ranges}) < AHEAD:
-            self.computing.add(Range(self.own_epoch, first, stop - first))
+            self.computing.add(BatchSpan(self.own_epoch, first, stop - first))
             self.own_epoch += 1
 
     @property
@@ -63,10 +63,10 @@ class GossipRounds(Rounds):
         return True
 
     @property
-    def ranges(self) -> list[Range]:
+    def ranges(self) -> list[BatchSpan]:
         return self.computing.prefetch.ranges
 
-    async def compute(self) -> Work:
+    async def compute(self) -> ComputeResult:
         """Compute a full number of batches in every round, if need be across the end of the node's own epoch."""
         self.bad, batches = 0, self.job.algorithm.batches(self.epoch)
         return await self.computing.work(batches, self.opens, self.local, partial(self.deal, self.epoch))
@@ -80,7 +80,7 @@ class GossipRounds(Rounds):
 
     # A round.
 
-    def made(self, done: Work) -> bool:
+    def made(self, done: ComputeResult) -> bool:
         """Returns whether all was finite; the node sends its values in any case, since its neighbours wait for them."""
         self.computing.flat.gather(self.up.counters)
         if self.bad:
@@ -91,16 +91,16 @@ class GossipRounds(Rounds):
             self.computing.restore_buffers()
         return sound and not self.bad
 
-    async def merged(self, told: list[Told]) -> Tensor:
+    async def merged(self, told: list[RoundStats]) -> Tensor:
         return await self.reducing.reduce(self.update, [one.samples for one in told], self.version)
 
-    def take(self, told: list[Told], merged: Tensor | None, bad: int) -> None:
+    def take(self, told: list[RoundStats], merged: Tensor | None, bad: int) -> None:
         self.job.gossip.mix(self.x, self.reducing.values, self.reducing.own, self.state)
         self.version += 1
         if not bad:
             self.bad_in_a_row = 0
 
-    def turn(self, told: list[Told]) -> None:
+    def turn(self, told: list[RoundStats]) -> None:
         self.epoch = min(self.job.epochs, self.clock // self.samples)
 
     # At a point of the run.

@@ -15,22 +15,22 @@ from nnlo.comm.messages import Header
 from nnlo.data.dealing import UNBOUNDED
 from nnlo.errors import PeerLost
 from nnlo.flat import Arena
-from nnlo.roles.chair import Chair
+from nnlo.roles.chair import PeerCoordinator
 from nnlo.roles.gossip import VIEWS
-from nnlo.roles.milestones import Owner
+from nnlo.roles.milestones import StopRequest
 from nnlo.roles.regrouping import WEIGHTS
-from nnlo.roles.setup import Setup
-from nnlo.roles.shares import Shares
+from nnlo.roles.setup import RankContext
+from nnlo.roles.shares import StaticPartition
 from nnlo.roles.validator import Figures, Snapshot
 from nnlo.training.callbacks import Callbacks
 from nnlo.training.history import History
 from nnlo.training.job import Job
 
 
-class View:
+class NodeSnapshot:
     """The weights and buffers of one node, and the channel by which it sends them. fresh: whether they are there."""
 
-    def __init__(self, transport: Transport, peer: int, setup: Setup) -> None:
+    def __init__(self, transport: Transport, peer: int, setup: RankContext) -> None:
         nbytes = Arena.nbytes(setup.layout, 0)
         self.channel, self.fresh = transport.channel(peer, VIEWS, nbytes), False
         self.arena, self._posted = Arena(setup.layout, 0, self.channel.incoming), False
@@ -58,17 +58,23 @@ class View:
         return self.fresh
 
 
-class GossipChair(Chair):
+class GossipCoordinator(PeerCoordinator):
     """The model that it validates, saves and returns is the mean of the nodes' weights; each node is validated as well.
 
     `seen`: the weights and buffers of the nodes that sent them at the last point, by peer id.
     """
 
     def __init__(
-        self, transport: Transport, job: Job, setup: Setup, callbacks: Callbacks, owner: Owner, history: History
+        self,
+        transport: Transport,
+        job: Job,
+        setup: RankContext,
+        callbacks: Callbacks,
+        owner: StopRequest,
+        history: History,
     ) -> None:
         super().__init__(transport, job, setup, callbacks, owner, history)
-        self._views = {peer: View(transport, peer, setup) for peer in self.workers}
+        self._views = {peer: NodeSnapshot(transport, peer, setup) for peer in self.workers}
         self.seen: dict[int, Arena] = {}
         self._distances: dict[str, Any] = {}
         self._progress: dict[int, dict[str, float]] = {}
@@ -153,7 +159,7 @@ def own_batches(pools: Sequence[int], nodes: int) -> list[int]:
     """The number of batches in each node's own data; empty if it is unknown, as with a user's generator."""
     found = []
     for place in range(nodes):
-        shares = Shares(pools, place)
+        shares = StaticPartition(pools, place)
         shares.among(place, nodes)
         first, stop = shares.own
         found.append(stop - first)

@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass, field
 
 import numpy as np
 
-from nnlo.comm.agree import agree, everywhere, share
+from nnlo.comm.agree import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.absent import NoDataset, wrong_name
 from nnlo.data.base import Array, Arrays, Data, as_list, form, rows
@@ -47,7 +47,7 @@ class FileSummary:
 
 
 @dataclass(frozen=True)
-class Sample:
+class ProbeBatch:
     """A few samples; `bytes_each` is the size of one, `form` describes it in words, `schema` their files."""
 
     x: Arrays
@@ -78,9 +78,9 @@ async def count_files(transport: Transport, data: Data, files: Sequence[str], fl
     """
     found = await inspect_files(transport, data, files, flag)
     if files and (wrong := wrong_name(files, [one.absent for one in found], flag)):
-        await agree(transport, wrong)
+        await raise_on_all(transport, wrong)
     if faults := [one.fault for one in found if one.fault]:
-        await agree(transport, DataError(f"{_join_first(faults)}: correct the list ({flag}) or the files"))
+        await raise_on_all(transport, DataError(f"{_join_first(faults)}: correct the list ({flag}) or the files"))
     unwritten = {file: one.layout.unwritten for file, one in zip(files, found, strict=True) if one.layout.unwritten}
     if warns and unwritten and transport.rank == 0:
         texts = _join_first([f"{file}: {', '.join(texts)}" for file, texts in unwritten.items()])
@@ -105,7 +105,9 @@ async def inspect_files(transport: Transport, data: Data, files: Sequence[str], 
     """
     await same_files(transport, files, flag)
     own = files[transport.rank :: transport.size]
-    told = await share(transport, await everywhere(transport, lambda: [asdict(_inspect(data, file)) for file in own]))
+    told = await all_gather_object(
+        transport, await run_on_all(transport, lambda: [asdict(_inspect(data, file)) for file in own])
+    )
     summaries = []
     for number, file in enumerate(files):
         sent = told[number % transport.size][number // transport.size]
@@ -135,15 +137,15 @@ def _join_first(texts: Sequence[str]) -> str:
     return "; ".join([*texts[:NAMED_FILES], *more])
 
 
-def first_rows(data: Data, index: Index) -> Sample:
+def first_rows(data: Data, index: Index) -> ProbeBatch:
     """The first few samples."""
     x, y = index.read(data, 0, min(SAMPLE_ROWS, index.samples))
-    return Sample(x, y, data.schema)
+    return ProbeBatch(x, y, data.schema)
 
 
-def first_batch(data: Data) -> Sample | None:
+def first_batch(data: Data) -> ProbeBatch | None:
     """The first batch of a user's generator that is not empty; None if there is none."""
-    return next((Sample(x, y) for x, y in data.checked_batches() if rows(y)), None)
+    return next((ProbeBatch(x, y) for x, y in data.checked_batches() if rows(y)), None)
 
 
 @contextmanager

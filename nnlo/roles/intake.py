@@ -10,12 +10,12 @@ from functools import partial
 import torch
 
 from nnlo.algos import Pattern
-from nnlo.comm.agree import agree, everywhere, share
+from nnlo.comm.agree import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.balance import BalanceMonitor, has_simple_labels, label_skew, read_label_groups
 from nnlo.data.base import Data
 from nnlo.data.dealing import UNBOUNDED
-from nnlo.data.feed import Batch, Feed, GeneratorFeed, SampleFeed
+from nnlo.data.feed import Batch, BatchLoader, GeneratorLoader, IndexedLoader
 from nnlo.data.fold import Fold
 from nnlo.data.index import Index
 from nnlo.data.partition import DataSplit, among, of_classes
@@ -23,7 +23,7 @@ from nnlo.data.shuffle import InOrder, Shuffle, training_batches
 from nnlo.data.split import split
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
-from nnlo.roles.inspect import Sample, count_files, first_batch, first_rows
+from nnlo.roles.inspect import ProbeBatch, count_files, first_batch, first_rows
 from nnlo.topology import Node
 from nnlo.training.job import BUFFER_BYTES, Job
 from nnlo.training.seeds import Purpose, derived
@@ -36,11 +36,11 @@ _SPLIT_FILES = 16
 _SPLIT_SAMPLES = 4096
 _SPLIT_SKEW = 0.1
 
-MakeFeed = Callable[[torch.dtype], Feed]
+MakeFeed = Callable[[torch.dtype], BatchLoader]
 
 
 @dataclass(frozen=True)
-class Part:
+class BatchRange:
     """The batches [first, stop) of an epoch, read by `feed`."""
 
     feed: MakeFeed
@@ -68,14 +68,14 @@ class FileSource:
     data: Data
     index: Index
     order: Shuffle
-    sample: Sample
+    sample: ProbeBatch
     buffer: int
     capacity: int
     largest_part: int
 
 
 @dataclass(frozen=True)
-class Intake:
+class TrainingDataPlan:
     """The training data: how the master deals them, and how this rank reads them.
 
     An epoch has `samples` samples. `pools` holds the number of batches in the pool that all workers share, or in each
@@ -89,9 +89,9 @@ class Intake:
     samples: int
     pools: tuple[int, ...]
     grain: int
-    sample: Sample | None
+    sample: ProbeBatch | None
     feed: MakeFeed
-    measured: Part
+    measured: BatchRange
     ahead: int = 0
     held_out: Index | None = None
     files: str | None = None
@@ -99,7 +99,7 @@ class Intake:
     order: str | None = None
 
 
-async def training_intake(transport: Transport, job: Job) -> Intake:
+async def training_intake(transport: Transport, job: Job) -> TrainingDataPlan:
     """Inspect the training data and plan how to deal them. Raises the same DataError or OptionsError on every rank."""
     data = copy.copy(job.data)
     data.skips = job.survival.on_bad_file == "skip"
@@ -114,33 +114,33 @@ async def training_index(transport: Transport, job: Job, data: Data, warns: bool
     """The samples to train on, and those that a split holds out. Raises the same DataError on every rank."""
     index = await count_files(transport, data, job.train_files, "--train-data", warns)
     if job.classes is not None and index.samples:
-        index = await everywhere(transport, partial(of_classes, data, index, job.classes))
+        index = await run_on_all(transport, partial(of_classes, data, index, job.classes))
     held_out = None
     if job.train_split is not None:
-        shares = await everywhere(transport, partial(divided, job, index))
+        shares = await run_on_all(transport, partial(divided, job, index))
         index, held_out = (among(index, share) for share in shares)
     return index, held_out
 
 
-async def from_files(transport: Transport, job: Job, data: Data) -> Intake:
+async def from_files(transport: Transport, job: Job, data: Data) -> TrainingDataPlan:
     index, held_out = await training_index(transport, job, data)
-    sample = await everywhere(transport, lambda: first_rows(data, enough(index, data.num_workers, "--train-data")))
+    sample = await run_on_all(transport, lambda: first_rows(data, enough(index, data.num_workers, "--train-data")))
     if held_out and transport.rank == 0 and is_classification(job) and has_simple_labels(sample.y):
         _warn_of_uneven_split(job, data, index, held_out)
     capacity = job.shuffle_buffer or block_size(data, index, sample)
     buffer = job.shuffle_buffer or whole_batches(capacity, data.batch_size)
     node = job.topology.nodes[transport.rank]
-    parts = await everywhere(transport, partial(parts_of, job, data, index))
+    parts = await run_on_all(transport, partial(parts_of, job, data, index))
     own = parts[data.worker] if parts else index
     seed = derived(job.seed, Purpose.SHUFFLE, data.worker) if parts else derived(job.seed, Purpose.SHUFFLE)
     shuffle = Shuffle(own.samples, data.batch_size, min(buffer, own.samples), seed)
     grain = max(1, min(buffer, index.samples) // data.batch_size)
     measured = share_of(node, data, own if parts and node.worker else index, shuffle.buffer, whole=bool(parts))
     pools = tuple(training_batches(part.samples, data.batch_size) for part in parts or [index])
-    feed = partial(SampleFeed, data, own, shuffle)
+    feed = partial(IndexedLoader, data, own, shuffle)
     ahead = data.preloading * grain
     source = FileSource(data, own, shuffle, sample, buffer, capacity, max(part.samples for part in parts or [index]))
-    return Intake(index.samples, pools, grain, sample, feed, measured, ahead, held_out, index.digest, source)
+    return TrainingDataPlan(index.samples, pools, grain, sample, feed, measured, ahead, held_out, index.digest, source)
 
 
 def is_classification(job: Job) -> bool:
@@ -180,7 +180,7 @@ def parts_of(job: Job, data: Data, index: Index) -> list[Index]:
     return split.parts(data, index, job.topology.workers, derived(job.seed, Purpose.PARTS))
 
 
-def share_of(node: Node, data: Data, index: Index, buffer: int, whole: bool) -> Part:
+def share_of(node: Node, data: Data, index: Index, buffer: int, whole: bool) -> BatchRange:
     """The training samples on which a rank measures accuracy: all on a master, an equal share on a worker.
 
     With `whole`, `index` is the worker's own, so all of it counts. The samples are read through a copy of `data`, since
@@ -190,7 +190,7 @@ def share_of(node: Node, data: Data, index: Index, buffer: int, whole: bool) -> 
     first, stop = 0, order.batches
     if node.worker and not whole:
         first, stop = (order.batches * place // data.num_workers for place in (data.worker, data.worker + 1))
-    return Part(partial(SampleFeed, copy.copy(data), index, order), first, stop)
+    return BatchRange(partial(IndexedLoader, copy.copy(data), index, order), first, stop)
 
 
 def divided(job: Job, index: Index) -> tuple[Index, Index]:
@@ -219,7 +219,7 @@ def whole_batches(samples: int, batch: int) -> int:
     return max(batch, samples // batch * batch)
 
 
-def block_size(data: Data, index: Index, sample: Sample) -> int:
+def block_size(data: Data, index: Index, sample: ProbeBatch) -> int:
     """The number of samples to hold in memory at once: at least the largest file if files can only be loaded whole."""
     fitting = max(data.batch_size, BUFFER_BYTES // max(1, sample.bytes_each))
     return max(fitting, index.largest) if data.whole_files else fitting
@@ -237,24 +237,24 @@ def enough(index: Index, workers: int, flag: str) -> Index:
     return index
 
 
-async def from_generator(transport: Transport, job: Job, data: Data) -> Intake:
+async def from_generator(transport: Transport, job: Job, data: Data) -> TrainingDataPlan:
     """The intake of a user's generator: each worker makes its own batches; the samples of an epoch are counted here."""
-    await agree(transport, refusal(job, data))
+    await raise_on_all(transport, refusal(job, data))
     data.file_names = job.train_files[data.worker :: data.num_workers]
     look, trains = partial(look_at_generator, data, bool(job.train_files)), job.topology.nodes[transport.rank].worker
-    sample, in_turn, count = await everywhere(transport, look if trains else lambda: (None, False, 0))
-    all_told: list[tuple[bool, int]] = await share(transport, [in_turn, count])
+    sample, in_turn, count = await run_on_all(transport, look if trains else lambda: (None, False, 0))
+    all_told: list[tuple[bool, int]] = await all_gather_object(transport, [in_turn, count])
     told = [all_told[lead] for lead in job.topology.leads]
     samples = told[0][1] if told[0][0] else sum(count for _, count in told)
     if samples < 1:
         fault = f"generate_data() of {type(data).__name__} yields no sample: it must yield (x, y) batches"
-        await agree(transport, DataError(fault))
+        await raise_on_all(transport, DataError(fault))
     turn = (data.worker, data.num_workers) if in_turn else (0, 1)
-    own = partial(GeneratorFeed, copy.copy(data), turn=turn)
-    part = Part(own if trains else partial(GeneratorFeed, of_all(data, job)))
+    own = partial(GeneratorLoader, copy.copy(data), turn=turn)
+    part = BatchRange(own if trains else partial(GeneratorLoader, of_all(data, job)))
     watches = is_classification(job) and transport.rank == job.topology.leads[0]
-    feed = partial(GeneratorFeed, data, turn=turn, monitor=BalanceMonitor(type(data).__name__) if watches else None)
-    return Intake(samples, (UNBOUNDED,) * len(told), 1, sample, feed, part)
+    feed = partial(GeneratorLoader, data, turn=turn, monitor=BalanceMonitor(type(data).__name__) if watches else None)
+    return TrainingDataPlan(samples, (UNBOUNDED,) * len(told), 1, sample, feed, part)
 
 
 def of_all(data: Data, job: Job) -> Data:
@@ -277,7 +277,7 @@ def refusal(job: Job, data: Data) -> OptionsError | None:
     return None
 
 
-def look_at_generator(data: Data, has_files: bool) -> tuple[Sample | None, bool, int]:
+def look_at_generator(data: Data, has_files: bool) -> tuple[ProbeBatch | None, bool, int]:
     """Its first batch (None if there is none), whether workers take its batches in turn, and its samples per epoch."""
     data.reads_files = data.reads_worker = False
     sample = first_batch(data)
@@ -294,7 +294,7 @@ def look_at_generator(data: Data, has_files: bool) -> tuple[Sample | None, bool,
 
 
 @dataclass(frozen=True)
-class Validation:
+class ValidationDataPlan:
     """The validation data, read by `feed`; `samples` is None if only a user's generator knows how many there are.
 
     `sample`: a few samples to try the model on, if there are any.
@@ -302,12 +302,12 @@ class Validation:
 
     samples: int | None
     feed: MakeFeed
-    sample: Sample | None = None
+    sample: ProbeBatch | None = None
 
 
 async def validation_intake(
-    transport: Transport, job: Job, held_out: Index | None, trained: Sample | None = None
-) -> Validation | None:
+    transport: Transport, job: Job, held_out: Index | None, trained: ProbeBatch | None = None
+) -> ValidationDataPlan | None:
     """The validation data; None if there are none. Raises the same DataError on every rank.
 
     trained: a few training samples, whose schema the validation files must match if the same class reads both.
@@ -317,8 +317,8 @@ async def validation_intake(
     if data.makes_batches:
         if not job.val_files and job.val_data is job.data:
             return None
-        await everywhere(transport, partial(some_batch, data) if transport.rank == 0 else lambda: None)
-        return Validation(None, partial(GeneratorFeed, data))
+        await run_on_all(transport, partial(some_batch, data) if transport.rank == 0 else lambda: None)
+        return ValidationDataPlan(None, partial(GeneratorLoader, data))
     if not job.val_files and held_out is None:
         if job.val_data is not job.data:
             raise OptionsError(f"val_data: the {type(data).__name__} reads files, and there are none: give a val_list")
@@ -326,11 +326,11 @@ async def validation_intake(
     data.schema = trained.schema if trained and type(job.val_data) is type(job.data) else None
     index = held_out or await count_files(transport, data, job.val_files, "--val-data")
     if job.classes is not None and held_out is None and index.samples:
-        index = await everywhere(transport, partial(of_classes, data, index, job.classes))
-    sample = await everywhere(transport, lambda: first_rows(data, enough(index, 1, "--val-data")))
+        index = await run_on_all(transport, partial(of_classes, data, index, job.classes))
+    sample = await run_on_all(transport, lambda: first_rows(data, enough(index, 1, "--val-data")))
     batch = max(data.batch_size, min(SAMPLES_TOGETHER, BYTES_TOGETHER // max(1, sample.bytes_each)))
     order = InOrder.of(index.samples, batch, block_size(data, index, sample))
-    return Validation(index.samples, partial(SampleFeed, data, index, order), sample)
+    return ValidationDataPlan(index.samples, partial(IndexedLoader, data, index, order), sample)
 
 
 def some_batch(data: Data) -> None:

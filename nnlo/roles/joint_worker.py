@@ -5,42 +5,42 @@ from __future__ import annotations
 from torch import Tensor
 
 from nnlo.algos import Lineage, Update
-from nnlo.comm.base import Send, Transport
+from nnlo.comm.base import SendRequest, Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.data.feed import as_batch
 from nnlo.flat import HEADER_BYTES
 from nnlo.model.fit import changes_itself
-from nnlo.roles.centre_worker import CentreWorker
-from nnlo.roles.gathering import Gathering
-from nnlo.roles.setup import Setup
-from nnlo.roles.stepping import Arrived, merge_buffers
-from nnlo.roles.wires import Wires
+from nnlo.roles.centre_worker import SharedMemoryWorker
+from nnlo.roles.gathering import StepBarrier
+from nnlo.roles.setup import RankContext
+from nnlo.roles.stepping import ReceivedUpdate, merge_buffers
+from nnlo.roles.wires import WireFormat
 from nnlo.training.job import Job
 
 
-class JointWorker(CentreWorker):
+class SyncSharedMemoryWorker(SharedMemoryWorker):
     """Every update lies in the slot of its worker, where the others and the master can read it.
 
     `round`: the centre's version when this worker last arrived.
     """
 
-    def __init__(self, transport: Transport, job: Job, setup: Setup) -> None:
+    def __init__(self, transport: Transport, job: Job, setup: RankContext) -> None:
         super().__init__(transport, job, setup)
         assert self.shared.gathering is not None
-        self.gathering: Gathering = self.shared.gathering
+        self.gathering: StepBarrier = self.shared.gathering
         self.arenas = {peer: self.wires.update(slot) for peer, slot in self.gathering.slots.items()}
-        self.update_bytes = Wires(job.server, setup.layout, len(job.metric_names)).update_bytes  # if it were sent
+        self.update_bytes = WireFormat(job.server, setup.layout, len(job.metric_names)).update_bytes  # if it were sent
         self.round = 0
         self.bell = transport.bell(lambda: self.gathering.over(self.round))
 
-    def lies_there(self, setup: Setup) -> bool:
+    def lies_there(self, setup: RankContext) -> bool:
         """If the model leaves its weights alone, as the centre's stay the same while any worker computes."""
         sample = setup.intake.sample
         if not self.algorithm.keeps_x or sample is None:
             return False
         return not changes_itself(setup.module, as_batch(sample.x, sample.y, setup.layout.dtype).x)
 
-    def leave(self, header: Header) -> Send:
+    def leave(self, header: Header) -> SendRequest:
         """Tell the master what lies in the slot."""
         self.signed(header).write(self.up.memory)
         return self.channel.send_written(self.up.header, HEADER_BYTES)
@@ -112,10 +112,10 @@ class JointWorker(CentreWorker):
             self.x.copy_(w)
         self.take_buffers(Kind.REPLY)
 
-    def _arrived(self, peer: int) -> Arrived:
+    def _arrived(self, peer: int) -> ReceivedUpdate:
         arena = self.arenas[peer]
         header = Header.read(arena.memory)
-        return Arrived(Lineage(peer, header.version, 0, header.samples), header, arena, list(arena.totals))
+        return ReceivedUpdate(Lineage(peer, header.version, 0, header.samples), header, arena, list(arena.totals))
 
     def _take_up(self) -> None:
         """Take over the centre's weights, which do not change before this worker has sent another update."""

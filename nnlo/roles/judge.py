@@ -6,11 +6,11 @@ from collections.abc import Mapping
 
 from nnlo.comm.messages import Flag
 from nnlo.logs import LOG
-from nnlo.roles.stepping import Arrived, Stepper
+from nnlo.roles.stepping import ParameterStore, ReceivedUpdate
 from nnlo.training.record import Recorder
 
 
-class Judge:
+class UpdateFilter:
     """Counts refused updates; after `most_bad` non-finite ones in a row, `failure` is the reason to end the job.
 
     `rate_flag`: the option of the learning rate, which that message advises to lower.
@@ -27,7 +27,7 @@ class Judge:
     def load_state_dict(self, state: dict[str, int]) -> None:
         self._in_a_row, self._bad = state["in_a_row"], state["bad"]
 
-    def accepts(self, one: Arrived, stepper: Stepper) -> bool:
+    def accepts(self, one: ReceivedUpdate, stepper: ParameterStore) -> bool:
         """Whether this update may be applied; if not, it is recorded why."""
         if one.header.flags & Flag.UNREAD:
             self._recorder.skipped(one.peer, one.header.samples)

@@ -11,7 +11,7 @@ from nnlo.algos import Algorithm
 from nnlo.algos.base import State
 
 
-def kept(algorithm: Algorithm, state: State, update: Tensor | None = None) -> State:
+def algorithm_state_dict(algorithm: Algorithm, state: State, update: Tensor | None = None) -> State:
     """The state as plain values and tensors, without `fixed` entries and those that lie in the update's memory."""
     return {
         name: value.state_dict() if hasattr(value, "state_dict") else value
@@ -20,7 +20,7 @@ def kept(algorithm: Algorithm, state: State, update: Tensor | None = None) -> St
     }
 
 
-def put_back(state: State, saved: State) -> None:
+def load_algorithm_state(state: State, saved: State) -> None:
     """Restore a saved state; tensors are overwritten in place, since others may use their memory."""
     for name, value in saved.items():
         if hasattr(state.get(name), "load_state_dict"):
@@ -31,7 +31,7 @@ def put_back(state: State, saved: State) -> None:
             state[name] = value
 
 
-def divided(saved: State, alike: Collection[str]) -> tuple[State, State]:
+def split_replicated(saved: State, alike: Collection[str]) -> tuple[State, State]:
     """Split a saved state into a worker's own entries and those that are `alike` on all workers."""
     own = {name: value for name, value in saved.items() if name not in alike}
     return own, {name: value for name, value in saved.items() if name in alike}

@@ -8,21 +8,23 @@ from torch import Tensor
 
 from nnlo.comm.base import Channel, Transport
 from nnlo.comm.messages import Header, Kind
-from nnlo.comm.tables import Opening, Rows, Table
+from nnlo.comm.tables import BatchedHeader, BatchedHeaderLayout, Opening
 from nnlo.flat import HEADER_BYTES, Arena
-from nnlo.roles.wires import Wires
+from nnlo.roles.wires import WireFormat
 from nnlo.roles.worker import EXCHANGE
 from nnlo.topology import Role, Topology
 
 
-class Link:
+class WorkerLink:
     """A channel to the rank that speaks for `workers` (peer ids), at least one.
 
     It holds one message at a time; the next can come once each worker's part of it is settled or put aside. `updates`:
     the memory where these lie, if messages do not bring them.
     """
 
-    def __init__(self, channel: Channel, wires: Wires, workers: Sequence[int], updates: Tensor | None = None) -> None:
+    def __init__(
+        self, channel: Channel, wires: WireFormat, workers: Sequence[int], updates: Tensor | None = None
+    ) -> None:
         self.channel, self.workers = channel, list(workers)
         self._arena = wires.update(channel.incoming if updates is None else updates)
         self._unsettled: set[int] = set()
@@ -64,10 +66,10 @@ class Link:
         return headers[self.workers[0]]
 
 
-class Relayed(Link):
+class AggregatorLink(WorkerLink):
     """A link to a master in between. `_aside`: copies of messages that wait for other workers behind it, by worker."""
 
-    def __init__(self, channel: Channel, wires: Wires, workers: Sequence[int], rows: Rows) -> None:
+    def __init__(self, channel: Channel, wires: WireFormat, workers: Sequence[int], rows: BatchedHeaderLayout) -> None:
         super().__init__(channel, wires, workers)
         self._places, self._rows, self._wires = {worker: place for place, worker in enumerate(workers)}, rows, wires
         self._aside: dict[int, Arena] = {}
@@ -101,23 +103,25 @@ class Relayed(Link):
         body = max(header.nbytes for header in headers.values())
         nbytes = body if body > HEADER_BYTES else self._rows.end
         rows = tuple(headers.get(worker) for worker in self._places)
-        return Table(Header(Kind.REPLY, flags, nbytes=nbytes), rows, self._rows)
+        return BatchedHeader(Header(Kind.REPLY, flags, nbytes=nbytes), rows, self._rows)
 
 
-def links_of(transport: Transport, tree: Topology, wires: Wires, slots: Mapping[int, Tensor]) -> dict[int, Link]:
+def links_of(
+    transport: Transport, tree: Topology, wires: WireFormat, slots: Mapping[int, Tensor]
+) -> dict[int, WorkerLink]:
     """Each worker's link by its peer id, in the order of the workers' numbers; `wires` lays out the messages.
 
     slots: where the updates of workers lie that share memory with the master.
     """
-    links: dict[int, Link] = {}
+    links: dict[int, WorkerLink] = {}
     for child in tree.nodes[0].children:
         node = tree.nodes[child]
         room = HEADER_BYTES if transport.peers[child] in slots else wires.update_bytes
         channel = transport.channel(transport.peers[child], EXCHANGE, room)
         if node.role is Role.WORKER or wires.rows is None:
             peer = transport.peers[child]
-            links[peer] = Link(channel, wires, [peer], slots.get(peer))
+            links[peer] = WorkerLink(channel, wires, [peer], slots.get(peer))
             continue
         workers = [transport.peers[worker] for worker in node.children]
-        links |= dict.fromkeys(workers, Relayed(channel, wires, workers, wires.rows))
+        links |= dict.fromkeys(workers, AggregatorLink(channel, wires, workers, wires.rows))
     return links

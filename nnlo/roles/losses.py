@@ -18,7 +18,7 @@ PATIENCE = 2
 LOOKS = 4
 
 
-class Losses:
+class FailureDetector:
     """Records lost workers in the history, under `lost`; `seconds`: the training clock.
 
     `next_look`: the time on the transport's clock at which to look for silent workers again.

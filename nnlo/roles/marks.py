@@ -9,7 +9,7 @@ NEVER = (1 << 63) - 1
 ENDLESS = "generate_data() yields far more than count_data() says: it must return after one epoch"
 
 
-class Marks:
+class SyncPointSchedule:
     """The clock counts samples: each time it passes a multiple of `samples`, one of the `epochs` ends.
 
     With `every`, there is also a point after every `every` batches. Any rank that knows the clock can work out the

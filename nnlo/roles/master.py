@@ -4,26 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from nnlo.comm.base import Source, Transport
+from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.messages import Flag, Header, Kind
-from nnlo.data.dealing import Dealer, Range
+from nnlo.data.dealing import BatchScheduler, BatchSpan
 from nnlo.errors import NnloError, PeerLost, Preempted, ProtocolError, TrainingError
 from nnlo.flat import HEADER_BYTES
 from nnlo.logs import LOG
-from nnlo.roles.account import Account
-from nnlo.roles.answers import QUESTIONS, Answer, Answers
-from nnlo.roles.checkpoints import Checkpoints, preempted
+from nnlo.roles.account import StepRecorder
+from nnlo.roles.answers import QUESTIONS, Reply, ReplyQueue
+from nnlo.roles.checkpoints import Checkpointer, preempted
 from nnlo.roles.express import Express, suits
-from nnlo.roles.judge import Judge
-from nnlo.roles.links import Link, links_of
-from nnlo.roles.losses import Losses
+from nnlo.roles.judge import UpdateFilter
+from nnlo.roles.links import WorkerLink, links_of
+from nnlo.roles.losses import FailureDetector
 from nnlo.roles.marks import ENDLESS, NEVER
-from nnlo.roles.milestones import Milestones, Owner
+from nnlo.roles.milestones import StopRequest, ValidationScheduler
 from nnlo.roles.quorum import Quorum
-from nnlo.roles.saving import Saving
-from nnlo.roles.setup import Setup
-from nnlo.roles.stepping import Arrived, Stepper
-from nnlo.roles.wires import Wires
+from nnlo.roles.saving import SnapshotBarrier
+from nnlo.roles.setup import RankContext
+from nnlo.roles.stepping import ParameterStore, ReceivedUpdate
+from nnlo.roles.wires import WireFormat
 from nnlo.training.callbacks import Callbacks
 from nnlo.training.checkpoint.contents import understood
 from nnlo.training.history import History
@@ -44,40 +44,46 @@ class Master:
     least_range = 1
 
     def __init__(
-        self, transport: Transport, job: Job, setup: Setup, callbacks: Callbacks, owner: Owner, history: History
+        self,
+        transport: Transport,
+        job: Job,
+        setup: RankContext,
+        callbacks: Callbacks,
+        owner: StopRequest,
+        history: History,
     ) -> None:
         self.transport, self.algorithm, self.job = transport, job.server, job
         self.owner = owner
         tree, samples = job.topology.crew, setup.intake.samples
         shares = setup.common is not None
-        wires = Wires(job.server, setup.layout, len(job.metric_names), tree.behind, shares)
+        wires = WireFormat(job.server, setup.layout, len(job.metric_names), tree.behind, shares)
         self.links = links_of(transport, tree, wires, setup.slots)
         self._link_to, self._heard = dict(self.links), dict.fromkeys(link.channel for link in self.links.values())
-        self._link_of: dict[Source, Link] = {link.channel: link for link in self.links.values()}
+        self._link_of: dict[Waitable, WorkerLink] = {link.channel: link for link in self.links.values()}
         workers = list(self.links)
         place = job.place(0, len(workers), setup.layout, setup.groups)
-        self.stepper = Stepper(transport.storage, wires, job.server, place, setup.common)
+        self.stepper = ParameterStore(transport.storage, wires, job.server, place, setup.common)
         self._began, self._samples = transport.clock(), samples
         self.recorder = Recorder(job.metric_names, self.seconds)
-        self.account = Account(self.recorder, callbacks, samples)
-        self.losses = Losses(transport, job, history, self.seconds)
-        self.judge = Judge(self.recorder, job.max_bad_updates, job.algorithm.rate_flag)
+        self.account = StepRecorder(self.recorder, callbacks, samples)
+        self.losses = FailureDetector(transport, job, history, self.seconds)
+        self.judge = UpdateFilter(self.recorder, job.max_bad_updates, job.algorithm.rate_flag)
         centre = self.stepper.centre
-        self.milestones = Milestones(
+        self.milestones = ValidationScheduler(
             transport, job, setup, centre, self.recorder, callbacks, owner, history, self.stepper
         )
         self.milestones.snapshot.put(centre.arena)
         unit, grain = job.algorithm.sync_every, setup.intake.grain
         epochs = job.epochs if job.rounds is None else NEVER  # updates that are refused do not count as rounds
-        self.dealer = Dealer(
+        self.dealer = BatchScheduler(
             setup.intake.pools, workers, epochs, grain=grain, unit=unit, synchronous=job.algorithm.synchronous,
             evenly=not job.server.backup_workers, most_ahead=setup.intake.ahead, least=self.least_range,
         )  # fmt: skip
         self.quorum = Quorum(job.server, self.dealer.outstanding)
-        self.answers = Answers(job.server, self.dealer, self.stepper, self.recorder, self.links, wires)
+        self.answers = ReplyQueue(job.server, self.dealer, self.stepper, self.recorder, self.links, wires)
         self.clock = self.batches = 0
-        self.checkpoints = Checkpoints(transport, job, setup, self.milestones, owner, history, self.seconds)
-        self.restored, self.saving, self.turns = setup.restored, Saving(self, setup), setup.turns
+        self.checkpoints = Checkpointer(transport, job, setup, self.milestones, owner, history, self.seconds)
+        self.restored, self.saving, self.turns = setup.restored, SnapshotBarrier(self, setup), setup.turns
         if self.restored:
             with understood(self.restored.saved.folder):
                 self._began -= self.restored.master["seconds"]
@@ -144,7 +150,7 @@ class Master:
         if self.milestones.due(self.clock, self.batches, self.finished):
             self.stopping |= await self.milestones.pass_all(self.clock, self.batches, self.finished) or self.finished
 
-    def look(self, listens: Collection[Source]) -> None:
+    def look(self, listens: Collection[Waitable]) -> None:
         """Give up workers that hang, together with all others behind the same master in between."""
         waiting = self.waiting()
         heard = [peer for peer, link in self.links.items() if link.channel in listens and peer not in waiting]
@@ -155,7 +161,7 @@ class Master:
         """The workers that cannot go on by themselves."""
         return self.answers.parked.keys() | self.pending.keys() | self.saving.quiet
 
-    async def handle(self, source: Source) -> None:
+    async def handle(self, source: Waitable) -> None:
         """Process a message or the result of a validation, then take the steps and send the answers that it allows."""
         link = self._link_of.get(source)
         if link is None:
@@ -172,7 +178,7 @@ class Master:
         self.serve()
         link.put_aside()
 
-    def take(self, link: Link) -> bool:
+    def take(self, link: WorkerLink) -> bool:
         """Process the message that has arrived on a link, or the loss of its peer; False if nothing follows from it."""
         try:
             opening = link.channel.take()
@@ -220,7 +226,7 @@ class Master:
 
     def take_update(self, peer: int, header: Header) -> None:
         if header.count:
-            self.dealer.done(peer, Range(header.epoch, header.first, header.count))
+            self.dealer.done(peer, BatchSpan(header.epoch, header.first, header.count))
         if header.flags & Flag.EXHAUSTED:
             self.dealer.exhaust(peer, header.epoch)
         self.pending[peer] = header
@@ -274,7 +280,7 @@ class Master:
         else:
             await self.take_step([self.arrived(peer, header) for peer, header in headers.items()])
 
-    async def take_step(self, arrived: Sequence[Arrived]) -> None:
+    async def take_step(self, arrived: Sequence[ReceivedUpdate]) -> None:
         """Take a step with these updates, as far as they are good, and pass the point of the run that it reaches."""
         headers, before = {one.peer: one.header for one in arrived}, self.scheduled
         for header in headers.values():
@@ -296,11 +302,11 @@ class Master:
             self.saving.consider()
             self.release(answers)
 
-    def arrived(self, peer: int, header: Header) -> Arrived:
+    def arrived(self, peer: int, header: Header) -> ReceivedUpdate:
         link = self._link_to[peer]
-        return Arrived(self.stepper.lineage(peer, header), header, link.arena(peer), link.sums(peer))
+        return ReceivedUpdate(self.stepper.lineage(peer, header), header, link.arena(peer), link.sums(peer))
 
-    def step(self, good: Sequence[Arrived], headers: dict[int, Header], clock: int) -> dict[int, Answer | None]:
+    def step(self, good: Sequence[ReceivedUpdate], headers: dict[int, Header], clock: int) -> dict[int, Reply | None]:
         """Apply the `good` updates at the learning rate scheduled for `clock`; returns the answers to all senders."""
         if not good:
             return {peer: self.answers.unmoved(header) for peer, header in headers.items()}
@@ -316,7 +322,7 @@ class Master:
         """Set the learning rate that is scheduled for `clock`."""
         self.stepper.scale(self.job.factor(clock, self._samples))
 
-    def trace(self, good: Sequence[Arrived], began: float) -> None:
+    def trace(self, good: Sequence[ReceivedUpdate], began: float) -> None:
         """Add a step with these updates to the timeline."""
         if self.transport.trace.on:
             samples, staleness = sum(one.lineage.samples for one in good), max(one.lineage.delay for one in good)
@@ -330,7 +336,7 @@ class Master:
         """Stop training because a signal has told the job to leave."""
         self.failure, self.stopping = preempted(signal, checkpoint), True
 
-    def release(self, answers: dict[int, Answer | None]) -> None:
+    def release(self, answers: dict[int, Reply | None]) -> None:
         """Accept the next messages of these workers, and answer those that expect a reply."""
         for peer, answer in answers.items():
             if peer in self.links:

@@ -7,11 +7,11 @@ from itertools import chain
 
 from nnlo.data.feed import Tensors
 from nnlo.model import evaluate
-from nnlo.roles.setup import Setup
+from nnlo.roles.setup import RankContext
 from nnlo.training.job import Job
 
 
-def measured(job: Job, setup: Setup) -> dict[str, float]:
+def measure_worker(job: Job, setup: RankContext) -> dict[str, float]:
     """Loss and metrics of this worker's final weights on its share of the training samples, and their number.
 
     If the share is empty, there is only the number, 0. Raises DataError.

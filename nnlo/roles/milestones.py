@@ -7,11 +7,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from nnlo.comm.base import Source, Task, Transport
+from nnlo.comm.base import Task, Transport, Waitable
 from nnlo.flat import Arena
 from nnlo.logs import LOG
-from nnlo.roles.marks import Marks
-from nnlo.roles.setup import Setup
+from nnlo.roles.marks import SyncPointSchedule
+from nnlo.roles.setup import RankContext
 from nnlo.roles.validator import Snapshot, Validator
 from nnlo.training.callbacks import Callbacks
 from nnlo.training.checkpoint.parcel import Tree
@@ -26,21 +26,21 @@ POINT = ("samples", "epoch", "seconds")
 LOOK = 1.0
 
 
-class Owner(Protocol):
+class StopRequest(Protocol):
     """The object on which callbacks request a stop: at the next validation point, or at once."""
 
     stop_training: bool
     stop_at_once: bool
 
 
-class HasArena(Protocol):
+class WeightsSource(Protocol):
     """The holder of the weights to validate."""
 
     @property
     def arena(self) -> Arena: ...
 
 
-class Learning(Protocol):
+class StepInfo(Protocol):
     """The source of the last step's learning rate and of the algorithm's figures for an epoch that has just ended."""
 
     @property
@@ -49,7 +49,7 @@ class Learning(Protocol):
 
 
 @dataclass
-class UnderWay:
+class PendingValidation:
     """A validation in progress: the history entry of the epoch that it ends (None within one), and when it was due."""
 
     task: Task[dict[str, Any]]
@@ -58,7 +58,7 @@ class UnderWay:
     seconds: float
 
 
-class Milestones:
+class ValidationScheduler:
     """The master's clock counts samples: each time it passes a multiple of N, an epoch of N samples ends.
 
     Only one validation runs at a time, and no end of an epoch is skipped: each point waits for the validation of the
@@ -66,13 +66,13 @@ class Milestones:
     """
 
     def __init__(
-        self, transport: Transport, job: Job, setup: Setup, centre: HasArena, recorder: Recorder,
-        callbacks: Callbacks, owner: Owner, history: dict[str, Any], learning: Learning,
+        self, transport: Transport, job: Job, setup: RankContext, centre: WeightsSource, recorder: Recorder,
+        callbacks: Callbacks, owner: StopRequest, history: dict[str, Any], learning: StepInfo,
     ) -> None:  # fmt: skip
         self._transport, self._job, self._centre = transport, job, centre
         self._recorder, self._callbacks, self._owner, self._history = recorder, callbacks, owner, history
         self.samples, self._learning = setup.intake.samples, learning
-        self.marks = Marks(self.samples, job.epochs, job.validate_every, job.rounds is not None)
+        self.marks = SyncPointSchedule(self.samples, job.epochs, job.validate_every, job.rounds is not None)
         self.snapshot = Snapshot(setup.module, setup.layout)
         dtype = setup.layout.dtype
         feed = setup.validation.feed(dtype) if setup.validation else None
@@ -80,7 +80,7 @@ class Milestones:
         self._validates = feed is not None
         self.validator = Validator(setup.module, job.loss, job.metrics, feed, training, setup.replica)
         self._val_samples = (setup.validation.samples or 0) if setup.validation else 0
-        self._under_way: UnderWay | None = None
+        self._under_way: PendingValidation | None = None
         self._latest = latest(setup.restored.history["validations"] if setup.restored else [])
         self._warned = False
         self._begun = setup.restored.epochs if setup.restored else 0  # the last epoch that callbacks were told of
@@ -154,7 +154,7 @@ class Milestones:
             self._callbacks.on_test_begin({})
         seconds = entry["seconds"] if entry else self._recorder.seconds()
         cost = self._val_samples + (self.samples if at_end and self._job.model_accuracy else 0)
-        self._under_way = UnderWay(self.validator.start(self._transport, cost, at_end), entry, clock, seconds)
+        self._under_way = PendingValidation(self.validator.start(self._transport, cost, at_end), entry, clock, seconds)
 
     def put_off(self) -> Tree | None:
         """Give up the validation under way; returns what it takes to start it over later, None if it goes on."""
@@ -174,7 +174,7 @@ class Milestones:
         """Whether a validation reads nothing but the snapshot, so that it can be started over."""
         return self.validator.also is None
 
-    def sources(self) -> list[Source]:
+    def sources(self) -> list[Waitable]:
         return [self._under_way.task] if self._under_way else []
 
     async def settle(self) -> None:
@@ -198,7 +198,7 @@ class Milestones:
         self._complete(ended.entry)
         self.settled()
 
-    def _validated(self, found: Entry, ended: UnderWay) -> None:
+    def _validated(self, found: Entry, ended: PendingValidation) -> None:
         clock = ended.samples
         point = {"samples": clock, "epoch": clock / self.samples, "seconds": ended.seconds}
         self._history["validations"].append(validation := {**point, **found})

@@ -11,10 +11,10 @@ from nnlo.algos import GossipAlgorithm, Place, Value
 from nnlo.comm.base import Transport
 from nnlo.compress import Compressor
 from nnlo.flat import aligned
-from nnlo.roles.reducing import Reducing
+from nnlo.roles.reducing import Reducer
 
 
-class Neighbours(Reducing):
+class NeighbourExchange(Reducer):
     """`values`: those of the last exchange, in the order of nodes; this node's own is at index `own`."""
 
     def __init__(self, transport: Transport, algorithm: GossipAlgorithm, place: Place, update: Tensor) -> None:

@@ -21,18 +21,18 @@ from nnlo.comm.base import Channel
 from nnlo.comm.tables import Opening
 from nnlo.compress import Codec
 from nnlo.flat import Arena
-from nnlo.roles.centre import Ring
-from nnlo.roles.wires import Wires
+from nnlo.roles.centre import SendBufferPool
+from nnlo.roles.wires import WireFormat
 
 DOWNWARDS = 1  # sets the random streams of replies apart from those of updates
 
 
-class Moves:
+class DeltaEncoder:
     """Keeps the weights that each worker holds, by its peer id; `storage` allocates memory to send from."""
 
-    def __init__(self, storage: Callable[[int], Tensor], wires: Wires, codec: Codec[Any], seed: int) -> None:
+    def __init__(self, storage: Callable[[int], Tensor], wires: WireFormat, codec: Codec[Any], seed: int) -> None:
         self._codec, self._seed = codec, seed
-        self._replies = Ring(lambda: wires.reply(storage(wires.reply_bytes)))
+        self._replies = SendBufferPool(lambda: wires.reply(storage(wires.reply_bytes)))
         self._move = torch.zeros(codec.layout.numel, dtype=codec.layout.dtype)
         self._weights: dict[int, Tensor] = {}
         self._states: dict[int, dict[str, Any]] = {}
@@ -76,6 +76,6 @@ class Moves:
         return had
 
 
-def moves_of(storage: Callable[[int], Tensor], wires: Wires, seed: int) -> Moves | None:
-    """The `Moves` for these wires; None if their replies are not compressed differences."""
-    return Moves(storage, wires, wires.down, seed) if wires.down and wires.replies_move else None
+def moves_of(storage: Callable[[int], Tensor], wires: WireFormat, seed: int) -> DeltaEncoder | None:
+    """The `DeltaEncoder` for these wires; None if their replies are not compressed differences."""
+    return DeltaEncoder(storage, wires, wires.down, seed) if wires.down and wires.replies_move else None

@@ -8,7 +8,7 @@ from nnlo.flat import HEADER_BYTES
 from nnlo.roles.reports import NOTICES
 
 
-class Notices:
+class SnapshotRequester:
     """Sends notices to the first worker, one at a time."""
 
     def __init__(self, transport: Transport) -> None:

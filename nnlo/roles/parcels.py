@@ -6,22 +6,22 @@ from collections.abc import Callable
 
 import torch
 
-from nnlo.comm.base import Source, Transport
+from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.messages import Header, Kind
 from nnlo.flat import HEADER_BYTES
-from nnlo.roles.losses import Losses
+from nnlo.roles.losses import FailureDetector
 
 STATES = 3  # the tag of the channel between rank 0 and a worker
 PIECE_BYTES = 1 << 18
 
 
-class Parcels:
+class BlobChannel:
     """Exchanges messages of any length with `peer`, in pieces of up to PIECE_BYTES. Raises PeerLost if it is lost.
 
     `losses` gives up the peer if it is silent for too long; None to wait without limit.
     """
 
-    def __init__(self, transport: Transport, peer: int, losses: Losses | None = None) -> None:
+    def __init__(self, transport: Transport, peer: int, losses: FailureDetector | None = None) -> None:
         self._transport, self._peer, self._losses = transport, peer, losses
         self._channel = transport.channel(peer, STATES, HEADER_BYTES + PIECE_BYTES)
         self._posted = False
@@ -40,7 +40,7 @@ class Parcels:
             if not rest:
                 return
 
-    def listen(self) -> Source:
+    def listen(self) -> Waitable:
         """A source that becomes ready once a message arrives or the peer is lost."""
         if not self._posted:
             self._channel.post()
@@ -72,7 +72,7 @@ class Parcels:
         self._posted = False
         return self._channel.take()
 
-    async def _wait(self, source: Source) -> None:
+    async def _wait(self, source: Waitable) -> None:
         while not source.ready:
             deadline = self._losses.deadline() if self._losses else None
             if not await self._transport.wait([source], deadline) and self._losses:

@@ -9,15 +9,15 @@ from torch import Tensor
 
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Flag
-from nnlo.data.dealing import Range
+from nnlo.data.dealing import BatchSpan
 from nnlo.flat import finite
 from nnlo.roles.buckets import Buckets
-from nnlo.roles.computing import Work
-from nnlo.roles.reducing import Reducing, mean, reducing
+from nnlo.roles.computing import ComputeResult
+from nnlo.roles.reducing import Reducer, mean, reducing
 from nnlo.roles.release import release
-from nnlo.roles.round import Told
-from nnlo.roles.rounds import Rounds
-from nnlo.roles.setup import Setup
+from nnlo.roles.round import RoundStats
+from nnlo.roles.rounds import PeerWorker
+from nnlo.roles.setup import RankContext
 from nnlo.training.job import Job
 
 
@@ -25,7 +25,11 @@ class Peer:
     """A worker that exchanges with other workers, in the kind of `rounds` that its exchange pattern defines."""
 
     def __init__(
-        self, rounds: Callable[[Transport, Transport, Job, Setup], Rounds], transport: Transport, job: Job, setup: Setup
+        self,
+        rounds: Callable[[Transport, Transport, Job, RankContext], PeerWorker],
+        transport: Transport,
+        job: Job,
+        setup: RankContext,
     ) -> None:
         self._rounds, self.transport, self.job, self.setup = rounds, transport, job, setup
 
@@ -38,10 +42,10 @@ class Peer:
         release(rounds)
 
 
-class CollectiveRounds(Rounds):
+class CollectiveWorker(PeerWorker):
     """All workers have the same weights before a round and after it."""
 
-    def exchanging(self) -> Reducing:
+    def exchanging(self) -> Reducer:
         job, layout = self.job, self.setup.layout
         return reducing(self.workers, job.collective, layout, self.place(), self.x, self.state, self.buckets())
 
@@ -64,7 +68,7 @@ class CollectiveRounds(Rounds):
         first, stop = self.shares.own
         dealt = any(one.epoch == epoch for one in self.computing.prefetch.ranges)
         if stop > first and epoch < self.job.epochs and not dealt:
-            self.computing.add(Range(epoch, first, stop - first))
+            self.computing.add(BatchSpan(epoch, first, stop - first))
 
     @property
     def has_batches(self) -> bool:
@@ -73,14 +77,14 @@ class CollectiveRounds(Rounds):
         return bool(ranges) and ranges[0].epoch == self.epoch
 
     @property
-    def ranges(self) -> list[Range]:
+    def ranges(self) -> list[BatchSpan]:
         return [one for one in self.computing.prefetch.ranges if one.epoch == self.epoch]
 
     async def one_round(self) -> None:
         self.job.collective.begin(self.epoch, self.state)
         await super().one_round()
 
-    def made(self, done: Work) -> bool:
+    def made(self, done: ComputeResult) -> bool:
         if not done.samples:
             self.reducing.idle(self.update)
             return False
@@ -94,7 +98,7 @@ class CollectiveRounds(Rounds):
                 self.computing.restore_buffers()
         return good
 
-    async def merged(self, told: list[Told]) -> Tensor | None:
+    async def merged(self, told: list[RoundStats]) -> Tensor | None:
         samples = [one.samples for one in told]
         if not sum(samples) or any(one.spoils for one in told):
             return None
@@ -106,7 +110,7 @@ class CollectiveRounds(Rounds):
         if self.up.buffers.numel():
             await mean(self.workers, self.up.buffers, samples)
 
-    def take(self, told: list[Told], merged: Tensor | None, bad: int) -> None:
+    def take(self, told: list[RoundStats], merged: Tensor | None, bad: int) -> None:
         if not any(one.samples for one in told):
             self.refused()
         elif merged is None or not finite(merged):
@@ -125,7 +129,7 @@ class CollectiveRounds(Rounds):
     def refused(self) -> None:
         self.job.collective.refused(self.x, self.state)
 
-    def turn(self, told: list[Told]) -> None:
+    def turn(self, told: list[RoundStats]) -> None:
         self.shares.took([one.count for one in told])
         if not any(one.left for one in told):
             self.epoch += 1

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from nnlo.data.dealing import Range
-from nnlo.roles.kept import divided, kept, put_back
+from nnlo.data.dealing import BatchSpan
+from nnlo.roles.kept import algorithm_state_dict, load_algorithm_state, split_replicated
 from nnlo.roles.shares import Ranges, in_parts
-from nnlo.training.checkpoint.parcel import packed, unpacked
+from nnlo.training.checkpoint.parcel import deserialize, serialize
 
 if TYPE_CHECKING:
-    from nnlo.roles.rounds import Rounds
+    from nnlo.roles.rounds import PeerWorker
 
 SAME = ("clock", "batches", "version", "bad_in_a_row", "factor")
 
@@ -22,18 +22,18 @@ SAME = ("clock", "batches", "version", "bad_in_a_row", "factor")
 class PeerState:
     """Everything that a worker's next round depends on, except for the weights and buffers that rank 0 has."""
 
-    def __init__(self, rounds: Rounds) -> None:
+    def __init__(self, rounds: PeerWorker) -> None:
         self._rounds, self._parcels = rounds, rounds.parcels
 
     async def show(self) -> None:
         """Send the state to rank 0."""
-        await self._parcels.send(packed(await self.state_dict()))
+        await self._parcels.send(serialize(await self.state_dict()))
 
     async def state_dict(self) -> dict[str, Any]:
         rounds = self._rounds
         algorithm = rounds.job.algorithm
         rounds.computing.flat.gather(rounds.up.counters)
-        own, alike = divided(kept(algorithm, rounds.state, rounds.update), algorithm.alike)
+        own, alike = split_replicated(algorithm_state_dict(algorithm, rounds.state, rounds.update), algorithm.alike)
         reducing, reducing_alike = rounds.reducing.state_dict()
         return {
             "algorithm": own,
@@ -51,43 +51,43 @@ class PeerState:
     async def restored(self) -> None:
         """Receive the state in a checkpoint from rank 0, and restore it."""
         rounds = self._rounds
-        told = unpacked(await self._parcels.receive_all(), "the checkpoint")
+        told = deserialize(await self._parcels.receive_all(), "the checkpoint")
         rounds.epoch = told["epoch"]
         rounds.shares.begin(told["dealt"])
         for dealt in told["dealt"][rounds.workers.rank] if told["dealt"] else ():
-            rounds.computing.add(Range(*dealt))
+            rounds.computing.add(BatchSpan(*dealt))
         if told["dealt"] is None:
             rounds.deal(rounds.epoch)
         alike = told["alike"]
         take_over(rounds, alike)
         rounds.reducing.load_state_dict({}, alike["reducing"])
         if told["own"]:
-            await self._load_own(unpacked(await self._parcels.receive_all(), "the checkpoint"), alike)
+            await self._load_own(deserialize(await self._parcels.receive_all(), "the checkpoint"), alike)
 
     async def _load_own(self, saved: dict[str, Any], alike: dict[str, Any]) -> None:
         rounds, algorithm = self._rounds, self._rounds.job.algorithm
         if saved["weights"]:
             rounds.hold(saved["weights"])
             algorithm.start(rounds.x, rounds.x, rounds.state)  # for what lies in the update's memory, and is not saved
-        put_back(rounds.state, saved["algorithm"])
+        load_algorithm_state(rounds.state, saved["algorithm"])
         algorithm.scale(rounds.factor, rounds.state)  # again, as it may depend on what was restored
         rounds.reducing.load_state_dict(saved["reducing"], alike["reducing"])
         rounds.computing.flat.write_counters(saved["counters"])
         await rounds.computing.load_state_dict(saved["computing"])
 
 
-def same(rounds: Rounds) -> dict[str, Any]:
+def same(rounds: PeerWorker) -> dict[str, Any]:
     """How far the run has come: the part of a worker's state that is the same on all."""
     return {name: getattr(rounds, name) for name in SAME} | {"marks": rounds.marks.state_dict()}
 
 
-def take_over(rounds: Rounds, alike: Mapping[str, Any]) -> None:
+def take_over(rounds: PeerWorker, alike: Mapping[str, Any]) -> None:
     """Adopt how far the run has come, with the part of the algorithm's state that is the same on all workers."""
     rounds.scale(alike["factor"])
     for name in SAME:
         setattr(rounds, name, alike[name])
     rounds.marks.load_state_dict(alike["marks"])
-    put_back(rounds.state, alike["algorithm"])
+    load_algorithm_state(rounds.state, alike["algorithm"])
 
 
 def dealt_again(

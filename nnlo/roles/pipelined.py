@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from nnlo.comm.base import Send, Transport
+from nnlo.comm.base import SendRequest, Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.flat import HEADER_BYTES
-from nnlo.roles.setup import Setup
-from nnlo.roles.worker import UnderWay, Worker
+from nnlo.roles.setup import RankContext
+from nnlo.roles.worker import PendingRequest, Worker
 from nnlo.training.job import Job
 
 
@@ -19,7 +19,7 @@ class PipelinedWorker(Worker):
     with a copy of the weights.
     """
 
-    def __init__(self, transport: Transport, job: Job, setup: Setup) -> None:
+    def __init__(self, transport: Transport, job: Job, setup: RankContext) -> None:
         super().__init__(transport, job, setup)
         self.out = self.wires.update(self.channel.slot(self.wires.update_bytes))
 
@@ -45,7 +45,7 @@ class PipelinedWorker(Worker):
                 self.take_range(told)
         return await self.answered(message)
 
-    async def answered(self, message: UnderWay | None) -> Header:
+    async def answered(self, message: PendingRequest | None) -> Header:
         """The reply to a message; one that arrived before a checkpoint has been held back until now."""
         held, self.held = self.held, None
         if held is not None:
@@ -53,15 +53,15 @@ class PipelinedWorker(Worker):
         assert message is not None
         return await self.answer(message)
 
-    def push(self, header: Header, reply: Header | None = None) -> UnderWay:
+    def push(self, header: Header, reply: Header | None = None) -> PendingRequest:
         """Send an update, then process the reply to the one before, whose buffers replace those just sent."""
         began, sent = self.transport.trace.now(), self.leave(header)
         if reply is not None:
             self.take_in(reply)
         self.channel.post()
-        return UnderWay(header, sent, began)
+        return PendingRequest(header, sent, began)
 
-    def leave(self, header: Header) -> Send:
+    def leave(self, header: Header) -> SendRequest:
         if header.nbytes > HEADER_BYTES:
             self.out.storage.copy_(self.up.storage)
         self.signed(header).write(self.out.memory)

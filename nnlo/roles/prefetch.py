@@ -9,8 +9,8 @@ from itertools import islice
 from typing import Any
 
 from nnlo.comm.base import Task, Transport
-from nnlo.data.dealing import Range
-from nnlo.data.feed import Ahead, Batch, Feed
+from nnlo.data.dealing import BatchSpan
+from nnlo.data.feed import Batch, BatchLoader, PendingBatch
 from nnlo.errors import DataError
 from nnlo.logs import LOG
 
@@ -18,24 +18,24 @@ from nnlo.logs import LOG
 DEPTH = 4
 
 
-class Prefetch:
+class Prefetcher:
     """The ranges of batches that a worker was dealt, oldest first, and the batches that are being read ahead.
 
     skips: whether to skip batches that cannot be read.
     """
 
-    def __init__(self, transport: Transport, feed: Feed, skips: bool = False) -> None:
+    def __init__(self, transport: Transport, feed: BatchLoader, skips: bool = False) -> None:
         self._transport, self._feed, self._skips = transport, feed, skips
         self._aside: Callable[[Callable[[], Any]], Task[Any]] = partial(transport.offload, name="reading")
-        self.ranges: list[Range] = []
-        self._ahead: dict[tuple[int, int], Ahead] = {}
+        self.ranges: list[BatchSpan] = []
+        self._ahead: dict[tuple[int, int], PendingBatch] = {}
         self._skipped = 0
 
-    def add(self, dealt: Range) -> None:
+    def add(self, dealt: BatchSpan) -> None:
         insort(self.ranges, dealt)
         self._fill()
 
-    def restart(self, ranges: Iterable[Range]) -> None:
+    def restart(self, ranges: Iterable[BatchSpan]) -> None:
         """Replace all ranges by these."""
         self._ahead.clear()
         self._feed.forget()
@@ -65,12 +65,12 @@ class Prefetch:
             self._ahead[place] = begun
         return begun is not None
 
-    def _after(self, place: tuple[int, int]) -> list[Range]:
+    def _after(self, place: tuple[int, int]) -> list[BatchSpan]:
         """The dealt ranges that follow that batch."""
         epoch, k = place
         later = [dealt for dealt in self.ranges if (dealt.epoch, dealt.stop) > (epoch, k + 1)]
         return [
-            Range(epoch, k + 1, dealt.stop - k - 1) if dealt.first <= k and dealt.epoch == epoch else dealt
+            BatchSpan(epoch, k + 1, dealt.stop - k - 1) if dealt.first <= k and dealt.epoch == epoch else dealt
             for dealt in later
         ]
 
@@ -81,7 +81,7 @@ class Prefetch:
         if batch is None:
             self._end(dealt.epoch)
         else:
-            rest = Range(dealt.epoch, dealt.first + 1, dealt.count - 1)
+            rest = BatchSpan(dealt.epoch, dealt.first + 1, dealt.count - 1)
             self.ranges[0:1] = [rest] if rest.count else []
         self._fill()
         return batch
@@ -97,7 +97,7 @@ class Prefetch:
                 self._transport.trace.add("batch wait", began)
         return self._made(dealt.epoch, dealt.first, ahead)
 
-    def _made(self, epoch: int, k: int, ahead: Ahead) -> Batch | None:
+    def _made(self, epoch: int, k: int, ahead: PendingBatch) -> Batch | None:
         """The assembled batch, or a placeholder for one to skip. Raises DataError or OSError if it cannot be read."""
         try:
             return ahead.batch
@@ -108,7 +108,7 @@ class Prefetch:
             self._skipped += 1
             if self._skipped.bit_count() == 1:  # only the 1st, 2nd, 4th, 8th, ..., not to flood the log
                 LOG.warning("%s: batches skipped here until now: %d", error, self._skipped)
-            self._ahead[epoch, k] = Ahead([], lambda: unread)
+            self._ahead[epoch, k] = PendingBatch([], lambda: unread)
             return unread
 
     def prepare(self) -> None:

@@ -11,21 +11,21 @@ from torch import Tensor
 
 from nnlo.algos import CollectiveAlgorithm, Lineage, Place, Update
 from nnlo.algos.base import State
-from nnlo.comm.base import Averaging, Source, Transport
+from nnlo.comm.base import Averaging, Transport, Waitable
 from nnlo.compress import Compressor, Reduction
 from nnlo.flat import Layout, finite
 from nnlo.roles.buckets import Buckets
-from nnlo.roles.round import Round, Told
+from nnlo.roles.round import RoundStats, StatsAllGather
 from nnlo.weighing import mean_of, weighted
 
 
-class Reducing(ABC):
+class Reducer(ABC):
     """A way to combine updates; `bytes_up` and `bytes_down` are what a rank sends and receives in a round."""
 
     bytes_up: int
     bytes_down: int
     #: What `counts` or `idle` has started, so that it takes place together with the exchange of records.
-    started: Sequence[Source] = ()
+    started: Sequence[Waitable] = ()
     #: Whether this rank has put values into them that are not finite, so that the round is lost for all.
     spoils = False
 
@@ -42,7 +42,7 @@ class Reducing(ABC):
     def idle(self, vector: Tensor) -> None:  # noqa: B027
         """Called instead of `counts` if this rank has no update in this round; `vector` may be overwritten."""
 
-    def tell(self, round: Round, told: Told) -> list[Source]:
+    def tell(self, round: StatsAllGather, told: RoundStats) -> list[Waitable]:
         """Start to exchange the records; returns all that has to be ready for `reduce`."""
         return [round.tell(told), *self.started]
 
@@ -70,7 +70,7 @@ class Reducing(ABC):
         """Restore that state; `own` is empty on a rank that starts anew."""
 
 
-class Averaged(Reducing):
+class AllReduceMean(Reducer):
     """The mean weighted by samples, computed by an allreduce."""
 
     def __init__(self, transport: Transport, layout: Layout) -> None:
@@ -93,7 +93,7 @@ class Averaged(Reducing):
         return mean_of(vector, sum(samples))
 
 
-class Together(Averaged):
+class SharedMemoryMean(AllReduceMean):
     """The same mean, if the ranks can compute it in one go, each of them a part, once all know the samples."""
 
     def __init__(self, transport: Transport, layout: Layout, averaging: Averaging) -> None:
@@ -110,20 +110,20 @@ class Together(Averaged):
         return vector
 
 
-class WithRecords(Together):
+class WithRecords(SharedMemoryMean):
     """The same mean, of a short vector that travels with its rank's record, so that a round takes one collective."""
 
     def _start(self, vector: Tensor, samples: int) -> None:
         self._vector = vector
 
-    def tell(self, round: Round, told: Told) -> list[Source]:
+    def tell(self, round: StatsAllGather, told: RoundStats) -> list[Waitable]:
         return [self._averaging.gather_and_average(told.record, round.records, self._vector)]
 
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
         return vector
 
 
-class Overlapped(Averaged):
+class BucketedAllReduce(AllReduceMean):
     """The same mean, of a gradient whose buckets are reduced while the backward pass is still running."""
 
     def __init__(self, transport: Transport, layout: Layout, buckets: Buckets) -> None:
@@ -146,7 +146,7 @@ class Overlapped(Averaged):
         self._buckets.close()
 
 
-class Gathered(Reducing):
+class AllGatherReducer(Reducer):
     """Every rank receives all vectors, compressed if there is a codec, and merges them as the algorithm does."""
 
     def __init__(
@@ -214,7 +214,7 @@ class Gathered(Reducing):
             self._compressor.state.update(own)
 
 
-class Compressed(Reducing):
+class CompressedAllReduce(Reducer):
     """The mean weighted by samples, in a compressed form that can be summed in transit."""
 
     def __init__(self, transport: Transport, codec: Reduction[Any], feedback: bool, place: Place) -> None:
@@ -253,18 +253,18 @@ def reducing(
     x: Tensor,
     state: State,
     buckets: Buckets | None,
-) -> Reducing:
+) -> Reducer:
     """How to combine this algorithm's updates among the ranks of `transport`; `buckets`: those of the gradient."""
     if buckets:
-        return Overlapped(transport, layout, buckets)
+        return BucketedAllReduce(transport, layout, buckets)
     codec = algorithm.wire(layout)
     if isinstance(codec, Reduction):
-        return Compressed(transport, codec, algorithm.feedback, place)
+        return CompressedAllReduce(transport, codec, algorithm.feedback, place)
     if codec is not None or algorithm.gathers:
-        return Gathered(transport, algorithm, layout, place, x, state)
+        return AllGatherReducer(transport, algorithm, layout, place, x, state)
     if (averaging := transport.averaging) is None:
-        return Averaged(transport, layout)
-    kind = Together if averaging.slices(layout.numel * layout.dtype.itemsize) else WithRecords
+        return AllReduceMean(transport, layout)
+    kind = SharedMemoryMean if averaging.slices(layout.numel * layout.dtype.itemsize) else WithRecords
     return kind(transport, layout, averaging)
 
 

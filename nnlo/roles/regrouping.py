@@ -14,20 +14,20 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from nnlo.comm.messages import Kind
-from nnlo.data.dealing import Range
-from nnlo.roles.kept import divided, kept
+from nnlo.data.dealing import BatchSpan
+from nnlo.roles.kept import algorithm_state_dict, split_replicated
 from nnlo.roles.peer_state import same, take_over
-from nnlo.training.checkpoint.parcel import packed, unpacked
+from nnlo.training.checkpoint.parcel import deserialize, serialize
 
 if TYPE_CHECKING:
-    from nnlo.roles.rounds import Rounds
+    from nnlo.roles.rounds import PeerWorker
 
 
 WEIGHTS = ("vector", "buffers", "counters")
 
 
-class Regrouping:
-    def __init__(self, rounds: Rounds) -> None:
+class Recovery:
+    def __init__(self, rounds: PeerWorker) -> None:
         self._rounds, self._parcels = rounds, rounds.parcels
 
     async def leave(self) -> None:
@@ -38,9 +38,9 @@ class Regrouping:
         """Stop, then continue as rank 0 says; returns False if the run is over. Raises PeerLost after another loss."""
         if self._rounds.under_way:
             self._rounds.refused()
-        await self._parcels.send(packed(self._position()), Kind.STOPPED)
-        while (told := unpacked(await self._parcels.receive_all(), "rank 0"))["shows"]:
-            await self._parcels.send(packed(self._state()))
+        await self._parcels.send(serialize(self._position()), Kind.STOPPED)
+        while (told := deserialize(await self._parcels.receive_all(), "rank 0"))["shows"]:
+            await self._parcels.send(serialize(self._state()))
         if told["peers"]:
             await self._go_on(told)
         return bool(told["peers"])
@@ -55,7 +55,7 @@ class Regrouping:
         """The state that is the same on all workers that have completed as many rounds."""
         rounds, algorithm = self._rounds, self._rounds.job.algorithm
         rounds.computing.flat.gather(rounds.up.counters)
-        _, alike = divided(kept(algorithm, rounds.state, rounds.update), algorithm.alike)
+        _, alike = split_replicated(algorithm_state_dict(algorithm, rounds.state, rounds.update), algorithm.alike)
         return {
             "alike": {**same(rounds), "algorithm": alike},
             "vector": rounds.shown,
@@ -81,7 +81,7 @@ class Regrouping:
             rounds.reducing.scale(rounds.factor)
         rounds.shares.begin(told["dealt"])
         if not rounds.shares.apart:
-            await rounds.computing.deal_again([Range(*one) for one in told["dealt"][workers.rank]])
+            await rounds.computing.deal_again([BatchSpan(*one) for one in told["dealt"][workers.rank]])
         rounds.reports.open()
         rounds.regrouped()
 

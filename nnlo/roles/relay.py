@@ -17,45 +17,45 @@ import torch
 from torch import Tensor
 
 from nnlo.algos import Lineage, Update
-from nnlo.comm.base import Send, Source, Transport
+from nnlo.comm.base import SendRequest, Transport, Waitable
 from nnlo.comm.messages import Flag, Header, Kind
-from nnlo.comm.tables import Table
+from nnlo.comm.tables import BatchedHeader
 from nnlo.errors import PeerLost
 from nnlo.flat import HEADER_BYTES, Arena
 from nnlo.logs import LOG
-from nnlo.roles.centre import Pinned, Ring
+from nnlo.roles.centre import SendBuffer, SendBufferPool
 from nnlo.roles.moves import moves_of
-from nnlo.roles.setup import Setup
-from nnlo.roles.stepping import Arrived, merge_buffers
-from nnlo.roles.wires import Wires
+from nnlo.roles.setup import RankContext
+from nnlo.roles.stepping import ReceivedUpdate, merge_buffers
+from nnlo.roles.wires import WireFormat
 from nnlo.roles.worker import EXCHANGE, MASTER
 from nnlo.training.job import Job
 
 
-class Relay:
+class Aggregator:
     """The loop of such a master. `held`: messages that the head has not got yet; `awaited`: workers due to send one."""
 
-    def __init__(self, transport: Transport, job: Job, setup: Setup) -> None:
+    def __init__(self, transport: Transport, job: Job, setup: RankContext) -> None:
         self.transport, self.algorithm = transport, job.server
         tree, sums = job.topology.crew, len(job.metric_names)
         self.workers = [transport.peers[child] for child in tree.nodes[transport.rank].children]
-        self.below = Wires(job.server, setup.layout, sums)
-        above = Wires(job.server, setup.layout, sums, len(self.workers))
+        self.below = WireFormat(job.server, setup.layout, sums)
+        above = WireFormat(job.server, setup.layout, sums, len(self.workers))
         assert above.rows is not None
         self.rows, self._body = above.rows, Arena.sums_end(sums)
         self.head = transport.channel(transport.peers[MASTER], EXCHANGE, above.weights_bytes)
         self.reply = above.weights(self.head.incoming)
         self.up = above.update(self.head.slot(above.update_bytes))
         self.channels = {w: transport.channel(w, EXCHANGE, self.below.update_bytes) for w in self.workers}
-        self._worker_of: dict[Source, int] = {channel: worker for worker, channel in self.channels.items()}
+        self._worker_of: dict[Waitable, int] = {channel: worker for worker, channel in self.channels.items()}
         self.inbox = {worker: self.below.update(channel.incoming) for worker, channel in self.channels.items()}
         self._decoded = [torch.empty_like(self.up.vector) for _ in self.workers] if self.below.up else []
-        self.replies = Ring(lambda: self.below.weights(transport.storage(self.below.weights_bytes)))
+        self.replies = SendBufferPool(lambda: self.below.weights(transport.storage(self.below.weights_bytes)))
         self.moves = moves_of(transport.storage, self.below, job.place(0, 0, setup.layout, ()).seed)
         self.held: dict[int, Header] = {}
         self.awaited, self.stopped = set(self.workers), set[int]()
         self.more_to_come = False
-        self.sending: Send | None = None
+        self.sending: SendRequest | None = None
         self.signals = setup.signals
 
     async def run(self) -> None:
@@ -70,10 +70,10 @@ class Relay:
                 self.take(source)
             self.forward()
 
-    def sources(self) -> list[Source]:
+    def sources(self) -> list[Waitable]:
         return [*self.channels.values(), self.head, *([self.sending] if self.sending and self.held else [])]
 
-    def take(self, source: Source) -> None:
+    def take(self, source: Waitable) -> None:
         """Handle a message from a worker or from the head, or the end of a send."""
         if source is self.sending:
             self.sending = None
@@ -109,7 +109,9 @@ class Relay:
         if updates:
             self.combine(updates, headers)
         nbytes = len(self.up.storage) if updates else self.rows.end
-        table = Table(Header(Kind.UPDATE, nbytes=nbytes), tuple(headers.get(w) for w in self.workers), self.rows)
+        table = BatchedHeader(
+            Header(Kind.UPDATE, nbytes=nbytes), tuple(headers.get(w) for w in self.workers), self.rows
+        )
         table.write(self.up.memory)
         self.sending = self.head.send_written(self.up.storage, nbytes, until_taken=True)
         self.make_room(headers)
@@ -130,9 +132,9 @@ class Relay:
         for worker in workers:
             self.rows.sums_of(self.up, self.workers.index(worker)).copy_(self.inbox[worker].sums)
 
-    def arrived(self, worker: int, header: Header) -> Arrived:
+    def arrived(self, worker: int, header: Header) -> ReceivedUpdate:
         """A worker's update; its staleness and sums are left out, since only the head uses them."""
-        return Arrived(Lineage(worker, header.version, 0, header.samples), header, self.inbox[worker], [])
+        return ReceivedUpdate(Lineage(worker, header.version, 0, header.samples), header, self.inbox[worker], [])
 
     def vector(self, place: int, arena: Arena) -> Tensor:
         if self.below.up is None:
@@ -172,7 +174,7 @@ class Relay:
             else:
                 self.channels[worker].tell(header)
 
-    def answer(self, worker: int, header: Header, pinned: Pinned) -> None:
+    def answer(self, worker: int, header: Header, pinned: SendBuffer) -> None:
         """Send a worker the head's answer or, if replies are differences, how far it is from what the worker holds."""
         if self.moves and header.kind is Kind.REPLY:
             header = replace(header, nbytes=self.below.reply_bytes)

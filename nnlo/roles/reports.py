@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Channel, Send, Source
+from nnlo.comm.base import Channel, SendRequest, Waitable
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.flat import HEADER_BYTES, Arena
 from nnlo.roles.round import NOTHING, NOTICED, record_size
-from nnlo.roles.setup import Setup
+from nnlo.roles.setup import RankContext
 from nnlo.training.job import Job
 
 if TYPE_CHECKING:
-    from nnlo.roles.rounds import Rounds
+    from nnlo.roles.rounds import PeerWorker
 
 MASTER = 0
 REPORTS = 2  # the tag of the channel between the first worker and rank 0
@@ -33,15 +33,15 @@ GO, SHOW = 1, 2  # rank 0's decision, as the first worker passes it on: go on, s
 REPORT_BYTES = 1 << 16  # room behind the weights for the algorithm's figures, as JSON
 
 
-class Reports:
+class StatsReporter:
     """The first worker's channels to rank 0; the other workers have none. `last`: the round of its last report."""
 
-    def __init__(self, rounds: Rounds) -> None:
+    def __init__(self, rounds: PeerWorker) -> None:
         self._rounds, self.last = rounds, 0
         self._channel: Channel | None = None
         self._notices: Channel | None = None
         self._held: list[tuple[Header, Tensor]] = []
-        self._rooms: deque[tuple[Tensor, Send | None]] = deque()  # each with the last send from it
+        self._rooms: deque[tuple[Tensor, SendRequest | None]] = deque()  # each with the last send from it
         self._sent_at = -math.inf
         self._report = rounds.up.storage[: weights_start(rounds.up)]
         self._nbytes = len(self._report)
@@ -86,7 +86,7 @@ class Reports:
         if not self._rooms or rounds.transport.clock() >= self._sent_at + HOLDS:
             self.catch_up()
 
-    def while_waiting(self, sources: Sequence[Source]) -> None:
+    def while_waiting(self, sources: Sequence[Waitable]) -> None:
         """Send the reports that were held back for long enough, if this worker has to wait for one of `sources`."""
         if self._held and self._rounds.transport.clock() >= self._sent_at + RIPE:
             self._rounds.workers.progress()
@@ -100,7 +100,7 @@ class Reports:
             self._rooms.append((memory, self._send(header, memory)))
         self._sent_at = self._rounds.transport.clock()
 
-    def _send(self, header: Header, memory: Tensor) -> Send:
+    def _send(self, header: Header, memory: Tensor) -> SendRequest:
         """Raises PeerLost if rank 0 is lost."""
         assert self._channel is not None
         if self._channel.ready:  # no message is due, so rank 0 is lost: this raises PeerLost
@@ -130,7 +130,7 @@ class Reports:
         return int(word[0])
 
 
-def snapshot_bytes(setup: Setup, job: Job, workers: int) -> int:
+def snapshot_bytes(setup: RankContext, job: Job, workers: int) -> int:
     """The size in bytes of the records of all workers, the weights and the buffers."""
     return Arena.nbytes(setup.layout, workers * record_size(len(job.metric_names)))
 

@@ -9,7 +9,7 @@ from operator import attrgetter
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Source, Transport
+from nnlo.comm.base import Transport, Waitable
 
 FIGURES = ("samples", "refused", "count", "left", "busy", "bytes_up", "bytes_down", "spoils", "asks", "unread")
 """The numbers of a record: samples behind the update, samples behind one that is refused since it is not finite,
@@ -27,7 +27,7 @@ def record_size(sums: int) -> int:
 
 
 @dataclass(slots=True)
-class Told:
+class RoundStats:
     """What one worker did in a round: the numbers of FIGURES, and the sums of loss and metrics."""
 
     samples: int
@@ -43,7 +43,7 @@ class Told:
     sums: list[float]
 
     @classmethod
-    def read(cls, record: Sequence[float]) -> Told:
+    def read(cls, record: Sequence[float]) -> RoundStats:
         samples, refused, count, left, busy, up, down, spoils, asks, unread = record[: len(FIGURES)]
         sums, said = list(record[len(FIGURES) :]), (bool(spoils), int(asks), int(unread))
         return cls(int(samples), int(refused), int(count), bool(left), busy, int(up), int(down), *said, sums)
@@ -53,14 +53,14 @@ class Told:
         return [*figures_of(self), *self.sums]
 
 
-class Round:
+class StatsAllGather:
     """The records of a round, float64 of shape (workers, numbers), at the start of the memory `everyone`."""
 
     def __init__(self, transport: Transport, sums: int, everyone: Tensor) -> None:
         self._transport, self._mine = transport, torch.zeros(record_size(sums), dtype=torch.float64)
         self.records = everyone[: transport.size * record_size(sums)].view(transport.size, record_size(sums))
 
-    def tell(self, told: Told) -> Source:
+    def tell(self, told: RoundStats) -> Waitable:
         """Start to exchange records with the other workers."""
         self._mine.numpy()[:] = told.record
         return self._transport.gather_all(self._mine, self.records)
@@ -71,6 +71,6 @@ class Round:
         if not source.ready:
             await self._transport.wait([source])
 
-    def told(self) -> list[Told]:
+    def told(self) -> list[RoundStats]:
         """The records of all workers, once the source of `tell` is ready."""
-        return [Told.read(record) for record in self.records.tolist()]
+        return [RoundStats.read(record) for record in self.records.tolist()]

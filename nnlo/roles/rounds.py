@@ -18,34 +18,34 @@ from torch import Tensor
 from nnlo.algos import Place
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Flag
-from nnlo.data.dealing import Range
+from nnlo.data.dealing import BatchSpan
 from nnlo.errors import PeerLost
 from nnlo.flat import Arena
-from nnlo.roles.computing import Work
-from nnlo.roles.marks import Marks
-from nnlo.roles.parcels import Parcels
+from nnlo.roles.computing import ComputeResult
+from nnlo.roles.marks import SyncPointSchedule
+from nnlo.roles.parcels import BlobChannel
 from nnlo.roles.peer_state import PeerState
-from nnlo.roles.reducing import Reducing
-from nnlo.roles.regrouping import Regrouping
-from nnlo.roles.reports import GO, MASTER, REPORT_BYTES, SHOW, Reports, snapshot_bytes, weights_start
-from nnlo.roles.round import NOTHING, SIGNALLED, Round, Told, record_size
-from nnlo.roles.setup import Setup
-from nnlo.roles.shares import Shares
+from nnlo.roles.reducing import Reducer
+from nnlo.roles.regrouping import Recovery
+from nnlo.roles.reports import GO, MASTER, REPORT_BYTES, SHOW, StatsReporter, snapshot_bytes, weights_start
+from nnlo.roles.round import NOTHING, SIGNALLED, RoundStats, StatsAllGather, record_size
+from nnlo.roles.setup import RankContext
+from nnlo.roles.shares import StaticPartition
 from nnlo.roles.sharing import computing
-from nnlo.training.checkpoint.parcel import unpacked
+from nnlo.training.checkpoint.parcel import deserialize
 from nnlo.training.job import Job
 
 NOT_BEGUN = -1  # `rounds` of a worker that has no weights yet
 
 
-class Rounds(ABC):
+class PeerWorker(ABC):
     """The part that all exchange patterns share. `transport` connects to rank 0, `workers` to the other workers.
 
     `epoch` is that of the next round; `under_way`: whether a round is in progress. `close` never awaits, so the outcome
     of a round is applied as a whole or, after a loss, not at all.
     """
 
-    def __init__(self, transport: Transport, workers: Transport, job: Job, setup: Setup) -> None:
+    def __init__(self, transport: Transport, workers: Transport, job: Job, setup: RankContext) -> None:
         self.transport, self.workers, self.job, self.setup = transport, workers, job, setup
         layout, self._sums = setup.layout, len(job.metric_names)
         self.nbytes = snapshot_bytes(setup, job, workers.size)
@@ -58,20 +58,20 @@ class Rounds(ABC):
         self.sums = torch.zeros(self._sums, dtype=torch.float64)
         self.computing = computing(transport, job, setup, self.x, self.gradient, self.up, self.sums)
         self.state = job.algorithm.init(self.x, self.update, self.place())
-        self.marks = Marks(setup.intake.samples, job.epochs, job.validate_every, job.rounds is not None)
-        self.samples, self.shares = setup.intake.samples, Shares(setup.intake.pools, workers.rank)
+        self.marks = SyncPointSchedule(setup.intake.samples, job.epochs, job.validate_every, job.rounds is not None)
+        self.samples, self.shares = setup.intake.samples, StaticPartition(setup.intake.pools, workers.rank)
         self.form(workers)
         self.clock = self.batches = self.version = self.epoch = 0
         self.rounds = NOT_BEGUN
         self.factor, self.flags = 1.0, Flag.NONE
         self.bad_in_a_row, self.hopeless = 0, False
         self.under_way = False
-        self.told: list[Told] = []
+        self.told: list[RoundStats] = []
         self.figures: dict[str, Any] = {}
         self.lost = False
-        self.reports = Reports(self)
-        self.parcels = Parcels(transport, transport.peers[MASTER])
-        self.regrouping, self.keeping = Regrouping(self), PeerState(self)
+        self.reports = StatsReporter(self)
+        self.parcels = BlobChannel(transport, transport.peers[MASTER])
+        self.regrouping, self.keeping = Recovery(self), PeerState(self)
 
     def vector(self, count: int = 1) -> Tensor:
         """Memory for `count` vectors, allocated by the transport so that it is exchanged without a copy."""
@@ -84,7 +84,7 @@ class Rounds(ABC):
     def form(self, workers: Transport) -> None:
         """Continue with these workers; the state of reductions and codecs is reset."""
         self.workers = workers
-        self.round = Round(workers, self._sums, self.up.sums)
+        self.round = StatsAllGather(workers, self._sums, self.up.sums)
         self.reducing = self.exchanging()
         self.shares.among(workers.rank, workers.size)
 
@@ -139,7 +139,7 @@ class Rounds(ABC):
     async def begin(self) -> None:
         """Start from the weights of rank 0, which the first worker receives and broadcasts."""
         if self.workers.rank == 0:
-            self.hold(unpacked(await self.parcels.receive_all(), "rank 0"))
+            self.hold(deserialize(await self.parcels.receive_all(), "rank 0"))
         source = self.workers.broadcast(self.up.storage[weights_start(self.up) : self.nbytes], 0)
         if not source.ready:
             await self.workers.wait([source])
@@ -180,11 +180,11 @@ class Rounds(ABC):
         self.close(told, await self.merged(told))
         self.transport.trace.add("exchange", began, self.reducing.bytes_up, self.version, self.version)
 
-    async def compute(self) -> Work:
+    async def compute(self) -> ComputeResult:
         if not self.has_batches:
             self.sums.zero_()
             self.computing.keep_buffers()
-            return Work(0, 0)
+            return ComputeResult(0, 0)
         return await self.computing.work(self.job.algorithm.batches(self.epoch), self.opens, self.local)
 
     def opens(self, samples: int) -> None:
@@ -202,16 +202,16 @@ class Rounds(ABC):
         ready = update.data_ptr() == self.update.data_ptr() or not update.is_floating_point()
         return update if ready else self.update.copy_(update)
 
-    def sealed(self, done: Work) -> Told:
+    def sealed(self, done: ComputeResult) -> RoundStats:
         """Prepare the update for the exchange; returns this worker's record."""
         good = done.samples if self.made(done) else 0
         up, down = self.reducing.bytes_up, self.reducing.bytes_down
         spoils, sums = self.reducing.spoils, self.sums.tolist()
         asks = SIGNALLED if self.setup.signals.caught else self.reports.asks()
         refused, left = done.samples - good, self.has_batches
-        return Told(good, refused, done.count, left, done.busy, up, down, spoils, asks, done.unread, sums)
+        return RoundStats(good, refused, done.count, left, done.busy, up, down, spoils, asks, done.unread, sums)
 
-    def close(self, told: list[Told], merged: Tensor | None) -> None:
+    def close(self, told: list[RoundStats], merged: Tensor | None) -> None:
         """End the round: take in the records of all workers and the merged update."""
         self.clock += sum(one.samples + one.refused + one.unread for one in told)
         self.batches += sum(one.count for one in told)
@@ -263,7 +263,7 @@ class Rounds(ABC):
     vectors = 1
 
     @abstractmethod
-    def exchanging(self) -> Reducing:
+    def exchanging(self) -> Reducer:
         """How updates are combined among the current workers."""
 
     @abstractmethod
@@ -277,23 +277,23 @@ class Rounds(ABC):
 
     @property
     @abstractmethod
-    def ranges(self) -> list[Range]:
+    def ranges(self) -> list[BatchSpan]:
         """The batches dealt to this worker that it has not computed yet, for a checkpoint."""
 
     @abstractmethod
-    def made(self, done: Work) -> bool:
+    def made(self, done: ComputeResult) -> bool:
         """Let the algorithm make the update; returns whether there is one and it is finite."""
 
     @abstractmethod
-    async def merged(self, told: list[Told]) -> Tensor | None:
+    async def merged(self, told: list[RoundStats]) -> Tensor | None:
         """Merge the updates, exchanged as far as they are not yet; None if there is no valid result."""
 
     @abstractmethod
-    def take(self, told: list[Told], merged: Tensor | None, bad: int) -> None:
+    def take(self, told: list[RoundStats], merged: Tensor | None, bad: int) -> None:
         """Take a step with the merged update; `bad`: how many workers' updates were not finite."""
 
     @abstractmethod
-    def turn(self, told: list[Told]) -> None:
+    def turn(self, told: list[RoundStats]) -> None:
         """Go on to the next epoch if this one is done."""
 
     def refused(self) -> None:  # noqa: B027

@@ -8,7 +8,7 @@ import socket
 from collections import Counter
 from collections.abc import Sequence
 
-from nnlo.comm.agree import agree, share
+from nnlo.comm.agree import all_gather_object, raise_on_all
 from nnlo.comm.base import Transport
 from nnlo.errors import DataError
 
@@ -19,11 +19,11 @@ async def same_files(transport: Transport, files: Sequence[str], flag: str) -> N
     Their folders may differ, as those of local disks do.
     """
     names = [os.path.basename(file) for file in files]
-    told = await share(transport, [len(files), digest(names), socket.gethostname()])
+    told = await all_gather_object(transport, [len(files), digest(names), socket.gethostname()])
     odd = next((rank for rank, one in enumerate(told) if one[:2] != told[0][:2]), None)
     if odd is not None:
         fault = f"rank {odd} has a list of {told[odd][0]} files, and not that of rank 0, which has {told[0][0]}"
-        await agree(transport, DataError(f"{flag}: {fault}: give all hosts the same files in the same order"))
+        await raise_on_all(transport, DataError(f"{flag}: {fault}: give all hosts the same files in the same order"))
     hosts = [host for _, _, host in told]
     if len(set(hosts)) > 1:
         await same_sizes(transport, hosts, files, flag)
@@ -38,13 +38,13 @@ async def same_sizes(transport: Transport, hosts: Sequence[str], files: Sequence
     place = hosts[: transport.rank].count(host)
     own = files[place::shares] if place < shares else []
     sizes = [size_of(file) for file in own]
-    told = await share(transport, [place, digest(sizes)])
+    told = await all_gather_object(transport, [place, digest(sizes)])
     first = {place: rank for rank, (place, _) in reversed(list(enumerate(told)))}
     odd = next((rank for rank, (place, found) in enumerate(told) if found != told[first[place]][1]), None)
     if odd is None:
         return
     other = first[told[odd][0]]
-    there = (await share(transport, sizes if transport.rank == other else None))[other]
+    there = (await all_gather_object(transport, sizes if transport.rank == other else None))[other]
     fault = None
     if transport.rank == odd:
         file, here, size = next(found for found in zip(own, sizes, there, strict=True) if found[1] != found[2])
@@ -52,7 +52,7 @@ async def same_sizes(transport: Transport, hosts: Sequence[str], files: Sequence
             f"{flag}: {file} {in_words(here)} on {host}, and {in_words(size)} on {hosts[other]}: give all hosts the "
             "same files"
         )
-    await agree(transport, fault)
+    await raise_on_all(transport, fault)
 
 
 def digest(values: Sequence[object]) -> str:

@@ -10,17 +10,17 @@ from functools import partial
 import numpy as np
 import torch
 
-from nnlo.comm.agree import everywhere, share
+from nnlo.comm.agree import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.balance import HARMFUL_SKEW, has_simple_labels, label_skew, read_label_groups
 from nnlo.data.blocks import KEPT_BLOCKS, can_keep_all, stored_type
-from nnlo.data.feed import SampleFeed
+from nnlo.data.feed import IndexedLoader
 from nnlo.data.shuffle import Shuffle, StratifiedShuffle
 from nnlo.data.stretches import MIXING_LEVELS, MixingLevel, stretch_edges
 from nnlo.errors import DataError
 from nnlo.logs import LOG
-from nnlo.roles.intake import FileSource, Intake, is_classification
-from nnlo.roles.setup import Setup
+from nnlo.roles.intake import FileSource, TrainingDataPlan, is_classification
+from nnlo.roles.setup import RankContext
 from nnlo.training.job import Job
 from nnlo.training.replay import read_record
 
@@ -31,7 +31,7 @@ _PROBED_SAMPLES = 1024
 _WHOLE = "whole"
 
 
-async def choose_order(transport: Transport, job: Job, setup: Setup) -> Setup:
+async def choose_order(transport: Transport, job: Job, setup: RankContext) -> RankContext:
     """Choose the order of the training samples. Every rank calls this, once the checkpoint to resume from is known.
 
     A checkpoint or record that names no order was begun in blocks of consecutive samples, and goes on in those.
@@ -47,8 +47,8 @@ async def choose_order(transport: Transport, job: Job, setup: Setup) -> Setup:
         return setup
     stored = []
     if setup.restores or job.replay.replay is not None:
-        found = await everywhere(transport, lambda: [] if transport.rank else _stored_order(job, setup))
-        stored = (await share(transport, found))[0]
+        found = await run_on_all(transport, lambda: [] if transport.rank else _stored_order(job, setup))
+        stored = (await all_gather_object(transport, found))[0]
     if stored == [None]:
         if source.largest_part > source.buffer and await _measure_skew(transport, job, setup, None) > HARMFUL_SKEW:
             _warn(transport, job, "this run goes on in the order it began in: train anew to have the samples mixed")
@@ -59,14 +59,14 @@ async def choose_order(transport: Transport, job: Job, setup: Setup) -> Setup:
     return replace(setup, intake=intake)
 
 
-def _stored_order(job: Job, setup: Setup) -> list[str | None]:
+def _stored_order(job: Job, setup: RankContext) -> list[str | None]:
     """The order that the checkpoint, or else the record, names; empty if there is neither."""
     if setup.restored:
         return [setup.restored.saved.about["job"].get("order")]
     return [read_record(job.replay.replay).about.get("order")] if job.replay.replay else []
 
 
-async def _mix(transport: Transport, job: Job, setup: Setup, source: FileSource) -> Intake:
+async def _mix(transport: Transport, job: Job, setup: RankContext, source: FileSource) -> TrainingDataPlan:
     """The intake in the order of a new run."""
     intake = setup.intake
     if source.largest_part <= source.buffer:
@@ -76,7 +76,7 @@ async def _mix(transport: Transport, job: Job, setup: Setup, source: FileSource)
     stays_in_memory = can_keep_all(nbytes) or source.largest_part <= KEPT_BLOCKS * source.capacity
     if stays_in_memory and job.shuffle_buffer is None:
         whole = Shuffle(source.index.samples, batch, source.index.samples, source.order.seed)
-        feed = partial(SampleFeed, source.data, source.index, whole, rows_per_read=source.capacity)
+        feed = partial(IndexedLoader, source.data, source.index, whole, rows_per_read=source.capacity)
         return replace(intake, feed=feed, order=_WHOLE)
 
     chunk_rows = await _share_chunk_rows(transport, source)
@@ -98,7 +98,7 @@ async def _mix(transport: Transport, job: Job, setup: Setup, source: FileSource)
         LOG.info("--train-data: sorted samples are read several times to mix them; to read faster, %s", fix)
     described = repr((level.stretches, level.reads, order.redraws, list(chunk_rows.values())))
     name = f"stratified ({hashlib.sha256(described.encode()).hexdigest()[:12]})"
-    return replace(intake, feed=partial(SampleFeed, source.data, source.index, order), order=name)
+    return replace(intake, feed=partial(IndexedLoader, source.data, source.index, order), order=name)
 
 
 def _stored_bytes(source: FileSource, dtype: torch.dtype) -> int:
@@ -119,18 +119,20 @@ async def _share_chunk_rows(transport: Transport, source: FileSource) -> dict[st
     if source.data.whole_files:
         return dict.fromkeys(files, 0)
     own = files[transport.rank :: transport.size]
-    found = await everywhere(transport, lambda: [source.data.chunk_rows(file) for file in own])
-    shares = await share(transport, found)
+    found = await run_on_all(transport, lambda: [source.data.chunk_rows(file) for file in own])
+    shares = await all_gather_object(transport, found)
     return {file: shares[at % transport.size][at // transport.size] for at, file in enumerate(files)}
 
 
-async def _measure_skew(transport: Transport, job: Job, setup: Setup, order: Shuffle | None) -> float:
+async def _measure_skew(transport: Transport, job: Job, setup: RankContext, order: Shuffle | None) -> float:
     """The `label_skew` of the shuffle buffers of `order`, or of the consecutive ones; the worst of all data splits."""
     source = setup.intake.source
     assert source is not None
     probes = transport.rank in job.topology.leads if len(setup.intake.pools) > 1 else transport.rank == 0
     probe = partial(_probe, source, order or source.order, is_classification(job))
-    skews: list[float] = await share(transport, await everywhere(transport, probe if probes else lambda: 0.0))
+    skews: list[float] = await all_gather_object(
+        transport, await run_on_all(transport, probe if probes else lambda: 0.0)
+    )
     return max(skews)
 
 

@@ -11,27 +11,27 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from nnlo.errors import PeerLost
-from nnlo.roles.parcels import Parcels
-from nnlo.roles.setup import Setup
+from nnlo.roles.parcels import BlobChannel
+from nnlo.roles.setup import RankContext
 from nnlo.training.checkpoint.contents import Restored
-from nnlo.training.checkpoint.parcel import Tree, packed
+from nnlo.training.checkpoint.parcel import Tree, serialize
 from nnlo.training.seeds import random_state, set_random_state
 
 if TYPE_CHECKING:
     from nnlo.roles.master import Master
 
 
-class Saving:
+class SnapshotBarrier:
     """`quiet`: the workers that send their state and wait.
 
     `owed`: after a restart, the workers that were still to get centre weights when the checkpoint was saved.
     """
 
-    def __init__(self, master: Master, setup: Setup) -> None:
+    def __init__(self, master: Master, setup: RankContext) -> None:
         self._master, self._setup = master, setup
         self._numbers = {peer: number for number, peer in enumerate(master.links, 1)}
         peers = master.links if setup.keeps else ()
-        self._parcels = {peer: Parcels(master.transport, peer, master.losses) for peer in peers}
+        self._parcels = {peer: BlobChannel(master.transport, peer, master.losses) for peer in peers}
         self.quiet: set[int] = set()
         self.owed: set[int] = set()
         self._kept: set[int] = set()
@@ -139,6 +139,6 @@ class Saving:
             own = restored.worker(number)
             ranges = [[one.epoch, one.first, one.count] for one in master.dealer.granted[peer]]
             told = {"own": own is not None, "ranges": ranges, "alike": alike, "moves": moves and peer in self._kept}
-            await self._parcels[peer].send(packed(told))
+            await self._parcels[peer].send(serialize(told))
             if own is not None:
                 await self._parcels[peer].send(own)

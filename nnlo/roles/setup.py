@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.algos import Pattern
-from nnlo.comm.agree import agree, everywhere, share
+from nnlo.comm.agree import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.feed import Batch, as_batch
 from nnlo.errors import OptionsError
@@ -23,12 +23,12 @@ from nnlo.model.fit import unused_parameters
 from nnlo.model.step import enter_training
 from nnlo.optim import Group, OptimizerSpec, groups_of
 from nnlo.optim.groups import without_decay
-from nnlo.roles.inspect import Sample, add_data_hint
-from nnlo.roles.intake import Intake, Validation, training_intake, validation_intake
-from nnlo.roles.shared_centre import SharedCentre, shared_centre
+from nnlo.roles.inspect import ProbeBatch, add_data_hint
+from nnlo.roles.intake import TrainingDataPlan, ValidationDataPlan, training_intake, validation_intake
+from nnlo.roles.shared_centre import SharedParameterStore, shared_centre
 from nnlo.roles.team import Team, form_crew, form_team
 from nnlo.roles.time_slice import TimeSlice
-from nnlo.roles.turns import Turns
+from nnlo.roles.turns import MessageOrder
 from nnlo.roles.watchdog import Watchdog
 from nnlo.training.checkpoint.contents import Restored, fingerprint
 from nnlo.training.devices import CPU
@@ -38,7 +38,7 @@ from nnlo.training.signals import Signals
 
 
 @dataclass(frozen=True)
-class Setup:
+class RankContext:
     """What a rank needs to start training.
 
     `crew`: the ranks that exchange updates, None on members of teams; `team`: the ranks of this worker, None if it has
@@ -52,16 +52,16 @@ class Setup:
     module: nn.Module
     layout: Layout
     groups: tuple[Group, ...]
-    intake: Intake
-    validation: Validation | None
+    intake: TrainingDataPlan
+    validation: ValidationDataPlan | None
     crew: Transport | None
     team: Team | None
-    centre: SharedCentre | None = None
+    centre: SharedParameterStore | None = None
     keeps: bool = False
     restores: bool = False
     signals: Signals = field(default_factory=Signals)
     restored: Restored | None = None
-    turns: Turns = field(default_factory=Turns)
+    turns: MessageOrder = field(default_factory=MessageOrder)
     watchdog: Watchdog = field(default_factory=Watchdog)
     replica: Replica | None = None
     time_slice: TimeSlice = field(default_factory=TimeSlice)
@@ -82,34 +82,34 @@ class Setup:
         return self.centre.gathering.slots if self.centre and self.centre.gathering else {}
 
 
-async def prepare(transport: Transport, job: Job, device: str = CPU) -> Setup:
+async def prepare(transport: Transport, job: Job, device: str = CPU) -> RankContext:
     """Set up this rank, which computes on `device`. Raises the same NnloError on every rank if one cannot start."""
-    await everywhere(transport, partial(job.algorithm.check, job.topology.workers, job.epochs))
+    await run_on_all(transport, partial(job.algorithm.check, job.topology.workers, job.epochs))
     intake = await training_intake(transport, job)
     validation = await validation_intake(transport, job, intake.held_out, intake.sample)
-    module = await everywhere(transport, partial(built, job))
-    layout, groups = await everywhere(transport, partial(laid_out, job, module, intake.sample))
+    module = await run_on_all(transport, partial(build_model, job))
+    layout, groups = await run_on_all(transport, partial(make_layout, job, module, intake.sample))
     await same_model(transport, layout)
     if job.torch_optimizer is not None and decays(job.torch_optimizer, groups):
-        groups = await sparing(transport, job, module, layout, groups, intake.sample)
+        groups = await exclude_unused_from_decay(transport, job, module, layout, groups, intake.sample)
     if validation and validation.sample:
-        await everywhere(transport, partial(try_validation, job, module, layout, validation.sample, intake.sample))
-    replica = await everywhere(transport, partial(replica_on, device, job, module, layout, intake.sample))
+        await run_on_all(transport, partial(try_validation, job, module, layout, validation.sample, intake.sample))
+    replica = await run_on_all(transport, partial(replica_on, device, job, module, layout, intake.sample))
     node = job.topology.nodes[transport.rank]
     lead = transport.peers[node.team[0]] if node.team else transport.id
     seed_everything(*(derived(job.seed, Purpose.RANK, peer) for peer in (transport.id, lead)))
     crew, team = await form_crew(transport, job, node), await form_team(transport, job, node)
     centre = await shared_centre(transport, crew, job, layout, groups)
-    return Setup(module, layout, groups, intake, validation, crew, team, centre, replica=replica)
+    return RankContext(module, layout, groups, intake, validation, crew, team, centre, replica=replica)
 
 
-def replica_on(device: str, job: Job, module: nn.Module, layout: Layout, sample: Sample | None) -> Replica | None:
+def replica_on(device: str, job: Job, module: nn.Module, layout: Layout, sample: ProbeBatch | None) -> Replica | None:
     """The model's copy on a GPU, tried on a few samples; None on the CPU. Raises OptionsError."""
     batch = as_batch(sample.x, sample.y, layout.dtype) if sample else None
     return replica_of(module, device, (batch.x, batch.y) if batch else None, job.loss, job.metrics)
 
 
-def built(job: Job) -> nn.Module:
+def build_model(job: Job) -> nn.Module:
     """The model with its initial weights, which no other rank of this process has."""
     seed_everything(derived(job.seed, Purpose.MODEL))
     module = job.builder.build_model()
@@ -123,7 +123,7 @@ def built(job: Job) -> nn.Module:
     return module
 
 
-def laid_out(job: Job, module: nn.Module, sample: Sample | None) -> tuple[Layout, tuple[Group, ...]]:
+def make_layout(job: Job, module: nn.Module, sample: ProbeBatch | None) -> tuple[Layout, tuple[Group, ...]]:
     """The layout of the model and its parameter groups, after it was tried on a few samples."""
     layout = Layout.of(module)
     job.algorithm.wire(layout)
@@ -150,7 +150,7 @@ def try_on(job: Job, module: nn.Module, batch: Batch) -> None:
         check_amp(GradientStep(module, job.loss, amp=job.amp), batch.x, batch.y)
 
 
-def try_validation(job: Job, module: nn.Module, layout: Layout, sample: Sample, trained: Sample | None) -> None:
+def try_validation(job: Job, module: nn.Module, layout: Layout, sample: ProbeBatch, trained: ProbeBatch | None) -> None:
     """Try the model on validation samples that are not of the same types as those it is trained on."""
     if trained is None or sample.form != trained.form:
         batch = as_batch(sample.x, sample.y, layout.dtype)
@@ -177,8 +177,13 @@ def decays(optimizer: OptimizerSpec, groups: Sequence[Group]) -> bool:
     return any(group.settings.get("weight_decay", general) for group in groups or [Group({}, ())])
 
 
-async def sparing(
-    transport: Transport, job: Job, module: nn.Module, layout: Layout, groups: tuple[Group, ...], sample: Sample | None
+async def exclude_unused_from_decay(
+    transport: Transport,
+    job: Job,
+    module: nn.Module,
+    layout: Layout,
+    groups: tuple[Group, ...],
+    sample: ProbeBatch | None,
 ) -> tuple[Group, ...]:
     """The groups without weight decay for parameters that get no gradient, as torch's optimizers leave those alone."""
 
@@ -186,7 +191,7 @@ async def sparing(
         batch = as_batch(sample.x, sample.y, layout.dtype) if sample else None
         return unused_parameters(module, batch.x, batch.y, job.loss) if batch else None
 
-    told = await share(transport, await everywhere(transport, unused))
+    told = await all_gather_object(transport, await run_on_all(transport, unused))
     found = [set(names) for names in told if names is not None]
     names = set.intersection(*found) if found else set[str]()
     if not names:
@@ -198,7 +203,7 @@ async def sparing(
 
 async def same_model(transport: Transport, layout: Layout) -> None:
     """Raises OptionsError on every rank if two of them have built different models."""
-    digests = await share(transport, layout.digest)
+    digests = await all_gather_object(transport, layout.digest)
     odd = [peer for peer, other in zip(transport.peers, digests, strict=True) if other != digests[0]]
     fault = f"rank {odd[0]} built another model than rank 0: build_model() must do the same everywhere" if odd else ""
-    await agree(transport, OptionsError(fault) if fault else None)
+    await raise_on_all(transport, OptionsError(fault) if fault else None)

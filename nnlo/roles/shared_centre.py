@@ -29,7 +29,7 @@ from torch import Tensor
 
 from nnlo.algos import Pattern
 from nnlo.algos.base import State
-from nnlo.comm.agree import everywhere
+from nnlo.comm.agree import run_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Header
 from nnlo.comm.mutex import MUTEX_BYTES
@@ -37,8 +37,8 @@ from nnlo.errors import OptionsError
 from nnlo.flat import ALIGNMENT, HEADER_BYTES, Arena, Layout, aligned
 from nnlo.optim import Group
 from nnlo.optim.shared_state import can_share, share, state_bytes
-from nnlo.roles.gathering import Gathering, gathering_bytes
-from nnlo.roles.wires import Wires
+from nnlo.roles.gathering import StepBarrier, gathering_bytes
+from nnlo.roles.wires import WireFormat
 from nnlo.training.job import Job
 
 #: Seconds between two looks of the master into the journal.
@@ -55,7 +55,7 @@ WORDS_BYTES = 2 * ALIGNMENT
 CHECKSUM_BYTES = 8
 
 
-class Entry(NamedTuple):
+class JournalEntry(NamedTuple):
     """An update in the journal: its sender, the centre's version before it, its header, and its sums over samples.
 
     `after`: version, clock and number of batches of the centre after it.
@@ -73,7 +73,7 @@ class Entry(NamedTuple):
         return self.after[0] > self.version
 
 
-class SharedCentre:
+class SharedParameterStore:
     """As a context manager, it holds the lock.
 
     memory: uint8, for lock, words, journal, `state` bytes of the optimizer's state and, from `weights` on, an arena.
@@ -81,7 +81,7 @@ class SharedCentre:
     come together in synchronous modes.
     """
 
-    gathering: Gathering | None = None
+    gathering: StepBarrier | None = None
 
     def __init__(self, memory: Tensor, sums: int, state: int, lock: AbstractContextManager[None], peer: int) -> None:
         self._lock, self._peer = lock, peer
@@ -159,13 +159,13 @@ class SharedCentre:
         words[VERSION] = version  # after the clock, which workers read that wait for the version
         words[WRITTEN] = written
 
-    def _entry(self, number: int) -> Entry | None:
+    def _entry(self, number: int) -> JournalEntry | None:
         """Entry `number` of the journal; None if it has not been written in full, which its checksum tells."""
         memory, checksum = self._checked.unpack_from(self._journal, number % ROOM * self._size)
         found, peer, version, *rest = self._form.unpack_from(memory, HEADER_BYTES)
         if found != number or zlib.crc32(memory) != checksum:
             return None
-        return Entry(peer, version, rest[:3], Header.read(memory), rest[3:])
+        return JournalEntry(peer, version, rest[:3], Header.read(memory), rest[3:])
 
     # The master.
 
@@ -173,7 +173,7 @@ class SharedCentre:
         """Continue from these values; to be called while no worker can apply an update."""
         self._set((version, clock, batches), self._words[WRITTEN])
 
-    def read(self) -> Iterator[Entry]:
+    def read(self) -> Iterator[JournalEntry]:
         """The updates that the master has not read yet; it does not need the lock."""
         words = self._words
         while (entry := self._entry(words[READ])) is not None:
@@ -193,7 +193,7 @@ def entry_bytes(sums: int) -> int:
 
 async def shared_centre(
     transport: Transport, crew: Transport | None, job: Job, layout: Layout, groups: tuple[Group, ...]
-) -> SharedCentre | None:
+) -> SharedParameterStore | None:
     """The centre that the ranks of `crew` share; None if they exchange messages instead.
 
     Every rank of `transport` calls this. Raises OptionsError on all of them if the mode needs a shared centre and there
@@ -201,7 +201,7 @@ async def shared_centre(
     """
     needs = job.algorithm.pattern is Pattern.SERVER and job.server.in_place
     if needs:
-        await everywhere(transport, partial(check, crew, job))
+        await run_on_all(transport, partial(check, crew, job))
     if crew is None or not (needs or (crew.direct and crew.shares and suits(job))):
         return None
     state = 0
@@ -213,10 +213,10 @@ async def shared_centre(
         state = state_bytes(optimizer)
     sums, workers = len(job.metric_names), crew.peers[1:]
     nbytes = MUTEX_BYTES + WORDS_BYTES + ROOM * entry_bytes(sums) + state + Arena.nbytes(layout, sums)
-    update = Wires(job.server, layout, sums, shares=True).update_bytes if job.algorithm.synchronous else 0
+    update = WireFormat(job.server, layout, sums, shares=True).update_bytes if job.algorithm.synchronous else 0
     memory = await crew.common(nbytes + (gathering_bytes(len(workers), update) if update else 0))
-    centre = SharedCentre(memory[:nbytes], sums, state, crew.mutex(memory), crew.id)
-    centre.gathering = Gathering(centre, memory[nbytes:], workers, update) if update else None
+    centre = SharedParameterStore(memory[:nbytes], sums, state, crew.mutex(memory), crew.id)
+    centre.gathering = StepBarrier(centre, memory[nbytes:], workers, update) if update else None
     return centre
 
 

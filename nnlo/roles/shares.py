@@ -10,7 +10,7 @@ Ranges = list[list[int]]
 """Ranges of batches in order, each as [epoch, first, count]."""
 
 
-class Shares:
+class StaticPartition:
     """This worker's share of a common pool of batches or, if each worker has a pool, of pool number `place`, from 0."""
 
     def __init__(self, pools: Sequence[int], place: int) -> None:

@@ -18,15 +18,15 @@ from torch import Tensor
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.data.blocks import each
-from nnlo.data.dealing import Range
+from nnlo.data.dealing import BatchSpan
 from nnlo.data.feed import Batch
 from nnlo.errors import DataError, PeerLost
 from nnlo.flat import HEADER_BYTES, Arena
 from nnlo.logs import LOG
-from nnlo.roles.computing import Computing
-from nnlo.roles.setup import Setup
+from nnlo.roles.computing import GradientEngine
+from nnlo.roles.setup import RankContext
 from nnlo.roles.team import LEAD, Team
-from nnlo.training.checkpoint.parcel import packed, unpacked
+from nnlo.training.checkpoint.parcel import deserialize, serialize
 from nnlo.training.job import Job
 
 UNLIKE = (
@@ -35,11 +35,11 @@ UNLIKE = (
 )
 
 
-class Sharing(Computing):
+class TeamEngine(GradientEngine):
     """The part that the lead and the members share."""
 
     def __init__(
-        self, transport: Transport, job: Job, setup: Setup, x: Tensor, gradient: Tensor, up: Arena, sums: Tensor
+        self, transport: Transport, job: Job, setup: RankContext, x: Tensor, gradient: Tensor, up: Arena, sums: Tensor
     ) -> None:
         super().__init__(transport, job, setup, x, gradient, up, sums)
         assert setup.team is not None
@@ -74,20 +74,20 @@ class Sharing(Computing):
         self.waited += self._transport.clock() - since
 
 
-class Lead(Sharing):
+class TeamLeader(TeamEngine):
     """Computes gradients like a worker of one rank, with the help of its members."""
 
     def __init__(
-        self, transport: Transport, job: Job, setup: Setup, x: Tensor, gradient: Tensor, up: Arena, sums: Tensor
+        self, transport: Transport, job: Job, setup: RankContext, x: Tensor, gradient: Tensor, up: Arena, sums: Tensor
     ) -> None:
         super().__init__(transport, job, setup, x, gradient, up, sums)
-        self._dealt: list[Range] = []
+        self._dealt: list[BatchSpan] = []
 
-    def add(self, dealt: Range) -> None:
+    def add(self, dealt: BatchSpan) -> None:
         super().add(dealt)
         self._dealt.append(dealt)
 
-    async def deal_again(self, dealt: Sequence[Range]) -> None:
+    async def deal_again(self, dealt: Sequence[BatchSpan]) -> None:
         await super().deal_again(dealt)
         self._dealt.clear()
         await self._tell(Kind.STOPPED)
@@ -113,10 +113,10 @@ class Lead(Sharing):
         after(batch.samples)
 
     async def state_dict(self) -> dict[str, Any]:
-        """The state of `Computing`, with those of the members."""
+        """The state of `GradientEngine`, with those of the members."""
         await self._tell(Kind.STATE)
         told = await self._team.transport.allgather(b"")
-        streams = [unpacked(data, "a rank of the team") for data in told[1:]]
+        streams = [deserialize(data, "a rank of the team") for data in told[1:]]
         return {**await super().state_dict(), "team": streams}
 
     async def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -124,7 +124,7 @@ class Lead(Sharing):
         streams = state.get("team", [])
         if len(streams) == self._team.transport.size - 1:
             await self._tell(Kind.WEIGHTS)
-            await self._team.transport.allgather(packed(streams))
+            await self._team.transport.allgather(serialize(streams))
 
     async def end(self) -> None:
         await self._tell(Kind.STOP)
@@ -134,9 +134,9 @@ class Lead(Sharing):
         """Tell the members what to do, and which ranges have been dealt since the last message, one in each message."""
         while len(self._dealt) > 1:
             await self._say(Header(Kind.REPLY), self._dealt.pop(0))
-        await self._say(Header(kind, flags, samples=samples), self._dealt.pop() if self._dealt else Range(0, 0, 0))
+        await self._say(Header(kind, flags, samples=samples), self._dealt.pop() if self._dealt else BatchSpan(0, 0, 0))
 
-    async def _say(self, header: Header, dealt: Range) -> None:
+    async def _say(self, header: Header, dealt: BatchSpan) -> None:
         Header(
             header.kind, header.flags, samples=header.samples, epoch=dealt.epoch, first=dealt.first, count=dealt.count
         ).write(self._opening.numpy().data)
@@ -145,10 +145,10 @@ class Lead(Sharing):
         await self._team.share(self._told)
 
 
-class Member(Sharing):
+class TeamMember(TeamEngine):
     """Computes what its lead tells it to."""
 
-    def __init__(self, transport: Transport, job: Job, setup: Setup) -> None:
+    def __init__(self, transport: Transport, job: Job, setup: RankContext) -> None:
         layout, sums = setup.layout, len(job.metric_names)
         up = Arena(layout, sums, transport.storage(Arena.nbytes(layout, sums)))
         gradient = torch.zeros_like(up.vector)
@@ -169,7 +169,7 @@ class Member(Sharing):
             self._transport.trace.add("idle", began)
             header = Header.read(self._opening.numpy().data)
             if header.count:
-                self.add(Range(header.epoch, header.first, header.count))
+                self.add(BatchSpan(header.epoch, header.first, header.count))
             if header.kind is Kind.STOP:
                 await self.end()
                 return
@@ -178,10 +178,10 @@ class Member(Sharing):
             if header.kind is Kind.STOPPED:
                 await self.deal_again([])
             if header.kind is Kind.STATE:
-                await self._team.transport.allgather(packed(await Computing.state_dict(self)))
+                await self._team.transport.allgather(serialize(await GradientEngine.state_dict(self)))
             if header.kind is Kind.WEIGHTS:
-                streams = unpacked((await self._team.transport.allgather(b""))[LEAD], "the checkpoint")
-                await Computing.load_state_dict(self, streams[self._team.transport.rank - 1])
+                streams = deserialize((await self._team.transport.allgather(b""))[LEAD], "the checkpoint")
+                await GradientEngine.load_state_dict(self, streams[self._team.transport.rank - 1])
 
     async def _batch(self, header: Header) -> None:
         batch = await self.next()
@@ -199,8 +199,8 @@ class Member(Sharing):
 
 
 def computing(
-    transport: Transport, job: Job, setup: Setup, x: Tensor, gradient: Tensor, up: Arena, sums: Tensor
-) -> Computing:
+    transport: Transport, job: Job, setup: RankContext, x: Tensor, gradient: Tensor, up: Arena, sums: Tensor
+) -> GradientEngine:
     """Computes a worker's gradients: on this rank alone or, if the worker has a team, as its lead."""
-    kind = Lead if setup.team else Computing
+    kind = TeamLeader if setup.team else GradientEngine
     return kind(transport, job, setup, x, gradient, up, sums)

@@ -16,13 +16,13 @@ from nnlo.comm.messages import Flag, Header
 from nnlo.comm.tables import Opening
 from nnlo.compress import Codec
 from nnlo.flat import Arena
-from nnlo.roles.centre import Centre, Pinned, Ring
-from nnlo.roles.kept import kept, put_back
+from nnlo.roles.centre import CopyOnWriteWeights, SendBuffer, SendBufferPool
+from nnlo.roles.kept import algorithm_state_dict, load_algorithm_state
 from nnlo.roles.moves import moves_of
-from nnlo.roles.wires import Wires
+from nnlo.roles.wires import WireFormat
 
 
-class Arrived(NamedTuple):
+class ReceivedUpdate(NamedTuple):
     """An update that a worker has sent, and the sums of loss and metrics over its samples."""
 
     lineage: Lineage
@@ -39,19 +39,19 @@ class Arrived(NamedTuple):
         return not self.header.flags & Flag.NON_FINITE
 
 
-class Stepper:
+class ParameterStore:
     """Applies updates to the centre weights; `version` counts the steps. `storage` allocates memory to send from.
 
     `common`: the memory of the centre weights if workers share it, else None.
     """
 
     def __init__(
-        self, storage: Callable[[int], Tensor], wires: Wires, algorithm: ServerAlgorithm, place: Place,
+        self, storage: Callable[[int], Tensor], wires: WireFormat, algorithm: ServerAlgorithm, place: Place,
         common: Tensor | None = None,
     ) -> None:  # fmt: skip
         made = storage if common is None else lambda nbytes: common
-        self.centre, self.version = Centre(lambda: wires.weights(made(wires.weights_bytes))), 0
-        self.replies = Ring(lambda: wires.reply(storage(wires.reply_bytes)))
+        self.centre, self.version = CopyOnWriteWeights(lambda: wires.weights(made(wires.weights_bytes))), 0
+        self.replies = SendBufferPool(lambda: wires.reply(storage(wires.reply_bytes)))
         self._wires, self._algorithm = wires, algorithm
         self._decoded: dict[int, Tensor] = {}
         self.moves = moves_of(storage, wires, place.seed)
@@ -83,7 +83,7 @@ class Stepper:
         """Whether the algorithm allows this update to be applied now."""
         return self._algorithm.accepts(lineage, self.state)
 
-    def step(self, arrived: Sequence[Arrived], workers: int, owed: int) -> Pinned | None:
+    def step(self, arrived: Sequence[ReceivedUpdate], workers: int, owed: int) -> SendBuffer | None:
         """Take one step with these updates; `workers`: the number of workers in all.
 
         Returns what to send to the `owed` senders that are to be answered; None for the centre weights. Call `finish`
@@ -104,7 +104,7 @@ class Stepper:
         self.version += 1
         return self._encoded(reply, arena, owed) if self._joint_reply else kept
 
-    def step_alone(self, one: Arrived, workers: int) -> None:
+    def step_alone(self, one: ReceivedUpdate, workers: int) -> None:
         """The same for one asynchronous update, whose sender is to get the centre weights."""
         arena, algorithm = self.centre.writable(), self._algorithm
         merged = algorithm.merge([Update(self._vector(one), one.lineage)], arena.vector, self.state)
@@ -124,7 +124,7 @@ class Stepper:
         if self._algorithm.synchronous and self._wires.decoder:
             self._decode(self._wires.decoder, arena, peer)
 
-    def _vector(self, one: Arrived) -> Tensor:
+    def _vector(self, one: ReceivedUpdate) -> Tensor:
         """The vector of an update, decoded if it is compressed."""
         decoder = self._wires.decoder
         if decoder is None:
@@ -138,7 +138,7 @@ class Stepper:
         codec.decode(arena.payload, self._decoded[place])
         return self._decoded[place]
 
-    def _encoded(self, reply: Tensor, arena: Arena, owed: int) -> Pinned:
+    def _encoded(self, reply: Tensor, arena: Arena, owed: int) -> SendBuffer:
         pinned = self.replies.fresh()
         pinned.owed = owed
         assert self._joint_reply is not None and self._reply_state is not None
@@ -147,7 +147,7 @@ class Stepper:
         self.replies.back(pinned)
         return pinned
 
-    def send(self, channel: Channel, header: Opening, pinned: Pinned) -> None:
+    def send(self, channel: Channel, header: Opening, pinned: SendBuffer) -> None:
         """Send what a step has kept for the senders of its updates."""
         (self.replies if self._joint_reply else self.centre).send(channel, header, pinned)
 
@@ -168,7 +168,7 @@ class Stepper:
         arena = self.centre.arena
         return {
             "vector": arena.vector, "buffers": arena.buffers, "counters": arena.counters, "version": self.version,
-            "factor": self.factor, "algorithm": kept(self._algorithm, self.state), "replies": self._reply_state,
+            "factor": self.factor, "algorithm": algorithm_state_dict(self._algorithm, self.state), "replies": self._reply_state,
             "moves": self.moves.state_dict(numbers) if self.moves and not self._algorithm.pipelined else {},
         }  # fmt: skip
 
@@ -180,7 +180,7 @@ class Stepper:
         self.version, self.factor = state["version"], state["factor"]
         if state["replies"] is not None:  # workers that shared the centre got no replies
             self._reply_state = state["replies"]
-        put_back(self.state, state["algorithm"])
+        load_algorithm_state(self.state, state["algorithm"])
         if self.moves:
             self.moves.load_state_dict(state["moves"], workers)
 
@@ -189,23 +189,23 @@ class Stepper:
         return self._algorithm.report(self.state)
 
 
-def messages_of(arrived: Sequence[Arrived]) -> list[list[Arrived]]:
+def messages_of(arrived: Sequence[ReceivedUpdate]) -> list[list[ReceivedUpdate]]:
     """The updates grouped by message: one each, or several that a master in between has combined."""
     if len(arrived) == 1:
         return [list(arrived)]
-    found: dict[int, list[Arrived]] = {}
+    found: dict[int, list[ReceivedUpdate]] = {}
     for one in arrived:
         found.setdefault(one.arena.storage.data_ptr(), []).append(one)
     return list(found.values())
 
 
-def joint(together: Sequence[Arrived]) -> Lineage:
+def joint(together: Sequence[ReceivedUpdate]) -> Lineage:
     """The lineage of a combined update: that of the first, with the samples of all."""
     first = together[0].lineage
     return first if len(together) == 1 else first._replace(samples=sum(one.lineage.samples for one in together))
 
 
-def merge_buffers(arena: Arena, parts: Sequence[Sequence[Arrived]], weight: float) -> None:
+def merge_buffers(arena: Arena, parts: Sequence[Sequence[ReceivedUpdate]], weight: float) -> None:
     """Move the float buffers by `weight` towards the mean of the senders', weighted by samples.
 
     A synchronous step thus takes that mean, and an asynchronous one gives each sender a weight of 1 / M with M workers.

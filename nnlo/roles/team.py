@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
-from nnlo.comm.base import Source, Transport
+from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.torch_group import Collectives, TorchGroup, meet
 from nnlo.errors import PeerLost
 from nnlo.topology import Node, Role
@@ -45,7 +45,7 @@ class Team:
         """Replace each memory by its sum over the team."""
         await self._all([self._collectives.allreduce(memory) for memory in memories])
 
-    async def _all(self, sources: Sequence[Source]) -> None:
+    async def _all(self, sources: Sequence[Waitable]) -> None:
         """Wait for all sources. Raises PeerLost on members.
 
         A lead that has lost a member ends its own process instead, so that other ranks see the whole worker as lost.

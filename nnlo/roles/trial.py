@@ -17,17 +17,17 @@ from nnlo.data.schema import Schema
 from nnlo.errors import OptionsError
 from nnlo.model import check_fit
 from nnlo.roles.inspect import SAMPLE_ROWS, add_data_hint
-from nnlo.roles.setup import built, laid_out, try_on
+from nnlo.roles.setup import build_model, make_layout, try_on
 from nnlo.training.job import Job
 
 
-class Trial:
+class DataCheck:
     """Finds data that do not fit the model of `job`. Raises OptionsError if the model cannot be built."""
 
     def __init__(self, job: Job) -> None:
         self._job = job
-        self._module = built(job)
-        self._layout, _ = laid_out(job, self._module, None)
+        self._module = build_model(job)
+        self._layout, _ = make_layout(job, self._module, None)
         self._classes = None if job.classes is None else check_classes(job.classes)
 
     @property

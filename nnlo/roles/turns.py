@@ -17,7 +17,7 @@ from nnlo.training.job import Job
 from nnlo.training.replay import LOST, NOW, Record, Recorded, read_record
 
 
-class Turns:
+class MessageOrder:
     """Messages are taken as they arrive, and nothing is recorded."""
 
     def of(self, heard: Iterable[Channel], waiting: Collection[int]) -> list[Channel]:
@@ -41,7 +41,7 @@ class Turns:
         """Called when the run is over or has failed."""
 
 
-class Recording(Turns):
+class RecordingOrder(MessageOrder):
     """Messages are taken as they arrive, and their order is recorded."""
 
     def __init__(self, record: Record) -> None:
@@ -65,7 +65,7 @@ class Recording(Turns):
         self._record.close()
 
 
-class Replaying(Turns):
+class ReplayOrder(MessageOrder):
     """Messages are taken in the recorded order, then as they arrive. Raises TrainingError if the run deviates."""
 
     def __init__(self, recorded: Recorded, where: str) -> None:
@@ -109,7 +109,7 @@ class Replaying(Turns):
         )
 
 
-def turns_of(job: Job, about: Mapping[str, Any]) -> Turns:
+def turns_of(job: Job, about: Mapping[str, Any]) -> MessageOrder:
     """The turns of a job with --record or --replay; `about`: what must be the same in the recorded run and its replay.
 
     Raises OptionsError and DataError.
@@ -120,14 +120,14 @@ def turns_of(job: Job, about: Mapping[str, Any]) -> Turns:
     if job.algorithm.pattern is Pattern.SERVER and job.server.in_place:
         raise OptionsError(f"{flag} is not for --hogwild, where no order is kept: drop one of them")
     if job.replay.record is not None:
-        return Recording(Record(job.replay.record, about))
+        return RecordingOrder(Record(job.replay.record, about))
     assert job.replay.replay is not None
     recorded = read_record(job.replay.replay)
     for name, value in about.items():
         if recorded.about.get(name) != value:
             was, now = recorded.about.get(name), value
             raise OptionsError(f"{flag} {job.replay.replay}: {name} was {was} then and is {now} now: give the same")
-    return Replaying(recorded, f"{flag} {job.replay.replay}")
+    return ReplayOrder(recorded, f"{flag} {job.replay.replay}")
 
 
 def digest(arena: Arena) -> bytes:

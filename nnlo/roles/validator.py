@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.comm.base import Task, Transport
-from nnlo.data.feed import Feed
+from nnlo.data.feed import BatchLoader
 from nnlo.flat import Arena, Flat, Layout
 from nnlo.model import Loss, Metric, Replica, evaluate
 
@@ -32,8 +32,8 @@ class Validator:
         module: nn.Module,
         loss: Loss,
         metrics: tuple[Metric, ...],
-        feed: Feed | None,
-        training: Feed | None = None,
+        feed: BatchLoader | None,
+        training: BatchLoader | None = None,
         replica: Replica | None = None,
     ) -> None:
         self._module, self._loss, self._metrics = module, loss, metrics
@@ -64,7 +64,7 @@ class Validator:
         assert self._feed is not None
         return {f"val_{name}": value for name, value in self._figures(module, self._feed).items()}
 
-    def _figures(self, module: nn.Module, feed: Feed) -> dict[str, float]:
+    def _figures(self, module: nn.Module, feed: BatchLoader) -> dict[str, float]:
         self._round += 1  # a new epoch, so that a user's generator starts over
         wanted = takewhile(lambda _: not self.given_up, feed.in_order(self._round))
         batches = ((batch.x, batch.y) for batch in wanted)

@@ -7,12 +7,12 @@ from typing import Any
 from torch import Tensor
 
 from nnlo.algos import ServerAlgorithm
-from nnlo.comm.tables import Rows
+from nnlo.comm.tables import BatchedHeaderLayout
 from nnlo.compress import Codec
 from nnlo.flat import HEADER_BYTES, Arena, Layout
 
 
-class Wires:
+class WireFormat:
     """`up` and `down` are the codecs of updates and replies; None if these are sent uncompressed.
 
     Arenas have `sums` (of loss and metrics) beside the vector. Weights to start from are never compressed. With
@@ -25,7 +25,7 @@ class Wires:
     def __init__(
         self, algorithm: ServerAlgorithm, layout: Layout, sums: int, workers: int = 0, shares: bool = False
     ) -> None:
-        self.rows = Rows(workers, sums) if workers else None
+        self.rows = BatchedHeaderLayout(workers, sums) if workers else None
         self._layout, self._sums = layout, self.rows.numbers if self.rows else sums
         stays = shares and not algorithm.in_place  # updates are read where their workers leave them
         self._whole = algorithm.shared_wire(layout) if stays else None

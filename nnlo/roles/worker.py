@@ -9,18 +9,18 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Send, Transport
+from nnlo.comm.base import SendRequest, Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.compress import Compressor
-from nnlo.data.dealing import Range
+from nnlo.data.dealing import BatchSpan
 from nnlo.errors import PeerLost, ProtocolError
 from nnlo.flat import HEADER_BYTES, finite
 from nnlo.logs import LOG
-from nnlo.roles.computing import Work
-from nnlo.roles.parcels import Parcels
-from nnlo.roles.setup import Setup
+from nnlo.roles.computing import ComputeResult
+from nnlo.roles.parcels import BlobChannel
+from nnlo.roles.setup import RankContext
 from nnlo.roles.sharing import computing
-from nnlo.roles.wires import Wires
+from nnlo.roles.wires import WireFormat
 from nnlo.roles.worker_state import WorkerState
 from nnlo.training.job import Job
 
@@ -28,11 +28,11 @@ MASTER = 0
 EXCHANGE = 1  # the tag of the channel between a worker and its master
 
 
-class UnderWay(NamedTuple):
+class PendingRequest(NamedTuple):
     """A message that awaits its reply, and when the exchange began."""
 
     header: Header
-    sent: Send
+    sent: SendRequest
     began: float
 
 
@@ -43,10 +43,10 @@ class Worker:
     reply arrives in the memory that the model computes with.
     """
 
-    def __init__(self, transport: Transport, job: Job, setup: Setup) -> None:
+    def __init__(self, transport: Transport, job: Job, setup: RankContext) -> None:
         self.transport, self.algorithm = transport, job.server
         shares = setup.common is not None
-        self.wires = wires = Wires(job.server, setup.layout, len(job.metric_names), shares=shares)
+        self.wires = wires = WireFormat(job.server, setup.layout, len(job.metric_names), shares=shares)
         tree = job.topology.crew
         node = tree.nodes[transport.rank]
         self.channel = transport.channel(transport.peers[node.parent or MASTER], EXCHANGE, wires.answer_bytes)
@@ -64,7 +64,7 @@ class Worker:
         self.compressor = Compressor(wires.up, feedback, place.stream, tells=hears) if wires.up else None
         self.decoded = wires.down and (wires.down, torch.zeros_like(self.x))
         self.computing = computing(transport, job, setup, self.x, self.gradient, self.up, self.up.sums)
-        self.keeping = WorkerState(self, Parcels(transport, transport.peers[MASTER])) if setup.keeps else None
+        self.keeping = WorkerState(self, BlobChannel(transport, transport.peers[MASTER])) if setup.keeps else None
         self._restores, self._signals = setup.restores, setup.signals
         self.held: Header | None = None  # a reply that has arrived but is processed later
         self.waits = False
@@ -72,7 +72,7 @@ class Worker:
         self._factor = partial(job.factor, samples=setup.intake.samples)
         self.version, self.factor = 0, 1.0
 
-    def lies_there(self, setup: Setup) -> bool:
+    def lies_there(self, setup: RankContext) -> bool:
         """Whether replies arrive in the memory of x."""
         return self.algorithm.reply_is_weights and (setup.centre is None or self.algorithm.in_place)
 
@@ -130,12 +130,12 @@ class Worker:
     async def exchange(self, header: Header) -> Header:
         """Send a message; returns its reply."""
         began = self.transport.trace.now()
-        message = UnderWay(header, self.leave(header), began)
+        message = PendingRequest(header, self.leave(header), began)
         self.channel.post()
         self.computing.prefetch.prepare()
         return await self.answer(message)
 
-    async def answer(self, message: UnderWay) -> Header:
+    async def answer(self, message: PendingRequest) -> Header:
         """Wait for the reply to a message, and until the memory that it was sent from may be written again."""
         trace, sent = self.transport.trace, message.sent
         waited = trace.now()
@@ -155,7 +155,7 @@ class Worker:
         if not sent.ready:
             await self.transport.wait([sent])
 
-    def leave(self, header: Header) -> Send:
+    def leave(self, header: Header) -> SendRequest:
         self.signed(header).write(self.up.memory)
         return self.channel.send_written(self.up.storage, header.nbytes)
 
@@ -186,7 +186,7 @@ class Worker:
         assert self.keeping is not None
         began = self.transport.trace.now()
         self.channel.post()
-        message = UnderWay(Header(Kind.STATE), self.leave(Header(Kind.STATE)), began)
+        message = PendingRequest(Header(Kind.STATE), self.leave(Header(Kind.STATE)), began)
         await self.keeping.show(owed)
         return await self.answer(message)
 
@@ -205,7 +205,7 @@ class Worker:
 
     def take_range(self, reply: Header) -> None:
         if reply.count:
-            self.computing.add(Range(reply.epoch, reply.first, reply.count))
+            self.computing.add(BatchSpan(reply.epoch, reply.first, reply.count))
 
     def take_buffers(self, kind: Kind) -> None:
         """Take over the centre's buffers, except from a reply to a worker that has weights or buffers of its own."""
@@ -246,7 +246,7 @@ class Worker:
         header = self.header_of(done)
         return self.sealed(header) if done.samples and not algorithm.pull_first else header
 
-    def header_of(self, done: Work) -> Header:
+    def header_of(self, done: ComputeResult) -> Header:
         flags = Flag.EXHAUSTED if done.ended else Flag.UNREAD if done.unread else Flag.NONE
         nbytes = self.update_bytes if done.samples else HEADER_BYTES
         samples, covers = done.samples + done.unread, (done.epoch, done.first, done.count)

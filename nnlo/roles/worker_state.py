@@ -6,10 +6,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from nnlo.comm.messages import Flag, Header, Kind
-from nnlo.data.dealing import Range
-from nnlo.roles.kept import divided, kept, put_back
-from nnlo.roles.parcels import Parcels
-from nnlo.training.checkpoint.parcel import packed, unpacked
+from nnlo.data.dealing import BatchSpan
+from nnlo.roles.kept import algorithm_state_dict, load_algorithm_state, split_replicated
+from nnlo.roles.parcels import BlobChannel
+from nnlo.training.checkpoint.parcel import deserialize, serialize
 
 if TYPE_CHECKING:
     from nnlo.roles.worker import Worker
@@ -18,18 +18,20 @@ if TYPE_CHECKING:
 class WorkerState:
     """Everything that the next update of `worker` depends on, except for what rank 0 or the first reply tells it."""
 
-    def __init__(self, worker: Worker, parcels: Parcels) -> None:
+    def __init__(self, worker: Worker, parcels: BlobChannel) -> None:
         self._worker, self._parcels, self._forgets = worker, parcels, False
 
     async def show(self, owed: bool) -> None:
         """Send the state to rank 0."""
-        await self._parcels.send(packed(await self.state_dict(owed)))
+        await self._parcels.send(serialize(await self.state_dict(owed)))
 
     async def state_dict(self, owed: bool) -> dict[str, Any]:
         worker = self._worker
         worker.computing.flat.gather(worker.up.counters)
         return {
-            "algorithm": divided(kept(worker.algorithm, worker.state, worker.update), worker.algorithm.alike)[0],
+            "algorithm": split_replicated(
+                algorithm_state_dict(worker.algorithm, worker.state, worker.update), worker.algorithm.alike
+            )[0],
             "x": None if worker.algorithm.follows else worker.x,
             "compressor": worker.compressor and worker.compressor.state,
             "buffers": worker.up.buffers,
@@ -48,19 +50,19 @@ class WorkerState:
         Before that come the ranges of batches that it has to compute and the state that all workers share: they are
         restored here.
         """
-        told = unpacked(await self._parcels.receive_all(), "the checkpoint")
+        told = deserialize(await self._parcels.receive_all(), "the checkpoint")
         for dealt in told["ranges"]:
-            self._worker.computing.add(Range(*dealt))
-        put_back(self._worker.state, told["alike"])
+            self._worker.computing.add(BatchSpan(*dealt))
+        load_algorithm_state(self._worker.state, told["alike"])
         self._forgets = self._worker.algorithm.reply_is_move and not told["moves"]
-        return unpacked(await self._parcels.receive_all(), "the checkpoint") if told["own"] else None
+        return deserialize(await self._parcels.receive_all(), "the checkpoint") if told["own"] else None
 
     async def load_state_dict(self, saved: dict[str, Any], reply: Header) -> None:
         """Restore the state after the first reply, which may stand in for one that was held at the checkpoint."""
         worker = self._worker
         if saved["x"] is not None:
             worker.x.copy_(saved["x"])
-        put_back(worker.state, saved["algorithm"])
+        load_algorithm_state(worker.state, saved["algorithm"])
         if worker.compressor:
             worker.compressor.state = saved["compressor"]
         worker.up.buffers.copy_(saved["buffers"])

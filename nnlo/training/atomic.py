@@ -17,7 +17,7 @@ SCRATCH = ".nnlo-"
 FORGOTTEN = 86400.0
 
 
-class Unwritten(DataError):
+class WriteError(DataError):
     """Files that could not be written, and the reason for the first of them."""
 
     def __init__(self, paths: Sequence[Path], reason: object) -> None:
@@ -26,16 +26,16 @@ class Unwritten(DataError):
         self.paths, self.reason = tuple(paths), reason
 
 
-def attempted(write: Callable[[], object]) -> Unwritten | None:
+def attempted(write: Callable[[], object]) -> WriteError | None:
     """Write files; returns the error if some could not be written."""
     try:
         write()
-    except Unwritten as error:
+    except WriteError as error:
         return error
     return None
 
 
-def superseding(write: Callable[[], object]) -> Unwritten | None:
+def superseding(write: Callable[[], object]) -> WriteError | None:
     """Like `attempted`, for files that take the place of an earlier run's, which would be mistaken for this run's.
 
     If one cannot be written, the earlier one is deleted. That may make room, so there is a second attempt.
@@ -47,10 +47,10 @@ def superseding(write: Callable[[], object]) -> Unwritten | None:
     return attempted(write) if earlier else error
 
 
-def joined(errors: Iterable[Unwritten | None]) -> Unwritten | None:
+def joined(errors: Iterable[WriteError | None]) -> WriteError | None:
     """One error that names all files of these; None if there is none."""
     found = [error for error in errors if error]
-    return Unwritten([path for error in found for path in error.paths], found[0].reason) if found else None
+    return WriteError([path for error in found for path in error.paths], found[0].reason) if found else None
 
 
 @contextmanager
@@ -81,7 +81,7 @@ def writing(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise Unwritten([path], error.strerror or error) from error
+        raise WriteError([path], error.strerror or error) from error
 
 
 def flush(path: Path) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack
 from typing import Any
 
-from nnlo.errors import LauncherLost, NnloError, OptionsError, PeerLost, Stranded, TrainingError
+from nnlo.errors import LauncherLost, NnloError, OptionsError, PeerLost, StrandedError, TrainingError
 from nnlo.model.loading import user_code
 
 Logs = dict[str, Any]
@@ -166,7 +166,7 @@ def guarded(callback: Callback, hook: str) -> Callable[..., None]:
     def call(*args: Any) -> None:
         try:
             function(*args)
-        except (PeerLost, Stranded, LauncherLost):
+        except (PeerLost, StrandedError, LauncherLost):
             raise
         except NnloError as error:
             raise TrainingError(f"callback {name}, {hook}: {error}") from error

@@ -14,7 +14,7 @@ from typing import Any
 from torch import nn
 
 from nnlo.errors import OptionsError
-from nnlo.training.atomic import Unwritten, discard, replacing, sweep
+from nnlo.training.atomic import WriteError, discard, replacing, sweep
 from nnlo.training.export import FORMATS
 from nnlo.training.plots.curves import draw
 from nnlo.training.plots.style import try_drawing
@@ -23,7 +23,7 @@ from nnlo.training.weight_files import WeightFiles, write_weights
 
 
 @dataclass(frozen=True)
-class Wanted:
+class OutputSelection:
     """What a run writes besides its history and the plot of its curves; `exports` are formats of the model."""
 
     weights: bool = True
@@ -53,9 +53,9 @@ class OutputFiles:
         model_name: str = "model",
         trial_name: str | None = None,
         overwrite: bool = False,
-        wanted: Wanted | None = None,
+        wanted: OutputSelection | None = None,
     ) -> None:
-        self.folder, self.overwrite, self.wanted = Path(folder), overwrite, wanted or Wanted()
+        self.folder, self.overwrite, self.wanted = Path(folder), overwrite, wanted or OutputSelection()
         self.trial_name = time_stamp() if trial_name is None else str(trial_name)
         check_name(self.trial_name)
         self.stem = stem(model_name, self.trial_name)
@@ -148,7 +148,7 @@ class OutputFiles:
     def write_weights(self, module: nn.Module) -> WeightFiles:
         try:
             write_weights(self.weights, module)
-        except Unwritten as error:
+        except WriteError as error:
             self.wrote(*(path for path in self.weights if path not in error.paths))
             raise
         self.wrote(*self.weights)

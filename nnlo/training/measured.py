@@ -15,7 +15,7 @@ MODES = ("min", "max")
 
 
 @dataclass(frozen=True)
-class Monitor:
+class MetricMonitor:
     """A monitored loss or metric: its `name` in histories, for example val_loss, and its `mode`, min or max."""
 
     name: str
@@ -37,13 +37,13 @@ def check_mode(mode: str | None, flag: str) -> None:
         raise OptionsError(f"{flag}: unknown direction {mode!r}: choose one of {', '.join(MODES)}")
 
 
-def monitor_of(name: str, mode: str | None, measured: Collection[str], flag: str) -> Monitor:
+def monitor_of(name: str, mode: str | None, measured: Collection[str], flag: str) -> MetricMonitor:
     """The monitor of a loss or metric among those `measured`. If `mode` is None, the kind of metric determines it.
 
     Raises OptionsError, naming `flag`, if it is not measured, or if its kind does not determine the mode.
     """
     known = measured_figure(name, measured, flag)
-    return Monitor(known, mode or direction(known, flag))
+    return MetricMonitor(known, mode or direction(known, flag))
 
 
 def measured_figure(name: str, measured: Collection[str], flag: str) -> str:

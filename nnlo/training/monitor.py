@@ -39,7 +39,7 @@ def merged(values: list[float]) -> list[float]:
     return [(first + second) / 2 for first, second in zip(values[::2], values[1::2], strict=True)]
 
 
-class Monitor:
+class ResourceMonitor:
     """Samples the process every `interval` seconds of real time; the interval doubles whenever samples are merged."""
 
     def __init__(self, interval: float) -> None:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from nnlo.comm.agree import share
+from nnlo.comm.agree import all_gather_object
 from nnlo.comm.base import Transport
-from nnlo.comm.trace import Recording, spans_of_each
+from nnlo.comm.trace import RecordingTrace, spans_of_each
 from nnlo.logs import LOG
 from nnlo.options import Options, option
 from nnlo.training.history import peak_memory
-from nnlo.training.monitor import Monitor
+from nnlo.training.monitor import ResourceMonitor
 from nnlo.training.timeline import RankSpans, gather_spans
 
 
@@ -38,11 +38,11 @@ class Observation:
 
     def __init__(self, wanted: ObserveArguments, one_process: bool) -> None:
         self._wanted, self._one_process = wanted, one_process
-        self._monitor: Monitor | None = None
+        self._monitor: ResourceMonitor | None = None
 
     def __enter__(self) -> Observation:
         if self._wanted.monitor is not None:
-            self._monitor = Monitor(self._wanted.monitor)
+            self._monitor = ResourceMonitor(self._wanted.monitor)
             self._monitor.start()
         return self
 
@@ -53,16 +53,16 @@ class Observation:
     def begin(self, transport: Transport) -> None:
         """Trace this rank from now on, if a timeline is wanted."""
         if self._wanted.timeline:
-            transport.trace = Recording(transport.clock, spans_of_each(transport.size))
+            transport.trace = RecordingTrace(transport.clock, spans_of_each(transport.size))
 
     async def end(self, transport: Transport) -> tuple[dict[str, Any], list[RankSpans]]:
         """The entries for the history and, on rank 0, the spans of all ranks; every rank has to call this."""
         trace = transport.trace
-        told = await share(transport, [str(transport.id), peak_memory(), self._series(transport), trace.on])
+        told = await all_gather_object(transport, [str(transport.id), peak_memory(), self._series(transport), trace.on])
         figures: dict[str, Any] = {"peak_memory_bytes": {rank: peak for rank, peak, _, _ in told}}
         if monitored := {rank: series for rank, _, series, _ in told if series}:
             figures["monitor"] = monitored
-        if isinstance(trace, Recording) and all(traced for *_, traced in told):
+        if isinstance(trace, RecordingTrace) and all(traced for *_, traced in told):
             return figures, tell_dropped(await gather_spans(transport, trace))
         if trace.on:
             LOG.warning("no timeline: it was asked for on some ranks alone: --timeline goes to all of them")

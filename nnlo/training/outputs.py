@@ -10,7 +10,7 @@ from typing import ClassVar
 
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
-from nnlo.training.atomic import Unwritten, writing
+from nnlo.training.atomic import WriteError, writing
 from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.files import check_free
 
@@ -53,7 +53,7 @@ class LogFile:
         try:
             with writing(self.path):
                 self._write()
-        except Unwritten as error:
+        except WriteError as error:
             if not self._failed:
                 LOG.error("%s", error)
             self._failed = True

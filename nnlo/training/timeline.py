@@ -12,7 +12,7 @@ from typing import Any
 
 from nnlo.comm.base import Transport
 from nnlo.comm.clocks import offset, time_meetings
-from nnlo.comm.trace import ASIDE_VALUES, VALUES, Recording, Span
+from nnlo.comm.trace import ASIDE_VALUES, VALUES, RecordingTrace, Span
 from nnlo.training.atomic import replacing
 
 Event = dict[str, Any]
@@ -31,7 +31,7 @@ class RankSpans:
     error: float
 
 
-async def gather_spans(transport: Transport, trace: Recording) -> list[RankSpans]:
+async def gather_spans(transport: Transport, trace: RecordingTrace) -> list[RankSpans]:
     """The spans of all ranks on rank 0, an empty list elsewhere; every rank has to call this.
 
     The clocks are compared here, at the end of the run, since the newest spans are the ones kept if some are dropped.

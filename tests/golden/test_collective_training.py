@@ -11,12 +11,12 @@ import torch
 from torch import Tensor, nn
 
 from nnlo import Algo
-from nnlo.comm.base import Source
+from nnlo.comm.base import Waitable
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.comm.virtual_transport import VirtualTransport
 from nnlo.errors import TrainingError
-from nnlo.roles.reducing import Overlapped
+from nnlo.roles.reducing import BucketedAllReduce
 from tests.golden.test_bad_updates import Steps
 from tests.golden.test_synchronous import LR, check_dyadic, integers, linear, one_process
 from tests.jobs import Batch, Batches, Rows, Run, cut, same_bits, train_here
@@ -75,18 +75,18 @@ def zero() -> nn.Module:
 def reduced(monkeypatch: pytest.MonkeyPatch) -> set[int]:
     """The bytes of the vectors that are reduced, whose sums are complete when they are used."""
     sizes: set[int] = set()
-    allreduce, average = VirtualTransport.allreduce, Overlapped.reduce
+    allreduce, average = VirtualTransport.allreduce, BucketedAllReduce.reduce
 
-    def recorded(transport: VirtualTransport, memory: Tensor) -> Source:
+    def recorded(transport: VirtualTransport, memory: Tensor) -> Waitable:
         sizes.add(memory.nbytes)
         return allreduce(transport, memory)
 
-    async def checked(reducing: Overlapped, *arguments: Any) -> Tensor:
+    async def checked(reducing: BucketedAllReduce, *arguments: Any) -> Tensor:
         assert all(source.ready for source in reducing.started)
         return await average(reducing, *arguments)
 
     monkeypatch.setattr(VirtualTransport, "allreduce", recorded)
-    monkeypatch.setattr(Overlapped, "reduce", checked)
+    monkeypatch.setattr(BucketedAllReduce, "reduce", checked)
     return sizes
 
 

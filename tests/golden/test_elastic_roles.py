@@ -15,8 +15,8 @@ from nnlo import Algo
 from nnlo.comm.costs import Costs
 from nnlo.comm.messages import Header, Kind
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.roles.answers import Answer, Answers
-from nnlo.roles.links import Link
+from nnlo.roles.answers import Reply, ReplyQueue
+from nnlo.roles.links import WorkerLink
 from tests.golden.test_elastic import batches, final, linear, trained
 from tests.jobs import Batches, Rows, Run, cut, labelled, same_bits, train_here
 
@@ -107,13 +107,13 @@ def test_synchronous_training_is_the_same_at_any_speed(compress: str) -> None:
 def test_a_worker_is_told_to_stop_once(options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     """Also one whose update is on its way while the others are told."""
     told: list[int] = []
-    send = Answers._send
+    send = ReplyQueue._send
 
-    def noted(answers: Answers, link: Link, answer: Answer, headers: Mapping[int, Header], flags: int) -> None:
+    def noted(answers: ReplyQueue, link: WorkerLink, answer: Reply, headers: Mapping[int, Header], flags: int) -> None:
         told.extend(headers if answer.kind is Kind.STOP else ())
         send(answers, link, answer, headers, flags)
 
-    monkeypatch.setattr(Answers, "_send", noted)
+    monkeypatch.setattr(ReplyQueue, "_send", noted)
     x, y = labelled(90)
     world = VirtualWorld(4, costs=Costs(offload=0.02, local_latency=1e-3))
     run = train_here(

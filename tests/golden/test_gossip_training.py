@@ -15,7 +15,7 @@ from nnlo import Algo, Data
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError, PeerLost, TrainingError
-from nnlo.roles.gossip import GossipRounds
+from nnlo.roles.gossip import GossipWorker
 from nnlo.topology.graphs import GraphOptions
 from tests.jobs import Array, Batch, Rows, Run, labelled, same_bits, train_here
 
@@ -307,9 +307,9 @@ def test_a_node_that_stops_before_it_shows_its_weights_shows_those_of_the_next_p
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """At the first point, node 2 dies and node 3 notices that."""
-    show, stopped = GossipRounds.show, []
+    show, stopped = GossipWorker.show, []
 
-    async def failing(self: GossipRounds) -> None:
+    async def failing(self: GossipWorker) -> None:
         if self.transport.id == 2:
             await self.transport.perish("it is told to")
         if self.transport.id == 3 and not stopped:
@@ -317,7 +317,7 @@ def test_a_node_that_stops_before_it_shows_its_weights_shows_those_of_the_next_p
             raise PeerLost(2)
         await show(self)
 
-    monkeypatch.setattr(GossipRounds, "show", failing)
+    monkeypatch.setattr(GossipWorker, "show", failing)
     world = VirtualWorld(4, costs=Costs(compute=1e-3, notice=0.02))
     val, algo = Rows(*labelled(16, seed=1), 8), Algo("sgd", mode="dsgd", lr=0.1)
     run = train_here(world, Rows(*labelled(96), 8), algo, lambda: nn.Linear(8, 4), val=val, epochs=2)

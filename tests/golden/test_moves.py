@@ -12,7 +12,7 @@ from torch import Tensor
 from nnlo import Algo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.flat import HEADER_BYTES, aligned
-from nnlo.roles.stepping import Stepper
+from nnlo.roles.stepping import ParameterStore
 from nnlo.roles.worker import Worker
 from tests.golden.test_compression import (
     ALL,
@@ -97,11 +97,11 @@ def test_synchronous_workers_have_the_same_weights(down: str) -> None:
 def test_both_ends_have_the_same_bits(down: str, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     made: list[Any] = []
     monkeypatch.setattr("nnlo.manager.run.release", lambda role: None)
-    for kind in (Worker, Stepper):
+    for kind in (Worker, ParameterStore):
         monkeypatch.setattr(kind, "__init__", keeping(kind.__init__, made))
     trained(3, algo(down, **options), data((16,) * 10))
     stepper, *workers = sorted(made, key=lambda one: isinstance(one, Worker))
-    assert isinstance(stepper, Stepper) and stepper.moves is not None and len(workers) == 3
+    assert isinstance(stepper, ParameterStore) and stepper.moves is not None and len(workers) == 3
     for worker in workers:
         had = stepper.moves._weights[worker.transport.id]
         assert torch.equal(worker.x, had) and not torch.equal(had, stepper.centre.arena.vector)

@@ -17,8 +17,8 @@ from nnlo import Algo, Callback, MPIManager
 from nnlo.callbacks import CSVLogger
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.errors import DataError, Finished, OptionsError, Preempted, TrainingError, Unsaved
-from nnlo.roles.direct_worker import DirectWorker
+from nnlo.errors import DataError, Finished, OptionsError, Preempted, PreemptedWithoutCheckpoint, TrainingError
+from nnlo.roles.direct_worker import AsyncSharedMemoryWorker
 from nnlo.roles.worker import Worker
 from nnlo.training.checkpoint.store import Draft
 from tests.golden.test_restoring import EPOCHS, EXACT, SAMPLES, algo_of, kept_in, learn, network, same_figures, sgd
@@ -65,7 +65,9 @@ def test_without_a_checkpoint_there_is_nothing_to_go_on_from(
 
     monkeypatch.setattr(Draft, "finish", full)
     size, options = EXACT[what]
-    with pytest.raises(Unsaved, match="stopped by SIGUSR1, and no checkpoint could be written") as raised:
+    with pytest.raises(
+        PreemptedWithoutCheckpoint, match="stopped by SIGUSR1, and no checkpoint could be written"
+    ) as raised:
         learn(size, algo_of(options), checkpoint=tmp_path, restore="auto", callbacks=[Told(60)])
     assert raised.value.exit_code == 1
     told = json.loads((tmp_path / "status.json").read_text())
@@ -124,7 +126,7 @@ def test_it_can_leave_again_while_a_point_is_still_due(
 ) -> None:
     """That point was left due the first time, as the validation before it was under way."""
     dropped: list[int] = []
-    monkeypatch.setattr(DirectWorker, "drop", lambda worker, header: dropped.append(header.samples))
+    monkeypatch.setattr(AsyncSharedMemoryWorker, "drop", lambda worker, header: dropped.append(header.samples))
 
     def train(**options: Any) -> Run:
         world, data = on_one_host(4, costs=Costs(compute=1e-3, offload=1e-2)), Rows(*labelled(80), 8)

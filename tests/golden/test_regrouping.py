@@ -17,9 +17,9 @@ from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import TrainingError
 from nnlo.roles import parcels
-from nnlo.roles.chair import Chair
-from nnlo.roles.regrouping import Regrouping
-from nnlo.roles.rounds import NOT_BEGUN, Rounds
+from nnlo.roles.chair import PeerCoordinator
+from nnlo.roles.regrouping import Recovery
+from nnlo.roles.rounds import NOT_BEGUN, PeerWorker
 from nnlo.training.checkpoint.store import Saved
 from tests.golden.test_asynchronous import OneHot
 from tests.golden.test_restoring import EXACT, algo_of, kept_in, network
@@ -46,13 +46,13 @@ def one_hot(comm: VirtualWorld, epochs: int = 1, algo: Mapping[str, Any] = SGD, 
 @pytest.fixture
 def at_the_end(monkeypatch: pytest.MonkeyPatch) -> dict[int, Tensor]:
     """The weights that workers have at their ends, by rank."""
-    found, run = dict[int, Tensor](), Rounds.run
+    found, run = dict[int, Tensor](), PeerWorker.run
 
-    async def watched(self: Rounds) -> None:
+    async def watched(self: PeerWorker) -> None:
         await run(self)
         found[self.transport.id] = torch.cat([self.x, self.up.buffers])
 
-    monkeypatch.setattr(Rounds, "run", watched)
+    monkeypatch.setattr(PeerWorker, "run", watched)
     return found
 
 
@@ -78,13 +78,13 @@ def test_the_others_do_what_it_had_not_done(peer: int, bucket_mib: int, at_the_e
 
 def test_reports_that_are_overtaken_count_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Rank 0 is slow, so it hears that workers have stopped while it is two reports behind."""
-    arrival = Chair.arrival
+    arrival = PeerCoordinator.arrival
 
-    async def late(self: Chair) -> None:
+    async def late(self: PeerCoordinator) -> None:
         await self.transport.wait([], self.transport.clock() + 1)
         await arrival(self)
 
-    monkeypatch.setattr(Chair, "arrival", late)
+    monkeypatch.setattr(PeerCoordinator, "arrival", late)
     run = one_hot(world((3, 3)), epochs=2)
     assert [entry["samples"] for entry in run.history["epochs"]] == [SAMPLES, 2 * SAMPLES]
 
@@ -230,14 +230,14 @@ def test_one_that_is_lost_before_the_first_round_is_not_missed(
     seed: int, begun: list[int], at_the_end: dict[int, Tensor], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It has passed on the first weights, and dies before one of the others has them, or both."""
-    position, found = Regrouping._position, list[int]()
+    position, found = Recovery._position, list[int]()
 
-    def noted(self: Regrouping) -> dict[str, Any]:
+    def noted(self: Recovery) -> dict[str, Any]:
         where = position(self)
         found.append(where["rounds"])
         return where
 
-    monkeypatch.setattr(Regrouping, "_position", noted)
+    monkeypatch.setattr(Recovery, "_position", noted)
     slow = Costs(compute=1e-3, notice=1e-6, spread=0.5)
     comm = VirtualWorld(4, costs=slow, faults=[Fault(1, 0, FaultKind.DIE, 1e-6)], seed=seed)
     assert shares(one_hot(comm, algo={**SGD, "lr": 48.0})) == {16: 96}

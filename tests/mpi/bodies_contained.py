@@ -13,7 +13,7 @@ from mpi4py import MPI
 
 from nnlo import Algo, Callback, ModelBuilder, MPIManager
 from nnlo.comm import watch
-from nnlo.comm.contained import ContainedWorld
+from nnlo.comm.contained import TrialWorld
 from nnlo.errors import DataError, TrialFailed
 from tests.jobs import Built, Rows, labelled
 
@@ -52,7 +52,7 @@ class Hook(Callback):
         raise KeyError("no such figure")
 
 
-def trained(comm: MPI.Comm, world: ContainedWorld, way: dict[str, Any], step: int | None = None, **given: Any) -> Any:
+def trained(comm: MPI.Comm, world: TrialWorld, way: dict[str, Any], step: int | None = None, **given: Any) -> Any:
     """What a training with a step of 0.1 ends with, on rank 0; the model is the same everywhere."""
     torch.manual_seed(0)
     algo = Algo("sgd", lr=0.1, **way)
@@ -74,7 +74,7 @@ def all_fail(comm: MPI.Comm, text: str, work: Any) -> None:
 
 def goes_on(comm: MPI.Comm, transport: str, *modes: dict[str, Any]) -> None:
     watch.INTERVAL = 0.05
-    world, synchronous = ContainedWorld(comm), {"mode": "downpour", "synchronous": True}
+    world, synchronous = TrialWorld(comm), {"mode": "downpour", "synchronous": True}
     before = trained(comm, world, synchronous, transport=transport)
     last = comm.size - 1
     for way in modes:
@@ -103,7 +103,7 @@ def body_over_messages(comm: MPI.Comm) -> None:
 
 
 def body_what_all_agree_on_is_raised_as_it_is(comm: MPI.Comm) -> None:
-    world = ContainedWorld(comm)
+    world = TrialWorld(comm)
     for _ in range(2):
         with pytest.raises(DataError, match="fewer than the"):
             trained(comm, world, MODES[0], data=Rows(np.zeros((1, 8), np.float32), np.zeros(1, np.int64), 5))
@@ -111,7 +111,7 @@ def body_what_all_agree_on_is_raised_as_it_is(comm: MPI.Comm) -> None:
 
 
 def body_samples_that_cannot_be_read(comm: MPI.Comm) -> None:
-    world = ContainedWorld(comm)
+    world = TrialWorld(comm)
     all_fail(comm, "no such sample", lambda: trained(comm, world, MODES[0], data=Unreadable(comm.rank == 1)))
     trained(comm, world, MODES[0])
 
@@ -126,7 +126,7 @@ class Unbuildable(ModelBuilder):
 
 
 def body_a_model_that_one_rank_cannot_build(comm: MPI.Comm) -> None:
-    world = ContainedWorld(comm)
+    world = TrialWorld(comm)
     for transport in ("shm", "mpi"):
         data, algo = Rows(*labelled(400), 5), Algo("sgd", lr=0.1)
         manager = MPIManager(comm, data, algo, Unbuildable(comm), 3, ["a"], None, output=None, transport=transport)

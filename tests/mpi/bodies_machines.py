@@ -11,8 +11,8 @@ import torch
 from mpi4py import MPI
 
 from nnlo.comm import large_messages, mpi_node, watch
-from nnlo.comm.contained import ContainedWorld
-from nnlo.comm.gathered import Gathered
+from nnlo.comm.contained import TrialWorld
+from nnlo.comm.gathered import FaultTolerantAllGather
 from nnlo.comm.mpi_world import MpiWorld
 from nnlo.comm.torch_group import meet
 from nnlo.errors import OptionsError, TrialFailed
@@ -86,7 +86,7 @@ def body_large_collectives(comm):
 
             texts = [rows[rank].numpy().tobytes() * rank for rank in ranks]
             assert await transport.allgather(texts[transport.rank]) == texts
-            assert Gathered(transport).of(texts[transport.rank]) == texts
+            assert FaultTolerantAllGather(transport).of(texts[transport.rank]) == texts
 
     run_with_small_counts(comm, main)
 
@@ -98,7 +98,7 @@ def body_a_failed_trial_discards_large_messages(comm):
         transport.channel(0, 3, bodies.LARGE).send(bodies.header(bodies.LARGE))
         await finish(transport, transport.allreduce(torch.ones(LIMIT)))
 
-    world = ContainedWorld(SmallCounts(comm))
+    world = TrialWorld(SmallCounts(comm))
     world.transport = "mpi"
     with patch.object(large_messages, "MAX_BYTES", LIMIT), patch.object(watch, "INTERVAL", 0.05):
         with pytest.raises(TrialFailed, match="on purpose"):

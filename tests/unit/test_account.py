@@ -10,8 +10,8 @@ from torch import nn
 from nnlo.algos import Lineage
 from nnlo.comm.messages import Header, Kind
 from nnlo.flat import Arena, Layout
-from nnlo.roles.account import Account
-from nnlo.roles.stepping import Arrived
+from nnlo.roles.account import StepRecorder
+from nnlo.roles.stepping import ReceivedUpdate
 from nnlo.training.callbacks import Callback, Callbacks
 from nnlo.training.record import Recorder
 
@@ -24,15 +24,15 @@ class Told(Callback):
         self.logs.append((batch, logs))
 
 
-def arrived(peer: int, delay: int, samples: int, sums: list[float]) -> Arrived:
+def arrived(peer: int, delay: int, samples: int, sums: list[float]) -> ReceivedUpdate:
     layout = Layout.of(nn.Linear(1, 1))
     arena = Arena(layout, 2, torch.zeros(Arena.nbytes(layout, 2), dtype=torch.uint8))
-    return Arrived(Lineage(peer, 0, delay, samples), Header(Kind.UPDATE, samples=samples), arena, sums)
+    return ReceivedUpdate(Lineage(peer, 0, delay, samples), Header(Kind.UPDATE, samples=samples), arena, sums)
 
 
 def test_means_are_over_all_updates_of_a_step() -> None:
     told, recorder = Told(), Recorder(["loss", "acc"], lambda: 0.0)
-    account = Account(recorder, Callbacks([told]), 100)
+    account = StepRecorder(recorder, Callbacks([told]), 100)
     account.add([arrived(1, 3, 10, [5.0, 4.0]), arrived(2, 7, 30, [1.0, 8.0]), arrived(3, 0, 10, [4.0, 3.0])], 6, 150)
     account.add([arrived(1, 1, 4, [2.0, 1.0])], 7, 154)
     assert told.logs == [

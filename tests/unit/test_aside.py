@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from nnlo.comm.aside import Aside
+from nnlo.comm.aside import BackgroundExecutor
 
 
 def niceness():
@@ -16,7 +16,7 @@ def niceness():
 def test_validation_yields_to_training_at_any_niceness(increment):
     def train():
         own = os.nice(increment)
-        aside = Aside()
+        aside = BackgroundExecutor()
         found = [aside.submit(niceness, name).result() for name in ("validation", "reading")]
         aside.close()
         assert found == [min(own + 10, 19), own]
@@ -31,6 +31,6 @@ def test_validation_runs_where_priorities_cannot_be_changed(monkeypatch):
         raise PermissionError
 
     monkeypatch.setattr(os, "nice", refuse)
-    aside = Aside()
+    aside = BackgroundExecutor()
     assert aside.submit(niceness, "validation").result() == niceness()
     aside.close()

@@ -13,7 +13,7 @@ import pytest
 from nnlo.comm.base import Transport
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.optimize.block import Talk, Trainer, Weights
+from nnlo.optimize.block import CoordinatorLink, Trainer, Weights
 from nnlo.optimize.coordinator import Watcher
 from nnlo.optimize.dimensions import Real
 from nnlo.optimize.figure import FigureOfMerit
@@ -23,8 +23,8 @@ from nnlo.optimize.record import Record, read_record
 from nnlo.optimize.search import Search
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Space
-from nnlo.optimize.trial import Status, Stretch
-from nnlo.optimize.work import Outcome, Say, Work
+from nnlo.optimize.trial import BusyInterval, Status
+from nnlo.optimize.work import EpochDecision, Outcome, Work
 from nnlo.topology import Blocks
 from nnlo.training.signals import Signals
 
@@ -131,7 +131,7 @@ def test_others_look_between_whole_numbers_too(other: str, parts: dict[str, Any]
 def test_blocks_are_idle_between_their_trials(parts: dict[str, Any]) -> None:
     """Until second 4, when the last one begins, block 1 has none for a second, and block 2 for 3."""
     spans = [(1, 0.0, 2.0), (2, 0.0, 1.0), (1, 3.0, 6.0), (2, 4.0, 5.0)]
-    stretches = [Stretch(block, trial, *span, Status.DONE) for trial, (block, *span) in enumerate(spans)]
+    stretches = [BusyInterval(block, trial, *span, Status.DONE) for trial, (block, *span) in enumerate(spans)]
     assert parts["searches"].idle(stretches, 2) == pytest.approx((1 + 3) / 8)
 
 
@@ -167,16 +167,18 @@ class Clocked(Trainer):
     def __init__(self) -> None:
         self.seen: list[tuple[float, float]] = []
 
-    async def train(self, group: Transport, work: Work, talk: Talk | None) -> tuple[Outcome | None, Weights | None]:
+    async def train(
+        self, group: Transport, work: Work, talk: CoordinatorLink | None
+    ) -> tuple[Outcome | None, Weights | None]:
         if talk is None:
             return None, None
         for epoch in range(work.known + 1, 10):
             await group.compute(lambda: None, 1)
             figure = work.parameters["x"] + 1 / epoch
             self.seen.append((group.clock(), figure))
-            if (await talk.epoch(epoch, figure)).say is not Say.ON:
+            if (await talk.epoch(epoch, figure)).say is not EpochDecision.ON:
                 break
-        status = {Say.ON: Status.DONE, Say.REST: Status.RESTING, Say.STOP: Status.PRUNED}
+        status = {EpochDecision.ON: Status.DONE, EpochDecision.REST: Status.RESTING, EpochDecision.STOP: Status.PRUNED}
         return Outcome(status[talk.last.say], reason=talk.last.reason), None
 
 

@@ -8,16 +8,16 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from nnlo.comm.base import Source
+from nnlo.comm.base import Waitable
 from nnlo.errors import TrainingError
 from nnlo.flat import Flat, Layout
-from nnlo.gradients import Gradients
+from nnlo.gradients import FlatGradients
 from nnlo.roles.buckets import Buckets, runs_of
 
 FLOAT = 4
 
 
-class Started(Source):
+class Started(Waitable):
     """A sum under way."""
 
     def __init__(self, part: Tensor) -> None:
@@ -36,7 +36,7 @@ class Rank:
         self.module, layout = module, Layout.of(module)
         self.gradient, self.buffers = torch.zeros(layout.numel), torch.zeros(1)
         Flat(module, layout, torch.zeros(layout.numel), self.buffers)
-        Gradients(module, layout, self.gradient)
+        FlatGradients(module, layout, self.gradient)
         self.diary: list[str] = []
         self.started: list[Started] = []
         self.names = {slot.offset: slot.name for slot in layout.parameters}
@@ -47,7 +47,7 @@ class Rank:
         self.moves += 1
         assert self.started, "nothing is under way"
 
-    def reduce(self, part: Tensor) -> Source:
+    def reduce(self, part: Tensor) -> Waitable:
         assert part.data_ptr() >= self.gradient.data_ptr()
         self.diary.append(self.names[int(part.storage_offset())])
         self.started.append(Started(part))

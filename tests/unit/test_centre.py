@@ -9,20 +9,20 @@ from hypothesis import strategies as st
 from torch import nn
 
 from nnlo import Algo
-from nnlo.comm.base import Channel, Send
+from nnlo.comm.base import Channel, SendRequest
 from nnlo.comm.costs import Costs
 from nnlo.comm.messages import Header, Kind
-from nnlo.comm.virtual import Process, VirtualWorld
+from nnlo.comm.virtual import VirtualProcess, VirtualWorld
 from nnlo.comm.virtual_collective import Done
 from nnlo.comm.virtual_transport import VirtualChannel
 from nnlo.flat import Arena, Layout
-from nnlo.roles.centre import Centre
+from nnlo.roles.centre import CopyOnWriteWeights
 from tests.jobs import Rows, labelled, train_here
 
 LAYOUT = Layout.of(nn.Sequential(nn.Linear(3, 2), nn.BatchNorm1d(2)))
 
 
-class Leaving(Send):
+class Leaving(SendRequest):
     """A message on its way until it is told otherwise."""
 
     def __init__(self) -> None:
@@ -60,7 +60,7 @@ class Made:
 
     def __init__(self) -> None:
         self.arenas: list[Arena] = []
-        self.centre = Centre(self.make)
+        self.centre = CopyOnWriteWeights(self.make)
 
     def make(self) -> Arena:
         nbytes = Arena.nbytes(LAYOUT, 1)
@@ -143,12 +143,12 @@ def test_no_reply_changes_on_its_way(options: dict[str, bool], monkeypatch: pyte
     changed = []
     send, finish = VirtualChannel.send_written, Done.finish
 
-    def sending(self: VirtualChannel, memory: torch.Tensor, nbytes: int) -> Send:
+    def sending(self: VirtualChannel, memory: torch.Tensor, nbytes: int) -> SendRequest:
         leaving = send(self, memory, nbytes)
         sent[leaving] = memory[:nbytes], memory[:nbytes].clone()
         return leaving
 
-    def finishing(self: Done, world: VirtualWorld, process: Process) -> None:
+    def finishing(self: Done, world: VirtualWorld, process: VirtualProcess) -> None:
         there, then = sent.pop(self)
         if not torch.equal(there, then):
             changed.append(self)

@@ -13,7 +13,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.training.checkpoint import store as store_module
 from nnlo.training.checkpoint.contents import RECORD
 from nnlo.training.checkpoint.history_log import HistoryLog
-from nnlo.training.checkpoint.parcel import packed
+from nnlo.training.checkpoint.parcel import serialize
 from nnlo.training.checkpoint.store import HISTORY, Saved, Store, newest
 from tests.golden.test_restoring import network
 from tests.histories import history
@@ -27,7 +27,7 @@ class Writer:
 
     def draft(self, content):
         draft = self.store.draft()
-        record = packed({"history": self.log.write(draft, content)})
+        record = serialize({"history": self.log.write(draft, content)})
         draft.begin(RECORD)
         draft.add(record)
         draft.end()

@@ -23,7 +23,7 @@ from torch import Tensor
 
 from nnlo.errors import DataError
 from nnlo.optim import OPTIMIZERS, OptimizerSpec
-from nnlo.training.checkpoint.parcel import KEY, Tree, packed, unpacked
+from nnlo.training.checkpoint.parcel import KEY, Tree, deserialize, serialize
 
 SIGNS = ("tensor", "tuple", "numbered")
 DTYPES = (
@@ -51,7 +51,7 @@ def bits(tensor: Tensor) -> Tensor:
 
 
 def back(tree: Tree) -> Tree:
-    return unpacked(packed(tree), "a file")
+    return deserialize(serialize(tree), "a file")
 
 
 PLAIN = (
@@ -148,13 +148,13 @@ def test_what_needs_gradients_comes_back_as_data() -> None:
 
 def test_what_is_packed_stays_as_it_was_then() -> None:
     tensor = torch.zeros(3)
-    data = packed({"t": tensor})
+    data = serialize({"t": tensor})
     tensor.fill_(1.0)
-    assert unpacked(data, "a file")["t"].tolist() == [0.0] * 3
+    assert deserialize(data, "a file")["t"].tolist() == [0.0] * 3
 
 
 def test_the_bytes_are_a_file_of_safetensors() -> None:
-    tensors = safetensors.torch.load(packed({"a": torch.ones(2), "b": [torch.zeros(3)]}))
+    tensors = safetensors.torch.load(serialize({"a": torch.ones(2), "b": [torch.zeros(3)]}))
     assert sorted(tensor.tolist() for tensor in tensors.values()) == [[0.0] * 3, [1.0] * 2]
 
 
@@ -170,7 +170,7 @@ def test_an_optimizer_goes_on_bit_for_bit(name: str, fused: bool) -> None:
     for step in range(3):
         optimizer.step(weights, gradient(step))
     state = optimizer.state_dict()
-    got, again = unpacked(packed({"state": state, "w": weights}), "a file"), spec.build(torch.zeros(7))
+    got, again = deserialize(serialize({"state": state, "w": weights}), "a file"), spec.build(torch.zeros(7))
     assert same(got["state"], state)
     again.load_state_dict(got["state"])
     for step in range(3, 6):
@@ -201,7 +201,7 @@ def test_an_optimizer_goes_on_bit_for_bit(name: str, fused: bool) -> None:
 def test_what_there_is_no_form_for(value: Any, named: str) -> None:
     for tree in (value, [value], (0, value), {"a": value}, {1: value}):
         with pytest.raises(TypeError, match=named):
-            packed(tree)
+            serialize(tree)
 
 
 def test_kinds_of_dictionaries_and_tuples_become_plain_ones() -> None:
@@ -217,18 +217,18 @@ TREE = {
     "b": torch.ones(3, dtype=torch.bfloat16),
     "n": {1: {2: torch.tensor(7)}},
 }
-DATA = packed(TREE)
+DATA = serialize(TREE)
 HEADER = 8 + int.from_bytes(DATA[:8], "little")
 
 
 def refused(data: bytes) -> bool:
     """Whether it is; a tree is what it is otherwise. Any exception but DataError is a failure."""
     try:
-        tree = unpacked(data, "a file")
+        tree = deserialize(data, "a file")
     except DataError as error:
         assert str(error).startswith("a file: not a part of a checkpoint, or a damaged one")
         return True
-    packed(tree)
+    serialize(tree)
     return False
 
 

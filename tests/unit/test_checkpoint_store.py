@@ -23,7 +23,7 @@ import torch
 
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
-from nnlo.training.checkpoint.parcel import Tree, packed
+from nnlo.training.checkpoint.parcel import Tree, serialize
 from nnlo.training.checkpoint.store import BEST, MANIFEST, STATUS, UNFINISHED, Draft, Saved, Store, newest
 from nnlo.training.strict_json import dumps
 
@@ -77,7 +77,7 @@ def told(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> I
 def test_what_is_finished_is_read_back(tmp_path: Path) -> None:
     tree: Tree = {"w": torch.arange(5.0), "n": [1, None]}
     store = Store(tmp_path / "a" / "b")
-    path = write(store, {"master": packed(tree), "empty": b""}, epoch=1.5, job={"seed": 3})
+    path = write(store, {"master": serialize(tree), "empty": b""}, epoch=1.5, job={"seed": 3})
     found = newest(store.base)
     assert found is not None and found.folder == path == store.base / "000001"
     got = found.tree("master")

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from nnlo.data.dealing import UNBOUNDED, Dealer, Range
+from nnlo.data.dealing import UNBOUNDED, BatchScheduler, BatchSpan
 from nnlo.data.index import Index
 from nnlo.data.shuffle import Shuffle
 
@@ -17,7 +17,7 @@ class Simulation:
     """Workers that ask, train and vanish in random order; what was held and what was done, by pool."""
 
     def __init__(self, pools, workers, *, epochs, grain, unit, synchronous, losses, seed, lengths=None):
-        self.dealer = Dealer(pools, workers, epochs, grain=grain, unit=unit, synchronous=synchronous)
+        self.dealer = BatchScheduler(pools, workers, epochs, grain=grain, unit=unit, synchronous=synchronous)
         self.pools, self.epochs, self.grain, self.unit, self.synchronous = pools, epochs, grain, unit, synchronous
         self.pool_of = {worker: i if len(pools) > 1 else 0 for i, worker in enumerate(workers)}
         self.alive, self.losses, self.random, self.lengths = list(workers), losses, random.Random(seed), lengths
@@ -77,7 +77,7 @@ class Simulation:
             count = min(count, self.total(self.pool_of[worker], granted.epoch) - granted.first)
         batches = {(granted.epoch, granted.first + i) for i in range(count)}
         if count:
-            self.dealer.done(worker, Range(granted.epoch, granted.first, count))
+            self.dealer.done(worker, BatchSpan(granted.epoch, granted.first, count))
         if count < min(self.unit, granted.count):
             self.dealer.exhaust(worker, granted.epoch)
         assert not batches & self.done[self.pool_of[worker]], "trained twice"
@@ -137,7 +137,7 @@ def test_generators_that_end_when_they_like(data, workers, losses, **options):
 
 
 def dealer(batches, workers, epochs=2, grain=4, unit=1, synchronous=False):
-    return Dealer(batches, workers, epochs, grain=grain, unit=unit, synchronous=synchronous)
+    return BatchScheduler(batches, workers, epochs, grain=grain, unit=unit, synchronous=synchronous)
 
 
 @pytest.mark.parametrize("batches", [1, 2, 5, 6, 7, 100])
@@ -152,10 +152,10 @@ def test_synchronous_shares_are_even_again_after_the_epoch():
     deal = dealer([6], [1, 2], synchronous=True)
     for epoch in range(2):
         for worker in (1, 2):
-            assert deal.grant(worker) == Range(epoch, 3 * (worker - 1), 3)
+            assert deal.grant(worker) == BatchSpan(epoch, 3 * (worker - 1), 3)
         for worker in (1, 2):
             assert deal.epoch == epoch
-            deal.done(worker, Range(epoch, 3 * (worker - 1), 3))
+            deal.done(worker, BatchSpan(epoch, 3 * (worker - 1), 3))
     assert deal.finished
 
 
@@ -170,7 +170,7 @@ def test_ranges_are_whole_updates_until_the_end():
 
 def lengths(batches, **options):
     """The lengths of the ranges of two epochs, dealt to two workers in turn."""
-    dealer = Dealer([batches], [1, 2], 2, grain=100, unit=1, synchronous=False, **options)
+    dealer = BatchScheduler([batches], [1, 2], 2, grain=100, unit=1, synchronous=False, **options)
     found = {0: [], 1: []}
     while len(found[1]) < 100 and (dealt := dealer.grant(1 + len(found[0] + found[1]) % 2)):
         found[dealt.epoch].append(dealt.count)
@@ -186,7 +186,7 @@ def test_ranges_are_not_shorter_than_wanted_except_at_the_end_and_in_short_epoch
 
 def test_asynchronous_workers_run_on_into_the_next_epoch():
     deal = dealer([2], [1, 2])
-    assert [deal.grant(1), deal.grant(2), deal.grant(2)] == [Range(0, 0, 1), Range(0, 1, 1), Range(1, 0, 1)]
+    assert [deal.grant(1), deal.grant(2), deal.grant(2)] == [BatchSpan(0, 0, 1), BatchSpan(0, 1, 1), BatchSpan(1, 0, 1)]
     assert deal.epoch == 0
 
 
@@ -194,9 +194,9 @@ def test_survivors_share_what_a_lost_worker_left():
     deal = dealer([9], [1, 2, 3], epochs=1, grain=9, synchronous=True)
     for worker in (1, 2, 3):
         deal.grant(worker)
-    deal.done(3, Range(0, 6, 1))
+    deal.done(3, BatchSpan(0, 6, 1))
     deal.lose(3)
-    assert [deal.grant(1), deal.grant(2), deal.grant(1)] == [Range(0, 7, 1), Range(0, 8, 1), None]
+    assert [deal.grant(1), deal.grant(2), deal.grant(1)] == [BatchSpan(0, 7, 1), BatchSpan(0, 8, 1), None]
     assert not deal.finished
 
 
@@ -214,7 +214,7 @@ def test_a_pool_without_its_worker_is_given_up():
     deal.grant(1)
     deal.grant(2)
     deal.lose(1)
-    deal.done(2, Range(0, 0, 2))
+    deal.done(2, BatchSpan(0, 0, 2))
     assert deal.finished
     deal.lose(2)
     assert deal.finished
@@ -229,24 +229,24 @@ def test_a_lost_worker_that_returns_has_no_more_left_than_others(steps, joins_in
         for worker in (1, 2) if step % 4 == 0 else ():
             before.grant(worker)
         for worker in (1, 2):
-            before.done(worker, Range(step // 4, step % 4, 1))
+            before.done(worker, BatchSpan(step // 4, step % 4, 1))
     after.load_state_dict(before.state_dict(), kept={1, 2})
     assert after.epoch == 2 and after.pools[2].epoch == joins_in
 
 
 def test_an_exhausted_pool_goes_on_with_the_next_epoch():
     deal = dealer([9, 9], [1, 2], grain=3)
-    assert deal.grant(1) == Range(0, 0, 3)
-    deal.done(1, Range(0, 0, 1))
+    assert deal.grant(1) == BatchSpan(0, 0, 3)
+    deal.done(1, BatchSpan(0, 0, 1))
     deal.exhaust(1, 0)
-    assert deal.outstanding(1) == 0 and deal.grant(1) == Range(1, 0, 3)
-    assert deal.grant(2) == Range(0, 0, 3)
+    assert deal.outstanding(1) == 0 and deal.grant(1) == BatchSpan(1, 0, 3)
+    assert deal.grant(2) == BatchSpan(0, 0, 3)
 
 
-@pytest.mark.parametrize("covered", [Range(0, 1, 1), Range(0, 0, 3), Range(1, 0, 1)])
+@pytest.mark.parametrize("covered", [BatchSpan(0, 1, 1), BatchSpan(0, 0, 3), BatchSpan(1, 0, 1)])
 def test_what_was_not_dealt_cannot_be_done(covered):
     deal = dealer([8], [1, 2], grain=2)
-    assert deal.grant(1) == Range(0, 0, 2)
+    assert deal.grant(1) == BatchSpan(0, 0, 2)
     with pytest.raises(ValueError, match="not dealt"):
         deal.done(1, covered)
 
@@ -260,7 +260,7 @@ def test_a_thousand_workers_are_dealt_to_quickly(benchmark_seconds=2.0):
     ranges = {worker: deal.grant(worker) for worker in workers}
     for worker, granted in ranges.items():
         for k in range(granted.first, granted.stop):
-            deal.done(worker, Range(0, k, 1))
+            deal.done(worker, BatchSpan(0, k, 1))
             assert not deal.finished or worker == 1000
     assert deal.finished
     assert time.perf_counter() - began < benchmark_seconds

@@ -18,13 +18,13 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.data import blocks
 from nnlo.data.base import Data
 from nnlo.data.blocks import KEPT_BLOCKS, stored_type
-from nnlo.data.dealing import UNBOUNDED, Range
-from nnlo.data.feed import Feed, GeneratorFeed, SampleFeed, as_batch
+from nnlo.data.dealing import UNBOUNDED, BatchSpan
+from nnlo.data.feed import BatchLoader, GeneratorLoader, IndexedLoader, as_batch
 from nnlo.data.h5 import H5Data
 from nnlo.data.index import Index
 from nnlo.data.shuffle import InOrder, Shuffle
 from nnlo.errors import DataError
-from nnlo.roles.prefetch import DEPTH, Prefetch
+from nnlo.roles.prefetch import DEPTH, Prefetcher
 
 
 @pytest.fixture(autouse=True)
@@ -74,7 +74,7 @@ def test_every_sample_once_with_its_label(counts, batch, buffer, shuffled):
     data = InMemory(batch, numbered(counts, x=lambda n: [n * 2.0, np.stack([n, -n], 1)]))
     index = data.index()
     order = Shuffle(index.samples, batch, buffer, 1) if shuffled else InOrder.of(index.samples, batch, buffer)
-    feed = SampleFeed(data, index, order, torch.float32)
+    feed = IndexedLoader(data, index, order, torch.float32)
     for number in (0, 1):
         found = epoch(feed, number)
         labels = torch.cat([b.y for b in found]).tolist()
@@ -91,7 +91,7 @@ def test_every_sample_once_with_its_label(counts, batch, buffer, shuffled):
 def test_floats_are_given_as_the_model_has_them(model, given):
     values = (np.arange(8) / 7).astype(given)
     data = InMemory(8, [(values, np.arange(8))])
-    batch = SampleFeed(data, data.index(), InOrder.of(8, 8, 8), model).read(0, 0)
+    batch = IndexedLoader(data, data.index(), InOrder.of(8, 8, 8), model).read(0, 0)
     wanted = torch.from_numpy(values.astype("<f8" if model == torch.float64 else "<f4")).to(model)
     assert batch.x.dtype == model and torch.equal(batch.x, wanted)
     assert torch.equal(as_batch(values, values, model).x, wanted)
@@ -107,7 +107,7 @@ def test_floats_are_given_as_the_model_has_them(model, given):
 def test_integers_stay_as_they_are(given, kept):
     values = np.array([0, 1, 1, 100]).astype(given)
     data = InMemory(4, [(values, values)])
-    read = SampleFeed(data, data.index(), InOrder.of(4, 4, 4), torch.float32).read(0, 0)
+    read = IndexedLoader(data, data.index(), InOrder.of(4, 4, 4), torch.float32).read(0, 0)
     for batch in (read, as_batch(values, values, torch.float32)):
         assert batch.x.dtype == batch.y.dtype == kept
         assert batch.x.tolist() == batch.y.tolist() == values.tolist()
@@ -145,7 +145,7 @@ def test_memory_is_bounded_and_used_again(monkeypatch):
     )
     data = InMemory(5, numbered([10] * 40))
     index = data.index()
-    feed = SampleFeed(data, index, Shuffle(index.samples, 5, 20, 0), torch.float32)
+    feed = IndexedLoader(data, index, Shuffle(index.samples, 5, 20, 0), torch.float32)
     kept = epoch(feed) + epoch(feed, 1)
     assert made == [20] * KEPT_BLOCKS
     assert len(feed._blocks._kept) == KEPT_BLOCKS
@@ -158,7 +158,7 @@ def test_data_that_fit_are_read_once(monkeypatch, fits):
     monkeypatch.setattr(blocks, "KEPT_BYTES", 400 * 12 - (not fits))
     data = InMemory(5, numbered([10] * 40))
     index = data.index()
-    feed = SampleFeed(data, index, Shuffle(index.samples, 5, 20, 0), torch.float32)
+    feed = IndexedLoader(data, index, Shuffle(index.samples, 5, 20, 0), torch.float32)
     data.loaded.clear()
     assert epoch(feed) and epoch(feed, 1)
     assert (len(data.loaded) == 40) == fits
@@ -168,14 +168,14 @@ def test_each_file_is_loaded_once_a_block():
     data = InMemory(5, numbered([10] * 8))
     index = data.index()
     data.loaded.clear()
-    epoch(SampleFeed(data, index, Shuffle(index.samples, 5, 20, 0), torch.float32))
+    epoch(IndexedLoader(data, index, Shuffle(index.samples, 5, 20, 0), torch.float32))
     assert sorted(data.loaded) == sorted(range(8))
 
 
 def test_a_block_that_could_not_be_read_is_not_kept():
     data = InMemory(2, numbered([4, 4]))
     index, good = data.index(), data.arrays[1]
-    feed = SampleFeed(data, index, InOrder.of(8, 2, 8), torch.float32)
+    feed = IndexedLoader(data, index, InOrder.of(8, 2, 8), torch.float32)
     data.arrays[1] = (good[0][:, None], good[1])
     with pytest.raises(DataError, match=r"1: samples of form float \(1\), where other files have float \(\)"):
         feed.read(0, 0)
@@ -193,7 +193,7 @@ def test_h5_blocks_over_many_files(tmp_path):
     data = H5Data(6)
     index = Index.of(paths, [data.count_file(path) for path in paths])
     assert index.samples == sum(counts)
-    found = epoch(SampleFeed(data, index, Shuffle(50, 6, 13, 0), torch.float32))
+    found = epoch(IndexedLoader(data, index, Shuffle(50, 6, 13, 0), torch.float32))
     assert sorted(torch.cat([b.y for b in found]).tolist()) == list(range(50))
     assert all((b.x == b.y[:, None]).all() and b.x.dtype == torch.float32 for b in found)
 
@@ -215,7 +215,7 @@ class Generator(Data):
 
 def test_generated_batches_are_copies_and_empty_ones_are_passed_over():
     data = Generator([2, 0, 3, 0])
-    feed = GeneratorFeed(data, torch.float32)
+    feed = GeneratorLoader(data, torch.float32)
     first = epoch(feed)
     assert [b.x.tolist() for b in first] == [[0, 0], [2, 2, 2]]
     assert feed.read(0, 9) is None and data.begun == 1
@@ -223,9 +223,9 @@ def test_generated_batches_are_copies_and_empty_ones_are_passed_over():
 
 
 def test_generated_batches_in_turn():
-    found = [[int(b.x[0]) for b in epoch(GeneratorFeed(Generator([1] * 7), torch.float32, (i, 3)))] for i in range(3)]
+    found = [[int(b.x[0]) for b in epoch(GeneratorLoader(Generator([1] * 7), torch.float32, (i, 3)))] for i in range(3)]
     assert found == [[0, 3, 6], [1, 4], [2, 5]]
-    assert epoch(GeneratorFeed(Generator([1]), torch.float32, (2, 3))) == []
+    assert epoch(GeneratorLoader(Generator([1]), torch.float32, (2, 3))) == []
 
 
 @pytest.mark.parametrize(
@@ -247,7 +247,7 @@ def test_what_is_no_batch(batch, said):
             return batch
 
     with pytest.raises(DataError, match=rf"^generate_data\(\) of Wrong: {said}"):
-        GeneratorFeed(Wrong(1), torch.float32).read(0, 0)
+        GeneratorLoader(Wrong(1), torch.float32).read(0, 0)
     with pytest.raises(DataError, match=f"^some file: {said}"):
         Wrong(1).read_rows("some file", 0, None)
 
@@ -258,10 +258,10 @@ def test_a_generator_that_returns_nothing():
             return None
 
     with pytest.raises(DataError, match=r"generate_data\(\) of Wrong returns NoneType: it must yield"):
-        GeneratorFeed(Wrong(1), torch.float32).read(0, 0)
+        GeneratorLoader(Wrong(1), torch.float32).read(0, 0)
 
 
-class Recording(Feed):
+class Recording(BatchLoader):
     """Batches are their own places; `lengths` is the number of each epoch's."""
 
     def __init__(self, lengths):
@@ -276,7 +276,7 @@ def ahead(ranges, lengths, steps, later=()):
     """What a worker gets that is dealt `ranges`, and `later` ones after the first step; and the feed."""
 
     async def main(transport):
-        prefetch = Prefetch(transport, feed)
+        prefetch = Prefetcher(transport, feed)
         for dealt in ranges:
             prefetch.add(dealt)
         for step in range(steps):
@@ -291,19 +291,19 @@ def ahead(ranges, lengths, steps, later=()):
 
 
 def test_batches_come_oldest_first_each_read_once():
-    got, feed, left = ahead([Range(1, 0, 2), Range(0, 5, 3)], [9, 9], 5)
+    got, feed, left = ahead([BatchSpan(1, 0, 2), BatchSpan(0, 5, 3)], [9, 9], 5)
     assert got == [(0, 5), (0, 6), (0, 7), (1, 0), (1, 1)] and left == []
     assert sorted(feed.read_) == sorted(got)
 
 
 def test_a_range_left_by_a_lost_worker_comes_first():
-    got, feed, left = ahead([Range(1, 0, 9)], [9, 9], 5, later=[Range(0, 3, 2)])
-    assert got == [(1, 0), (0, 3), (0, 4), (1, 1), (1, 2)] and left == [Range(1, 3, 6)]
+    got, feed, left = ahead([BatchSpan(1, 0, 9)], [9, 9], 5, later=[BatchSpan(0, 3, 2)])
+    assert got == [(1, 0), (0, 3), (0, 4), (1, 1), (1, 2)] and left == [BatchSpan(1, 3, 6)]
     assert len(set(feed.read_)) == len(feed.read_)
 
 
 def test_the_end_of_a_generator_ends_its_epoch_only():
-    got, _, left = ahead([Range(0, 0, UNBOUNDED), Range(1, 0, UNBOUNDED)], [2, 1], 5)
+    got, _, left = ahead([BatchSpan(0, 0, UNBOUNDED), BatchSpan(1, 0, UNBOUNDED)], [2, 1], 5)
     assert got == [(0, 0), (0, 1), None, (1, 0), None] and left == []
 
 
@@ -323,7 +323,7 @@ def taken(data, order, ranges, world=None):
     """The labels that a worker gets that is dealt these ranges, one after another or all at once."""
 
     async def main(transport):
-        prefetch = Prefetch(transport, SampleFeed(data, data.index(), order, torch.float32))
+        prefetch = Prefetcher(transport, IndexedLoader(data, data.index(), order, torch.float32))
         for dealt in ranges:
             prefetch.add(dealt)
         for _ in range(sum(dealt.count for dealt in ranges)):
@@ -348,7 +348,7 @@ def noted(counts):
 @pytest.mark.parametrize("size", [10, 20, 40])
 def test_blocks_are_read_once_by_the_reading_thread_and_batches_are_put_together_here(size):
     data, order = noted([size] * (80 // size)), InOrder.of(80, 5, size)
-    assert taken(data, order, [Range(0, 0, 16)]) == np.arange(80).reshape(16, 5).tolist()
+    assert taken(data, order, [BatchSpan(0, 0, 16)]) == np.arange(80).reshape(16, 5).tolist()
     assert data.on == ["reading"] * (80 // size)
 
 
@@ -365,8 +365,8 @@ def test_what_is_read_ahead_is_what_is_read(counts, buffer, cuts, preloading):
     data.preloading = preloading
     order = Shuffle(sum(counts), 5, buffer, 1)
     wanted = dict.fromkeys((epoch, k) for epoch, first, n in cuts for k in range(first, min(first + n, order.batches)))
-    ranges = [Range(epoch, k, 1) for epoch, k in wanted]
-    plain = SampleFeed(data, data.index(), order, torch.float32)
+    ranges = [BatchSpan(epoch, k, 1) for epoch, k in wanted]
+    plain = IndexedLoader(data, data.index(), order, torch.float32)
     for world in (None, VirtualWorld(1)):
         assert taken(data, order, ranges, world) == [plain.read(*place).y.tolist() for place in sorted(wanted)]
 
@@ -376,9 +376,9 @@ def test_what_a_lost_worker_left_is_read_first_though_all_room_is_taken():
     data, order = noted([10] * 8), InOrder.of(80, 5, 10)
 
     async def main(transport):
-        prefetch = Prefetch(transport, SampleFeed(data, data.index(), order, torch.float32))
-        prefetch.add(Range(1, 0, 4))
-        prefetch.add(Range(0, 10, 2))
+        prefetch = Prefetcher(transport, IndexedLoader(data, data.index(), order, torch.float32))
+        prefetch.add(BatchSpan(1, 0, 4))
+        prefetch.add(BatchSpan(0, 10, 2))
         return [(await prefetch.next()).y.tolist()[0] for _ in range(6)]
 
     assert LocalWorld(1).run(main) == [50, 55, 0, 5, 10, 15]
@@ -389,8 +389,8 @@ def test_a_block_that_cannot_be_read_is_told_when_its_batch_is_due():
     data.load_data = lambda file, real=data.load_data: real(file) if file != "1" else (np.zeros(3), None)
 
     async def main(transport):
-        prefetch = Prefetch(transport, SampleFeed(data, data.index(), order, torch.float32))
-        prefetch.add(Range(0, 0, 6))
+        prefetch = Prefetcher(transport, IndexedLoader(data, data.index(), order, torch.float32))
+        prefetch.add(BatchSpan(0, 0, 6))
         for _ in range(2):
             await prefetch.next()
         with pytest.raises(DataError, match=r"^1: x and y must be arrays"):
@@ -403,7 +403,7 @@ def test_reading_a_batch_of_images_is_quick(tmp_path):
     import time
 
     data = InMemory(100, [(np.ones((3000, 28, 28, 1), np.float32), np.ones((3000, 10), np.float32))])
-    feed = SampleFeed(data, data.index(), Shuffle(3000, 100, 3000, 0), torch.float32)
+    feed = IndexedLoader(data, data.index(), Shuffle(3000, 100, 3000, 0), torch.float32)
     feed.read(0, 0)
     seconds = []
     for k in range(30):
@@ -416,7 +416,7 @@ def test_reading_a_batch_of_images_is_quick(tmp_path):
 def test_feeds_are_made_from_parts(tmp_path):
     """The form in which roles make them."""
     data = InMemory(2, numbered([4]))
-    make = partial(SampleFeed, data, data.index(), InOrder.of(4, 2, 4))
+    make = partial(IndexedLoader, data, data.index(), InOrder.of(4, 2, 4))
     assert len(epoch(make(torch.float64))) == 2
 
 
@@ -425,6 +425,6 @@ def test_classes_stored_as_floats_are_not_rounded():
     x, y = np.zeros((300, 1), "float32"), np.arange(300.0)
     assert as_batch(x, y, torch.bfloat16).y.tolist() == y.tolist()
     data = InMemory(300, [(x, y)])
-    feed = SampleFeed(data, data.index(), InOrder(300, 300, 300), torch.bfloat16)
+    feed = IndexedLoader(data, data.index(), InOrder(300, 300, 300), torch.bfloat16)
     batch = feed.read(0, 0)
     assert batch.x.dtype == torch.bfloat16 and batch.y.tolist() == y.tolist()

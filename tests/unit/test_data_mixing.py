@@ -13,7 +13,7 @@ from torch import nn
 from nnlo import Algo, Data, H5Data
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.balance import label_skew, read_label_groups
-from nnlo.data.feed import SampleFeed
+from nnlo.data.feed import IndexedLoader
 from nnlo.data.fold import Fold
 from nnlo.data.index import Index
 from nnlo.data.partition import Part
@@ -150,7 +150,7 @@ class WholeFiles(H5Data):
 def seen(monkeypatch):
     """The numbers of the samples in each batch that is assembled for training."""
     batches = []
-    assemble = SampleFeed._together
+    assemble = IndexedLoader._together
 
     def spy(feed, pieces):
         batch = assemble(feed, pieces)
@@ -158,7 +158,7 @@ def seen(monkeypatch):
             batches.append(batch.x[:, 0].long().numpy())
         return batch
 
-    monkeypatch.setattr(SampleFeed, "_together", spy)
+    monkeypatch.setattr(IndexedLoader, "_together", spy)
     return batches
 
 

@@ -16,8 +16,8 @@ from nnlo import Algo, Data, H5Data
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data import blocks
 from nnlo.data.blocks import KEPT_BLOCKS
-from nnlo.data.dealing import UNBOUNDED, Dealer, Range
-from nnlo.data.feed import SampleFeed
+from nnlo.data.dealing import UNBOUNDED, BatchScheduler, BatchSpan
+from nnlo.data.feed import IndexedLoader
 from nnlo.data.index import Index
 from nnlo.data.shuffle import InOrder, Shuffle
 from nnlo.errors import DataError, OptionsError
@@ -41,7 +41,7 @@ class InMemory(Data):
 
     def feed(self, order):
         counts = [len(part) for part in self.parts]
-        return SampleFeed(self, Index.of([str(i) for i in range(len(counts))], counts), order, torch.float32)
+        return IndexedLoader(self, Index.of([str(i) for i in range(len(counts))], counts), order, torch.float32)
 
 
 def settle(feed):
@@ -55,7 +55,7 @@ def test_so_many_blocks_are_read_ahead(preloading):
     data = InMemory([20] * 8, preloading)
     feed = data.feed(InOrder.of(160, 5, 20))
     feed.read(0, 0)
-    feed.expect([Range(0, 1, UNBOUNDED)])
+    feed.expect([BatchSpan(0, 1, UNBOUNDED)])
     settle(feed)
     assert data.loaded == list(range(1 + preloading))
     assert data.on == {"preloading" if preloading else "MainThread"}
@@ -68,7 +68,7 @@ def test_nothing_is_read_twice(preloading):
     feed = data.feed(InOrder.of(160, 5, 20))
     for k in range(32):
         assert feed.read(0, k).y.tolist() == list(range(5 * k, 5 * k + 5))
-        feed.expect([Range(0, k + 1, 31 - k)])
+        feed.expect([BatchSpan(0, k + 1, 31 - k)])
     assert data.loaded == list(range(8))
 
 
@@ -76,7 +76,7 @@ def test_only_what_was_dealt_is_read_ahead():
     data = InMemory([20] * 8, 3)
     feed = data.feed(InOrder.of(160, 5, 20))
     feed.read(0, 0)
-    feed.expect([Range(0, 1, 3), Range(0, 20, 4)])
+    feed.expect([BatchSpan(0, 1, 3), BatchSpan(0, 20, 4)])
     settle(feed)
     assert data.loaded == [0, 5]
 
@@ -95,7 +95,7 @@ def test_the_batches_are_the_same(counts, buffer, preloading, shuffled):
     for epoch in (0, 1):
         for k in range(order.batches):
             wanted, found = plain.read(epoch, k), ahead.read(epoch, k)
-            ahead.expect([Range(epoch, k + 1, order.batches - k - 1), Range(epoch + 1, 0, order.batches)])
+            ahead.expect([BatchSpan(epoch, k + 1, order.batches - k - 1), BatchSpan(epoch + 1, 0, order.batches)])
             assert torch.equal(wanted.y, found.y) and torch.equal(wanted.x, found.x)
     assert len(ahead._blocks._kept) <= KEPT_BLOCKS + preloading
 
@@ -108,7 +108,7 @@ def test_memory_is_bounded_by_the_blocks_ahead(monkeypatch):
     feed = InMemory([10] * 60, 3).feed(Shuffle(600, 5, 20, 0))
     for k in range(120):
         feed.read(0, k)
-        feed.expect([Range(0, k + 1, 119 - k)])
+        feed.expect([BatchSpan(0, k + 1, 119 - k)])
     assert made == [20] * (KEPT_BLOCKS + 3)
 
 
@@ -118,7 +118,7 @@ def test_the_blocks_of_a_range(samples, buffer, first, count):
     for order in (Shuffle(samples, 5, buffer, 1), InOrder.of(samples, 5, buffer)):
         batches = range(first, min(first + count, order.batches))
         wanted = [piece.block for k in batches for piece in order.batch_pieces(2, k)]
-        assert list(order.blocks_of(Range(2, first, count))) == list(dict.fromkeys(wanted))
+        assert list(order.blocks_of(BatchSpan(2, first, count))) == list(dict.fromkeys(wanted))
 
 
 def test_a_file_that_cannot_be_read_ahead_is_told_when_it_is_due():
@@ -128,7 +128,7 @@ def test_a_file_that_cannot_be_read_ahead_is_told_when_it_is_due():
     data.load_data = lambda file, real=data.load_data: fail(file) if file == "1" else real(file)
     for k in range(4):
         feed.read(0, k)
-        feed.expect([Range(0, k + 1, 99)])
+        feed.expect([BatchSpan(0, k + 1, 99)])
     with pytest.raises(DataError, match="file 1 is gone"):
         feed.read(0, 4)
     assert feed.read(0, 8).y.tolist() == [40, 41, 42, 43, 44]
@@ -198,14 +198,14 @@ def test_what_is_trained_stays_the_same(ranks, synchronous):
 
 
 def test_workers_hold_batches_beforehand_but_not_at_an_epochs_end():
-    dealer = Dealer([100], [1, 2], 1, grain=10, unit=1, synchronous=False, most_ahead=20)
+    dealer = BatchScheduler([100], [1, 2], 1, grain=10, unit=1, synchronous=False, most_ahead=20)
     assert dealer.ahead(1) == 20
     held = []
     while dealer.pools[0].next < 90:
         held.append(dealer.ahead(1))
         dealer.grant(1)
     assert held == sorted(held, reverse=True) and dealer.ahead(1) == dealer.ahead(2) <= 2
-    assert Dealer([100], [1], 1, grain=10, unit=1, synchronous=False).ahead(1) == 0
+    assert BatchScheduler([100], [1], 1, grain=10, unit=1, synchronous=False).ahead(1) == 0
 
 
 @pytest.mark.parametrize("preloading", [-1, 1.5, "2", None])

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from nnlo import H5Data
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.data.feed import SampleFeed
+from nnlo.data.feed import IndexedLoader
 from nnlo.data.fold import Fold
 from nnlo.data.index import Index
 from nnlo.data.shuffle import InOrder
@@ -134,7 +134,7 @@ def test_whole_files_are_loaded_once_a_block_into_old_memory():
     data, names = Numbers(10), tuple(f"{i}:{i + 50}" for i in range(0, 400, 50))
     for share in halves([50] * 8, 0.5):
         share = replace(share, files=names)
-        feed = SampleFeed(data, share, InOrder.of(share.samples, 5, 25), torch.float32)
+        feed = IndexedLoader(data, share, InOrder.of(share.samples, 5, 25), torch.float32)
         data.loads = 0
         found = [feed.read(0, k).x[:, 0] for k in range(40)]
         assert torch.cat(found).int().tolist() == rows(share, [50] * 8) and data.loads == 8

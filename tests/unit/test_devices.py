@@ -10,14 +10,14 @@ import pytest
 import torch
 from torch import Tensor
 
-from nnlo.devices import Sight, dealt, told
+from nnlo.devices import VisibleDevices, dealt, told
 from nnlo.errors import OptionsError
 from nnlo.staging import PIECE, Staging
 from nnlo.training.devices import DeviceArguments
 
 
-def see(*gpus: int, host: str = "a", visible: str = "") -> list[Sight]:
-    return [Sight(host, visible, count) for count in gpus]
+def see(*gpus: int, host: str = "a", visible: str = "") -> list[VisibleDevices]:
+    return [VisibleDevices(host, visible, count) for count in gpus]
 
 
 def numbers(devices: list[str]) -> str:
@@ -40,7 +40,9 @@ def numbers(devices: list[str]) -> str:
         ({}, [*see(1, 1), *see(1, visible="1"), *see(1, visible="2")], [1, 2, 3], "-000"),  # the launcher dealt them
     ],
 )
-def test_ranks_take_gpus_in_turn(wanted: dict[str, Any], sights: list[Sight], users: list[int], found: str) -> None:
+def test_ranks_take_gpus_in_turn(
+    wanted: dict[str, Any], sights: list[VisibleDevices], users: list[int], found: str
+) -> None:
     assert numbers(dealt(DeviceArguments(**wanted), sights, users)) == found
 
 
@@ -55,7 +57,7 @@ def test_ranks_take_gpus_in_turn(wanted: dict[str, Any], sights: list[Sight], us
         ({}, see(1, 1) + see(0, host="b"), "--device auto: rank 2 on b sees no GPU, and rank 1 does: ask the launcher"),
     ],
 )
-def test_what_does_not_fit_is_refused(wanted: dict[str, Any], sights: list[Sight], said: str) -> None:
+def test_what_does_not_fit_is_refused(wanted: dict[str, Any], sights: list[VisibleDevices], said: str) -> None:
     with pytest.raises(OptionsError) as refused:
         dealt(DeviceArguments(**wanted), sights, range(1, len(sights)))
     assert str(refused.value).startswith(said)

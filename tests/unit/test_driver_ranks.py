@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.devices import Sight
+from nnlo.devices import VisibleDevices
 from nnlo.drivers import TrainingDriver
 from tests.driving import COMMON, prepare_folder, refusal, run_driver
 
@@ -91,7 +91,7 @@ def test_one_process_has_no_teams(refused: Said) -> None:
 def test_gpus_that_are_not_there_are_refused(
     gpus: int, flags: str, said: str, refused: Said, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Sight, "own", classmethod(lambda cls: cls("here", "", gpus)))
+    monkeypatch.setattr(VisibleDevices, "own", classmethod(lambda cls: cls("here", "", gpus)))
     assert refused(*flags.split()).startswith(said)
 
 

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
 from nnlo.flat import ALIGNMENT, HEADER_BYTES, Arena, Flat, Layout, Slot
-from nnlo.gradients import Gradients
+from nnlo.gradients import FlatGradients
 
 
 def storage(nbytes: int) -> Tensor:
@@ -28,7 +28,7 @@ def flat(module: nn.Module) -> tuple[Flat, Arena, Arena]:
     layout = Layout.of(module)
     down, up = arena(layout), arena(layout)
     whole = Flat(module, layout, down.vector, up.buffers)
-    Gradients(module, layout, up.vector)
+    FlatGradients(module, layout, up.vector)
     return whole, down, up
 
 

@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from nnlo.comm.gathered import Gathered, framed, unframed
+from nnlo.comm.gathered import FaultTolerantAllGather, framed, unframed
 from nnlo.comm.shared import SENT
-from nnlo.comm.watch import Watch
+from nnlo.comm.watch import LivenessMonitor
 from tests.unit.test_watch import Failed, Known
 
 
@@ -36,8 +36,8 @@ def test_who_dies_while_it_speaks_is_left_out(before: int) -> None:
     known.dead = [1]
     parts = {
         "comm": SimpleNamespace(Irecv=lambda memory, *where: sizes.pop()(memory) if sizes else Failed()),
-        "motion": SimpleNamespace(watch=Watch(known, lambda peer: None), progress=lambda: None),
+        "motion": SimpleNamespace(watch=LivenessMonitor(known, lambda peer: None), progress=lambda: None),
         "start_send": lambda *message: SENT,
     }
     transport: Any = SimpleNamespace(id=0, peers=(0, 1), spin=False, **parts)
-    assert Gathered(transport).of(b"mine") == [b"mine"]
+    assert FaultTolerantAllGather(transport).of(b"mine") == [b"mine"]

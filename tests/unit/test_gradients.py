@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from nnlo.flat import Layout
-from nnlo.gradients import LARGE, Gradients
+from nnlo.gradients import LARGE, FlatGradients
 
 WIDE = LARGE // 4
 
@@ -52,7 +52,7 @@ def test_gradients_are_torchs_pass_after_pass(twice: bool) -> None:
     module, x = Branches(), torch.tensor([1, 2, 2, LARGE - 1])
     layout = Layout.of(module)
     assert {slot.size >= LARGE for slot in layout.parameters} == {True, False}
-    gradients = Gradients(module, layout, torch.full((layout.numel,), torch.nan))
+    gradients = FlatGradients(module, layout, torch.full((layout.numel,), torch.nan))
     for uses_all in (True, False, True):
         module.uses_all, module.twice = uses_all, twice
         gradients.begin()
@@ -64,7 +64,7 @@ def test_gradients_are_torchs_pass_after_pass(twice: bool) -> None:
 def test_no_pass_gives_zeros() -> None:
     module = nn.Linear(LARGE, 1)
     layout = Layout.of(module)
-    gradients = Gradients(module, layout, torch.full((layout.numel,), torch.nan))
+    gradients = FlatGradients(module, layout, torch.full((layout.numel,), torch.nan))
     gradients.begin()
     gradients.end()
     assert not gradients.vector.any()
@@ -85,7 +85,7 @@ class Silent(torch.autograd.Function):
 def test_a_function_that_gives_no_gradient_gives_zeros_when_its_turn_comes() -> None:
     """Not at the end of the pass alone: what is summed on its way begins to leave before."""
     module = nn.Linear(LARGE, 1, bias=False)
-    gradients = Gradients(module, Layout.of(module), torch.full((LARGE,), torch.nan))
+    gradients = FlatGradients(module, Layout.of(module), torch.full((LARGE,), torch.nan))
     gradients.begin()
     seen = []
     module.weight.register_post_accumulate_grad_hook(lambda _: seen.append(gradients.vector.count_nonzero()))
@@ -97,7 +97,7 @@ def test_a_function_that_gives_no_gradient_gives_zeros_when_its_turn_comes() -> 
 
 def test_what_was_handed_over_is_not_kept_and_a_closed_one_leaves_the_module_to_torch() -> None:
     module = nn.Linear(LARGE, 1)
-    gradients = Gradients(module, Layout.of(module), torch.zeros(LARGE + 1))
+    gradients = FlatGradients(module, Layout.of(module), torch.zeros(LARGE + 1))
     module(torch.ones(1, LARGE)).sum().backward()
     assert module.weight.grad is None and module.bias.grad is not None
     gradients.close()
@@ -108,7 +108,7 @@ def test_what_was_handed_over_is_not_kept_and_a_closed_one_leaves_the_module_to_
 def test_gradients_are_zeroed_without_torchs_private_function(monkeypatch):
     monkeypatch.delattr(torch, "_foreach_zero_")
     module = nn.Linear(2, 1)
-    gradients = Gradients(module, Layout.of(module), torch.full((3,), torch.nan))
+    gradients = FlatGradients(module, Layout.of(module), torch.full((3,), torch.nan))
     gradients.begin()
     module(torch.tensor([2.0, 3.0])).sum().backward()
     assert gradients.vector.tolist() == [2.0, 3.0, 1.0]

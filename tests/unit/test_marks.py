@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from nnlo.roles.marks import Marks
+from nnlo.roles.marks import SyncPointSchedule
 
 
 def closed(steps: list[int], epochs: int, cut: bool = False) -> list[int]:
     """The numbers of the epochs that end at each step, of 10 samples each, if training finishes with the last one."""
-    marks, found = Marks(10, epochs, None, cut), []
+    marks, found = SyncPointSchedule(10, epochs, None, cut), []
     for clock in steps:
         finished = clock == steps[-1]
         while finished and marks.gone_over(clock):

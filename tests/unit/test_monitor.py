@@ -18,7 +18,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.training import gpus, monitor
-from nnlo.training.monitor import Monitor, Samples
+from nnlo.training.monitor import ResourceMonitor, Samples
 from tests.jobs import Built, Rows, labelled, train_here
 
 
@@ -133,7 +133,7 @@ def test_a_long_series_is_thinned_out() -> None:
 
 def test_a_thinned_out_series_goes_on_at_half_the_rate(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(monitor, "MOST_SAMPLES", 4)
-    watched = Monitor(100.0)
+    watched = ResourceMonitor(100.0)
     waited: list[float] = []
     monkeypatch.setattr(watched._ended, "wait", lambda seconds: waited.append(seconds) or len(waited) > 9)
     watched.start()

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from nnlo.comm.link import INLINE, RING
-from nnlo.comm.node import GREETING, Node, channel_name
+from nnlo.comm.node import GREETING, HostEndpoint, channel_name
 from nnlo.comm.segments import Bytes
 from nnlo.comm.shared import SharedChannel
 from nnlo.errors import LauncherLost, ProtocolError
@@ -42,15 +42,15 @@ class Box:
 
 
 @pytest.fixture
-def nodes() -> Iterator[tuple[Node, Node]]:
+def nodes() -> Iterator[tuple[HostEndpoint, HostEndpoint]]:
     token = os.urandom(8).hex()
-    pair = Node(token, 0, frozenset({0, 1})), Node(token, 1, frozenset({0, 1}))
+    pair = HostEndpoint(token, 0, frozenset({0, 1})), HostEndpoint(token, 1, frozenset({0, 1}))
     yield pair
     for node in pair:
         node.close()
 
 
-def opened(nodes: tuple[Node, Node]) -> tuple[Box, Box]:
+def opened(nodes: tuple[HostEndpoint, HostEndpoint]) -> tuple[Box, Box]:
     """A channel between the two, whose ends know of each other."""
     boxes = Box(), Box()
     for node, box, peer in zip(nodes, boxes, (1, 0), strict=True):
@@ -61,7 +61,7 @@ def opened(nodes: tuple[Node, Node]) -> tuple[Box, Box]:
     return boxes
 
 
-def knock(node: Node, words: bytes) -> bool:
+def knock(node: HostEndpoint, words: bytes) -> bool:
     """Whether who comes and says this is let in."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as stranger:
         stranger.connect(node._address(node.rank))
@@ -75,7 +75,7 @@ def knock(node: Node, words: bytes) -> bool:
             return True
 
 
-def test_who_waits_for_the_other_end_sees_that_nobody_is_left(nodes: tuple[Node, Node]) -> None:
+def test_who_waits_for_the_other_end_sees_that_nobody_is_left(nodes: tuple[HostEndpoint, HostEndpoint]) -> None:
     """The other rank is there, and never makes its end of the channel."""
 
     class Watched:
@@ -97,32 +97,32 @@ def test_who_waits_for_the_other_end_sees_that_nobody_is_left(nodes: tuple[Node,
         channel.slot(100)
 
 
-def test_ends_of_a_channel_see_each_others_memory(nodes: tuple[Node, Node]) -> None:
+def test_ends_of_a_channel_see_each_others_memory(nodes: tuple[HostEndpoint, HostEndpoint]) -> None:
     first, second = opened(nodes)
     assert first.memory is not None and second.memory is not None
     assert (first.memory == 1).all() and (second.memory == 2).all()
 
 
-def test_a_channel_is_opened_once(nodes: tuple[Node, Node]) -> None:
+def test_a_channel_is_opened_once(nodes: tuple[HostEndpoint, HostEndpoint]) -> None:
     opened(nodes)
     with pytest.raises(ProtocolError, match="rank 0 opens a channel to rank 1 twice"):
         nodes[0].open(7, Box(), 1, nodes[0].storage(100), 100)
 
 
 @pytest.mark.parametrize("words", [b"", b"hi", GREETING.pack(5), GREETING.pack(0)])
-def test_strangers_are_not_let_in(words: bytes, nodes: tuple[Node, Node]) -> None:
+def test_strangers_are_not_let_in(words: bytes, nodes: tuple[HostEndpoint, HostEndpoint]) -> None:
     began = time.monotonic()
     assert not knock(nodes[0], words)
     assert time.monotonic() - began < 5
     opened(nodes)
 
 
-def test_nobody_comes_twice(nodes: tuple[Node, Node]) -> None:
+def test_nobody_comes_twice(nodes: tuple[HostEndpoint, HostEndpoint]) -> None:
     opened(nodes)
     assert not knock(nodes[0], GREETING.pack(1))
 
 
-def test_a_thread_wakes_who_waits(nodes: tuple[Node, Node]) -> None:
+def test_a_thread_wakes_who_waits(nodes: tuple[HostEndpoint, HostEndpoint]) -> None:
     threading.Timer(0.05, nodes[0].wake).start()
     began = time.monotonic()
     nodes[0].wait(20.0)
@@ -131,7 +131,7 @@ def test_a_thread_wakes_who_waits(nodes: tuple[Node, Node]) -> None:
     nodes[0].wake()
 
 
-def test_who_is_gone_is_told_of_once(nodes: tuple[Node, Node]) -> None:
+def test_who_is_gone_is_told_of_once(nodes: tuple[HostEndpoint, HostEndpoint]) -> None:
     boxes = opened(nodes)
     link = nodes[0].link(1)
     assert link.connection is not None and nodes[1].link(0).connection is not None
@@ -150,7 +150,7 @@ def test_who_is_gone_is_told_of_once(nodes: tuple[Node, Node]) -> None:
     assert late.gone
 
 
-def test_what_a_rank_said_before_it_died_is_heard_first(nodes: tuple[Node, Node]) -> None:
+def test_what_a_rank_said_before_it_died_is_heard_first(nodes: tuple[HostEndpoint, HostEndpoint]) -> None:
     boxes = opened(nodes)
     nodes[0].ended = nodes[0].lose
     nodes[1].link(0).say(RING.pack(INLINE, 7, 0, 0, 4) + b"last")
@@ -169,7 +169,7 @@ def test_a_closed_node_gives_its_memory_back() -> None:
     try:
         before = len(os.listdir("/proc/self/fd"))
         token = os.urandom(8).hex()
-        pair = Node(token, 0, frozenset({0, 1})), Node(token, 1, frozenset({0, 1}))
+        pair = HostEndpoint(token, 0, frozenset({0, 1})), HostEndpoint(token, 1, frozenset({0, 1}))
         opened(pair)
         pair[0].link(1).ring()
         pair[1].wait(1)
@@ -193,14 +193,14 @@ def test_names_are_of_a_group_two_ranks_and_a_tag() -> None:
     assert torch.iinfo(torch.int64).max * 2 + 1 >= max(names)
 
 
-def slept(node: Node, seconds: float) -> bool:
+def slept(node: HostEndpoint, seconds: float) -> bool:
     began = time.monotonic()
     node.wait(seconds)
     return time.monotonic() - began > 0.9 * seconds
 
 
 @pytest.mark.parametrize("rank", [0, 1])
-def test_every_ring_ends_one_sleep(rank: int, nodes: tuple[Node, Node]) -> None:
+def test_every_ring_ends_one_sleep(rank: int, nodes: tuple[HostEndpoint, HostEndpoint]) -> None:
     opened(nodes)
     link = nodes[1 - rank].link(rank)
     link.ring()
@@ -213,7 +213,9 @@ def test_every_ring_ends_one_sleep(rank: int, nodes: tuple[Node, Node]) -> None:
         assert not slept(nodes[rank], 20) and slept(nodes[rank], 0.02)
 
 
-def test_who_rings_before_the_doorbell_has_come_is_heard_and_not_held_up(nodes: tuple[Node, Node]) -> None:
+def test_who_rings_before_the_doorbell_has_come_is_heard_and_not_held_up(
+    nodes: tuple[HostEndpoint, HostEndpoint],
+) -> None:
     """More often than the socket has room for."""
     link = nodes[1].link(0)
     assert link.connection is not None

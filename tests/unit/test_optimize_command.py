@@ -140,7 +140,7 @@ def test_a_text_that_is_none_is_left_out(name: str) -> None:
 def test_trials_have_a_checkpoint_after_every_epoch_unless_told(said: dict[str, int], epochs: int) -> None:
     """What a search that was killed loses is the epochs that were running."""
     wanted: Any = SimpleNamespace(given=said, source=SimpleNamespace(parameters={}), line=OptimizationDriver.command())
-    assert OptimizationDriver.Wanted.training(wanted, {"lr": 0.1}) == {
+    assert OptimizationDriver.SearchConfig.training(wanted, {"lr": 0.1}) == {
         "checkpoint_interval": epochs, "lr": 0.1, "model_params": {}
     }  # fmt: skip
 
@@ -152,7 +152,7 @@ def test_the_command_has_as_many_ranks_as_trained_a_fold(size: int, folds: int, 
         given={}, recorded=lambda: {"epochs": 3}, training=lambda parameters: {"epochs": 3, **parameters},
     )  # fmt: skip
     trial = Trial(0, {"lr": 0.5}, Status.DONE)
-    assert OptimizationDriver.Wanted.command(wanted, trial) == (
+    assert OptimizationDriver.SearchConfig.command(wanted, trial) == (
         f"mpirun -np {ranks} TrainingDriver --epochs 3 --lr 0.5"
     )
 
@@ -167,7 +167,7 @@ def searched(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[..., t
         file.write_text(text)
         line = OptimizationDriver.command()
         given = line.parse(["--model", "mlp", "--block-size", "2", "--search-space", str(file), *words])
-        wanted = OptimizationDriver.Wanted(line, given)
+        wanted = OptimizationDriver.SearchConfig(line, given)
         return wanted, wanted.space()
 
     return made

@@ -13,7 +13,7 @@ from nnlo.comm.base import Transport
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import PeerLost, Preempted, TrainingError
-from nnlo.optimize.block import Talk, Trainer, Weights
+from nnlo.optimize.block import CoordinatorLink, Trainer, Weights
 from nnlo.optimize.coordinator import Watcher
 from nnlo.optimize.dimensions import Real
 from nnlo.optimize.figure import FigureOfMerit
@@ -23,7 +23,7 @@ from nnlo.optimize.search import Limits, Search
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Space
 from nnlo.optimize.trial import Status, Trial
-from nnlo.optimize.work import Outcome, Say, Work
+from nnlo.optimize.work import EpochDecision, Outcome, Work
 from nnlo.topology import Blocks
 from nnlo.training.signals import Signals
 
@@ -38,7 +38,9 @@ class Curves(Trainer):
         self.fails, self.epochs = fails, epochs
         self.trained: list[tuple[int, int]] = []
 
-    async def train(self, group: Transport, work: Work, talk: Talk | None) -> tuple[Outcome | None, Weights | None]:
+    async def train(
+        self, group: Transport, work: Work, talk: CoordinatorLink | None
+    ) -> tuple[Outcome | None, Weights | None]:
         if talk is None:
             return None, None
         for epoch in range(work.known + 1, self.epochs + 1):
@@ -47,10 +49,10 @@ class Curves(Trainer):
             if self.fails(work):
                 return Outcome(Status.FAILED, reason="on purpose"), None
             verdict = await talk.epoch(epoch, work.parameters["x"] + 1 / epoch)
-            if verdict.say is not Say.ON:
+            if verdict.say is not EpochDecision.ON:
                 break
-        status = {Say.ON: Status.DONE, Say.REST: Status.RESTING, Say.STOP: Status.PRUNED}
-        if talk.last.say is Say.LEAVE:
+        status = {EpochDecision.ON: Status.DONE, EpochDecision.REST: Status.RESTING, EpochDecision.STOP: Status.PRUNED}
+        if talk.last.say is EpochDecision.LEAVE:
             return Outcome(Status.RUNNING, reason=talk.last.reason), None
         return Outcome(status[talk.last.say], reason=talk.last.reason), lambda: str(work.number).encode()
 
@@ -124,7 +126,9 @@ def test_trials_fail_alone() -> None:
 
 def test_a_figure_that_is_not_finite_is_a_failure() -> None:
     class Diverging(Curves):
-        async def train(self, group: Transport, work: Work, talk: Talk | None) -> tuple[Outcome | None, Weights | None]:
+        async def train(
+            self, group: Transport, work: Work, talk: CoordinatorLink | None
+        ) -> tuple[Outcome | None, Weights | None]:
             bad = {"x": math.nan if work.number == 2 else work.parameters["x"]}
             return await super().train(group, replace(work, parameters=bad), talk)
 
@@ -247,7 +251,9 @@ def test_a_signal_leaves_the_trials_so_that_they_can_be_gone_on_with() -> None:
     signals = Signals()
 
     class Caught(Curves):
-        async def train(self, group: Transport, work: Work, talk: Talk | None) -> tuple[Outcome | None, Weights | None]:
+        async def train(
+            self, group: Transport, work: Work, talk: CoordinatorLink | None
+        ) -> tuple[Outcome | None, Weights | None]:
             if work.number == 5:
                 signals.caught = "SIGUSR1"
             return await super().train(group, work, talk)
@@ -265,7 +271,9 @@ def test_a_signal_leaves_the_trials_so_that_they_can_be_gone_on_with() -> None:
 
 def test_a_signal_that_one_rank_alone_gets_is_for_all() -> None:
     class Told(Curves):
-        async def train(self, group: Transport, work: Work, talk: Talk | None) -> tuple[Outcome | None, Weights | None]:
+        async def train(
+            self, group: Transport, work: Work, talk: CoordinatorLink | None
+        ) -> tuple[Outcome | None, Weights | None]:
             found = await super().train(group, work, talk)
             return (Outcome(Status.RUNNING, reason="SIGTERM"), None) if work.number == 3 and talk else found
 
@@ -291,7 +299,9 @@ def test_a_block_that_gives_up_says_why() -> None:
     """Its master is not the rank that has died."""
 
     class Whole(Curves):
-        async def train(self, group: Transport, work: Work, talk: Talk | None) -> tuple[Outcome | None, Weights | None]:
+        async def train(
+            self, group: Transport, work: Work, talk: CoordinatorLink | None
+        ) -> tuple[Outcome | None, Weights | None]:
             raise PeerLost(group.peers[0], "it needs all its ranks")
 
     with pytest.raises(TrainingError, match="no block is left: it needs all its ranks"):
@@ -300,7 +310,9 @@ def test_a_block_that_gives_up_says_why() -> None:
 
 def test_a_trial_that_kills_its_ranks_has_failed() -> None:
     class Deadly(Curves):
-        async def train(self, group: Transport, work: Work, talk: Talk | None) -> tuple[Outcome | None, Weights | None]:
+        async def train(
+            self, group: Transport, work: Work, talk: CoordinatorLink | None
+        ) -> tuple[Outcome | None, Weights | None]:
             found = await super().train(group, work, talk)
             return (Outcome(Status.RUNNING), None) if work.number == 3 and talk else found  # as where all workers died
 

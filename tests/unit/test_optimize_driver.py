@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from nnlo.drivers import OptimizationDriver
-from nnlo.drivers.OptimizationDriver import Wanted
+from nnlo.drivers.OptimizationDriver import SearchConfig
 from nnlo.errors import OptionsError
 from tests.driving import prepare_folder
 
@@ -26,7 +26,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("own.py").write_text(OWN)
 
 
-def search(space: str, *words: str) -> Wanted:
+def search(space: str, *words: str) -> SearchConfig:
     Path("space.yaml").write_text(space)
     line = OptimizationDriver.command()
     given = [
@@ -40,7 +40,7 @@ def search(space: str, *words: str) -> Wanted:
         "space.yaml",
         *words,
     ]
-    return Wanted(line, line.parse(given))
+    return SearchConfig(line, line.parse(given))
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from nnlo.optimize.plots.pictures import PICTURES
 from nnlo.optimize.plots.scale import Scale
 from nnlo.optimize.plots.ticks import log_ticks, shortened, ticks_of, with_ends, written
 from nnlo.optimize.space_file import dimension_of
-from nnlo.optimize.trial import Status, Stretch, Trial
+from nnlo.optimize.trial import BusyInterval, Status, Trial
 from nnlo.training.plots.curves import head_lines
 from nnlo.training.plots.style import sheet
 
@@ -64,7 +64,7 @@ def view_of(
         block, began = number % blocks, 10.0 * (number // blocks)
         common: dict[str, Any] = {"block": block, "figure": figure, "began": began, "seconds": 10.0}
         trials.append(Trial(number, point(number, space), status, **common))
-        stretches.append(Stretch(block, number, began, began + 10.0, status))
+        stretches.append(BusyInterval(block, number, began, began + 10.0, status))
     return View(trials, stretches, space, merit, "mnist")
 
 
@@ -140,7 +140,7 @@ def test_where_none_is_done_the_best_is_among_all() -> None:
 
 def test_a_trial_that_rested_came_to_its_figure_at_the_end_of_its_last_stretch() -> None:
     view = view_of((DONE, 0.5))
-    more = [Stretch(1, 0, 100.0, 130.0, DONE), Stretch(0, 0, 50.0, 60.0, RESTING)]
+    more = [BusyInterval(1, 0, 100.0, 130.0, DONE), BusyInterval(0, 0, 50.0, 60.0, RESTING)]
     assert lines_of(figure_of("best.png", replace(view, stretches=[*view.stretches, *more])).axes[0])["done (1)"] == [
         (130, 0.5)
     ]
@@ -150,7 +150,7 @@ def test_a_trial_that_rested_came_to_its_figure_at_the_end_of_its_last_stretch()
 def test_the_best_so_far_goes_by_the_time_and_a_tie_is_no_better() -> None:
     view = view_of((DONE, 0.25), (DONE, 0.5), (DONE, 0.25), (DONE, 0.75))
     ends = {0: 40.0, 1: 20.0, 2: 30.0, 3: 10.0}
-    view = replace(view, stretches=[Stretch(0, number, 0.0, end, DONE) for number, end in ends.items()])
+    view = replace(view, stretches=[BusyInterval(0, number, 0.0, end, DONE) for number, end in ends.items()])
     (panel,) = figure_of("best.png", view).axes
     found = lines_of(panel)
     assert found["best so far"] == [(10, 0.75), (20, 0.5), (30, 0.25), (40, 0.25)]
@@ -164,7 +164,7 @@ def test_the_best_so_far_goes_by_the_time_and_a_tie_is_no_better() -> None:
 )
 def test_times_are_in_units_that_suit(seconds: float, unit: float, name: str) -> None:
     view = view_of((DONE, 0.5))
-    late = replace(view, stretches=[Stretch(0, 0, 0.0, seconds, DONE)])
+    late = replace(view, stretches=[BusyInterval(0, 0, 0.0, seconds, DONE)])
     (panel,) = figure_of("best.png", late).axes
     assert lines_of(panel)["done (1)"] == [(seconds / unit, 0.5)] and panel.get_xlabel() == f"{name} of the search"
     assert figure_of("blocks.png", late).axes[0].get_xlabel() == f"{name} of the search"
@@ -367,10 +367,10 @@ def test_the_last_axis_says_that_there_are_worse_ones() -> None:
 
 def test_each_stretch_is_a_bar_in_the_row_of_its_block() -> None:
     stretches = [
-        Stretch(1, 0, 0.0, 30.0, RESTING),
-        Stretch(3, 1, 5.0, 25.0, FAILED),
-        Stretch(3, 0, 30.0, 50.0, DONE),
-        Stretch(1, 2, 49.9, 50.0, PRUNED),
+        BusyInterval(1, 0, 0.0, 30.0, RESTING),
+        BusyInterval(3, 1, 5.0, 25.0, FAILED),
+        BusyInterval(3, 0, 30.0, 50.0, DONE),
+        BusyInterval(1, 2, 49.9, 50.0, PRUNED),
     ]
     view = replace(view_of((DONE, 0.5), (FAILED, None), (PRUNED, 1.0)), stretches=stretches)
     figure = figure_of("blocks.png", view)
@@ -396,7 +396,7 @@ def test_each_stretch_is_a_bar_in_the_row_of_its_block() -> None:
 
 
 def test_a_search_that_went_on_is_busy_from_its_first_stretch_on() -> None:
-    view = replace(view_of((DONE, 0.5)), stretches=[Stretch(1, 0, 900.0, 1000.0, DONE)])
+    view = replace(view_of((DONE, 0.5)), stretches=[BusyInterval(1, 0, 900.0, 1000.0, DONE)])
     assert PICTURES["blocks.png"].title(view) == "trials, by number, on 1 block (100 % busy)"
 
 
@@ -483,7 +483,9 @@ CASES: dict[str, Callable[[], View]] = {
     "all equal": lambda: view_of(*((DONE, 0.5) for _ in range(12))),
     "hardly different": lambda: view_of(*((DONE, 0.97 + 1e-6 * at) for at in range(12)), merit=ACCURACY),
     "wide": lambda: view_of(*((DONE, 10.0**-at) for at in range(12))),
-    "at once": lambda: View([Trial(0, point(0, SPACE), FAILED)], [Stretch(0, 0, 0.0, 0.0, FAILED)], SPACE, LOSS, "m"),
+    "at once": lambda: View(
+        [Trial(0, point(0, SPACE), FAILED)], [BusyInterval(0, 0, 0.0, 0.0, FAILED)], SPACE, LOSS, "m"
+    ),
     "a text like mathematics": lambda: many(
         12, space={"x": {"type": "categorical", "choices": ["$a$", "a_b^c", "\\frac $", "%s"]}}
     ),

@@ -17,8 +17,8 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.optimize.figure import FigureOfMerit
 from nnlo.optimize.training import Asks, ManagerTrainer
 from nnlo.optimize.trial import Status
-from nnlo.optimize.work import Outcome, Say, Verdict, Work
-from nnlo.training.checkpoint.parcel import unpacked
+from nnlo.optimize.work import EpochDecision, Outcome, Verdict, Work
+from nnlo.training.checkpoint.parcel import deserialize
 from tests.jobs import Rows, labelled, train_here
 
 
@@ -28,10 +28,10 @@ def test_the_weights_are_those_that_the_last_figure_is_of() -> None:
 
     async def epoch(number: int, figure: float) -> Verdict:
         said.append(figure)
-        return Verdict(Say.STOP if number == 2 else Say.ON, until=9)
+        return Verdict(EpochDecision.STOP if number == 2 else EpochDecision.ON, until=9)
 
     async def asked() -> Verdict:
-        return Verdict(Say.ON)
+        return Verdict(EpochDecision.ON)
 
     talk: Any = SimpleNamespace(epoch=epoch, asked=asked)
     asks, held = Asks(talk, FigureOfMerit.of("val_loss"), known=0), labelled(40, seed=1)
@@ -39,7 +39,7 @@ def test_the_weights_are_those_that_the_last_figure_is_of() -> None:
         VirtualWorld(2, costs=Costs(compute=1e-3, offload=1e-4)), Rows(*labelled(80), 8), Algo("sgd", lr=0.1),
         lambda: nn.Linear(8, 4), epochs=9, val=Rows(*held, 8), callbacks=[asks],
     )  # fmt: skip
-    found = unpacked(asks.weights(run.model), "a block")["safetensors"].numpy().tobytes()
+    found = deserialize(asks.weights(run.model), "a block")["safetensors"].numpy().tobytes()
     ended, measured = run.state, load(found)
     x, y = map(torch.from_numpy, held)
     loss = nn.functional.cross_entropy(x @ measured["weight"].T + measured["bias"], y).item()
@@ -47,8 +47,8 @@ def test_the_weights_are_those_that_the_last_figure_is_of() -> None:
     assert not torch.equal(measured["weight"], ended["weight"]), "the training had gone on"
 
 
-@pytest.mark.parametrize("say", [Say.REST, Say.STOP, Say.LEAVE])
-def test_a_trial_that_was_over_before_the_verdict_is_done_with_its_last_figure_and_weights(say: Say) -> None:
+@pytest.mark.parametrize("say", [EpochDecision.REST, EpochDecision.STOP, EpochDecision.LEAVE])
+def test_a_trial_that_was_over_before_the_verdict_is_done_with_its_last_figure_and_weights(say: EpochDecision) -> None:
     """Small models train for epochs while the figure of an earlier one is on its way."""
     history = {"outcome": "done", "epochs": [{"val_loss": 3.0}, {"val_loss": 2.0}]}
     manager = SimpleNamespace(callbacks=[], history=history, model=nn.Linear(1, 1))
@@ -58,5 +58,5 @@ def test_a_trial_that_was_over_before_the_verdict_is_done_with_its_last_figure_a
     outcome, weights = drive(trainer.train(talk, Work(0, {}, 1), talk))
     assert outcome == Outcome(Status.DONE, figures=(3.0, 2.0))
     assert weights
-    found = load(unpacked(weights(), "a block")["safetensors"].numpy().tobytes())
+    found = load(deserialize(weights(), "a block")["safetensors"].numpy().tobytes())
     assert torch.equal(found["weight"], manager.model.weight)

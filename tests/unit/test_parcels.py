@@ -11,11 +11,11 @@ from nnlo.comm.messages import Header, Kind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import PeerLost
 from nnlo.flat import HEADER_BYTES
-from nnlo.roles.parcels import PIECE_BYTES, STATES, Parcels
+from nnlo.roles.parcels import PIECE_BYTES, STATES, BlobChannel
 
 
 class Patient:
-    """Gives up a rank after a second of silence, as `Losses` does after a longer one."""
+    """Gives up a rank after a second of silence, as `FailureDetector` does after a longer one."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport, self.given_up = transport, list[int]()
@@ -34,7 +34,7 @@ def test_a_rank_that_hangs_before_or_within_a_message_is_given_up(pieces: int) -
         if transport.id == 0:
             patient: Any = Patient(transport)
             with pytest.raises(PeerLost, match="rank 1"):
-                await Parcels(transport, 1, patient).receive_all()
+                await BlobChannel(transport, 1, patient).receive_all()
             return patient.given_up
         channel = transport.channel(0, STATES, HEADER_BYTES + PIECE_BYTES)
         for _ in range(pieces):

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from nnlo.comm import patience
-from nnlo.comm.motion import Motion
-from nnlo.comm.patience import Patience
+from nnlo.comm.motion import ProgressEngine
+from nnlo.comm.patience import Backoff
 
 
 @pytest.fixture
@@ -21,7 +21,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
 
 def test_sleeps_are_at_most_a_hundredth_of_the_wait_after_the_first_millisecond(clock: list[float]) -> None:
-    waiting, polls = Patience(spin=False), 0
+    waiting, polls = Backoff(spin=False), 0
     assert waiting.seconds() == 0.0
     clock[0] += 1e-4
     while (waited := clock[0] - 50.0) < 10.0:
@@ -33,7 +33,7 @@ def test_sleeps_are_at_most_a_hundredth_of_the_wait_after_the_first_millisecond(
 
 
 def test_who_is_alert_spins_for_half_a_millisecond_and_then_sleeps_a_hundredth_of_the_wait(clock: list[float]) -> None:
-    waiting, polls = Patience(spin=False, alert=True), 0
+    waiting, polls = Backoff(spin=False, alert=True), 0
     clock[0] += 490e-6
     assert waiting.seconds() == 0.0
     clock[0] += 20e-6
@@ -58,7 +58,7 @@ def test_a_rank_spins_only_while_nothing_else_needs_its_core(
         motion.wait([], motion.clock() + 400e-6, spin=False)
         return done
 
-    motion, validation = Motion(None, SimpleNamespace(rank=0, Iprobe=probe)), Future()
+    motion, validation = ProgressEngine(None, SimpleNamespace(rank=0, Iprobe=probe)), Future()
     assert short_wait() == {"sleeps"}
     motion.own_core = True
     assert short_wait() == {"yields"}
@@ -69,6 +69,6 @@ def test_a_rank_spins_only_while_nothing_else_needs_its_core(
 
 
 def test_who_spins_never_sleeps(clock: list[float]) -> None:
-    waiting = Patience(spin=True)
+    waiting = Backoff(spin=True)
     clock[0] += 10.0
     assert [waiting.seconds() for _ in range(3)] == [0.0] * 3

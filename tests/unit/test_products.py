@@ -14,7 +14,7 @@ from torch.utils.checkpoint import checkpoint
 
 from nnlo import gradients
 from nnlo.flat import Layout
-from nnlo.gradients import Gradients
+from nnlo.gradients import FlatGradients
 from nnlo.model.batch_gradient import BatchGradient
 
 WIDE = 257  # no weight but the first is aligned
@@ -26,8 +26,8 @@ needs_hooks = pytest.mark.skipif(not SHOWS_HOOKS, reason="this torch computes al
 def copied(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The numbers of the layers whose gradients torch has computed; small layers count as huge."""
     found: list[int] = []
-    take = Gradients._take
-    monkeypatch.setattr(Gradients, "_take", lambda self, k, given: found.append(k) or take(self, k, given))
+    take = FlatGradients._take
+    monkeypatch.setattr(FlatGradients, "_take", lambda self, k, given: found.append(k) or take(self, k, given))
     monkeypatch.setattr(gradients, "HUGE", gradients.LARGE)
     return found
 
@@ -37,9 +37,9 @@ def layers() -> nn.Sequential:
     return nn.Sequential(nn.Linear(WIDE, WIDE), nn.Linear(WIDE, WIDE, bias=False))
 
 
-def collected(module: nn.Module) -> Gradients:
+def collected(module: nn.Module) -> FlatGradients:
     layout = Layout.of(module)
-    return Gradients(module, layout, torch.full((layout.numel,), torch.nan))
+    return FlatGradients(module, layout, torch.full((layout.numel,), torch.nan))
 
 
 def derivative(a: Any, b: Any, x: Tensor) -> Any:

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 import pytest
 import torch
 
-from nnlo.roles.reports import MOST_HELD, RIPE, Reports
+from nnlo.roles.reports import MOST_HELD, RIPE, StatsReporter
 
 
 @pytest.fixture
@@ -21,23 +21,25 @@ def transport() -> MagicMock:
 
 
 @pytest.fixture
-def reports(transport: MagicMock) -> Reports:
+def reports(transport: MagicMock) -> StatsReporter:
     up = Mock(storage=transport.storage(1024), sums=torch.zeros(1))
-    made = Reports(Mock(transport=transport, workers=Mock(rank=0), up=up))
+    made = StatsReporter(Mock(transport=transport, workers=Mock(rank=0), up=up))
     made.open()
     made.catch_up()
     return made
 
 
 @pytest.mark.parametrize("waits", [False, True])
-def test_ripe_ones_leave_only_if_the_worker_has_to_wait(reports: Reports, transport: MagicMock, waits: bool) -> None:
+def test_ripe_ones_leave_only_if_the_worker_has_to_wait(
+    reports: StatsReporter, transport: MagicMock, waits: bool
+) -> None:
     asyncio.run(reports.tell())
     transport.clock = lambda: RIPE
     reports.while_waiting([Mock(ready=True), Mock(ready=not waits)])
     assert transport.channel().send.called == waits
 
 
-def test_memory_that_is_still_being_sent_is_waited_for(reports: Reports) -> None:
+def test_memory_that_is_still_being_sent_is_waited_for(reports: StatsReporter) -> None:
     for _ in range(MOST_HELD):
         asyncio.run(reports.tell())
     with pytest.raises(TimeoutError):

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
-from nnlo.comm.base import Send
-from nnlo.roles.centre import KEPT_SPARES, LOOKS, Ring
+from nnlo.comm.base import SendRequest
+from nnlo.roles.centre import KEPT_SPARES, LOOKS, SendBufferPool
 
 
-class Flight(Send):
+class Flight(SendRequest):
     ready = False
 
 
-def ring() -> tuple[Ring, list[Any]]:
+def ring() -> tuple[SendBufferPool, list[Any]]:
     """A ring, and all arenas that it has made."""
     made: list[Any] = []
 
@@ -20,10 +20,10 @@ def ring() -> tuple[Ring, list[Any]]:
         made.append(object())
         return made[-1]
 
-    return Ring(make), made
+    return SendBufferPool(make), made
 
 
-def leave(of: Ring) -> Flight:
+def leave(of: SendBufferPool) -> Flight:
     """Send a message."""
     pinned, flight = of.fresh(), Flight()
     pinned.sends.append(flight)

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from nnlo.comm.messages import Header, Kind
-from nnlo.comm.tables import Table
+from nnlo.comm.tables import BatchedHeader
 from nnlo.topology import Topology
 
 NAMES = (
@@ -104,7 +104,7 @@ def test_what_a_message_costs_by_who_handles_it(parts: dict[str, Any]) -> None:
     handling = forecast.Handling(prices, Topology.of(7, 3), 1000)
     memory = torch.zeros(handling.rows.end, dtype=torch.uint8)
     header = Header(Kind.UPDATE, nbytes=len(memory))
-    Table(header, (None, Header(Kind.UPDATE, count=1)), handling.rows).write(memory.numpy().data)
+    BatchedHeader(header, (None, Header(Kind.UPDATE, count=1)), handling.rows).write(memory.numpy().data)
     assert handling(0, memory) == (8.0 + 16.0) / 2
     assert handling(1, memory) == 32.0 / 2
     below = torch.zeros(handling.plain, dtype=torch.uint8)

@@ -8,27 +8,27 @@ import pytest
 import torch
 
 from nnlo.comm.messages import Header, Kind
-from nnlo.roles.shared_centre import CLOCK, HOLDER, ROOM, VERSION, SharedCentre
+from nnlo.roles.shared_centre import CLOCK, HOLDER, ROOM, VERSION, SharedParameterStore
 
 SUMS = 2
 
 
 @pytest.fixture
-def ranks() -> list[SharedCentre]:
+def ranks() -> list[SharedParameterStore]:
     """The master and two workers, who share the memory."""
     memory = torch.zeros(1 << 18, dtype=torch.uint8)
-    found = [SharedCentre(memory, SUMS, 0, nullcontext(), peer) for peer in range(3)]
+    found = [SharedParameterStore(memory, SUMS, 0, nullcontext(), peer) for peer in range(3)]
     found[0].count_from(5, 100, 10)
     found[0].rule(False, False, 2, (1 << 40, 1 << 40, 1 << 40))
     return found
 
 
-def note(centre: SharedCentre, samples: int, applied: bool = True) -> None:
+def note(centre: SharedParameterStore, samples: int, applied: bool = True) -> None:
     with centre:
         centre.note(Header(Kind.UPDATE, samples=samples, count=1), [0.5, 1.0], applied)
 
 
-def test_the_master_reads_each_update_once(ranks: list[SharedCentre]) -> None:
+def test_the_master_reads_each_update_once(ranks: list[SharedParameterStore]) -> None:
     master, first, second = ranks
     note(first, 8)
     note(second, 4, applied=False)
@@ -41,7 +41,7 @@ def test_the_master_reads_each_update_once(ranks: list[SharedCentre]) -> None:
     assert list(master.read()) == []
 
 
-def test_it_is_closed_at_a_point_and_while_the_journal_is_full(ranks: list[SharedCentre]) -> None:
+def test_it_is_closed_at_a_point_and_while_the_journal_is_full(ranks: list[SharedParameterStore]) -> None:
     master, worker, _ = ranks
     master.rule(False, False, 2, (1 << 40, 116, 1 << 40))
     note(worker, 8)
@@ -58,7 +58,7 @@ def test_it_is_closed_at_a_point_and_while_the_journal_is_full(ranks: list[Share
 
 @pytest.mark.parametrize("read_before", [False, True])
 def test_an_update_noted_in_full_counts_though_its_worker_has_died(
-    ranks: list[SharedCentre], read_before: bool, monkeypatch: pytest.MonkeyPatch
+    ranks: list[SharedParameterStore], read_before: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     master, dead, alive = ranks
     monkeypatch.setattr(dead, "_set", lambda after, written: None)
@@ -70,7 +70,7 @@ def test_an_update_noted_in_full_counts_though_its_worker_has_died(
     assert (master.word(VERSION), master.word(CLOCK), master.word(HOLDER)) == (7, 112, 0)
 
 
-def test_an_update_noted_in_part_does_not(ranks: list[SharedCentre], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_update_noted_in_part_does_not(ranks: list[SharedParameterStore], monkeypatch: pytest.MonkeyPatch) -> None:
     master, dead, alive = ranks
     monkeypatch.setattr(dead, "_set", lambda after, written: None)
     dead.__enter__()

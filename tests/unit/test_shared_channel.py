@@ -12,10 +12,10 @@ import pytest
 from torch import Tensor
 
 from nnlo.comm import shared
-from nnlo.comm.base import Send
+from nnlo.comm.base import SendRequest
 from nnlo.comm.messages import Header, Kind
-from nnlo.comm.motion import Motion
-from nnlo.comm.node import SMALL, Node
+from nnlo.comm.motion import ProgressEngine
+from nnlo.comm.node import SMALL, HostEndpoint
 from nnlo.comm.shared import BROUGHT, SharedChannel
 from nnlo.errors import PeerLost, ProtocolError
 from nnlo.flat import HEADER_BYTES
@@ -31,7 +31,7 @@ class Ends:
 
     def __init__(self) -> None:
         token = os.urandom(8).hex()
-        self.nodes = [Node(token, rank, frozenset({0, 1})) for rank in (0, 1)]
+        self.nodes = [HostEndpoint(token, rank, frozenset({0, 1})) for rank in (0, 1)]
         self.sender, self.receiver = (
             SharedChannel(node, Mock(storage=node.storage), 1 - node.rank, 7, ROOM) for node in self.nodes
         )
@@ -41,7 +41,7 @@ class Ends:
         for node in self.nodes * 3:
             node.wait(0)
 
-    def send(self, k: int, nbytes: int, memory: Tensor | None = None) -> Send:
+    def send(self, k: int, nbytes: int, memory: Tensor | None = None) -> SendRequest:
         memory = self.nodes[0].storage(nbytes) if memory is None else memory
         memory[HEADER_BYTES:nbytes] = k
         return self.sender.send(Header(Kind.UPDATE, version=k, nbytes=nbytes), memory)
@@ -118,7 +118,7 @@ def test_messages_keep_their_order(seed: int, in_place: bool, ends: Ends) -> Non
 def test_a_source_that_is_always_ready_does_not_starve_the_socket(ends: Ends) -> None:
     ends.send(1, SMALL)
     ends.receiver.post()
-    motion, busy = Motion(ends.nodes[1], Mock(size=2)), Mock(ready=True, rings=True)
+    motion, busy = ProgressEngine(ends.nodes[1], Mock(size=2)), Mock(ready=True, rings=True)
     assert motion.wait([busy, ends.receiver], None, spin=False) == [busy, ends.receiver]
 
 

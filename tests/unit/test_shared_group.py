@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from nnlo.comm import shared_group
-from nnlo.comm.base import Source
-from nnlo.comm.node import Node
+from nnlo.comm.base import Waitable
+from nnlo.comm.node import HostEndpoint
 from nnlo.comm.shared_collectives import slices
 from nnlo.comm.shared_group import SharedGroup
 from nnlo.errors import PeerLost
@@ -26,7 +26,7 @@ RANKS = (0, 1, 2)
 @pytest.fixture
 def groups() -> Iterator[list[SharedGroup]]:
     token = os.urandom(8).hex()
-    nodes = [Node(token, rank, frozenset(RANKS)) for rank in RANKS]
+    nodes = [HostEndpoint(token, rank, frozenset(RANKS)) for rank in RANKS]
     made = [SharedGroup(node, RANKS, ("group",)) for node in nodes]
     for group in made:
         hear(group)
@@ -52,7 +52,7 @@ def test_a_sum_stays_for_the_slow_though_they_are_done_with_what_came_later(
     monkeypatch.setattr(shared_group, "SHORT", 0)
     first, last = ([vector(group, value) for group in groups] for value in (1.0, 100.0))
     rows = [torch.zeros(3, 2) for _ in groups]
-    sums: list[Source] = [group.allreduce(memory) for group, memory in zip(groups, first, strict=True)]
+    sums: list[Waitable] = [group.allreduce(memory) for group, memory in zip(groups, first, strict=True)]
     hear(groups[0])
     gathered = [group.gather_all(torch.full((2,), 7.0), every) for group, every in zip(groups, rows, strict=True)]
     hear(groups[1])

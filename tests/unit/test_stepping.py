@@ -13,8 +13,8 @@ from nnlo.algos.downpour import Downpour, DownpourOptions
 from nnlo.comm.messages import Header, Kind
 from nnlo.flat import Layout
 from nnlo.optim import OptimizerSpec
-from nnlo.roles.stepping import Arrived, Stepper
-from nnlo.roles.wires import Wires
+from nnlo.roles.stepping import ParameterStore, ReceivedUpdate
+from nnlo.roles.wires import WireFormat
 
 
 class Seen(Downpour):
@@ -34,9 +34,9 @@ def memory(nbytes: int) -> Tensor:
 def test_updates_that_share_a_message_are_one_vector_of_so_many_workers() -> None:
     """Two of four workers in one message of 3 + 5 samples: two steps of rate 1; buffers move half of the way."""
     layout, algorithm = Layout.of(nn.Sequential(nn.Linear(1, 1), nn.BatchNorm1d(1))), Seen(DownpourOptions())
-    wires = Wires(algorithm, layout, 1, workers=2)
+    wires = WireFormat(algorithm, layout, 1, workers=2)
     place = Place(0, 4, layout, optimizer=OptimizerSpec.of("sgd", {"lr": 1.0}))
-    stepper = Stepper(memory, wires, algorithm, place)
+    stepper = ParameterStore(memory, wires, algorithm, place)
     stepper.version = 7
     arena = wires.update(memory(wires.update_bytes))
     arena.vector.fill_(2.0)
@@ -46,7 +46,7 @@ def test_updates_that_share_a_message_are_one_vector_of_so_many_workers() -> Non
     lineages = [stepper.lineage(peer, header) for peer, header in headers.items()]
     assert lineages == [Lineage(3, 6, 1, 3), Lineage(5, 6, 1, 5)]
     arrived = zip(lineages, headers.values(), strict=True)
-    stepper.step([Arrived(one, header, arena, [0.0]) for one, header in arrived], workers=4, owed=2)
+    stepper.step([ReceivedUpdate(one, header, arena, [0.0]) for one, header in arrived], workers=4, owed=2)
     assert [(update.lineage, update.workers) for update in algorithm.seen] == [(Lineage(3, 6, 1, 8), 2)]
     centre = stepper.centre.arena
     assert torch.equal(centre.vector, torch.full_like(centre.vector, -4.0))

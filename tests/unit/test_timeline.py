@@ -17,7 +17,7 @@ from nnlo.comm import trace
 from nnlo.comm.base import Transport
 from nnlo.comm.clocks import offset
 from nnlo.comm.costs import Costs, Fault, FaultKind
-from nnlo.comm.trace import VALUES, Recording, Trace, spans_of_each
+from nnlo.comm.trace import VALUES, RecordingTrace, Trace, spans_of_each
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.comm.virtual_transport import VirtualTransport
 from nnlo.errors import OptionsError, TrainingError
@@ -160,7 +160,7 @@ def test_the_same_seed_gives_the_same_file_and_watching_changes_nothing(tmp_path
 
 
 def test_nothing_is_kept_when_off(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(Recording, "add", lambda *_: pytest.fail("a span was kept"))
+    monkeypatch.setattr(RecordingTrace, "add", lambda *_: pytest.fail("a span was kept"))
     assert manager(world(), tmp_path, timeline=False, output=None).train() is not None
     work = lambda: 3  # noqa: E731
     assert Trace().timed(work, "reading", 0) is work
@@ -202,7 +202,7 @@ def test_many_ranks_share_what_a_file_may_hold() -> None:
 
 def test_spans_of_other_threads_have_their_time() -> None:
     now = [1.0]
-    recording = Recording(lambda: now[0])
+    recording = RecordingTrace(lambda: now[0])
 
     def work() -> str:
         now[0] += 2.0

@@ -18,7 +18,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError
 from nnlo.flat import Flat, Layout
 from nnlo.training.export import FORMATS, Exports, checked_formats
-from nnlo.training.files import OutputFiles, Wanted
+from nnlo.training.files import OutputFiles, OutputSelection
 from tests.disks import small_files
 from tests.jobs import Batches, Built, Rows, cut, labelled
 
@@ -61,7 +61,7 @@ def name(request: pytest.FixtureRequest) -> str:
 
 
 def exports(name: str, folder: Path, *inputs: Tensor) -> Exports:
-    return Exports(OutputFiles(folder, "m", "t", wanted=Wanted(exports=(name,))).exports, inputs)
+    return Exports(OutputFiles(folder, "m", "t", wanted=OutputSelection(exports=(name,))).exports, inputs)
 
 
 def batch(samples: int) -> list[Tensor]:

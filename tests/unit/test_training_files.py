@@ -17,10 +17,10 @@ from torch import nn
 
 from nnlo.errors import DataError, OptionsError
 from nnlo.flat import Flat, Layout
-from nnlo.gradients import Gradients
+from nnlo.gradients import FlatGradients
 from nnlo.training import weight_files
 from nnlo.training.atomic import replacing
-from nnlo.training.files import OutputFiles, Wanted, time_stamp, write_history
+from nnlo.training.files import OutputFiles, OutputSelection, time_stamp, write_history
 
 torch.set_num_threads(1)
 
@@ -51,7 +51,7 @@ def trained(flat: bool) -> Everything:
         vector, gradient = arena[100 : 100 + layout.numel], arena[2000 : 2000 + layout.numel]
         count = sum(slot.size for slot in layout.buffers)
         Flat(module, layout, vector, arena[5000 : 5000 + count])
-        Gradients(module, layout, gradient)
+        FlatGradients(module, layout, gradient)
     with torch.no_grad():
         for value in (*module.parameters(), *module.buffers()):
             value.add_(torch.ones_like(value) * 2)
@@ -111,31 +111,31 @@ def test_names(tmp_path: Path) -> None:
 def test_weights_that_are_not_wanted_are_not_written_nor_in_the_way(tmp_path: Path) -> None:
     for name in ("m_t_weights.pt", "m_t_weights.safetensors"):
         (tmp_path / name).write_bytes(b"old")
-    outputs = OutputFiles(tmp_path, "m", "t", wanted=Wanted(weights=False))
+    outputs = OutputFiles(tmp_path, "m", "t", wanted=OutputSelection(weights=False))
     outputs.check()
     outputs.keep(nn.Linear(2, 2))
     written = outputs.write({"epochs": []})
     assert outputs.history in written and not set(outputs.weights) & set(written)
     assert [path.read_bytes() for path in outputs.weights] == [b"old", b"old"]
     with pytest.raises(OptionsError, match=r": m_t_history\.json.* already there"):
-        OutputFiles(tmp_path, "m", "t", wanted=Wanted(weights=False)).check()
+        OutputFiles(tmp_path, "m", "t", wanted=OutputSelection(weights=False)).check()
 
 
 def test_a_report_is_written_where_it_is_wanted(tmp_path: Path) -> None:
     assert OutputFiles(tmp_path, "m", "a").report not in OutputFiles(tmp_path, "m", "a").write({"epochs": []})
-    outputs = OutputFiles(tmp_path, "m", "t", wanted=Wanted(report=True))
+    outputs = OutputFiles(tmp_path, "m", "t", wanted=OutputSelection(report=True))
     assert outputs.report.name == "m_t_report.html"
     assert outputs.report in outputs.write({"epochs": []})
     with pytest.raises(OptionsError, match=r"m_t_report\.html"):
-        OutputFiles(tmp_path, "m", "t", wanted=Wanted(report=True)).check()
+        OutputFiles(tmp_path, "m", "t", wanted=OutputSelection(report=True)).check()
 
 
 def test_of_a_run_that_failed_there_are_history_and_report(tmp_path: Path) -> None:
     """Nothing of an earlier one remains beside them."""
-    outputs = OutputFiles(tmp_path, "m", "t", wanted=Wanted(report=True))
+    outputs = OutputFiles(tmp_path, "m", "t", wanted=OutputSelection(report=True))
     outputs.keep(nn.Linear(2, 2))
     outputs.write({"epochs": []})
-    outputs = OutputFiles(tmp_path, "m", "t", overwrite=True, wanted=Wanted(report=True))
+    outputs = OutputFiles(tmp_path, "m", "t", overwrite=True, wanted=OutputSelection(report=True))
     outputs.write_account({"epochs": [], "outcome": "failed: no"})
     assert outputs.written == (outputs.history, outputs.report)
     assert {tmp_path / name for name in os.listdir(tmp_path)} == set(outputs.written)

@@ -21,7 +21,7 @@ from nnlo.optimize.plots import View, draw
 from nnlo.optimize.results import write_results
 from nnlo.optimize.trial import Status, Trial
 from nnlo.training.csv_rows import csv_row
-from nnlo.training.files import OutputFiles, Wanted
+from nnlo.training.files import OutputFiles, OutputSelection
 from nnlo.training.plots import curves
 from nnlo.training.plots.overlay import draw_overlay
 from tests.histories import history
@@ -90,7 +90,7 @@ def test_runs_whose_labels_would_be_alike_are_all_drawn():
 
 
 def test_a_training_loses_only_the_picture_that_fails(tmp_path, broken_pictures, caplog):
-    files = OutputFiles(tmp_path, "m", "t", wanted=Wanted(report=True))
+    files = OutputFiles(tmp_path, "m", "t", wanted=OutputSelection(report=True))
     files.curves.write_text("of an earlier run")
     assert files.write({**history(2), "trial": "\udce9"}) == (files.history, files.report)
     assert sorted(tmp_path.iterdir()) == [files.history, files.report]

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 
-from nnlo.comm.base import Channel, Send, Source, Transport
+from nnlo.comm.base import Channel, SendRequest, Transport, Waitable
 from nnlo.comm.costs import Costs, Fault, FaultInjected, FaultKind, Host
 from nnlo.comm.messages import Header, Kind
 from nnlo.comm.virtual import VirtualWorld
@@ -133,7 +133,7 @@ def test_jitter_is_drawn_for_each_rank_from_the_seed() -> None:
 async def sent(transport: Transport, peer: int, sizes: Sequence[int], tag: int = 1) -> list[float]:
     """When each of some messages, sent at once, has left."""
     channel = transport.channel(peer, tag, max(sizes))
-    sends: list[Send] = [channel.send(Header(Kind.UPDATE, nbytes=n), transport.storage(n)) for n in sizes]
+    sends: list[SendRequest] = [channel.send(Header(Kind.UPDATE, nbytes=n), transport.storage(n)) for n in sizes]
     ends = []
     for send in sends:
         while not send.ready:
@@ -388,7 +388,7 @@ def test_collectives_share_the_links_of_their_group(count: int, end: float) -> N
     assert times(VirtualWorld(4, costs=EXACT), *[reduces] * 4) == [end] * 4
 
 
-async def waited(transport: Transport, sources: Sequence[Source]) -> None:
+async def waited(transport: Transport, sources: Sequence[Waitable]) -> None:
     while pending := [source for source in sources if not source.ready]:
         await transport.wait(pending)
 

@@ -6,9 +6,9 @@ import os
 
 import pytest
 
-from nnlo.comm.motion import Motion, MpiRequest
-from nnlo.comm.watch import GRACE, INTERVAL, Watch
-from nnlo.errors import LauncherLost, Stranded
+from nnlo.comm.motion import MpiRequest, ProgressEngine
+from nnlo.comm.watch import GRACE, INTERVAL, LivenessMonitor
+from nnlo.errors import LauncherLost, StrandedError
 
 
 class Known:
@@ -40,7 +40,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 def test_each_lost_rank_is_told_of_once(clock: Clock) -> None:
     known, told = Known(), list[int]()
-    watch = Watch(known, told.append)
+    watch = LivenessMonitor(known, told.append)
     watch.check()
     known.dead = [3, 5]
     watch.check()
@@ -57,18 +57,18 @@ def test_each_lost_rank_is_told_of_once(clock: Clock) -> None:
 
 def test_where_nobody_outlives_another_the_launcher_has_some_seconds(clock: Clock) -> None:
     told: list[int] = []
-    watch = Watch(None, told.append)
+    watch = LivenessMonitor(None, told.append)
     watch.ended(2)
     clock.now += GRACE - 1
     watch.check()
     clock.now += 2
-    with pytest.raises(Stranded, match="rank 2 is lost: its process has ended"):
+    with pytest.raises(StrandedError, match="rank 2 is lost: its process has ended"):
         watch.check()
     assert told == [] and watch.errors == ()
 
 
 def test_a_rank_whose_launcher_is_gone_ends(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
-    watch = Watch(None, print)
+    watch = LivenessMonitor(None, print)
     watch.check()
     monkeypatch.setattr(os, "getppid", lambda: 1)
     watch.check()
@@ -100,7 +100,7 @@ class Comm:
 @pytest.mark.parametrize("known", [[], [1]])
 def test_what_fails_for_one_who_is_known_to_be_lost_is_over(known: list[int]) -> None:
     failures = Known()
-    motion = Motion(None, Comm(), failures)
+    motion = ProgressEngine(None, Comm(), failures)
     failures.dead = known
     motion.watch.look()
     message = motion.begin(MpiRequest(Failed()))

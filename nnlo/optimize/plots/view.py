@@ -13,7 +13,7 @@ from nnlo.optimize.figure import FigureOfMerit
 from nnlo.optimize.plots.scale import Scale
 from nnlo.optimize.results import cost_of, ranked
 from nnlo.optimize.space_file import dimension_of
-from nnlo.optimize.trial import Status, Stretch, Trial
+from nnlo.optimize.trial import BusyInterval, Status, Trial
 from nnlo.training.plots.series import time_unit
 from nnlo.training.progress import figure
 from nnlo.training.report.text import plural, seconds
@@ -28,7 +28,7 @@ class View:
     """
 
     trials: Sequence[Trial]
-    stretches: Sequence[Stretch]
+    stretches: Sequence[BusyInterval]
     space: Mapping[str, Mapping[str, Any]]
     merit: FigureOfMerit
     name: str

@@ -22,14 +22,14 @@ KEY = "nnlo"
 TENSOR, TUPLE, NUMBERED = "tensor", "tuple", "numbered"
 
 
-def packed(tree: Tree) -> bytes:
+def serialize(tree: Tree) -> bytes:
     """The tree as a safetensors file. Raises TypeError if it contains any other type."""
     tensors: dict[str, Tensor] = {}
     text = json.dumps(described(tree, tensors))
     return bytes(safetensors.torch.save(tensors, metadata={KEY: text}))
 
 
-def unpacked(data: bytes, what: str) -> Tree:
+def deserialize(data: bytes, what: str) -> Tree:
     """The tree from a safetensors file. Raises DataError, which names the file as `what`."""
     try:
         tensors = safetensors.torch.load(data)

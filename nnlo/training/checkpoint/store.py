@@ -29,7 +29,7 @@ from typing import Any
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.training.atomic import SCRATCH, discard, flush, replacing
-from nnlo.training.checkpoint.parcel import Tree, unpacked
+from nnlo.training.checkpoint.parcel import Tree, deserialize
 from nnlo.training.strict_json import dumps
 
 #: The format that is written. Format 1, which is read too, does not name the order of the samples.
@@ -298,7 +298,7 @@ class Saved:
 
     def tree(self, name: str) -> Tree:
         """The state in a file; that of the record includes the whole history. Raises DataError if it is damaged."""
-        tree = unpacked(self.data(name), str(self.folder / name))
+        tree = deserialize(self.data(name), str(self.folder / name))
         if self.about["files"].get(HISTORY, {}).get("part_of") == name:
             for line in self.data(HISTORY).splitlines():
                 ((kind, entry),) = json.loads(line).items()

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from nnlo.errors import OptionsError, describe
 from nnlo.logs import LOG
-from nnlo.training.atomic import Unwritten, discard
+from nnlo.training.atomic import WriteError, discard
 
 if TYPE_CHECKING:
     from matplotlib.artist import Artist
@@ -84,7 +84,7 @@ def try_drawing(path: Path, draw: Callable[[Path], object]) -> bool:
         if installed() and draw(path) is not False:
             return True
     except Exception as error:
-        reason = error.reason if isinstance(error, Unwritten) else describe(error)
+        reason = error.reason if isinstance(error, WriteError) else describe(error)
         LOG.warning("%s: the picture is left out (%s)", path, reason)
     discard(path)
     return False

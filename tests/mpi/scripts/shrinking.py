@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import signal
 
-from nnlo.comm.agree import share
+from nnlo.comm.agree import all_gather_object
 from nnlo.comm.base import Transport
-from nnlo.comm.contained import ContainedWorld
+from nnlo.comm.contained import TrialWorld
 from nnlo.comm.mpi import MPI
 from nnlo.errors import TrialFailed
 
@@ -20,11 +20,11 @@ def prepare() -> None:
 
 
 async def main(transport: Transport) -> list[int]:
-    return await share(transport, COMM.rank)
+    return await all_gather_object(transport, COMM.rank)
 
 
 try:
-    ContainedWorld(COMM).everywhere(prepare, undo=lambda _: None)
+    TrialWorld(COMM).everywhere(prepare, undo=lambda _: None)
 except TrialFailed as failed:
-    if (left := ContainedWorld(COMM.Shrink()).run(main)) is not None:
+    if (left := TrialWorld(COMM.Shrink()).run(main)) is not None:
         print(failed, left, flush=True)
