@@ -10,7 +10,7 @@
 VENV := .venv
 BIN := $(VENV)/bin
 WHEELS ?= /opt/wheels
-METADATA := pyproject.toml setup.py constraints.txt nnlo/fused.c
+METADATA := pyproject.toml setup.py constraints.txt nnlo/tensors/fused.c
 # What is never imported need not be compiled, and most of it never is; what is, is compiled once, before ranks need it.
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-input --no-compile \
 	$(addprefix --find-links ,$(wildcard $(WHEELS))) --constraint constraints.txt
@@ -48,7 +48,7 @@ docs: $(VENV)/.docs
 	@echo "Open site/index.html"
 
 options: $(VENV)/.dev
-	@$(RUN) python -m nnlo.manual docs/reference/options.md
+	@$(RUN) python -m nnlo.cli.manual docs/reference/options.md
 
 $(VENV)/.python:
 	@for python in $(PYTHON) python3 python3.14 python3.13 python3.12 python3.11; do \

@@ -2,10 +2,10 @@ import platform
 
 from setuptools import Extension, find_packages, setup
 
-# A plain C library, which nnlo/fused.py loads if it is there: an installation without a C compiler does without it.
+# A plain C library, which nnlo/tensors/fused.py loads if it is there: an installation without a C compiler does without it.
 FUSED = Extension(
-    "nnlo._fused4",
-    ["nnlo/fused.c"],
+    "nnlo.tensors._fused4",
+    ["nnlo/tensors/fused.c"],
     extra_compile_args=["-O3", "-mavx2", "-mfma", "-ffp-contract=off", "-fno-math-errno", "-fno-trapping-math"],
     optional=True,
 )

@@ -37,7 +37,7 @@ from launch import LONGEST, said
 from paired import repeated
 from workloads import WORKLOADS
 
-from nnlo.cli import run
+from nnlo.cli.command import run
 from nnlo.data.prepare import prepare
 from nnlo.drivers import TrainingDriver
 

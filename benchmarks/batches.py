@@ -22,10 +22,10 @@ from paired import interleaved
 from workloads import BATCH, WORKLOADS
 
 from nnlo import H5Data
-from nnlo.comm.aside import BackgroundExecutor
-from nnlo.data.feed import IndexedLoader
+from nnlo.comm.background import BackgroundExecutor
 from nnlo.data.index import Index
 from nnlo.data.lists import read_list
+from nnlo.data.loader import IndexedLoader
 from nnlo.data.shuffle import Shuffle
 
 BATCHES, AHEAD = 60, 4

@@ -21,7 +21,7 @@ from paired import medians
 from torch import nn
 
 from nnlo.compress import CodecSpec, Compressor
-from nnlo.flat import Layout
+from nnlo.tensors.flat import Layout
 
 CODECS = ("fp16", "bf16", "sign", "bins:bits=2", "bins:bits=4", "bins:bits=8", "bins:bits=16", "topk:ratio=0.001",
           "topk:ratio=0.01", "topk:ratio=0.1", "qsgd:levels=7", "qsgd:levels=127", "powersgd:rank=2")  # fmt: skip

@@ -17,14 +17,14 @@ import torch
 from paired import interleaved, medians
 from torch import nn
 
-from nnlo import fused
 from nnlo.algos.easgd import Easgd, EasgdOptions
 from nnlo.algos.gem import Gem, GemOptions
 from nnlo.algos.vote import BinnedVote, BinnedVoteOptions
 from nnlo.algos.voting import rounded_mean
 from nnlo.compress.levels import Levels, LevelSettings
-from nnlo.flat import Layout
 from nnlo.optim import OptimizerSpec
+from nnlo.tensors import fused
+from nnlo.tensors.flat import Layout
 from nnlo.weighing import average
 
 ELEMENTS, REPEATS = 10_000_000, 7

@@ -31,9 +31,9 @@ from turns import SPEED, Command, Speeds, compared
 from workloads import BATCH, FILES, RATE, WORKLOADS
 
 import nnlo
-from nnlo.data.feed import IndexedLoader
 from nnlo.data.index import Index
 from nnlo.data.lists import read_list
+from nnlo.data.loader import IndexedLoader
 from nnlo.data.shuffle import Shuffle, StratifiedShuffle
 from nnlo.data.stretches import MIXING_LEVELS, stretch_edges
 from nnlo.training.job import BUFFER_BYTES

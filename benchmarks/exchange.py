@@ -29,7 +29,7 @@ from torch import Tensor, nn
 from nnlo import Algo, Data, ModelBuilder, MPIManager
 from nnlo.comm.base import Transport
 from nnlo.comm.trace import Trace
-from nnlo.flat import HEADER_BYTES
+from nnlo.tensors.flat import HEADER_BYTES
 
 SIZES = (10**4, 10**5, 10**6, 10**7, 10**8)
 LIMIT, COLD = "limit", "plain MPI, training"

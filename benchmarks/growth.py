@@ -29,8 +29,8 @@ from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.drivers.ExperimentDriver import experiment
 from nnlo.optimize.block import CoordinatorLink, Trainer, Weights
-from nnlo.optimize.figure import FigureOfMerit
 from nnlo.optimize.files import SearchFiles
+from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plan import Plan, searched
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.searchers import SEARCHERS

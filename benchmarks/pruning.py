@@ -17,7 +17,7 @@ from launch import said
 from paired import line
 
 from nnlo.data.prepare import prepare
-from nnlo.optimize.record import read_record
+from nnlo.optimize.journal import read_record
 from nnlo.optimize.trial import Status, Trial
 
 RANKS, BLOCK_SIZE = 5, 2

@@ -15,7 +15,7 @@ from nnlo import Callback, MPIManager
 from nnlo.comm.costs import Costs, Host
 from nnlo.comm.tables import BatchedHeaderLayout
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.flat import HEADER_BYTES, Arena, Layout
+from nnlo.tensors.flat import HEADER_BYTES, Arena, Layout
 from nnlo.topology import Topology
 
 JITTER = 0.1

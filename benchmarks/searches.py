@@ -23,7 +23,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.optimize.arguments import POPULATION
 from nnlo.optimize.block import CoordinatorLink, Trainer, Weights
 from nnlo.optimize.coordinator import Watcher
-from nnlo.optimize.figure import FigureOfMerit
+from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plan import searched
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.search import Limits, Search

@@ -17,7 +17,7 @@ from nnlo.data.lists import read_list
 from nnlo.drivers.TrainingDriver import command, make_algo, mode_defaults, model_defaults, with_optimizer
 from nnlo.model import load_model
 from nnlo.options import build
-from nnlo.training.arguments import ModelArguments, TrainingArguments
+from nnlo.training.config.core import ModelArguments, TrainingArguments
 
 MODEL = "mnist"
 COSTS = Costs(compute=1e-4, jitter=0.1)

@@ -37,7 +37,7 @@ from paired import interleaved, medians, ratios
 
 from nnlo.comm.base import Channel, Transport
 from nnlo.comm.messages import Header, Kind
-from nnlo.flat import HEADER_BYTES
+from nnlo.tensors.flat import HEADER_BYTES
 
 SECONDS = 3.0
 WAKES = 200

@@ -11,22 +11,22 @@ from typing import Any, NoReturn
 import nnlo
 from nnlo import MPIManager
 from nnlo.algos import MODES
-from nnlo.cli import Command, run
-from nnlo.comm.agree import broadcast_result, run_on_all_sync
+from nnlo.cli.command import Command, run
+from nnlo.comm.agreement import broadcast_result, run_on_all_sync
 from nnlo.drivers import TrainingDriver
 from nnlo.drivers.TrainingDriver import ResolvedConfig, manager_of
 from nnlo.errors import OptionsError
-from nnlo.experiments import dinno_files
-from nnlo.experiments.course import run_all, trained
-from nnlo.experiments.document import Document
+from nnlo.experiments import dinno_import as dinno_files
 from nnlo.experiments.experiment import Experiment, ExperimentOptions
-from nnlo.experiments.experimenter import PROG, Experimenter
-from nnlo.experiments.helpers import Trained
+from nnlo.experiments.planner import PROG, Experimenter
+from nnlo.experiments.pool import Trained
+from nnlo.experiments.runner import run_all, trained
 from nnlo.experiments.runs import Trains
-from nnlo.launcher import check_single, launched_rank
+from nnlo.experiments.yaml_document import Document
 from nnlo.logs import LOG, set_up
 from nnlo.options import Options, build, fields_of, option, plain_type
-from nnlo.training.arguments import OptimizerArguments, readers
+from nnlo.runtime.launcher import check_single, launched_rank
+from nnlo.training.config.core import OptimizerArguments, readers
 
 DESCRIPTION = (
     "Run and compare the trainings described in a YAML file: mpirun -np 11 ExperimentDriver FILE.yaml, or "

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NoReturn
 
 import nnlo
-from nnlo.cli import Command, run
+from nnlo.cli.command import Command, run
 from nnlo.data.prepare import Prepared, data_home, prepare, preparers, ready
 from nnlo.errors import OptionsError
 from nnlo.model import load_model

@@ -14,22 +14,20 @@ from typing import Any, NoReturn
 import nnlo
 from nnlo import MPIManager
 from nnlo.algos import MODES, SHARED
-from nnlo.cli import Command, run
+from nnlo.cli.command import Command, run
 from nnlo.comm import world_comm
-from nnlo.comm.agree import broadcast_result, run_on_all_sync
+from nnlo.comm.agreement import broadcast_result, run_on_all_sync
 from nnlo.data.fold import Fold
 from nnlo.data.lists import summary_of
 from nnlo.drivers.TrainingDriver import ResolvedConfig, manager_of
 from nnlo.errors import OptionsError
-from nnlo.experiments.choices import fitted
-from nnlo.launcher import launched_rank
 from nnlo.logs import LOG, set_up
-from nnlo.manager.given import check_split
+from nnlo.manager.checks import check_split
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments, check_read_by
 from nnlo.optimize.command import command_of
-from nnlo.optimize.figure import FigureOfMerit
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.folds import FileFold, file_folds, fold_groups, pooled
+from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.over_mpi import device_on, search_on
 from nnlo.optimize.plan import Plan
 from nnlo.optimize.pruners import pruner_of
@@ -41,8 +39,11 @@ from nnlo.optimize.space_file import space_of_file, space_of_record
 from nnlo.optimize.space_skopt import space_of_skopt
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import build, flag_of, plain
+from nnlo.runtime.launcher import launched_rank
 from nnlo.topology import Blocks
-from nnlo.training.arguments import (
+from nnlo.training.checkpoint.arguments import CheckpointArguments
+from nnlo.training.config.applicable import fitted
+from nnlo.training.config.core import (
     DataArguments,
     ModelArguments,
     OptimizerArguments,
@@ -53,13 +54,12 @@ from nnlo.training.arguments import (
     names_of,
     second_names,
 )
-from nnlo.training.atomic import joined
-from nnlo.training.checkpoint.arguments import CheckpointArguments
-from nnlo.training.devices import DeviceArguments
-from nnlo.training.inherited import InheritedArguments
-from nnlo.training.ranks import RanksArguments
-from nnlo.training.reading import ReadingArguments
-from nnlo.training.survival import SurvivalArguments
+from nnlo.training.config.devices import DeviceArguments
+from nnlo.training.config.faults import SurvivalArguments
+from nnlo.training.config.legacy import InheritedArguments
+from nnlo.training.config.ranks import RanksArguments
+from nnlo.training.config.reading import ReadingArguments
+from nnlo.training.io.atomic import joined
 
 PROG = "OptimizationDriver"
 DESCRIPTION = "Search a model's hyperparameters on blocks of ranks: mpirun -np 7 OptimizationDriver --block-size 3"

@@ -9,18 +9,18 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import nnlo
-from nnlo.cli import Command, run
+from nnlo.cli.command import Command, run
 from nnlo.errors import OptionsError
-from nnlo.launcher import check_single
 from nnlo.options import Options, build, option
-from nnlo.training.atomic import replacing
+from nnlo.runtime.launcher import check_single
+from nnlo.training.formatting import plural
+from nnlo.training.io.atomic import replacing
+from nnlo.training.io.history_reader import labels, read_history
 from nnlo.training.plots.curves import draw
 from nnlo.training.plots.overlay import draw_overlay
 from nnlo.training.plots.series import ALONG, metric_names
 from nnlo.training.plots.style import check_picture
 from nnlo.training.report.page import write_report
-from nnlo.training.report.text import plural
-from nnlo.training.saved import labels, read_history
 
 PROG = "PlotHistory"
 DESCRIPTION = "Plot the learning curves of one or more runs: PlotHistory a_history.json b_history.json"

@@ -11,13 +11,13 @@ from typing import NoReturn
 import yaml
 
 import nnlo
-from nnlo.cli import Command, run
+from nnlo.cli.command import Command, run
 from nnlo.errors import DataError, OptionsError
 from nnlo.experiments.comparison import draw_metric
 from nnlo.experiments.file_names import METRIC_CHARACTERS, file_stems, slug
 from nnlo.experiments.results import AXES, Result, read_result
-from nnlo.launcher import check_single
 from nnlo.options import Options, build, option
+from nnlo.runtime.launcher import check_single
 from nnlo.training.plots.style import check_picture
 
 PROG = "PlotResults"

@@ -10,19 +10,21 @@ from typing import Any, NoReturn
 import nnlo
 from nnlo import Algo, H5Data, ModelPytorch, MPIManager
 from nnlo.algos import MODES, SHARED
-from nnlo.cli import Command, run
+from nnlo.cli.command import Command, run
 from nnlo.comm import world_comm
-from nnlo.comm.agree import run_on_all_sync
+from nnlo.comm.agreement import run_on_all_sync
 from nnlo.data.prepare import prepare, preparers, ready
 from nnlo.errors import OptionsError
-from nnlo.experiments.choices import consistent, fitted
-from nnlo.launcher import launched_rank
 from nnlo.logs import LOG, set_up
 from nnlo.model import ModelSource, load_model
 from nnlo.optim import Schedule
 from nnlo.optim.flat_optimizer import ALIASES
 from nnlo.options import Options, build, flag_of
-from nnlo.training.arguments import (
+from nnlo.runtime.launcher import launched_rank
+from nnlo.training.checkpoint.arguments import CheckpointArguments
+from nnlo.training.config.applicable import consistent, fitted
+from nnlo.training.config.callbacks import CallbackArguments
+from nnlo.training.config.core import (
     DataArguments,
     ModelArguments,
     OptimizerArguments,
@@ -33,19 +35,17 @@ from nnlo.training.arguments import (
     names_for_models,
     optimizer_settings,
 )
-from nnlo.training.callback_arguments import CallbackArguments
-from nnlo.training.checkpoint.arguments import CheckpointArguments
-from nnlo.training.devices import DeviceArguments
-from nnlo.training.inherited import InheritedArguments
-from nnlo.training.observe import ObserveArguments
-from nnlo.training.progress import figure
-from nnlo.training.ranks import RanksArguments
-from nnlo.training.reading import ReadingArguments
+from nnlo.training.config.devices import DeviceArguments
+from nnlo.training.config.faults import SurvivalArguments
+from nnlo.training.config.legacy import InheritedArguments
+from nnlo.training.config.ranks import RanksArguments
+from nnlo.training.config.reading import ReadingArguments
+from nnlo.training.config.weights import WeightsArguments
+from nnlo.training.formatting import plural
+from nnlo.training.loggers.progress import figure
+from nnlo.training.loggers.run_log import log_run
+from nnlo.training.profiling.session import ObserveArguments
 from nnlo.training.replay import ReplayArguments
-from nnlo.training.report.text import plural
-from nnlo.training.runlog import log_run
-from nnlo.training.survival import SurvivalArguments
-from nnlo.training.weights import WeightsArguments
 
 PROG = "TrainingDriver"
 DESCRIPTION = "Train a PyTorch model on several ranks: mpirun -np 3 TrainingDriver --model mnist"

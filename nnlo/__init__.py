@@ -6,8 +6,8 @@ from contextlib import suppress
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from nnlo import excepthook
-from nnlo.comm.ending import note_exit_codes
+from nnlo.comm import excepthook
+from nnlo.comm.shutdown import note_exit_codes
 from nnlo.version import __version__
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ HOMES = {
 excepthook.install()
 note_exit_codes()
 with suppress(ImportError, OSError):  # code that needs torch reports what is wrong; `nnlo doctor` works without it
-    import_module("nnlo.collector")
+    import_module("nnlo.runtime.fast_import")
 
 
 def __getattr__(name: str) -> Any:

@@ -6,10 +6,10 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import NoReturn
 
-from nnlo.cli import run
+from nnlo.cli.command import run
 from nnlo.doctor import command as doctor
 from nnlo.errors import OptionsError
-from nnlo.launcher import launched_rank
+from nnlo.runtime.launcher import launched_rank
 from nnlo.version import __version__
 
 PROG = "nnlo"

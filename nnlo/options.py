@@ -5,7 +5,7 @@
         '''How fast'''
         batch: int = option(100, help="samples in one batch", at_least=1)
 
-`Speed(batch=0)` raises an `OptionsError` that names `--batch`; `nnlo.cli` turns the fields into flags.
+`Speed(batch=0)` raises an `OptionsError` that names `--batch`; `nnlo.cli.command` turns the fields into flags.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ import numpy as np
 
 from nnlo.errors import OptionsError
 from nnlo.registry import nearest
-from nnlo.text_files import expand_path
+from nnlo.text.decoding import expand_path
 
 #: The limit of nested lists and mappings in what users type.
 MAX_DEPTH = 50

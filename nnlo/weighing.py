@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from nnlo.blocks import blocks
-from nnlo.fused import floats, fused, pointers
+from nnlo.tensors.fused import floats, fused, pointers
 
 UNIT = 256
 

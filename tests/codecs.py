@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.compress import Codec, CodecSpec, Compressor
-from nnlo.flat import Layout
+from nnlo.tensors.flat import Layout
 
 torch.set_num_threads(1)
 

@@ -66,5 +66,5 @@ def parts(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> It
 def much_data() -> Iterator[None]:
     """Files are read again in every epoch, since no data are small enough to stay in memory."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("nnlo.data.blocks.KEPT_BYTES", 0)
+        patch.setattr("nnlo.data.buffer.KEPT_BYTES", 0)
         yield

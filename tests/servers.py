@@ -10,7 +10,7 @@ from torch import Tensor
 
 from nnlo import Algo
 from nnlo.algos import Lineage, Place, ServerAlgorithm, Update
-from nnlo.flat import Layout, Slot
+from nnlo.tensors.flat import Layout, Slot
 
 Gradient = Callable[[Tensor], Tensor]
 

@@ -16,7 +16,7 @@ from torch import Tensor
 from nnlo.comm.base import Channel, Transport, Waitable
 from nnlo.comm.messages import Header, Kind
 from nnlo.errors import ProtocolError
-from nnlo.flat import HEADER_BYTES
+from nnlo.tensors.flat import HEADER_BYTES
 
 Body = Callable[[Transport], Coroutine[Any, Any, None]]
 

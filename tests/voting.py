@@ -11,8 +11,8 @@ from torch import Tensor, nn
 from nnlo.algos import Lineage, Place, Update
 from nnlo.algos.voting import Voting
 from nnlo.compress import Codec
-from nnlo.flat import Layout
 from nnlo.optim import OptimizerSpec
+from nnlo.tensors.flat import Layout
 
 SGD = OptimizerSpec.of("sgd", {"lr": 2.0**-5}, fused=False)
 

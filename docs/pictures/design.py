@@ -6,7 +6,7 @@ from pathlib import Path
 
 from docs.pictures.drawing import Picture
 from docs.pictures.timelines import Update, asynchronous, synchronous
-from nnlo.data.dealing import BatchScheduler, BatchSpan
+from nnlo.data.scheduler import BatchScheduler, BatchSpan
 
 PICTURES = Path(__file__).parent
 COLORS = ("first", "second", "third")

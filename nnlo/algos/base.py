@@ -19,9 +19,9 @@ from torch import Tensor
 
 from nnlo.compress import Codec, CodecSpec
 from nnlo.compress.levels import WholeLevels
-from nnlo.flat import Layout
 from nnlo.optim import FlatOptimizer, Group, OptimizerSpec
 from nnlo.options import Options, option
+from nnlo.tensors.flat import Layout
 
 State: TypeAlias = "dict[str, Any]"
 

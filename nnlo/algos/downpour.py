@@ -35,8 +35,8 @@ from nnlo.algos.downpour_options import DIVISORS, DownpourOptions
 from nnlo.algos.mean_gradient import MeanGradient
 from nnlo.compress import Codec
 from nnlo.errors import OptionsError
-from nnlo.flat import Layout
 from nnlo.optim import FlatOptimizer
+from nnlo.tensors.flat import Layout
 
 
 class Downpour(MeanGradient, ServerAlgorithm):

@@ -26,9 +26,9 @@ from nnlo.algos.base import Lineage, Place, ServerAlgorithm, State, Update, tota
 from nnlo.algos.easgd_options import EasgdOptions
 from nnlo.algos.look_ahead import LookAheadSGD
 from nnlo.blocks import blocks
-from nnlo.fused import fused
 from nnlo.logs import LOG
 from nnlo.optim import FlatOptimizer
+from nnlo.tensors.fused import fused
 
 
 class Easgd(ServerAlgorithm):

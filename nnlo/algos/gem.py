@@ -25,8 +25,8 @@ from torch import Tensor
 
 from nnlo.algos.base import Lineage, Place, ServerAlgorithm, State, SyncEveryOptions, Update, total
 from nnlo.blocks import blocks
-from nnlo.fused import fused
 from nnlo.options import option
+from nnlo.tensors.fused import fused
 
 EPS = 1e-16
 

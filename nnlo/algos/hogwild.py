@@ -23,8 +23,8 @@ from torch import Tensor
 from nnlo.algos.base import Lineage, Place, ServerAlgorithm, State
 from nnlo.algos.downpour_options import DownpourOptions
 from nnlo.compress import Codec
-from nnlo.flat import Layout, finite
 from nnlo.options import Options
+from nnlo.tensors.flat import Layout, finite
 
 
 class Nothing(Codec[Options]):

@@ -24,8 +24,8 @@ from nnlo.algos.base import State
 from nnlo.algos.voting import VoteOptions, Voting
 from nnlo.blocks import blocks
 from nnlo.errors import OptionsError
-from nnlo.fused import fused
 from nnlo.options import option
+from nnlo.tensors.fused import fused
 
 MOST_BITS = 16
 #: With more bits there are too many levels to report each of them.

@@ -36,9 +36,9 @@ from nnlo.algos.base import (
 from nnlo.algos.mean_gradient import MeanGradient
 from nnlo.blocks import blocks
 from nnlo.compress.levels import Levels, LevelSettings, WholeLevels, whole_type
-from nnlo.flat import Layout, finite
-from nnlo.fused import fused, pointers
 from nnlo.options import option
+from nnlo.tensors.flat import Layout, finite
+from nnlo.tensors.fused import fused, pointers
 
 EXCHANGES = (Pattern.SERVER.value, Pattern.COLLECTIVE.value)
 #: What a zero may become.

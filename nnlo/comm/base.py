@@ -1,7 +1,7 @@
 """The interface through which roles communicate, wait, read the clock and run background work.
 
 Roles are coroutines, and await whatever takes time. A real rank waits in place (`nnlo.comm.mpi_world`). On a simulated
-clock (`nnlo.comm.virtual`), it hands an `Effect` to the `World`, which runs other ranks meanwhile. A rank is identified
+clock (`nnlo.comm.virtual.world`), it hands an `Effect` to the `World`, which runs other ranks meanwhile. A rank is identified
 by its peer id, the rank that it had in the first communicator, which never changes.
 """
 

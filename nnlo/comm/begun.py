@@ -11,9 +11,9 @@ from typing import Any
 
 import numpy as np
 
-from nnlo.comm.large_messages import call_mpi
-from nnlo.comm.motion import MpiCollective, ProgressEngine
-from nnlo.comm.watch import LivenessMonitor
+from nnlo.comm.liveness import LivenessMonitor
+from nnlo.comm.mpi.large_messages import call_mpi
+from nnlo.comm.mpi.progress import MpiCollective, ProgressEngine
 
 #: A collective in plain JSON: the name of the communicator's method, and `form_of` each argument.
 Form = list[Any]

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 
 from nnlo.errors import ProtocolError
-from nnlo.flat import HEADER_BYTES
+from nnlo.tensors.flat import HEADER_BYTES
 
 FORMAT = struct.Struct("<HHIqqqqqqq")
 MAGIC = 0x4E01  # "N" and the version of this format

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 import numpy as np
 
-from nnlo.comm.large_messages import call_mpi, is_large
-from nnlo.comm.mpi import MPI
-from nnlo.comm.patience import Backoff
+from nnlo.comm.backoff import Backoff
+from nnlo.comm.mpi.large_messages import call_mpi, is_large
+from nnlo.comm.mpi.lifecycle import MPI
 from nnlo.errors import NnloError
 
 #: Requests that nobody waits for any more, with their memory, which is kept because MPI may still write to it.

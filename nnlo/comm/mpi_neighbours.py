@@ -9,7 +9,7 @@ from torch import Tensor
 
 from nnlo.comm.base import Exchange, Neighbourhood
 from nnlo.comm.begun import CollectiveLog
-from nnlo.comm.motion import MpiCollective, ProgressEngine
+from nnlo.comm.mpi.progress import MpiCollective, ProgressEngine
 
 
 class MpiNeighbourhood(Neighbourhood):

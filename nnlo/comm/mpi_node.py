@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from nnlo.comm.mpi import MPI
+from nnlo.comm.mpi.lifecycle import MPI
 from nnlo.comm.node import HostEndpoint
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG

@@ -9,13 +9,13 @@ import time
 import traceback
 from typing import Any, NoReturn, TypeVar
 
+from nnlo.comm.backoff import sharpen_timer
 from nnlo.comm.base import Main, World
-from nnlo.comm.motion import ProgressEngine
-from nnlo.comm.mpi import LOOKS, MPI, abort, survives
+from nnlo.comm.mpi.lifecycle import LOOKS, MPI, abort, survives
+from nnlo.comm.mpi.progress import ProgressEngine
+from nnlo.comm.mpi.transport import MpiTransport
 from nnlo.comm.mpi_blocking import settle
 from nnlo.comm.mpi_node import node_of
-from nnlo.comm.mpi_transport import MpiTransport
-from nnlo.comm.patience import sharpen_timer
 from nnlo.errors import LauncherLost, NnloError
 from nnlo.logs import LOG, note_error
 

@@ -19,8 +19,8 @@ from hashlib import blake2b
 
 from torch import Tensor
 
-from nnlo.comm.link import ELSEWHERE, OPEN, RING, SHOWN, SUMMED, WAKE, Inbox, SocketLink
-from nnlo.comm.segments import Segments, mapped
+from nnlo.comm.shm.segments import Segments, mapped
+from nnlo.comm.shm.socket_link import ELSEWHERE, OPEN, RING, SHOWN, SUMMED, WAKE, Inbox, SocketLink
 from nnlo.errors import ProtocolError
 
 GREETING = struct.Struct("<I")

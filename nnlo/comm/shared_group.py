@@ -15,10 +15,8 @@ import torch
 from torch import Tensor
 
 from nnlo.comm.base import Averaging, Waitable
-from nnlo.comm.link import RING
 from nnlo.comm.node import HostEndpoint, collective_name
-from nnlo.comm.segments import Bytes, Payload
-from nnlo.comm.shared_collectives import (
+from nnlo.comm.shm.collectives import (
     ShmAllGather,
     ShmAllocation,
     ShmBroadcast,
@@ -29,8 +27,10 @@ from nnlo.comm.shared_collectives import (
     ShmShortSum,
     ShmSum,
 )
+from nnlo.comm.shm.segments import Bytes, Payload
+from nnlo.comm.shm.socket_link import RING
 from nnlo.errors import ProtocolError
-from nnlo.flat import ALIGNMENT
+from nnlo.tensors.flat import ALIGNMENT
 
 #: A message carries the number of its collective and, in higher bits, of the first that its sender has not finished.
 NUMBER_BITS = 32

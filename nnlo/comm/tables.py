@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from nnlo.comm.messages import Header
-from nnlo.flat import HEADER_BYTES, Arena
+from nnlo.tensors.flat import HEADER_BYTES, Arena
 
 NUMBER = torch.float64.itemsize
 NO_HEADER = bytes(HEADER_BYTES)

@@ -20,7 +20,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from nnlo.comm.agree import all_gather_object, run_on_all
+from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport, Waitable
 from nnlo.errors import OptionsError
 

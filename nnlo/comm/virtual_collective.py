@@ -11,7 +11,7 @@ from torch import Tensor
 
 from nnlo.comm.base import SendRequest
 from nnlo.comm.costs import Costs
-from nnlo.comm.virtual import VirtualGroup, VirtualProcess, VirtualWorld
+from nnlo.comm.virtual.world import VirtualGroup, VirtualProcess, VirtualWorld
 from nnlo.errors import PeerLost
 
 Memories = Sequence[Sequence[Tensor]]

@@ -13,7 +13,7 @@ from nnlo.comm.virtual_collective import CollectivePart
 from nnlo.errors import ProtocolError
 
 if TYPE_CHECKING:
-    from nnlo.comm.virtual_transport import VirtualTransport
+    from nnlo.comm.virtual.transport import VirtualTransport
 
 
 class VirtualNeighbourhood(Neighbourhood):

@@ -20,9 +20,9 @@ import torch
 from torch import Tensor
 
 from nnlo.errors import OptionsError
-from nnlo.flat import Layout
 from nnlo.options import Options, flag_of, parse_params
 from nnlo.registry import Registry
+from nnlo.tensors.flat import Layout
 
 State: TypeAlias = "dict[str, Any]"
 S = TypeVar("S", bound=Options)

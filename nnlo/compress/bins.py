@@ -18,8 +18,8 @@ from nnlo.compress.base import State
 from nnlo.compress.norms import largest, mean_abs
 from nnlo.compress.packing import pack
 from nnlo.compress.scaled import ScaledLevels, keep
-from nnlo.flat import Layout
 from nnlo.options import Options, option
+from nnlo.tensors.flat import Layout
 
 
 @dataclass(frozen=True, kw_only=True)

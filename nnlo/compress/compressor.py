@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 
 from nnlo.compress.base import Codec, Reduction, State
-from nnlo.flat import finite
+from nnlo.tensors.flat import finite
 
 
 class Compressor:

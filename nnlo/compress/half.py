@@ -9,8 +9,8 @@ from torch import Tensor
 
 from nnlo.blocks import blocks
 from nnlo.compress.base import Codec, State
-from nnlo.flat import Layout
 from nnlo.options import Options
+from nnlo.tensors.flat import Layout
 
 
 class Half(Codec[Options]):

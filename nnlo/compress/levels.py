@@ -14,9 +14,9 @@ from nnlo.blocks import blocks
 from nnlo.compress.base import Codec, State
 from nnlo.compress.packing import Table, pack, packed_bytes, unpack
 from nnlo.errors import OptionsError
-from nnlo.flat import Layout
-from nnlo.fused import fused
 from nnlo.options import Options, option
+from nnlo.tensors.flat import Layout
+from nnlo.tensors.fused import fused
 
 #: Types of integers, the smallest first.
 WHOLE = (torch.int8, torch.int16, torch.int32, torch.int64)

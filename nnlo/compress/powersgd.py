@@ -21,8 +21,8 @@ from torch import Tensor
 
 from nnlo.compress.base import Reduction, State
 from nnlo.errors import OptionsError
-from nnlo.flat import Layout, Slot
 from nnlo.options import Options, option
+from nnlo.tensors.flat import Layout, Slot
 
 #: The seed of the initial Q, which is the same on all ranks.
 SEED = 20190531

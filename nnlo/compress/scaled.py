@@ -11,7 +11,7 @@ from torch import Tensor
 from nnlo.blocks import blocks
 from nnlo.compress.base import Codec, S
 from nnlo.compress.packing import packed_bytes, unpack
-from nnlo.flat import Layout
+from nnlo.tensors.flat import Layout
 
 
 class ScaledLevels(Codec[S]):

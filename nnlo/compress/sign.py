@@ -15,8 +15,8 @@ from nnlo.compress.base import State
 from nnlo.compress.norms import mean_abs
 from nnlo.compress.packing import pack
 from nnlo.compress.scaled import ScaledLevels
-from nnlo.flat import Layout
 from nnlo.options import Options
+from nnlo.tensors.flat import Layout
 
 
 class Sign(ScaledLevels[Options]):

@@ -16,8 +16,8 @@ from torch import Tensor
 from nnlo.blocks import BLOCK
 from nnlo.compress.base import Codec, State
 from nnlo.errors import OptionsError
-from nnlo.flat import Layout
 from nnlo.options import Options, option
+from nnlo.tensors.flat import Layout
 
 INDEX = torch.int32
 #: The distance between the elements of a sample: a prime, so that it does not follow a column of a layer's weights.

@@ -9,8 +9,8 @@ import numpy as np
 import torch
 
 from nnlo.data.base import Array, Arrays, Data, as_list, form, rows
-from nnlo.data.blocks import stored_type
-from nnlo.data.feed import labels_type
+from nnlo.data.buffer import stored_type
+from nnlo.data.loader import labels_type
 from nnlo.errors import DataError
 
 #: Bytes checked at a time, if a file can be read in parts.

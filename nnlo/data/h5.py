@@ -14,10 +14,19 @@ import h5py
 import numpy as np
 
 from nnlo.data.base import Arrays, Data, Span, as_list, checked_pair, convert_types, form, joined, part, put
-from nnlo.data.column import FEATURES_FLAG, LABELS_FLAG, WEIGHTS_FLAG, Column, Name, Selection, describe_layout, select
-from nnlo.data.h5_files import SharedFiles, fault_of
+from nnlo.data.hdf5.arrays import read_arrays
+from nnlo.data.hdf5.files import SharedFiles, fault_of
+from nnlo.data.hdf5.selection import (
+    FEATURES_FLAG,
+    LABELS_FLAG,
+    WEIGHTS_FLAG,
+    Column,
+    Name,
+    Selection,
+    describe_layout,
+    select,
+)
 from nnlo.data.schema import FileLayout
-from nnlo.data.stored import read_arrays
 from nnlo.errors import DataError, OptionsError
 
 #: The most files kept open at a time.

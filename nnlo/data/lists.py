@@ -14,7 +14,7 @@ from typing import TypeAlias
 
 from nnlo.errors import DataError, OptionsError
 from nnlo.options import split_paths
-from nnlo.text_files import MAX_LIST_BYTES, TextError, expand_path, read_text
+from nnlo.text.decoding import MAX_LIST_BYTES, TextError, expand_path, read_text
 
 #: The path of a list file, an HDF5 file or a folder; a glob; or the paths of the data files themselves.
 FileList: TypeAlias = "str | Path | Iterable[str | Path] | None"

@@ -10,9 +10,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from nnlo.data.base import Data, Span
-from nnlo.data.dealing import even_share
 from nnlo.data.fold import Fold
 from nnlo.data.index import Index, within
+from nnlo.data.scheduler import even_share
 from nnlo.errors import DataError, OptionsError
 from nnlo.options import parse_params
 from nnlo.registry import Registry

@@ -19,8 +19,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from nnlo.data.base import Span
-from nnlo.data.dealing import BatchSpan
 from nnlo.data.index import within
+from nnlo.data.scheduler import BatchSpan
 
 #: Multiples of this number, modulo 1, are spread evenly however few of them are taken.
 _GOLDEN_RATIO = (5**0.5 - 1) / 2

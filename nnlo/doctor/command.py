@@ -10,13 +10,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
-from nnlo.cli import Command, run
+from nnlo.cli.command import Command, run
 from nnlo.doctor.guard import Guard
 from nnlo.doctor.look import Look
 from nnlo.doctor.verdict import as_plain, as_text, exit_code
 from nnlo.errors import OptionsError
-from nnlo.launcher import launched_rank
 from nnlo.options import Options, build, option, split_paths
+from nnlo.runtime.launcher import launched_rank
 from nnlo.version import __version__
 
 PROG = "nnlo doctor"

@@ -113,7 +113,7 @@ def filters_in(name: str, needed: set[str]) -> tuple[str, str] | None:
     """The first filter missing for the file, and the fix; None if there is none. Adds the names of all to `needed`."""
     import h5py
 
-    from nnlo.data.h5_files import filters_of, missing_filter, open_file
+    from nnlo.data.hdf5.files import filters_of, missing_filter, open_file
 
     known = {number: label for label, number in BUILT_IN.items()}
     with open_file(name) as file:

@@ -9,11 +9,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from nnlo.devices import VisibleDevices, dealt, told
 from nnlo.doctor.verdict import OK, WARN, Verdict, ranks_text
 from nnlo.errors import OptionsError
-from nnlo.threads import Place, about_binding, fair_threads, own_place
-from nnlo.training.devices import DeviceArguments
+from nnlo.manager.devices import VisibleDevices, dealt, told
+from nnlo.runtime.threads import Place, about_binding, fair_threads, own_place
+from nnlo.training.config.devices import DeviceArguments
 
 UNBOUND = "start without binding: mpirun --bind-to none (Open MPI), mpirun -bind-to none (MPICH), srun --cpu-bind=none"
 MASTERS = (0,)

@@ -11,11 +11,11 @@ from nnlo.doctor import files, memory, network, software
 from nnlo.doctor.hosts import Facts, by_host, cores, gpus, hosts
 from nnlo.doctor.verdict import FAIL, Verdict, merged
 from nnlo.errors import NnloError, OptionsError, describe
-from nnlo.launcher import launched_rank, launcher
+from nnlo.runtime.launcher import launched_rank, launcher
 
 if TYPE_CHECKING:
     from nnlo.comm.base import Transport
-    from nnlo.comm.mpi_transport import MpiTransport
+    from nnlo.comm.mpi.transport import MpiTransport
 
 OF_JOB = {"hosts": hosts, "cores": cores, "GPUs": gpus}
 
@@ -43,7 +43,7 @@ class Look:
         except (OptionsError, ImportError) as error:
             self._alone(software.refusal(error))
             return
-        from nnlo.comm.mpi import MPI, loaded
+        from nnlo.comm.mpi.lifecycle import MPI, loaded
 
         verdict = software.mpi(loaded(), MPI.COMM_WORLD.size)
         if verdict.status == FAIL:
@@ -66,8 +66,8 @@ class Look:
             self._of_job([Facts.own()])
 
     async def _together(self, transport: Transport) -> None:
-        from nnlo.comm.agree import all_gather_object
-        from nnlo.comm.mpi import loaded
+        from nnlo.comm.agreement import all_gather_object
+        from nnlo.comm.mpi.lifecycle import loaded
 
         job = [Facts(**one) for one in await all_gather_object(transport, asdict(Facts.own()))]
         first_here = by_host(job)[job[transport.rank].host][0]

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from nnlo.doctor.hosts import Facts, by_host
 from nnlo.doctor.verdict import OK, WARN, Verdict
-from nnlo.mpi_library import Library
+from nnlo.runtime.mpi_library import Library
 
 SHM = Path("/dev/shm")
 #: With fewer free bytes in SHM, MPI may crash.

@@ -35,7 +35,7 @@ def pairs(job: Sequence[Facts]) -> tuple[list[Pair], list[Pair]]:
 
 async def between_ranks(transport: Transport, job: Sequence[Facts]) -> list[Verdict]:
     """Measure the network and return the same verdicts on every rank; all ranks must call it."""
-    from nnlo.comm.agree import all_gather_object
+    from nnlo.comm.agreement import all_gather_object
 
     told = []
     for name, among in zip(BETWEEN, pairs(job), strict=True):

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from nnlo.doctor.verdict import FAIL, OK, WARN, Verdict
 from nnlo.errors import OptionsError, describe
-from nnlo.launcher import launcher
-from nnlo.mpi_library import Library, check_alone, family_of, installed_wheels, own_mpirun, reinstall
+from nnlo.runtime.launcher import launcher
+from nnlo.runtime.mpi_library import Library, check_alone, family_of, installed_wheels, own_mpirun, reinstall
 
 #: Packages that are imported as a check. Importing mpi4py would load MPI, which has a check of its own.
 IMPORTED = ("torch", "numpy", "h5py")
@@ -59,7 +59,7 @@ def wheels() -> Verdict:
 
 def loops() -> Verdict:
     """Whether the loops in C are there that are to take over from torch."""
-    from nnlo.fused import LIBRARY, suits
+    from nnlo.tensors.fused import LIBRARY, suits
 
     if LIBRARY is None and suits():
         slow = "not compiled, so --mode easgd, gem, sign and vote take longer with large models"

@@ -6,13 +6,13 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from nnlo.errors import OptionsError
-from nnlo.experiments.document import Document
 from nnlo.experiments.runs import Run, Trains
 from nnlo.experiments.sweep import short
-from nnlo.training.arguments import DataArguments, ModelArguments, names_of
-from nnlo.training.ranks import RanksArguments
-from nnlo.training.reading import ReadingArguments
-from nnlo.training.weights import WeightsArguments
+from nnlo.experiments.yaml_document import Document
+from nnlo.training.config.core import DataArguments, ModelArguments, names_of
+from nnlo.training.config.ranks import RanksArguments
+from nnlo.training.config.reading import ReadingArguments
+from nnlo.training.config.weights import WeightsArguments
 
 #: A baseline is comparable with runs that agree in these options, whatever their optimizer.
 CONDITIONS = {"seed", "workers"}.union(

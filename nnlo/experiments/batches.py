@@ -9,8 +9,8 @@ from typing import Any
 import torch
 from safetensors.torch import save_file
 
-from nnlo.training.atomic import replacing
 from nnlo.training.callbacks import Callback, Logs
+from nnlo.training.io.atomic import replacing
 
 
 class Batches(Callback):

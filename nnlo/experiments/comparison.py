@@ -12,7 +12,7 @@ from nnlo.experiments.groups import grouped
 from nnlo.experiments.lines import Line, is_known, is_logarithmic, taking_turns
 from nnlo.experiments.results import ON_GRAPH, Result, spread, typical
 from nnlo.experiments.sweep import short
-from nnlo.training.atomic import replacing
+from nnlo.training.io.atomic import replacing
 from nnlo.training.plots.curves import head_lines
 from nnlo.training.plots.overlay import LOOKS
 from nnlo.training.plots.style import measure_width, sheet, wrap_label

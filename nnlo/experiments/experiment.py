@@ -12,10 +12,10 @@ from typing import Any
 from nnlo.comm.costs import Costs
 from nnlo.errors import OptionsError
 from nnlo.experiments.baselines import baselines_of
-from nnlo.experiments.document import Document
 from nnlo.experiments.runs import Run, Trains, check_names, checked, entries, runs_of
+from nnlo.experiments.yaml_document import Document
 from nnlo.options import Options, fields_of, hints_of, option, plain
-from nnlo.yaml_files import convert_option, is_null
+from nnlo.text.yaml_reader import convert_option, is_null
 
 EVALUATE_ON, FIGURES = ("validation", "train"), ("together", "separate")
 EVERY = re.compile(r"[1-9]\d*( rounds?)?")

@@ -22,17 +22,17 @@ from nnlo.data.prepare import ready
 from nnlo.errors import DataError, OptionsError
 from nnlo.experiments.batches import Batches
 from nnlo.experiments.experiment import Experiment
-from nnlo.experiments.figures import draw_all, draw_graph
 from nnlo.experiments.file_names import file_stems, truncate
+from nnlo.experiments.plots.figures import draw_all, draw_graph
 from nnlo.experiments.results import Result, read_result
 from nnlo.experiments.runs import Run
 from nnlo.experiments.summary import as_csv
 from nnlo.model import load_model
+from nnlo.text.yaml_reader import format_yaml
 from nnlo.topology.mixing import Mixing
-from nnlo.training.arguments import ModelArguments
-from nnlo.training.atomic import replacing
+from nnlo.training.config.core import ModelArguments
+from nnlo.training.io.atomic import replacing
 from nnlo.training.plots.style import try_drawing
-from nnlo.yaml_files import format_yaml
 
 DATE = "[0-9]" * 4 + "-[0-9][0-9]" * 2
 INPUTS = "inputs.json"

@@ -15,7 +15,7 @@ from nnlo.algos import Pattern
 from nnlo.errors import DataError
 from nnlo.experiments.runs import Run
 from nnlo.topology import Topology
-from nnlo.training.atomic import replacing
+from nnlo.training.io.atomic import replacing
 from nnlo.training.job import Job
 
 Point = dict[str, Any]

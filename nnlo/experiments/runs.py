@@ -10,17 +10,17 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from nnlo.errors import OptionsError
-from nnlo.experiments.choices import fitted, lost
 from nnlo.experiments.delays import Delay, delay_of
-from nnlo.experiments.document import Document, Place
 from nnlo.experiments.file_names import slug
 from nnlo.experiments.sweep import grid
+from nnlo.experiments.yaml_document import Document, Place
 from nnlo.manager import MPIManager
 from nnlo.options import build, plain
+from nnlo.text.yaml_reader import convert_untyped, is_null
 from nnlo.topology import Topology
-from nnlo.training.arguments import second_names
-from nnlo.training.ranks import RanksArguments
-from nnlo.yaml_files import convert_untyped, is_null
+from nnlo.training.config.applicable import fitted, lost
+from nnlo.training.config.core import second_names
+from nnlo.training.config.ranks import RanksArguments
 
 #: The limit of runs in one experiment, counted as the combinations of its lists.
 MAX_RUNS = 10_000

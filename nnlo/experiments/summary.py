@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from nnlo.experiments.results import Result, spread, travelled, typical, updates
-from nnlo.training.csv_rows import csv_row
+from nnlo.training.io.csv_rows import csv_row
 
 FIXED = ("run", "outcome", "workers", "epochs", "updates", "seconds", "bytes")
 NODES_OF = ("least {}", "greatest {}", "{} of the mean")

@@ -8,9 +8,9 @@ from logging import ERROR, INFO
 
 from nnlo.errors import describe
 from nnlo.logs import LOG
-from nnlo.roles.checkpoints import Checkpointer
-from nnlo.training.files import OutputFiles
+from nnlo.roles.coordinator.checkpointer import Checkpointer
 from nnlo.training.history import PREEMPTED, History
+from nnlo.training.io.files import OutputFiles
 
 
 @contextmanager

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from nnlo.comm.agree import all_gather_object, raise_on_all
+from nnlo.comm.agreement import all_gather_object, raise_on_all
 from nnlo.comm.base import Transport
 from nnlo.errors import DataError, TrainingError
 from nnlo.manager.account import accounted, told_of
 from nnlo.manager.results import Results
-from nnlo.roles.checkpoints import put_back_states
-from nnlo.roles.patterns import ROLES, AtRankZero
+from nnlo.roles.context import RankContext
+from nnlo.roles.coordinator.checkpointer import put_back_states
+from nnlo.roles.dispatch import ROLES, AtRankZero
 from nnlo.roles.release import release
-from nnlo.roles.setup import RankContext
-from nnlo.training.atomic import joined
 from nnlo.training.callbacks import Callbacks
-from nnlo.training.checkpoint.claim import claimed
-from nnlo.training.export import Exports
+from nnlo.training.checkpoint.lock import claimed
 from nnlo.training.history import History, outcome
+from nnlo.training.io.atomic import joined
+from nnlo.training.io.export import Exports
 from nnlo.training.job import Job
-from nnlo.training.progress import Progress
-from nnlo.training.runlog import RunLog
+from nnlo.training.loggers.progress import Progress
+from nnlo.training.loggers.run_log import RunLog
 
 if TYPE_CHECKING:
     from nnlo.manager.manager import MPIManager

@@ -13,14 +13,13 @@ from typing import Any
 from torch import nn
 
 from nnlo.allocation import keep_freed_memory
-from nnlo.comm.virtual import VirtualWorld
+from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.base import Data
 from nnlo.data.fold import Fold
 from nnlo.data.lists import FileList, lasting
 from nnlo.data.partition import DataSplit, check_classes
 from nnlo.errors import OptionsError
-from nnlo.flat import Layout
-from nnlo.manager.given import (
+from nnlo.manager.checks import (
     check_basics,
     check_kinds,
     check_ranks,
@@ -30,26 +29,27 @@ from nnlo.manager.given import (
     checked_devices,
     choose_world,
 )
-from nnlo.manager.rehearsal import DryRun, told
-from nnlo.manager.run import Session
+from nnlo.manager.dry_run import DryRun, told
+from nnlo.manager.session import Session
 from nnlo.manager.weighting import weighted_loss, weighting_of
 from nnlo.model import ModelBuilder
 from nnlo.optim import Schedule
 from nnlo.optim.schedules import Function
 from nnlo.options import split_words, unboxed
+from nnlo.tensors.flat import Layout
 from nnlo.training.algo import Algo
 from nnlo.training.callbacks import Callback, Callbacks
 from nnlo.training.checkpoint.arguments import CheckpointArguments
-from nnlo.training.export import checked_formats
-from nnlo.training.files import OutputFiles, OutputSelection, write_history
+from nnlo.training.config.faults import SurvivalArguments
 from nnlo.training.history import History
+from nnlo.training.io.export import checked_formats
+from nnlo.training.io.files import OutputFiles, OutputSelection, write_history
 from nnlo.training.job import MAX_BAD_UPDATES, Job
-from nnlo.training.observe import Observation, ObserveArguments
-from nnlo.training.record import Recorder
+from nnlo.training.profiling.session import Observation, ObserveArguments
+from nnlo.training.recorder import Recorder
 from nnlo.training.replay import ReplayArguments
 from nnlo.training.signals import Signals
 from nnlo.training.stopping import EarlyStopping, StoppingRule, TargetMetric, stopping_rules
-from nnlo.training.survival import SurvivalArguments
 
 
 class MPIManager:
@@ -58,7 +58,7 @@ class MPIManager:
     Creating it starts nothing. Raises OptionsError for arguments that cannot work.
 
     comm: an mpi4py communicator. None, or one of size 1, trains in this process alone with the same loops; a
-    `nnlo.comm.virtual.VirtualWorld` runs all ranks in this process on a virtual clock.
+    `nnlo.comm.virtual.world.VirtualWorld` runs all ranks in this process on a virtual clock.
     train_list, val_list: a file that lists paths, or a list of paths.
     val_data: reads the files of `val_list`; None for `data`.
     train_split: validates on a part of the training samples instead of `val_list`. A number is the share to train on,

@@ -8,15 +8,15 @@ from functools import partial
 from torch import nn
 
 from nnlo.manager.account import write_account
-from nnlo.roles.setup import RankContext
+from nnlo.roles.context import RankContext
 from nnlo.roles.validator import Snapshot
-from nnlo.training.atomic import WriteError, joined, superseding
 from nnlo.training.checkpoint.contents import Restored
 from nnlo.training.checkpoint.store import Store
-from nnlo.training.export import Exports
-from nnlo.training.files import OutputFiles
 from nnlo.training.history import History
-from nnlo.training.timeline import RankSpans, write_timeline
+from nnlo.training.io.atomic import WriteError, joined, superseding
+from nnlo.training.io.export import Exports
+from nnlo.training.io.files import OutputFiles
+from nnlo.training.profiling.timeline import RankSpans, write_timeline
 
 
 class Results:

@@ -9,18 +9,18 @@ from weakref import WeakSet
 
 import torch
 
-from nnlo.comm.agree import all_gather_object, run_on_all
+from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import Arrays, Data, as_list, rows
-from nnlo.data.feed import as_batch, copied
 from nnlo.data.index import Index
+from nnlo.data.loader import as_batch, copied
 from nnlo.errors import DataError, OptionsError
+from nnlo.manager.data_probe import add_data_hint, first_batch, first_rows
+from nnlo.manager.data_setup import enough, of_all, training_index
 from nnlo.model import Loss, check_fit, output_of
 from nnlo.model.weighted_loss import LabelWeightedLoss, OutputScale, with_weights
 from nnlo.model.weighting import BALANCED, LabelForm, Weighting, balanced_weights
-from nnlo.roles.inspect import add_data_hint, first_batch, first_rows
-from nnlo.roles.intake import enough, of_all, training_index
-from nnlo.roles.setup import build_model
+from nnlo.roles.context import build_model
 from nnlo.training.job import Job
 
 #: The most elements of labels that are read at once.

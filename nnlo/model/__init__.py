@@ -1,15 +1,15 @@
 """Models: building them, their losses and metrics, gradients and evaluation."""
 
-from nnlo.model.batch_gradient import BatchGradient, RemoteGradient
 from nnlo.model.builder import ModelBuilder, ModelPytorch
-from nnlo.model.fit import check_fit, check_gradient, output_of
-from nnlo.model.loading import user_code
+from nnlo.model.checks import check_fit, check_gradient, output_of
+from nnlo.model.gradient import BatchGradient, RemoteGradient
 from nnlo.model.losses import LOSSES, Loss, get_loss
 from nnlo.model.metrics import METRICS, Metric, get_metric, get_metrics
 from nnlo.model.precision import AMP, ScaledStep, check_amp, get_amp
 from nnlo.model.replica import Replica, replica_of
 from nnlo.model.source import ModelSource, load_model, ready_made
 from nnlo.model.step import GradientStep, evaluate
+from nnlo.model.user_code import user_code
 from nnlo.model.weights import load_weights
 
 __all__ = [

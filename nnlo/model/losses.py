@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from nnlo.errors import DataError, OptionsError
 from nnlo.model.labels import ClassLabels, ElementLabels, LabelRule, ShareLabels, Tensors, pairs
-from nnlo.model.loading import check_name, own_function
+from nnlo.model.user_code import check_name, own_function
 from nnlo.registry import Registry, nearest
 
 _EPSILON = 1e-7

@@ -19,8 +19,8 @@ from nnlo.model.labels import (
     first,
     single_logit,
 )
-from nnlo.model.loading import check_name, own_function
 from nnlo.model.losses import Loss
+from nnlo.model.user_code import check_name, own_function
 from nnlo.registry import Registry
 
 

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.errors import OptionsError, describe
-from nnlo.model.fit import check_fit
+from nnlo.model.checks import check_fit
 from nnlo.model.labels import Tensors
 from nnlo.model.losses import Loss
 from nnlo.model.metrics import Metric

@@ -14,7 +14,7 @@ from typing import Any
 from torch import nn
 
 from nnlo.errors import OptionsError
-from nnlo.model.loading import load_file, running_script, user_code
+from nnlo.model.user_code import load_file, running_script, user_code
 from nnlo.registry import nearest
 
 

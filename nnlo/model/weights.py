@@ -15,8 +15,8 @@ from torch import Tensor, nn
 from torch.torch_version import TorchVersion
 
 from nnlo.errors import DataError, describe
-from nnlo.launcher import launched_rank
 from nnlo.logs import LOG
+from nnlo.runtime.launcher import launched_rank
 
 #: The most tensors named in one error.
 NAMED_TENSORS = 5

@@ -14,12 +14,12 @@ import torch
 from torch import Tensor
 
 from nnlo.errors import OptionsError
-from nnlo.fused import fused
 from nnlo.optim.clip import NO_CLIP, Clip
 from nnlo.optim.groups import WHERE, Group
 from nnlo.optim.kernels import KERNELS, Kernel, sgd
 from nnlo.options import flag_of, unboxed
 from nnlo.registry import Registry
+from nnlo.tensors.fused import fused
 
 #: Arguments that say how torch runs a step; users cannot set them.
 INTERNAL = {"params", "foreach", "fused", "capturable", "differentiable", "maximize"}

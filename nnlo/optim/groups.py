@@ -9,7 +9,7 @@ from typing import Any
 from torch import nn
 
 from nnlo.errors import OptionsError
-from nnlo.flat import Layout, Slot
+from nnlo.tensors.flat import Layout, Slot
 
 WHERE = "param_groups()"
 

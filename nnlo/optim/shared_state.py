@@ -7,8 +7,8 @@ from typing import Any
 
 from torch import Tensor
 
-from nnlo.flat import aligned
 from nnlo.optim.flat_optimizer import FlatOptimizer
+from nnlo.tensors.flat import aligned
 
 
 def can_share(optimizer: FlatOptimizer) -> bool:

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.manager import MPIManager
-from nnlo.optimize.figure import DEFAULT, FigureOfMerit
 from nnlo.optimize.files import SearchFiles
+from nnlo.optimize.objective import DEFAULT, FigureOfMerit
 from nnlo.optimize.plan import Plan
 from nnlo.optimize.pruners import check_folds, pruner_of
 from nnlo.optimize.search import Limits, Search

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.figure import DEFAULT, FigureOfMerit
+from nnlo.optimize.objective import DEFAULT, FigureOfMerit
 from nnlo.optimize.pruners import PRUNERS, check_folds
 from nnlo.optimize.search import MAX_FAILURES
 from nnlo.optimize.searchers import SEARCHERS, Searcher

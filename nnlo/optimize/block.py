@@ -8,11 +8,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict
 from typing import Any
 
-from nnlo.comm.agree import all_gather_object
+from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
 from nnlo.errors import PeerLost
 from nnlo.optimize.work import EpochDecision, Outcome, Verdict, Work
-from nnlo.roles.parcels import BlobChannel
+from nnlo.roles.blob_channel import BlobChannel
 
 COORDINATOR = 0
 Weights = Callable[[], bytes]

@@ -11,7 +11,7 @@ from nnlo.algos import MODES
 from nnlo.errors import OptionsError
 from nnlo.optimize.trial import Parameters
 from nnlo.options import Options, fields_of, flag_of, hints_of, parse_params, plain_type
-from nnlo.training.arguments import (
+from nnlo.training.config.core import (
     DataArguments,
     ModelArguments,
     OptimizerArguments,

@@ -15,7 +15,7 @@ from nnlo.logs import LOG
 from nnlo.optimize.search import Search
 from nnlo.optimize.trial import Parameters, Status, Trial
 from nnlo.optimize.work import EpochDecision, Outcome, Verdict, Work
-from nnlo.roles.parcels import BlobChannel
+from nnlo.roles.blob_channel import BlobChannel
 from nnlo.topology import Blocks
 from nnlo.training.signals import Signals
 

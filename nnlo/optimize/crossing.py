@@ -7,16 +7,16 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from nnlo.comm.agree import all_gather_object
+from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
 from nnlo.comm.mpi_world import drive
 from nnlo.data.fold import Fold
 from nnlo.errors import Finished, NnloError, PeerLost, Preempted
 from nnlo.optimize.block import CoordinatorLink, Trainer, Weights
-from nnlo.optimize.figure import FigureOfMerit
 from nnlo.optimize.files import folder_of
 from nnlo.optimize.folds import FoldGroup, fold_groups, scored
-from nnlo.optimize.training import Build, Group
+from nnlo.optimize.objective import FigureOfMerit
+from nnlo.optimize.trainer import Build, Group
 from nnlo.optimize.trial import Status
 from nnlo.optimize.work import Outcome, Work
 from nnlo.training.callbacks import Callback, Logs

@@ -17,8 +17,8 @@ from nnlo.optimize.results import write_results
 from nnlo.optimize.search import Search
 from nnlo.optimize.trial import Status, Trial
 from nnlo.optimize.weights import write_packed
-from nnlo.training.atomic import WriteError, attempted, discard, joined, replacing, superseding
-from nnlo.training.weight_files import WeightFiles
+from nnlo.training.io.atomic import WriteError, attempted, discard, joined, replacing, superseding
+from nnlo.training.io.weights import WeightFiles
 
 COMMAND = "best_command.sh"
 CHECKPOINTS = "trial-[0-9][0-9][0-9][0-9]*"

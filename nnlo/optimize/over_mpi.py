@@ -7,15 +7,15 @@ from typing import Any
 
 from nnlo.comm.base import Transport
 from nnlo.comm.mpi_world import MpiWorld
-from nnlo.devices import DeviceAssignment, deal
 from nnlo.logs import LOG
+from nnlo.manager.devices import DeviceAssignment, deal
 from nnlo.optimize.block import Trainer
 from nnlo.optimize.crossing import FoldTrainer
 from nnlo.optimize.plan import Plan, searched
 from nnlo.optimize.search import Search
-from nnlo.optimize.training import Build, Group, ManagerTrainer
+from nnlo.optimize.trainer import Build, Group, ManagerTrainer
 from nnlo.topology import Blocks
-from nnlo.training.devices import CPU, DeviceArguments
+from nnlo.training.config.devices import CPU, DeviceArguments
 from nnlo.training.signals import Signals
 
 

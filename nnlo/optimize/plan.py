@@ -8,17 +8,17 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from nnlo.comm.agree import raise_on_all, run_on_all
+from nnlo.comm.agreement import raise_on_all, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.errors import NnloError, OptionsError, Preempted, TrainingError
 from nnlo.logs import LOG
 from nnlo.optimize.block import Block, Trainer
 from nnlo.optimize.coordinator import SearchCoordinator, Watcher
-from nnlo.optimize.figure import FigureOfMerit
 from nnlo.optimize.files import SearchFiles
+from nnlo.optimize.journal import Record, Recorded, read_record
+from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.progress import Counts, SearchProgress
 from nnlo.optimize.pruners import Pruner
-from nnlo.optimize.record import Record, Recorded, read_record
 from nnlo.optimize.search import Limits, Search
 from nnlo.optimize.searchers import Searcher
 from nnlo.optimize.trial import Status, Trial

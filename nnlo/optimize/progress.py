@@ -15,7 +15,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import NamedTuple, TextIO
 
-from nnlo.training.progress import LINE_SECONDS, Bar, figure, has_width
+from nnlo.training.loggers.progress import LINE_SECONDS, Bar, figure, has_width
 
 
 class Counts(NamedTuple):

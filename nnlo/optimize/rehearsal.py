@@ -6,12 +6,12 @@ from typing import Any
 
 import numpy as np
 
-from nnlo.comm.agree import attempt, run_on_all_sync
+from nnlo.comm.agreement import attempt, run_on_all_sync
 from nnlo.data.fold import Fold
 from nnlo.manager import MPIManager
 from nnlo.optimize.crossing import group_of
 from nnlo.optimize.space import Space
-from nnlo.optimize.training import Build
+from nnlo.optimize.trainer import Build
 from nnlo.topology import Blocks
 
 

@@ -7,10 +7,10 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from nnlo.optimize.figure import FigureOfMerit
+from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.trial import Status, Trial
-from nnlo.training.atomic import replacing
-from nnlo.training.csv_rows import csv_row
+from nnlo.training.io.atomic import replacing
+from nnlo.training.io.csv_rows import csv_row
 
 NAME = "results.csv"
 COLUMNS = ("trial", "status", "figure", "spread", "epochs", "seconds")

@@ -7,14 +7,14 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from nnlo.optimize.figure import FigureOfMerit
+from nnlo.optimize.journal import Record
+from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.pruners import Pruner
-from nnlo.optimize.record import Record
 from nnlo.optimize.results import cost_of
 from nnlo.optimize.searchers import Asked, Searcher, Told
 from nnlo.optimize.trial import BusyInterval, Parameters, Status, Trial
 from nnlo.optimize.work import EpochDecision, Outcome, Verdict, Work
-from nnlo.training.atomic import WriteError
+from nnlo.training.io.atomic import WriteError
 
 DEATHS = 2
 """A trial whose ranks have died this many times is taken to be the cause, and fails.

@@ -16,8 +16,8 @@ from typing import Any
 from nnlo.errors import OptionsError
 from nnlo.optimize.dimensions import Categorical, Dimension, Integer, Real
 from nnlo.optimize.space import Space
-from nnlo.text_files import TextError
-from nnlo.yaml_files import Unquoted, convert_untyped, read_yaml
+from nnlo.text.decoding import TextError
+from nnlo.text.yaml_reader import Unquoted, convert_untyped, read_yaml
 
 KINDS: dict[str, type[Dimension]] = {kind.kind: kind for kind in (Real, Integer, Categorical)}
 

@@ -8,13 +8,13 @@ import torch
 from safetensors.torch import save
 from torch import Tensor, nn
 
-from nnlo.training.atomic import replacing
 from nnlo.training.checkpoint.parcel import deserialize, serialize
-from nnlo.training.weight_files import WeightFiles, detached, untied
+from nnlo.training.io.atomic import replacing
+from nnlo.training.io.weights import WeightFiles, detached, untied
 
 
 def packed_weights(module: nn.Module) -> bytes:
-    """The contents of both files described in `nnlo.training.weight_files`, as one message."""
+    """The contents of both files described in `nnlo.training.io.weights`, as one message."""
     state, plain = detached(module), io.BytesIO()
     torch.save(state, plain)
     files = {"safetensors": save(untied(state), metadata={"format": "pt"}), "pt": plain.getvalue()}

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from nnlo.roles.stepping import ReceivedUpdate
+from nnlo.roles.server.store import ReceivedUpdate
 from nnlo.training.callbacks import Callbacks
-from nnlo.training.record import Recorder
+from nnlo.training.recorder import Recorder
 
 
 class StepRecorder:

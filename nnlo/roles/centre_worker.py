@@ -11,7 +11,7 @@ from nnlo.algos import Lineage, Update
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Header, Kind
 from nnlo.optim.schedules import Constant
-from nnlo.roles.setup import RankContext
+from nnlo.roles.context import RankContext
 from nnlo.roles.shared_centre import CLOCK, SharedParameterStore
 from nnlo.roles.worker import Worker
 from nnlo.training.job import Job

@@ -11,25 +11,25 @@ from nnlo.algos import Lineage
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.errors import NnloError, PeerLost, ProtocolError, TrainingError
-from nnlo.flat import Arena
 from nnlo.roles.account import StepRecorder
-from nnlo.roles.chair_losses import Membership
 from nnlo.roles.chair_state import ChairState, load
-from nnlo.roles.checkpoints import Checkpointer
+from nnlo.roles.context import RankContext
+from nnlo.roles.coordinator.checkpointer import Checkpointer
+from nnlo.roles.coordinator.failures import FailureDetector
 from nnlo.roles.judge import UpdateFilter
-from nnlo.roles.losses import FailureDetector
-from nnlo.roles.marks import ENDLESS
 from nnlo.roles.milestones import StopRequest, ValidationScheduler
 from nnlo.roles.notices import SnapshotRequester
+from nnlo.roles.peers.membership import Membership
 from nnlo.roles.reports import REPORT_BYTES, REPORTS, snapshot_bytes
 from nnlo.roles.round import NOTHING, SIGNALLED, RoundStats, record_size
-from nnlo.roles.setup import RankContext
-from nnlo.roles.stepping import ReceivedUpdate
+from nnlo.roles.server.store import ReceivedUpdate
+from nnlo.roles.sync_points import ENDLESS
+from nnlo.tensors.flat import Arena
 from nnlo.training.callbacks import Callbacks
 from nnlo.training.checkpoint.contents import understood
 from nnlo.training.history import History
 from nnlo.training.job import Job
-from nnlo.training.record import Recorder
+from nnlo.training.recorder import Recorder
 
 
 class PeerCoordinator:

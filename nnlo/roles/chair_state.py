@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from nnlo.algos import Pattern
-from nnlo.roles.checkpoints import preempted
-from nnlo.roles.parcels import BlobChannel
+from nnlo.roles.blob_channel import BlobChannel
+from nnlo.roles.context import RankContext
+from nnlo.roles.coordinator.checkpointer import preempted
 from nnlo.roles.peer_state import dealt_again
-from nnlo.roles.setup import RankContext
 from nnlo.training.checkpoint.contents import Restored, worker_file
 from nnlo.training.checkpoint.parcel import Tree, deserialize, serialize
 from nnlo.training.seeds import random_state, set_random_state

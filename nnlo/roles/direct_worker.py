@@ -8,13 +8,13 @@ from torch import Tensor
 from nnlo.algos import Lineage, Update
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Flag, Header, Kind
-from nnlo.flat import HEADER_BYTES
-from nnlo.roles.answers import low_water, starts_again
 from nnlo.roles.centre_worker import SharedMemoryWorker
-from nnlo.roles.setup import RankContext
+from nnlo.roles.context import RankContext
+from nnlo.roles.server.replies import low_water, starts_again
+from nnlo.roles.server.store import ReceivedUpdate, merge_buffers
 from nnlo.roles.shared_centre import CALLS, OVER, READS
-from nnlo.roles.stepping import ReceivedUpdate, merge_buffers
 from nnlo.roles.worker import PendingRequest
+from nnlo.tensors.flat import HEADER_BYTES
 from nnlo.training.job import Job
 
 

@@ -7,14 +7,14 @@ from functools import partial
 import torch
 from torch import nn
 
-from nnlo.comm.agree import raise_on_all, run_on_all
+from nnlo.comm.agreement import raise_on_all, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.errors import OptionsError
+from nnlo.manager.data_setup import ValidationDataPlan, training_intake, validation_intake
 from nnlo.model import check_fit, replica_of
-from nnlo.roles.intake import ValidationDataPlan, training_intake, validation_intake
-from nnlo.roles.setup import build_model
+from nnlo.roles.context import build_model
 from nnlo.roles.validator import Validator
-from nnlo.training.devices import CPU
+from nnlo.training.config.devices import CPU
 from nnlo.training.job import Job
 
 

@@ -9,11 +9,11 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from nnlo.data.feed import as_batch
+from nnlo.data.loader import as_batch
 from nnlo.errors import DataError
-from nnlo.roles.inspect import ProbeBatch, first_batch
-from nnlo.roles.setup import RankContext
-from nnlo.training.export import Exports
+from nnlo.manager.data_probe import ProbeBatch, first_batch
+from nnlo.roles.context import RankContext
+from nnlo.training.io.export import Exports
 from nnlo.training.job import Job
 
 

@@ -10,11 +10,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from nnlo.comm.messages import Header, Kind
-from nnlo.data.dealing import BatchSpan
-from nnlo.roles.answers import NOTHING
-from nnlo.roles.links import WorkerLink
-from nnlo.roles.setup import RankContext
-from nnlo.roles.stepping import ReceivedUpdate
+from nnlo.data.scheduler import BatchSpan
+from nnlo.roles.context import RankContext
+from nnlo.roles.server.links import WorkerLink
+from nnlo.roles.server.replies import NOTHING
+from nnlo.roles.server.store import ReceivedUpdate
 from nnlo.training.job import Job
 
 if TYPE_CHECKING:

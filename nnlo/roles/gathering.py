@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from torch import Tensor
 
-from nnlo.flat import aligned
+from nnlo.tensors.flat import aligned
 
 if TYPE_CHECKING:
     from nnlo.roles.shared_centre import SharedParameterStore

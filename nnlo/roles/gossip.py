@@ -14,14 +14,14 @@ from torch import Tensor
 from nnlo.algos import Place
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Header, Kind
-from nnlo.data.dealing import BatchSpan
-from nnlo.flat import Arena, finite
-from nnlo.roles.computing import ComputeResult
+from nnlo.data.scheduler import BatchSpan
+from nnlo.roles.compute.engine import ComputeResult
+from nnlo.roles.context import RankContext
 from nnlo.roles.mixing import NeighbourExchange
+from nnlo.roles.peers.worker import NOT_BEGUN, PeerWorker
 from nnlo.roles.reports import MASTER
 from nnlo.roles.round import RoundStats
-from nnlo.roles.rounds import NOT_BEGUN, PeerWorker
-from nnlo.roles.setup import RankContext
+from nnlo.tensors.flat import Arena, finite
 from nnlo.training.job import Job
 
 VIEWS = 5  # the tag of the channel by which each node sends its weights to rank 0

@@ -7,14 +7,14 @@ from torch import Tensor
 from nnlo.algos import Lineage, Update
 from nnlo.comm.base import SendRequest, Transport
 from nnlo.comm.messages import Flag, Header, Kind
-from nnlo.data.feed import as_batch
-from nnlo.flat import HEADER_BYTES
-from nnlo.model.fit import changes_itself
+from nnlo.data.loader import as_batch
+from nnlo.model.checks import changes_itself
 from nnlo.roles.centre_worker import SharedMemoryWorker
+from nnlo.roles.context import RankContext
 from nnlo.roles.gathering import StepBarrier
-from nnlo.roles.setup import RankContext
-from nnlo.roles.stepping import ReceivedUpdate, merge_buffers
-from nnlo.roles.wires import WireFormat
+from nnlo.roles.server.store import ReceivedUpdate, merge_buffers
+from nnlo.roles.server.wire import WireFormat
+from nnlo.tensors.flat import HEADER_BYTES
 from nnlo.training.job import Job
 
 

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 
 from nnlo.comm.messages import Flag
 from nnlo.logs import LOG
-from nnlo.roles.stepping import ParameterStore, ReceivedUpdate
-from nnlo.training.record import Recorder
+from nnlo.roles.server.store import ParameterStore, ReceivedUpdate
+from nnlo.training.recorder import Recorder
 
 
 class UpdateFilter:

@@ -6,29 +6,29 @@ from collections.abc import Collection, Sequence
 
 from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.messages import Flag, Header, Kind
-from nnlo.data.dealing import BatchScheduler, BatchSpan
+from nnlo.data.scheduler import BatchScheduler, BatchSpan
 from nnlo.errors import NnloError, PeerLost, Preempted, ProtocolError, TrainingError
-from nnlo.flat import HEADER_BYTES
 from nnlo.logs import LOG
 from nnlo.roles.account import StepRecorder
-from nnlo.roles.answers import QUESTIONS, Reply, ReplyQueue
-from nnlo.roles.checkpoints import Checkpointer, preempted
+from nnlo.roles.context import RankContext
+from nnlo.roles.coordinator.checkpointer import Checkpointer, preempted
+from nnlo.roles.coordinator.failures import FailureDetector
 from nnlo.roles.express import Express, suits
 from nnlo.roles.judge import UpdateFilter
-from nnlo.roles.links import WorkerLink, links_of
-from nnlo.roles.losses import FailureDetector
-from nnlo.roles.marks import ENDLESS, NEVER
 from nnlo.roles.milestones import StopRequest, ValidationScheduler
 from nnlo.roles.quorum import Quorum
-from nnlo.roles.saving import SnapshotBarrier
-from nnlo.roles.setup import RankContext
-from nnlo.roles.stepping import ParameterStore, ReceivedUpdate
-from nnlo.roles.wires import WireFormat
+from nnlo.roles.server.links import WorkerLink, links_of
+from nnlo.roles.server.replies import QUESTIONS, Reply, ReplyQueue
+from nnlo.roles.server.snapshot import SnapshotBarrier
+from nnlo.roles.server.store import ParameterStore, ReceivedUpdate
+from nnlo.roles.server.wire import WireFormat
+from nnlo.roles.sync_points import ENDLESS, NEVER
+from nnlo.tensors.flat import HEADER_BYTES
 from nnlo.training.callbacks import Callbacks
 from nnlo.training.checkpoint.contents import understood
 from nnlo.training.history import History
 from nnlo.training.job import Job
-from nnlo.training.record import Recorder
+from nnlo.training.recorder import Recorder
 
 
 class Master:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import chain
 
-from nnlo.data.feed import Tensors
+from nnlo.data.loader import Tensors
 from nnlo.model import evaluate
-from nnlo.roles.setup import RankContext
+from nnlo.roles.context import RankContext
 from nnlo.training.job import Job
 
 

@@ -8,15 +8,15 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from nnlo.comm.base import Task, Transport, Waitable
-from nnlo.flat import Arena
 from nnlo.logs import LOG
-from nnlo.roles.marks import SyncPointSchedule
-from nnlo.roles.setup import RankContext
+from nnlo.roles.context import RankContext
+from nnlo.roles.sync_points import SyncPointSchedule
 from nnlo.roles.validator import Snapshot, Validator
+from nnlo.tensors.flat import Arena
 from nnlo.training.callbacks import Callbacks
 from nnlo.training.checkpoint.parcel import Tree
 from nnlo.training.job import Job
-from nnlo.training.record import Recorder
+from nnlo.training.recorder import Recorder
 
 Entry = dict[str, Any]
 

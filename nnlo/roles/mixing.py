@@ -10,8 +10,8 @@ from torch import Tensor
 from nnlo.algos import GossipAlgorithm, Place, Value
 from nnlo.comm.base import Transport
 from nnlo.compress import Compressor
-from nnlo.flat import aligned
-from nnlo.roles.reducing import Reducer
+from nnlo.roles.peers.reducers import Reducer
+from nnlo.tensors.flat import aligned
 
 
 class NeighbourExchange(Reducer):

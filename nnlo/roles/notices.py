@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from nnlo.comm.base import Channel, Transport
 from nnlo.comm.messages import Header, Kind
-from nnlo.flat import HEADER_BYTES
 from nnlo.roles.reports import NOTICES
+from nnlo.tensors.flat import HEADER_BYTES
 
 
 class SnapshotRequester:

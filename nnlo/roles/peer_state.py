@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from nnlo.data.dealing import BatchSpan
+from nnlo.data.scheduler import BatchSpan
 from nnlo.roles.kept import algorithm_state_dict, load_algorithm_state, split_replicated
 from nnlo.roles.shares import Ranges, in_parts
 from nnlo.training.checkpoint.parcel import deserialize, serialize
 
 if TYPE_CHECKING:
-    from nnlo.roles.rounds import PeerWorker
+    from nnlo.roles.peers.worker import PeerWorker
 
 SAME = ("clock", "batches", "version", "bad_in_a_row", "factor")
 

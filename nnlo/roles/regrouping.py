@@ -14,13 +14,13 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from nnlo.comm.messages import Kind
-from nnlo.data.dealing import BatchSpan
+from nnlo.data.scheduler import BatchSpan
 from nnlo.roles.kept import algorithm_state_dict, split_replicated
 from nnlo.roles.peer_state import same, take_over
 from nnlo.training.checkpoint.parcel import deserialize, serialize
 
 if TYPE_CHECKING:
-    from nnlo.roles.rounds import PeerWorker
+    from nnlo.roles.peers.worker import PeerWorker
 
 
 WEIGHTS = ("vector", "buffers", "counters")

@@ -13,13 +13,13 @@ from torch import Tensor
 
 from nnlo.comm.base import Channel, SendRequest, Waitable
 from nnlo.comm.messages import Flag, Header, Kind
-from nnlo.flat import HEADER_BYTES, Arena
+from nnlo.roles.context import RankContext
 from nnlo.roles.round import NOTHING, NOTICED, record_size
-from nnlo.roles.setup import RankContext
+from nnlo.tensors.flat import HEADER_BYTES, Arena
 from nnlo.training.job import Job
 
 if TYPE_CHECKING:
-    from nnlo.roles.rounds import PeerWorker
+    from nnlo.roles.peers.worker import PeerWorker
 
 MASTER = 0
 REPORTS = 2  # the tag of the channel between the first worker and rank 0

@@ -29,16 +29,16 @@ from torch import Tensor
 
 from nnlo.algos import Pattern
 from nnlo.algos.base import State
-from nnlo.comm.agree import run_on_all
+from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Header
-from nnlo.comm.mutex import MUTEX_BYTES
+from nnlo.comm.shm.mutex import MUTEX_BYTES
 from nnlo.errors import OptionsError
-from nnlo.flat import ALIGNMENT, HEADER_BYTES, Arena, Layout, aligned
 from nnlo.optim import Group
 from nnlo.optim.shared_state import can_share, share, state_bytes
 from nnlo.roles.gathering import StepBarrier, gathering_bytes
-from nnlo.roles.wires import WireFormat
+from nnlo.roles.server.wire import WireFormat
+from nnlo.tensors.flat import ALIGNMENT, HEADER_BYTES, Arena, Layout, aligned
 from nnlo.training.job import Job
 
 #: Seconds between two looks of the master into the journal.

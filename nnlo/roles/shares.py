@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from nnlo.data.dealing import UNBOUNDED, even_share
+from nnlo.data.scheduler import UNBOUNDED, even_share
 
 Ranges = list[list[int]]
 """Ranges of batches in order, each as [epoch, first, count]."""

@@ -11,9 +11,9 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.comm.base import Task, Transport
-from nnlo.data.feed import BatchLoader
-from nnlo.flat import Arena, Flat, Layout
+from nnlo.data.loader import BatchLoader
 from nnlo.model import Loss, Metric, Replica, evaluate
+from nnlo.tensors.flat import Arena, Flat, Layout
 
 Figures: TypeAlias = Callable[[nn.Module], "dict[str, float]"]
 

@@ -12,16 +12,16 @@ from torch import Tensor
 from nnlo.comm.base import SendRequest, Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.compress import Compressor
-from nnlo.data.dealing import BatchSpan
+from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import PeerLost, ProtocolError
-from nnlo.flat import HEADER_BYTES, finite
 from nnlo.logs import LOG
-from nnlo.roles.computing import ComputeResult
-from nnlo.roles.parcels import BlobChannel
-from nnlo.roles.setup import RankContext
-from nnlo.roles.sharing import computing
-from nnlo.roles.wires import WireFormat
+from nnlo.roles.blob_channel import BlobChannel
+from nnlo.roles.compute.engine import ComputeResult
+from nnlo.roles.compute.team_engine import computing
+from nnlo.roles.context import RankContext
+from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.worker_state import WorkerState
+from nnlo.tensors.flat import HEADER_BYTES, finite
 from nnlo.training.job import Job
 
 MASTER = 0

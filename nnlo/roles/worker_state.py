@@ -6,9 +6,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from nnlo.comm.messages import Flag, Header, Kind
-from nnlo.data.dealing import BatchSpan
+from nnlo.data.scheduler import BatchSpan
+from nnlo.roles.blob_channel import BlobChannel
 from nnlo.roles.kept import algorithm_state_dict, load_algorithm_state, split_replicated
-from nnlo.roles.parcels import BlobChannel
 from nnlo.training.checkpoint.parcel import deserialize, serialize
 
 if TYPE_CHECKING:

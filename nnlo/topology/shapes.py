@@ -10,7 +10,7 @@ import networkx as nx
 import numpy as np
 
 from nnlo.errors import OptionsError
-from nnlo.text_files import MAX_LIST_BYTES, TextError, read_text
+from nnlo.text.decoding import MAX_LIST_BYTES, TextError, read_text
 from nnlo.topology.graphs import ATTEMPTS, PROBABILITY, SEED, GraphOptions, Make
 from nnlo.topology.mixing import Mixing, hop, metropolis
 

@@ -8,7 +8,7 @@ from typing import Any
 from nnlo.algos import MODES, Algorithm, Mode
 from nnlo.errors import OptionsError
 from nnlo.model import get_amp, get_loss, get_metrics
-from nnlo.model.loading import check_name
+from nnlo.model.user_code import check_name
 from nnlo.optim import NO_CLIP, OPTIMIZERS, Clip, OptimizerSpec
 from nnlo.options import Options, fields_of, flag_of, unboxed
 

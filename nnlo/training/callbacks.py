@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from nnlo.errors import LauncherLost, NnloError, OptionsError, PeerLost, StrandedError, TrainingError
-from nnlo.model.loading import user_code
+from nnlo.model.user_code import user_code
 
 Logs = dict[str, Any]
 

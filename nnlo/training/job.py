@@ -15,15 +15,15 @@ from nnlo.algos import Algorithm, CollectiveAlgorithm, GossipAlgorithm, Place, S
 from nnlo.data.base import Data
 from nnlo.data.fold import Fold
 from nnlo.data.partition import DataSplit
-from nnlo.flat import Layout
 from nnlo.model import Loss, Metric, ModelBuilder
 from nnlo.model.step import sum_names
 from nnlo.optim import Group, OptimizerSpec, Schedule
+from nnlo.tensors.flat import Layout
 from nnlo.topology import Topology
 from nnlo.training.checkpoint.arguments import CheckpointArguments
+from nnlo.training.config.faults import SurvivalArguments
 from nnlo.training.replay import ReplayArguments
 from nnlo.training.seeds import Purpose, derived
-from nnlo.training.survival import SurvivalArguments
 
 #: The default number of updates in a row with inf or NaN after which a job fails.
 MAX_BAD_UPDATES = 10

@@ -18,7 +18,7 @@ from typing import Any, BinaryIO
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.options import Options, option, plain
-from nnlo.training.atomic import writing
+from nnlo.training.io.atomic import writing
 
 KEY = "nnlo record"
 #: The format that is written. Format 1, which is read too, does not name the order of the samples.

@@ -10,11 +10,11 @@ from typing import Any
 
 from nnlo.errors import DataError
 from nnlo.logs import LOG
-from nnlo.training.atomic import replacing, writing
 from nnlo.training.callbacks import Logs
-from nnlo.training.measured import check_mode, monitor_of
-from nnlo.training.outputs import OutputCallback
-from nnlo.training.weight_files import WeightFiles, write_weights
+from nnlo.training.io.atomic import replacing, writing
+from nnlo.training.io.weights import WeightFiles, write_weights
+from nnlo.training.loggers.base import OutputCallback
+from nnlo.training.metric_monitor import check_mode, monitor_of
 
 FLAG = "--save-best"
 

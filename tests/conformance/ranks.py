@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from nnlo.algos import CollectiveAlgorithm, GossipAlgorithm, Lineage, Pattern, Place, ServerAlgorithm, Update, Value
 from nnlo.compress import Compressor, Reduction
-from nnlo.flat import Layout
+from nnlo.tensors.flat import Layout
 from tests.conformance.table import Row
 
 LAYOUT = Layout.of(nn.Linear(2, 2))

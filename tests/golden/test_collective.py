@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from nnlo import Algo
 from nnlo.algos import CollectiveAlgorithm, Place
 from nnlo.errors import OptionsError
-from nnlo.flat import Layout
+from nnlo.tensors.flat import Layout
 
 INPUTS = 4
 LR = 2.0**-5

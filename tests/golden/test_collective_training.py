@@ -14,9 +14,9 @@ from nnlo import Algo
 from nnlo.comm.base import Waitable
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.comm.virtual_transport import VirtualTransport
+from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.errors import TrainingError
-from nnlo.roles.reducing import BucketedAllReduce
+from nnlo.roles.peers.reducers import BucketedAllReduce
 from tests.golden.test_bad_updates import Steps
 from tests.golden.test_synchronous import LR, check_dyadic, integers, linear, one_process
 from tests.jobs import Batch, Batches, Rows, Run, cut, same_bits, train_here

@@ -15,8 +15,8 @@ from nnlo.algos.base import Place
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.compress import CodecSpec
 from nnlo.errors import OptionsError
-from nnlo.flat import HEADER_BYTES, Layout, aligned
 from nnlo.optim import Schedule
+from nnlo.tensors.flat import HEADER_BYTES, Layout, aligned
 from nnlo.training.seeds import Purpose, derived
 from tests.codecs import tensors
 from tests.jobs import Batch, Batches, Run, cut, labelled, same_bits, train_here

@@ -15,8 +15,8 @@ from nnlo import Algo
 from nnlo.comm.costs import Costs
 from nnlo.comm.messages import Header, Kind
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.roles.answers import Reply, ReplyQueue
-from nnlo.roles.links import WorkerLink
+from nnlo.roles.server.links import WorkerLink
+from nnlo.roles.server.replies import Reply, ReplyQueue
 from tests.golden.test_elastic import batches, final, linear, trained
 from tests.jobs import Batches, Rows, Run, cut, labelled, same_bits, train_here
 

@@ -21,7 +21,7 @@ from nnlo import Algo
 from nnlo.algos import GossipAlgorithm, Place, Value
 from nnlo.compress import CodecSpec
 from nnlo.errors import OptionsError
-from nnlo.flat import Layout
+from nnlo.tensors.flat import Layout
 
 Matrix = NDArray[np.float64]
 N = 4

@@ -14,7 +14,7 @@ from torch import nn
 
 from nnlo import Algo
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.devices import DeviceAssignment
+from nnlo.manager.devices import DeviceAssignment
 from nnlo.model import Replica
 from tests.jobs import Batches, Run, cut, labelled, same_bits, train_here
 from tests.unit.test_devices import Late
@@ -75,8 +75,8 @@ def elsewhere(monkeypatch: pytest.MonkeyPatch) -> list[Replica]:
     monkeypatch.setattr(
         DeviceAssignment, "none", classmethod(lambda cls, ranks: DeviceAssignment(["cuda:0"] * ranks, ""))
     )
-    monkeypatch.setattr("nnlo.roles.setup.replica_of", replica_of)
-    monkeypatch.setattr("nnlo.model.batch_gradient.CudaStream", Prompt)
+    monkeypatch.setattr("nnlo.roles.context.replica_of", replica_of)
+    monkeypatch.setattr("nnlo.model.gradient.CudaStream", Prompt)
     return made
 
 

@@ -12,8 +12,8 @@ from torch import Tensor, nn
 from nnlo import Algo
 from nnlo.comm.costs import Costs, Fault, FaultKind, Host
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.roles.direct_master import SharedMemoryMaster
-from nnlo.roles.stepping import ParameterStore
+from nnlo.roles.server.shm_master import SharedMemoryMaster
+from nnlo.roles.server.store import ParameterStore
 from tests.golden.test_asynchronous import OneHot
 from tests.jobs import Rows, Run, labelled, on_one_host, same_bits, train_here
 

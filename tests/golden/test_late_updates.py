@@ -20,8 +20,8 @@ from nnlo.algos.downpour import Downpour
 from nnlo.algos.downpour_options import DownpourOptions
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.flat import Layout
 from nnlo.optim import OptimizerSpec
+from nnlo.tensors.flat import Layout
 from tests.jobs import Batch, Batches, Rows, Run, cut, labelled, same_bits, train_here
 
 LR = 0.3

@@ -13,7 +13,7 @@ import pytest
 from nnlo import Algo
 from nnlo.comm.costs import Costs, Fault, FaultInjected, FaultKind
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.comm.virtual_transport import VirtualTransport
+from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.errors import TrainingError
 from tests.golden.test_asynchronous import OneHot
 from tests.jobs import Rows, Run, train_here

@@ -11,9 +11,9 @@ from torch import Tensor
 
 from nnlo import Algo
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.flat import HEADER_BYTES, aligned
-from nnlo.roles.stepping import ParameterStore
+from nnlo.roles.server.store import ParameterStore
 from nnlo.roles.worker import Worker
+from nnlo.tensors.flat import HEADER_BYTES, aligned
 from tests.golden.test_compression import (
     ALL,
     CODECS,
@@ -96,7 +96,7 @@ def test_synchronous_workers_have_the_same_weights(down: str) -> None:
 @pytest.mark.parametrize("down", ["fp16", "sign", "topk:ratio=0.1", "qsgd:levels=5"])
 def test_both_ends_have_the_same_bits(down: str, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     made: list[Any] = []
-    monkeypatch.setattr("nnlo.manager.run.release", lambda role: None)
+    monkeypatch.setattr("nnlo.manager.session.release", lambda role: None)
     for kind in (Worker, ParameterStore):
         monkeypatch.setattr(kind, "__init__", keeping(kind.__init__, made))
     trained(3, algo(down, **options), data((16,) * 10))

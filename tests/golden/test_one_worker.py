@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from nnlo import Algo
-from nnlo.comm.local import LocalWorld
 from nnlo.comm.virtual import VirtualWorld
+from nnlo.comm.virtual.local import LocalWorld
 from tests.jobs import Batch, Batches, cut, labelled, on_one_host, same_bits, train_here
 
 OPTIMIZERS: dict[str, tuple[type[torch.optim.Optimizer], dict[str, Any], dict[str, Any]]] = {

@@ -21,8 +21,8 @@ from nnlo.algos.easgd_options import EasgdOptions
 from nnlo.comm.costs import Costs, Fault, FaultKind, Host
 from nnlo.comm.messages import Header, Kind
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.roles.centre import SendBufferPool
-from nnlo.roles.relay import Aggregator
+from nnlo.roles.server.aggregator import Aggregator
+from nnlo.roles.server.send_buffers import SendBufferPool
 from nnlo.topology import Topology
 from tests.golden.test_synchronous import LR, integers, linear
 from tests.jobs import Batch, Batches, Rows, Run, cut, labelled, same_bits, train_here

@@ -12,8 +12,8 @@ import torch
 from mpi4py import MPI
 
 from nnlo import Algo, Callback, ModelBuilder, MPIManager
-from nnlo.comm import watch
-from nnlo.comm.contained import TrialWorld
+from nnlo.comm import liveness as watch
+from nnlo.comm.mpi.trial_world import TrialWorld
 from nnlo.errors import DataError, TrialFailed
 from tests.jobs import Built, Rows, labelled
 

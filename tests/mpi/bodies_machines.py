@@ -10,9 +10,11 @@ import pytest
 import torch
 from mpi4py import MPI
 
-from nnlo.comm import large_messages, mpi_node, watch
-from nnlo.comm.contained import TrialWorld
-from nnlo.comm.gathered import FaultTolerantAllGather
+from nnlo.comm import liveness as watch
+from nnlo.comm import mpi_node
+from nnlo.comm.mpi import large_messages
+from nnlo.comm.mpi.ft_allgather import FaultTolerantAllGather
+from nnlo.comm.mpi.trial_world import TrialWorld
 from nnlo.comm.mpi_world import MpiWorld
 from nnlo.comm.torch_group import meet
 from nnlo.errors import OptionsError, TrialFailed

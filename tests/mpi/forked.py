@@ -111,7 +111,7 @@ def become(told: dict[str, Any], files: list[int]) -> None:
 
     import numpy as np
 
-    from nnlo.comm.ending import note_exit_codes
+    from nnlo.comm.shutdown import note_exit_codes
 
     getenv = ctypes.CDLL(None).getenv
     getenv.restype = ctypes.c_void_p

@@ -53,7 +53,7 @@ if os.environ["PMI_RANK"] == "1":
     except KeyboardInterrupt:
         sys.exit(1)
 Path(sys.argv[1]).touch()
-import nnlo.comm.mpi
+import nnlo.comm.mpi.lifecycle
 """
 
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from nnlo.data.prepare import prepare
-from nnlo.optimize.record import read_record
+from nnlo.optimize.journal import read_record
 from nnlo.optimize.trial import Status, Trial
 from nnlo.training.checkpoint.contents import RECORD
 from nnlo.training.checkpoint.store import newest

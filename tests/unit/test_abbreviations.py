@@ -4,11 +4,11 @@ from dataclasses import dataclass
 
 import pytest
 
-from nnlo.cli import Command
+from nnlo.cli.command import Command
+from nnlo.cli.manual import command_of
+from nnlo.cli.released_flags import RELEASED_FLAGS
 from nnlo.errors import OptionsError
-from nnlo.manual import command_of
 from nnlo.options import Options, option
-from nnlo.released_flags import RELEASED_FLAGS
 
 
 @pytest.mark.parametrize("prog", RELEASED_FLAGS)

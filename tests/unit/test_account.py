@@ -9,11 +9,11 @@ from torch import nn
 
 from nnlo.algos import Lineage
 from nnlo.comm.messages import Header, Kind
-from nnlo.flat import Arena, Layout
 from nnlo.roles.account import StepRecorder
-from nnlo.roles.stepping import ReceivedUpdate
+from nnlo.roles.server.store import ReceivedUpdate
+from nnlo.tensors.flat import Arena, Layout
 from nnlo.training.callbacks import Callback, Callbacks
-from nnlo.training.record import Recorder
+from nnlo.training.recorder import Recorder
 
 
 class Told(Callback):

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from nnlo.comm.aside import BackgroundExecutor
+from nnlo.comm.background import BackgroundExecutor
 
 
 def niceness():

@@ -16,10 +16,10 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.optimize.block import CoordinatorLink, Trainer, Weights
 from nnlo.optimize.coordinator import Watcher
 from nnlo.optimize.dimensions import Real
-from nnlo.optimize.figure import FigureOfMerit
+from nnlo.optimize.journal import Record, read_record
+from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plan import searched
 from nnlo.optimize.pruners import pruner_of
-from nnlo.optimize.record import Record, read_record
 from nnlo.optimize.search import Search
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Space

@@ -10,9 +10,9 @@ from torch import Tensor, nn
 
 from nnlo.comm.base import Waitable
 from nnlo.errors import TrainingError
-from nnlo.flat import Flat, Layout
-from nnlo.gradients import FlatGradients
-from nnlo.roles.buckets import Buckets, runs_of
+from nnlo.model.flat_grad import FlatGradients
+from nnlo.roles.peers.buckets import Buckets, runs_of
+from nnlo.tensors.flat import Flat, Layout
 
 FLOAT = 4
 

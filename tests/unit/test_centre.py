@@ -12,11 +12,11 @@ from nnlo import Algo
 from nnlo.comm.base import Channel, SendRequest
 from nnlo.comm.costs import Costs
 from nnlo.comm.messages import Header, Kind
-from nnlo.comm.virtual import VirtualProcess, VirtualWorld
+from nnlo.comm.virtual.transport import VirtualChannel
+from nnlo.comm.virtual.world import VirtualProcess, VirtualWorld
 from nnlo.comm.virtual_collective import Done
-from nnlo.comm.virtual_transport import VirtualChannel
-from nnlo.flat import Arena, Layout
-from nnlo.roles.centre import CopyOnWriteWeights
+from nnlo.roles.server.send_buffers import CopyOnWriteWeights
+from nnlo.tensors.flat import Arena, Layout
 from tests.jobs import Rows, labelled, train_here
 
 LAYOUT = Layout.of(nn.Sequential(nn.Linear(3, 2), nn.BatchNorm1d(2)))

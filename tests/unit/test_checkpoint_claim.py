@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from nnlo.logs import LOG
-from nnlo.training.checkpoint.claim import claimed
+from nnlo.training.checkpoint.lock import claimed
 
 
 def test_the_second_job_in_a_folder_is_told(

@@ -25,7 +25,7 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.training.checkpoint.parcel import Tree, serialize
 from nnlo.training.checkpoint.store import BEST, MANIFEST, STATUS, UNFINISHED, Draft, Saved, Store, newest
-from nnlo.training.strict_json import dumps
+from nnlo.training.io.strict_json import dumps
 
 Files = Mapping[str, bytes]
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from nnlo.experiments.choices import consistent
+from nnlo.training.config.applicable import consistent
 
 
 @pytest.mark.parametrize(

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from nnlo.cli import Command, run
+from nnlo.cli.command import Command, run
 from nnlo.drivers import TrainingDriver
 from nnlo.errors import DataError, OptionsError, TrainingError
-from nnlo.launcher import RANK_VARIABLES, launched_rank
 from nnlo.options import Options, build, option
+from nnlo.runtime.launcher import RANK_VARIABLES, launched_rank
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -13,8 +13,8 @@ import torch
 
 from nnlo.data.prepare import prepare
 from nnlo.drivers import TrainingDriver
-from nnlo.launcher import RANK_VARIABLES
 from nnlo.model import load_model
+from nnlo.runtime.launcher import RANK_VARIABLES
 
 ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "examples" / "example_mnist_torch.py"

@@ -11,7 +11,7 @@ from torch import Tensor
 from nnlo.compress import Compressor
 from nnlo.compress.powersgd import Powersgd
 from nnlo.errors import OptionsError
-from nnlo.flat import Layout
+from nnlo.tensors.flat import Layout
 from tests.codecs import SHAPES, codec_of, compressor_of, layout_of, random_vector, tensors, through, through_a_file
 
 each_type = pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=str)

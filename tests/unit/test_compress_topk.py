@@ -8,7 +8,7 @@ import torch
 from nnlo.blocks import BLOCK
 from nnlo.compress.topk import STRIDE, Topk, TopkOptions, candidates, estimate
 from nnlo.errors import OptionsError
-from nnlo.flat import Layout, Slot
+from nnlo.tensors.flat import Layout, Slot
 from tests.codecs import codec_of, layout_of, random_vector, through
 
 

@@ -11,7 +11,7 @@ import pytest
 TALKS = """
 import sys
 from pathlib import Path
-from nnlo.cli import run
+from nnlo.cli.command import run
 
 def main():
     for number in range(200):

@@ -18,7 +18,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.data import cache
 from nnlo.data.cache import LOCK, PREFIX, CacheSettings, CopyCommand, RunFolder
 from nnlo.errors import DataError, OptionsError
-from nnlo.roles.caching import CachedFiles
+from nnlo.manager.data_cache import CachedFiles
 from tests.jobs import Built
 
 

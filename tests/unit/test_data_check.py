@@ -16,7 +16,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.data import check
 from nnlo.data.check import Report, check_file, check_generator
 from nnlo.errors import DataError, OptionsError
-from nnlo.roles.same_files import same_files, same_sizes
+from nnlo.manager.file_consistency import same_files, same_sizes
 from tests.jobs import Batches, Built, Rows, cut, labelled
 
 

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from nnlo.data.dealing import UNBOUNDED, BatchScheduler, BatchSpan
 from nnlo.data.index import Index
+from nnlo.data.scheduler import UNBOUNDED, BatchScheduler, BatchSpan
 from nnlo.data.shuffle import Shuffle
 
 

@@ -13,18 +13,18 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nnlo.comm.local import LocalWorld
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.data import blocks
+from nnlo.comm.virtual.local import LocalWorld
+from nnlo.data import buffer as blocks
 from nnlo.data.base import Data
-from nnlo.data.blocks import KEPT_BLOCKS, stored_type
-from nnlo.data.dealing import UNBOUNDED, BatchSpan
-from nnlo.data.feed import BatchLoader, GeneratorLoader, IndexedLoader, as_batch
+from nnlo.data.buffer import KEPT_BLOCKS, stored_type
 from nnlo.data.h5 import H5Data
 from nnlo.data.index import Index
+from nnlo.data.loader import BatchLoader, GeneratorLoader, IndexedLoader, as_batch
+from nnlo.data.scheduler import UNBOUNDED, BatchSpan
 from nnlo.data.shuffle import InOrder, Shuffle
 from nnlo.errors import DataError
-from nnlo.roles.prefetch import DEPTH, Prefetcher
+from nnlo.roles.compute.prefetch import DEPTH, Prefetcher
 
 
 @pytest.fixture(autouse=True)

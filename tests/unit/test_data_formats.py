@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 
 from nnlo import H5Data
-from nnlo.data import stored
 from nnlo.data.base import as_list
-from nnlo.data.unwritten import find_unwritten
+from nnlo.data.hdf5 import arrays as stored
+from nnlo.data.hdf5.unwritten import find_unwritten
 from nnlo.errors import DataError, OptionsError
 
 ROWS = 30

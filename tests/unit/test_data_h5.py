@@ -16,7 +16,7 @@ from torch import nn
 from nnlo import Algo, MPIManager
 from nnlo.data.base import rows
 from nnlo.data.h5 import OPEN_FILES, H5Data
-from nnlo.data.h5_files import LISTED_NAMES
+from nnlo.data.hdf5.files import LISTED_NAMES
 from nnlo.errors import DataError, OptionsError, TrainingError
 from tests.jobs import Built
 
@@ -418,7 +418,7 @@ def test_a_virtual_source_without_its_samples_is_missed(tmp_path):
 
 
 def test_spans_in_a_large_chunk_are_read_at_once(tmp_path, monkeypatch):
-    monkeypatch.setattr("nnlo.data.stored.CACHED_CHUNK", 100)
+    monkeypatch.setattr("nnlo.data.hdf5.arrays.CACHED_CHUNK", 100)
     x, file, reads = np.arange(60.0, dtype=np.float32)[:, None] * [1, 2], str(tmp_path / "x.h5"), []
     with h5py.File(file, "w") as handle:
         handle.create_dataset("features", data=x, chunks=(20, 2), compression="gzip")

@@ -12,8 +12,8 @@ import torch
 
 from nnlo import Algo, H5Data
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.data.feed import IndexedLoader
 from nnlo.data.index import Index
+from nnlo.data.loader import IndexedLoader
 from nnlo.data.shuffle import Shuffle
 from nnlo.errors import DataError
 from tests.jobs import labelled, train_here

@@ -13,9 +13,9 @@ from torch import nn
 from nnlo import Algo, Data, H5Data
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.balance import label_skew, read_label_groups
-from nnlo.data.feed import IndexedLoader
 from nnlo.data.fold import Fold
 from nnlo.data.index import Index
+from nnlo.data.loader import IndexedLoader
 from nnlo.data.partition import Part
 from nnlo.data.shuffle import Shuffle, StratifiedShuffle
 from nnlo.data.stretches import MIXING_LEVELS, stretch_edges
@@ -165,8 +165,8 @@ def seen(monkeypatch):
 @pytest.fixture
 def large(monkeypatch):
     """The data are several shuffle buffers, and too large to stay in memory."""
-    monkeypatch.setattr("nnlo.roles.intake.BUFFER_BYTES", BUFFER * 12)
-    monkeypatch.setattr("nnlo.data.blocks.KEPT_BYTES", 0)
+    monkeypatch.setattr("nnlo.manager.data_setup.BUFFER_BYTES", BUFFER * 12)
+    monkeypatch.setattr("nnlo.data.buffer.KEPT_BYTES", 0)
 
 
 def write(folder, files, labels=SORTED, **layout):
@@ -227,7 +227,7 @@ def test_data_that_stay_in_memory_are_shuffled_as_a_whole(tmp_path, monkeypatch,
     train(WholeFiles(BATCH), files, ranks=2)
     in_one_buffer = np.concatenate(seen)
     seen.clear()
-    monkeypatch.setattr("nnlo.roles.intake.BUFFER_BYTES", BUFFER * 12)
+    monkeypatch.setattr("nnlo.manager.data_setup.BUFFER_BYTES", BUFFER * 12)
     train(WholeFiles(BATCH), files, ranks=2)
     assert np.array_equal(np.concatenate(seen), in_one_buffer)
 
@@ -261,7 +261,7 @@ def test_a_file_that_breaks_costs_little_more_than_its_samples(tmp_path, large, 
 
 
 def test_one_warning_where_files_cannot_be_mixed(tmp_path, large, monkeypatch, caplog):
-    monkeypatch.setattr("nnlo.roles.sample_order.MIXING_LEVELS", MIXING_LEVELS[:2])
+    monkeypatch.setattr("nnlo.manager.sample_order.MIXING_LEVELS", MIXING_LEVELS[:2])
     train(WholeFiles(BATCH), write(tmp_path, 8))
     assert caplog.text.count(WARNING) == 1
     assert "--shuffle-buffer" in caplog.text

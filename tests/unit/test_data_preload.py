@@ -14,11 +14,11 @@ from torch import nn
 
 from nnlo import Algo, Data, H5Data
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.data import blocks
-from nnlo.data.blocks import KEPT_BLOCKS
-from nnlo.data.dealing import UNBOUNDED, BatchScheduler, BatchSpan
-from nnlo.data.feed import IndexedLoader
+from nnlo.data import buffer as blocks
+from nnlo.data.buffer import KEPT_BLOCKS
 from nnlo.data.index import Index
+from nnlo.data.loader import IndexedLoader
+from nnlo.data.scheduler import UNBOUNDED, BatchScheduler, BatchSpan
 from nnlo.data.shuffle import InOrder, Shuffle
 from nnlo.errors import DataError, OptionsError
 from tests.jobs import Rows, labelled, same_bits, train_here

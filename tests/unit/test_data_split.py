@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 
 from nnlo import H5Data
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.data.feed import IndexedLoader
 from nnlo.data.fold import Fold
 from nnlo.data.index import Index
+from nnlo.data.loader import IndexedLoader
 from nnlo.data.shuffle import InOrder
 from nnlo.data.split import RUNS, split
 from nnlo.errors import DataError, OptionsError

@@ -10,10 +10,10 @@ import pytest
 import torch
 from torch import Tensor
 
-from nnlo.devices import VisibleDevices, dealt, told
 from nnlo.errors import OptionsError
-from nnlo.staging import PIECE, Staging
-from nnlo.training.devices import DeviceArguments
+from nnlo.manager.devices import VisibleDevices, dealt, told
+from nnlo.tensors.staging import PIECE, Staging
+from nnlo.training.config.devices import DeviceArguments
 
 
 def see(*gpus: int, host: str = "a", visible: str = "") -> list[VisibleDevices]:

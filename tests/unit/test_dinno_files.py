@@ -15,10 +15,10 @@ from safetensors.torch import load_file
 from nnlo.drivers import ExperimentDriver
 from nnlo.drivers.ExperimentDriver import ExperimentArguments, experimenter_of
 from nnlo.errors import OptionsError
-from nnlo.experiments.dinno_files import translated
-from nnlo.experiments.document import Document
-from nnlo.experiments.experimenter import Experimenter
+from nnlo.experiments.dinno_import import translated
+from nnlo.experiments.planner import Experimenter
 from nnlo.experiments.results import read_result
+from nnlo.experiments.yaml_document import Document
 from tests.unit.test_experiments import drive
 
 METRICS = ["forward_pass_count", "validation_loss", "consensus_error", "top1_accuracy", "current_epoch"]

@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from docs.pictures import design
-from nnlo.cli import Command
+from nnlo.cli.command import Command
+from nnlo.cli.manual import command_of, filled, tables
 from nnlo.main import COMMANDS
-from nnlo.manual import command_of, filled, tables
 from tests.pages import Reader, blocks_of, is_in
 
 ROOT = Path(__file__).parents[2]

@@ -16,7 +16,7 @@ from nnlo.doctor import hosts, look, memory, network, software
 from nnlo.doctor.hosts import Facts
 from nnlo.doctor.verdict import FAIL, OK, WARN, Verdict, as_plain, as_text, exit_code, merged, ranks_text
 from nnlo.main import main
-from nnlo.mpi_library import Library
+from nnlo.runtime.mpi_library import Library
 from tests.mpi.launch import NOT_INHERITED
 
 FINE = Verdict("a", OK, "good")

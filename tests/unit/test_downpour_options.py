@@ -17,7 +17,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.drivers import TrainingDriver
 from nnlo.errors import OptionsError
 from nnlo.options import build
-from nnlo.training.arguments import ModelArguments, TrainingArguments
+from nnlo.training.config.core import ModelArguments, TrainingArguments
 from tests.driving import COMMON, prepare_folder, refusal, run_driver, write_h5
 from tests.jobs import labelled
 

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from nnlo.drivers import GetData, TrainingDriver
-from nnlo.launcher import RANK_VARIABLES
+from nnlo.runtime.launcher import RANK_VARIABLES
 from tests.driving import write_h5
 from tests.jobs import labelled
 

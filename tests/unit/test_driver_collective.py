@@ -13,7 +13,7 @@ from nnlo.drivers.TrainingDriver import command, make_algo, make_schedule
 from nnlo.errors import OptionsError
 from nnlo.options import build
 from nnlo.training.algo import Algo
-from nnlo.training.arguments import ModelArguments, TrainingArguments
+from nnlo.training.config.core import ModelArguments, TrainingArguments
 from tests.jobs import Rows, labelled, train_here
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from nnlo.drivers import TrainingDriver
-from nnlo.training.reading import ReadingArguments
+from nnlo.training.config.reading import ReadingArguments
 from tests.unit.test_driver import OK, Driver, folder, history, refused, trained
 
 __all__ = ["folder", "refused"]

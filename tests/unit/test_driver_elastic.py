@@ -12,7 +12,7 @@ from nnlo.drivers.TrainingDriver import command, make_algo
 from nnlo.errors import OptionsError
 from nnlo.options import build
 from nnlo.training.algo import Algo
-from nnlo.training.arguments import ModelArguments, TrainingArguments
+from nnlo.training.config.core import ModelArguments, TrainingArguments
 from tests.driving import prepare_folder, refusal, run_driver
 
 EASGD = {

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.devices import VisibleDevices
 from nnlo.drivers import TrainingDriver
+from nnlo.manager.devices import VisibleDevices
 from tests.driving import COMMON, prepare_folder, refusal, run_driver
 
 Said = Callable[..., str]

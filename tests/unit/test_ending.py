@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from nnlo.comm.ending import SURVIVES
+from nnlo.comm.shutdown import SURVIVES
 
 PROGRAM = """
 import atexit, sys
-from nnlo.comm.ending import end_without_mpi
+from nnlo.comm.shutdown import end_without_mpi
 atexit.register(print, "said", end="")
 end_without_mpi()
 end_without_mpi()
@@ -34,7 +34,7 @@ def test_the_exit_code_is_kept(last: str, code: int) -> None:
 MAIN = """
 import sys
 import nnlo
-from nnlo.comm.ending import end_without_mpi
+from nnlo.comm.shutdown import end_without_mpi
 def main():
     end_without_mpi()
     return 3

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from nnlo import excepthook
-from nnlo.comm import mpi
+from nnlo.comm import excepthook
+from nnlo.comm.mpi import lifecycle as mpi
 from nnlo.errors import OptionsError
 
 

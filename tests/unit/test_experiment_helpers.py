@@ -15,8 +15,8 @@ import pytest
 
 from nnlo.drivers import ExperimentDriver
 from nnlo.drivers.ExperimentDriver import ExperimentArguments
-from nnlo.experiments import helpers
-from nnlo.experiments.helpers import Helpers, Trained
+from nnlo.experiments import pool as helpers
+from nnlo.experiments.pool import Helpers, Trained
 from nnlo.experiments.results import Result
 from nnlo.experiments.runs import Run
 

@@ -21,15 +21,15 @@ from nnlo.drivers.ExperimentDriver import TrainingOptions
 from nnlo.errors import DataError, OptionsError
 from nnlo.experiments.comparison import as_in_names
 from nnlo.experiments.delays import delay_of, drawn
-from nnlo.experiments.document import Document
 from nnlo.experiments.experiment import Experiment
-from nnlo.experiments.experimenter import Experimenter
 from nnlo.experiments.file_names import slug
 from nnlo.experiments.files import ExperimentFiles
 from nnlo.experiments.groups import grouped
+from nnlo.experiments.planner import Experimenter
 from nnlo.experiments.results import Result, placed, read_result, result_of, rises, spread, typical
 from nnlo.experiments.summary import as_csv, as_text
 from nnlo.experiments.sweep import grid
+from nnlo.experiments.yaml_document import Document
 
 SMALL = """
 experiment:
@@ -460,7 +460,7 @@ def test_the_description_in_the_folder_can_be_run_again(tmp_path: Path) -> None:
 
 
 def test_workers_alone_need_no_number_of_workers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("nnlo.experiments.experimenter.world_comm", lambda: SimpleNamespace(size=4))
+    monkeypatch.setattr("nnlo.experiments.planner.world_comm", lambda: SimpleNamespace(size=4))
     text = "experiment: {model: mlp, solo: true}\nruns: [{name: a}, {name: b, workers: 2}]"
     found = Experimenter(document(tmp_path, text), experiment(tmp_path, text), TrainingOptions()).experiment
     assert [run.workers for run in found.runs] == [3, 2]
@@ -485,7 +485,7 @@ def test_masters_and_teams_take_ranks_of_their_own(tmp_path: Path, capsys: pytes
 
 @pytest.mark.parametrize(("size", "workers"), [(5, [4, 2, 2, 2]), (7, [6, 4, 3, 2])])
 def test_workers_fill_the_ranks(size: int, workers: list[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("nnlo.experiments.experimenter.world_comm", lambda: SimpleNamespace(size=size))
+    monkeypatch.setattr("nnlo.experiments.planner.world_comm", lambda: SimpleNamespace(size=size))
     text = (
         "experiment: {model: mlp}\n"
         "runs: [{name: a}, {name: b, n_masters: 3}, {name: c, n_processes: 2}, {name: d, n_processes: 2, workers: 2}]"
@@ -495,7 +495,7 @@ def test_workers_fill_the_ranks(size: int, workers: list[int], tmp_path: Path, m
 
 
 def test_ranks_for_masters_are_asked_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("nnlo.experiments.experimenter.world_comm", lambda: SimpleNamespace(size=5))
+    monkeypatch.setattr("nnlo.experiments.planner.world_comm", lambda: SimpleNamespace(size=5))
     text = "runs: [{name: a, model: mlp, n_masters: 3, workers: 4}]"
     with pytest.raises(OptionsError, match="4 workers take 7 ranks, not 5: mpirun -np 7"):
         Experimenter(document(tmp_path, text), experiment(tmp_path, text), TrainingOptions())

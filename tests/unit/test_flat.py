@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
-from nnlo.flat import ALIGNMENT, HEADER_BYTES, Arena, Flat, Layout, Slot
-from nnlo.gradients import FlatGradients
+from nnlo.model.flat_grad import FlatGradients
+from nnlo.tensors.flat import ALIGNMENT, HEADER_BYTES, Arena, Flat, Layout, Slot
 
 
 def storage(nbytes: int) -> Tensor:

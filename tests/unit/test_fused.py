@@ -9,15 +9,15 @@ import pytest
 import torch
 from torch import Tensor
 
-from nnlo import fused
 from nnlo.algos.easgd import Easgd, EasgdOptions
 from nnlo.algos.gem import Gem, GemOptions
 from nnlo.algos.vote import BinnedVote, BinnedVoteOptions
 from nnlo.algos.voting import rounded_mean
-from nnlo.comm.shared_collectives import sum_into
+from nnlo.comm.shm.collectives import sum_into
 from nnlo.compress.levels import Levels, LevelSettings
 from nnlo.optim import OptimizerSpec
 from nnlo.optim.clip import Clip
+from nnlo.tensors import fused
 from nnlo.weighing import average, mean_of, weighted
 from tests.codecs import layout_of
 from tests.compiler import has_compiler

@@ -15,7 +15,7 @@ import pytest
 from nnlo.data.lists import file_list
 from nnlo.drivers.TrainingDriver import command
 from nnlo.errors import DataError, OptionsError
-from nnlo.optimize.record import Record, read_record
+from nnlo.optimize.journal import Record, read_record
 from nnlo.optimize.space_file import space_of_file
 from nnlo.optimize.trial import Status, Trial
 from tests.jobs import labelled

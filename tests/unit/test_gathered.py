@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from nnlo.comm.gathered import FaultTolerantAllGather, framed, unframed
-from nnlo.comm.shared import SENT
-from nnlo.comm.watch import LivenessMonitor
+from nnlo.comm.liveness import LivenessMonitor
+from nnlo.comm.mpi.ft_allgather import FaultTolerantAllGather, framed, unframed
+from nnlo.comm.shm.channel import SENT
 from tests.unit.test_watch import Failed, Known
 
 

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from nnlo.flat import Layout
-from nnlo.gradients import LARGE, FlatGradients
+from nnlo.model.flat_grad import LARGE, FlatGradients
+from nnlo.tensors.flat import Layout
 
 WIDE = LARGE // 4
 

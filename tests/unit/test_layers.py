@@ -31,7 +31,7 @@ STRANGERS = {"comm", "data", "model"}
 """Parts of one layer that do not import one another either."""
 
 LEVEL = {part: level for level, parts in enumerate(LAYERS) for part in parts}
-MPI_MODULE = "nnlo.comm.mpi"
+MPI_MODULE = "nnlo.comm.mpi.lifecycle"
 
 
 def modules() -> dict[str, Path]:
@@ -56,7 +56,7 @@ def imports(module: str, source: str) -> Iterator[str]:
 
 
 def part_of(name: str) -> str:
-    """'comm' of 'nnlo.comm.mpi'; '' of the package itself, whose `__init__` gathers the public names."""
+    """'comm' of 'nnlo.comm.mpi.lifecycle'; '' of the package itself, whose `__init__` gathers the public names."""
     return [*name.split("."), ""][1].removesuffix("__init__")
 
 
@@ -87,14 +87,14 @@ def test_imports_run_one_way(module: str) -> None:
 @pytest.mark.parametrize(
     ("module", "line"),
     [
-        ("nnlo.flat", "from nnlo.algos.base import Server"),
+        ("nnlo.tensors.flat", "from nnlo.algos.base import Server"),
         ("nnlo.algos.downpour", "import nnlo.comm.messages"),
         ("nnlo.algos.downpour", "from nnlo import roles"),
         ("nnlo.algos.downpour", "from nnlo import MPIManager"),
         ("nnlo.algos.downpour", "from ..manager import MPIManager"),
         ("nnlo.data.base", "def late():\n    from nnlo.model.losses import get_loss"),
-        ("nnlo.comm.virtual", "import nnlo.data"),
-        ("nnlo.comm.virtual", "from mpi4py import MPI"),
+        ("nnlo.comm.virtual.world", "import nnlo.data"),
+        ("nnlo.comm.virtual.world", "from mpi4py import MPI"),
         ("nnlo.drivers.TrainingDriver", "import mpi4py.MPI"),
         ("nnlo.__init__", "import mpi4py"),
         ("nnlo.drawer", "import math"),
@@ -107,11 +107,11 @@ def test_wrong_import_is_noticed(module: str, line: str) -> None:
 @pytest.mark.parametrize(
     ("module", "line"),
     [
-        ("nnlo.comm.mpi", "from mpi4py import MPI"),
-        ("nnlo.comm.mpi", "from . import messages"),
-        ("nnlo.comm.mpi", "from nnlo.comm.base import Transport"),
+        ("nnlo.comm.mpi.lifecycle", "from mpi4py import MPI"),
+        ("nnlo.comm.mpi.lifecycle", "from . import messages"),
+        ("nnlo.comm.mpi.lifecycle", "from nnlo.comm.base import Transport"),
         ("nnlo.optim.build", "from nnlo import errors"),
-        ("nnlo.optim.build", "from nnlo.flat import Flat"),
+        ("nnlo.optim.build", "from nnlo.tensors.flat import Flat"),
         ("nnlo.__init__", "from nnlo.manager import MPIManager"),
         ("nnlo.drivers.GetData", "import numpy, nnlo.data.digits"),
     ],

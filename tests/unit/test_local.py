@@ -8,7 +8,7 @@ import time
 import pytest
 
 from nnlo.comm.base import Transport
-from nnlo.comm.local import LocalWorld
+from nnlo.comm.virtual.local import LocalWorld
 from nnlo.errors import ProtocolError
 from tests.transport_bodies import BODIES, WALL_TIME_BODIES, Body, meet, receive
 

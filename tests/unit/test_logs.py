@@ -15,13 +15,13 @@ import pytest
 from torch import nn
 
 from nnlo import Algo
-from nnlo.cli import run
+from nnlo.cli.command import run
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.logs import DETAIL, LOG, OFF_SCREEN, note_error, set_up
-from nnlo.training.arguments import OutputArguments
-from nnlo.training.progress import Bar
+from nnlo.training.config.core import OutputArguments
+from nnlo.training.loggers.progress import Bar
 from tests.jobs import Rows, labelled, train_here
 
 LINE = re.compile(r" *\d+\.\d{3} s  (master 0|worker [1-9]\d*)  \S")

@@ -15,9 +15,9 @@ from torch import nn
 from nnlo import Algo, Callback, MPIManager
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError, TrainingError
-from nnlo.training.atomic import replacing
-from nnlo.training.files import OutputFiles
-from nnlo.training.strict_json import dumps
+from nnlo.training.io.atomic import replacing
+from nnlo.training.io.files import OutputFiles
+from nnlo.training.io.strict_json import dumps
 from tests.disks import small_files
 from tests.jobs import Built, Rows, labelled
 

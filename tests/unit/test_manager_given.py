@@ -11,7 +11,7 @@ from torch import nn
 
 from nnlo import Algo, Callback, Data, H5Data, MPIManager
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.data.column import Column
+from nnlo.data.hdf5.selection import Column
 from nnlo.errors import DataError, OptionsError, TrainingError
 from tests.jobs import Batches, Built, Rows, cut, labelled
 

@@ -11,8 +11,8 @@ from nnlo import Algo, Callback, H5Data, MPIManager
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError
 from nnlo.model.sums import weighted_sum_names
-from nnlo.training.progress import Recent
-from nnlo.training.record import Recorder
+from nnlo.training.loggers.progress import Recent
+from nnlo.training.recorder import Recorder
 from tests.jobs import Batches, Built, labelled, on_one_host, train_here
 
 TABLE = torch.tensor([1.0, 6.0, 0.5, 2.0])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nnlo.roles.marks import SyncPointSchedule
+from nnlo.roles.sync_points import SyncPointSchedule
 
 
 def closed(steps: list[int], epochs: int, cut: bool = False) -> list[int]:

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from nnlo.comm.messages import MAGIC, Flag, Header, Kind
 from nnlo.errors import ProtocolError
-from nnlo.flat import HEADER_BYTES
+from nnlo.tensors.flat import HEADER_BYTES
 
 NUMBER = st.integers(-(1 << 63), (1 << 63) - 1)
 FLAGS = st.integers(0, Flag.ALL)

@@ -10,7 +10,7 @@ from torch import nn
 
 from nnlo import Algo, MPIManager
 from nnlo.errors import DataError, OptionsError
-from nnlo.model.fit import changes_itself, check_fit, check_gradient
+from nnlo.model.checks import changes_itself, check_fit, check_gradient
 from nnlo.model.losses import Loss, get_loss
 from nnlo.model.metrics import get_metric, get_metrics
 from nnlo.model.step import GradientStep, evaluate

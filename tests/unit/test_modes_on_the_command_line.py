@@ -14,7 +14,7 @@ from nnlo.drivers.TrainingDriver import command, make_algo
 from nnlo.errors import OptionsError
 from nnlo.options import build, option
 from nnlo.training.algo import Algo
-from nnlo.training.arguments import ModelArguments, TrainingArguments
+from nnlo.training.config.core import ModelArguments, TrainingArguments
 
 
 @dataclass(frozen=True, kw_only=True)

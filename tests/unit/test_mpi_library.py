@@ -10,10 +10,18 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from nnlo import mpi_library
 from nnlo.errors import MpiFault, OptionsError
-from nnlo.launcher import LAUNCHERS, RANK_VARIABLES, check_single, detach_from_srun_shell, launcher
-from nnlo.mpi_library import Library, check_alone, check_before, installed_wheels, no_library, own_mpirun, thread_level
+from nnlo.runtime import mpi_library
+from nnlo.runtime.launcher import LAUNCHERS, RANK_VARIABLES, check_single, detach_from_srun_shell, launcher
+from nnlo.runtime.mpi_library import (
+    Library,
+    check_alone,
+    check_before,
+    installed_wheels,
+    no_library,
+    own_mpirun,
+    thread_level,
+)
 
 MPICH = "MPICH Version:      5.0.2\nMPICH Release date: some day\nMPICH configure:    --with-pm=hydra\n"
 OPEN_MPI = "Open MPI v5.0.11, package: Open MPI, ident: 5.0.11\0"

@@ -8,8 +8,8 @@ import time
 
 import pytest
 
-from nnlo.comm.mutex import MUTEX_BYTES, Mutex
-from nnlo.comm.segments import Segments
+from nnlo.comm.shm.mutex import MUTEX_BYTES, Mutex
+from nnlo.comm.shm.segments import Segments
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="this system has no memfd_create")
 

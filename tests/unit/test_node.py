@@ -14,10 +14,10 @@ import pytest
 import torch
 from torch import Tensor
 
-from nnlo.comm.link import INLINE, RING
 from nnlo.comm.node import GREETING, HostEndpoint, channel_name
-from nnlo.comm.segments import Bytes
-from nnlo.comm.shared import SharedChannel
+from nnlo.comm.shm.channel import SharedChannel
+from nnlo.comm.shm.segments import Bytes
+from nnlo.comm.shm.socket_link import INLINE, RING
 from nnlo.errors import LauncherLost, ProtocolError
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="this system has no memfd_create")

@@ -10,10 +10,10 @@ import torch
 from torch import nn
 
 from nnlo.errors import OptionsError
-from nnlo.flat import Layout
 from nnlo.optim import OPTIMIZERS, Clip, Group, OptimizerSpec, groups_of
 from nnlo.optim.kernels import KERNELS
 from nnlo.optim.shared_state import can_share, share, state_bytes
+from nnlo.tensors.flat import Layout
 
 NAMES = ("adadelta", "adagrad", "adam", "adamw", "momentum", "nesterov", "rmsprop", "sgd")
 

@@ -7,7 +7,7 @@ import math
 import pytest
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.figure import FigureOfMerit
+from nnlo.optimize.objective import FigureOfMerit
 
 MEASURED = ("loss", "acc", "val_loss", "val_acc")
 LOSS, ACCURACY = FigureOfMerit.of("val_loss,min"), FigureOfMerit.of("val_acc,max")

@@ -18,8 +18,8 @@ from torch import nn
 from nnlo.drivers import OptimizationDriver
 from nnlo.errors import DataError, OptionsError
 from nnlo.optimize import optimize
-from nnlo.optimize.figure import FigureOfMerit
 from nnlo.optimize.files import SearchFiles, folder_of
+from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plan import Plan
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.search import Search

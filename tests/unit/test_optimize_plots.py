@@ -13,12 +13,12 @@ from typing import Any
 import numpy as np
 import pytest
 
-from nnlo.optimize.figure import FigureOfMerit
+from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plots import View, draw
-from nnlo.optimize.plots.looks import LOOKS
+from nnlo.optimize.plots.draw import PICTURES
 from nnlo.optimize.plots.model import dependences
-from nnlo.optimize.plots.pictures import PICTURES
 from nnlo.optimize.plots.scale import Scale
+from nnlo.optimize.plots.style import LOOKS
 from nnlo.optimize.plots.ticks import log_ticks, shortened, ticks_of, with_ends, written
 from nnlo.optimize.space_file import dimension_of
 from nnlo.optimize.trial import BusyInterval, Status, Trial

@@ -18,8 +18,8 @@ from hypothesis import strategies as st
 
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
-from nnlo.optimize.record import Record, Recorded, line, read_record, trial_of
-from nnlo.optimize.record import line_of as plain_of
+from nnlo.optimize.journal import Record, Recorded, line, read_record, trial_of
+from nnlo.optimize.journal import line_of as plain_of
 from nnlo.optimize.trial import Status, Trial
 
 SEARCH = {"space": [{"name": "lr", "low": 1e-5}], "seed": 7, "pruner": None, "block_size": 3}

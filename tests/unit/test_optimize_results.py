@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from nnlo.errors import DataError
-from nnlo.optimize.figure import FigureOfMerit
+from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.results import ranked, write_results
 from nnlo.optimize.trial import Status, Trial
 

@@ -14,8 +14,8 @@ from nnlo import Algo
 from nnlo.comm.costs import Costs
 from nnlo.comm.mpi_world import drive
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.optimize.figure import FigureOfMerit
-from nnlo.optimize.training import Asks, ManagerTrainer
+from nnlo.optimize.objective import FigureOfMerit
+from nnlo.optimize.trainer import Asks, ManagerTrainer
 from nnlo.optimize.trial import Status
 from nnlo.optimize.work import EpochDecision, Outcome, Verdict, Work
 from nnlo.training.checkpoint.parcel import deserialize

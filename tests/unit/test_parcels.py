@@ -10,8 +10,8 @@ from nnlo.comm.base import Transport
 from nnlo.comm.messages import Header, Kind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import PeerLost
-from nnlo.flat import HEADER_BYTES
-from nnlo.roles.parcels import PIECE_BYTES, STATES, BlobChannel
+from nnlo.roles.blob_channel import PIECE_BYTES, STATES, BlobChannel
+from nnlo.tensors.flat import HEADER_BYTES
 
 
 class Patient:

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from nnlo.comm import patience
-from nnlo.comm.motion import ProgressEngine
-from nnlo.comm.patience import Backoff
+from nnlo.comm import backoff as patience
+from nnlo.comm.backoff import Backoff
+from nnlo.comm.mpi.progress import ProgressEngine
 
 
 @pytest.fixture

@@ -10,10 +10,10 @@ import pytest
 
 from nnlo.drivers import PlotHistory
 from nnlo.errors import DataError
-from nnlo.launcher import LAUNCHERS, RANK_VARIABLES
-from nnlo.training.files import write_history
+from nnlo.runtime.launcher import LAUNCHERS, RANK_VARIABLES
+from nnlo.training.io.files import write_history
+from nnlo.training.io.history_reader import labels, read_history
 from nnlo.training.plots.overlay import heading
-from nnlo.training.saved import labels, read_history
 from tests.histories import history
 
 

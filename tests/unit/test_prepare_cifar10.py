@@ -18,10 +18,10 @@ import pytest
 
 from nnlo.data.prepare import Images, cifar10, prepare, prepared, preparers, ready
 from nnlo.data.prepare.home import read_list
-from nnlo.data.prepare.pieces import Joined
+from nnlo.data.prepare.writer import Joined
 from nnlo.drivers import GetData, TrainingDriver
 from nnlo.errors import DataError, OptionsError
-from nnlo.launcher import RANK_VARIABLES
+from nnlo.runtime.launcher import RANK_VARIABLES
 
 RECORDS = 6
 Contents = dict[str, bytes]

@@ -12,10 +12,10 @@ import torch
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from nnlo import gradients
-from nnlo.flat import Layout
-from nnlo.gradients import FlatGradients
-from nnlo.model.batch_gradient import BatchGradient
+from nnlo.model import flat_grad as gradients
+from nnlo.model.flat_grad import FlatGradients
+from nnlo.model.gradient import BatchGradient
+from nnlo.tensors.flat import Layout
 
 WIDE = 257  # no weight but the first is aligned
 SHOWS_HOOKS = hasattr(torch._C._autograd.SavedTensor, "unpack_hook")

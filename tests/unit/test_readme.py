@@ -13,7 +13,7 @@ from nnlo.drivers import ExperimentDriver, OptimizationDriver, TrainingDriver
 from nnlo.drivers.TrainingDriver import command
 from nnlo.model import load_model
 from nnlo.optimize.space_file import space_of_file
-from nnlo.training.arguments import names_for_models
+from nnlo.training.config.core import names_for_models
 from tests.driving import prepare_folder
 
 ROOT = Path(__file__).parents[2]

@@ -9,7 +9,7 @@ import pytest
 
 from nnlo.algos import MODES, SHARED
 from nnlo.options import Options
-from nnlo.training.files import draw
+from nnlo.training.io.files import draw
 from tests.driving import prepare_folder, run_driver
 from tests.pages import blocks_of
 
@@ -43,7 +43,7 @@ def test_every_mode_has_settings_and_a_row() -> None:
 
 def test_what_a_run_leaves(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     prepare_folder(tmp_path, monkeypatch)
-    monkeypatch.setattr("nnlo.training.files.draw", draw)
+    monkeypatch.setattr("nnlo.training.io.files.draw", draw)
     table = (DOCS / "reference" / "files.md").read_text().partition("These are written on request")[0]
     named = set(re.findall(r"`MODEL_NAME_([a-z.]+)`", table))
     run_driver("--epochs", "1")

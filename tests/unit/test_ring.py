@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from nnlo.comm.base import SendRequest
-from nnlo.roles.centre import KEPT_SPARES, LOOKS, SendBufferPool
+from nnlo.roles.server.send_buffers import KEPT_SPARES, LOOKS, SendBufferPool
 
 
 class Flight(SendRequest):

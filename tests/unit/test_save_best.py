@@ -19,9 +19,9 @@ from nnlo import Algo, Callback, MPIManager
 from nnlo.callbacks import SaveBest
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
-from nnlo.training import files
-from nnlo.training.files import OutputFiles
-from nnlo.training.weight_files import WeightFiles
+from nnlo.training.io import files
+from nnlo.training.io.files import OutputFiles
+from nnlo.training.io.weights import WeightFiles
 from tests.disks import small_files
 from tests.jobs import Built, Rows, labelled, same_bits
 

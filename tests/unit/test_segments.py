@@ -9,7 +9,7 @@ import sys
 import pytest
 import torch
 
-from nnlo.comm.segments import PAGE, Segments, mapped
+from nnlo.comm.shm.segments import PAGE, Segments, mapped
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="this system has no memfd_create")
 

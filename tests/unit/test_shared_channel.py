@@ -11,14 +11,14 @@ from unittest.mock import Mock
 import pytest
 from torch import Tensor
 
-from nnlo.comm import shared
 from nnlo.comm.base import SendRequest
 from nnlo.comm.messages import Header, Kind
-from nnlo.comm.motion import ProgressEngine
+from nnlo.comm.mpi.progress import ProgressEngine
 from nnlo.comm.node import SMALL, HostEndpoint
-from nnlo.comm.shared import BROUGHT, SharedChannel
+from nnlo.comm.shm import channel as shared
+from nnlo.comm.shm.channel import BROUGHT, SharedChannel
 from nnlo.errors import PeerLost, ProtocolError
-from nnlo.flat import HEADER_BYTES
+from nnlo.tensors.flat import HEADER_BYTES
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="this system has no memfd_create")
 

@@ -13,8 +13,8 @@ from torch import Tensor
 from nnlo.comm import shared_group
 from nnlo.comm.base import Waitable
 from nnlo.comm.node import HostEndpoint
-from nnlo.comm.shared_collectives import slices
 from nnlo.comm.shared_group import SharedGroup
+from nnlo.comm.shm.collectives import slices
 from nnlo.errors import PeerLost
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="this system has no memfd_create")

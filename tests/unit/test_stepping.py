@@ -11,10 +11,10 @@ from torch import Tensor, nn
 from nnlo.algos import Lineage, Place, Update
 from nnlo.algos.downpour import Downpour, DownpourOptions
 from nnlo.comm.messages import Header, Kind
-from nnlo.flat import Layout
 from nnlo.optim import OptimizerSpec
-from nnlo.roles.stepping import ParameterStore, ReceivedUpdate
-from nnlo.roles.wires import WireFormat
+from nnlo.roles.server.store import ParameterStore, ReceivedUpdate
+from nnlo.roles.server.wire import WireFormat
+from nnlo.tensors.flat import Layout
 
 
 class Seen(Downpour):

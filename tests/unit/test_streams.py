@@ -9,7 +9,7 @@ import pytest
 import torch
 from numpy.random import MT19937
 
-from nnlo.comm.streams import QuickTwister, RandomStates, SharedRandomState
+from nnlo.comm.virtual.rng import QuickTwister, RandomStates, SharedRandomState
 
 
 def draw() -> tuple[float, ...]:

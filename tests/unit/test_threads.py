@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from nnlo.threads import Place, about_binding, allowed_cores, fair_threads, has_own_core
+from nnlo.runtime.threads import Place, about_binding, allowed_cores, fair_threads, has_own_core
 
 ALL = list(range(4))
 

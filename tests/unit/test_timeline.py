@@ -15,15 +15,15 @@ from torch import nn
 from nnlo import Algo, MPIManager
 from nnlo.comm import trace
 from nnlo.comm.base import Transport
-from nnlo.comm.clocks import offset
+from nnlo.comm.clock_sync import offset
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.trace import VALUES, RecordingTrace, Trace, spans_of_each
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.comm.virtual_transport import VirtualTransport
+from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.logs import LOG
-from nnlo.training import files
-from nnlo.training.observe import Observation, ObserveArguments
+from nnlo.training.io import files
+from nnlo.training.profiling.session import Observation, ObserveArguments
 from tests.jobs import Built, Rows, labelled
 
 X, Y = labelled(320)

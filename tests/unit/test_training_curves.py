@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from nnlo.training.files import OutputFiles
+from nnlo.training.io.files import OutputFiles
 from nnlo.training.plots.curves import draw
 from nnlo.training.plots.marks import choose_scale
 from nnlo.training.plots.overlay import draw_overlay, figures_to_compare

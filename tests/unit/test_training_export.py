@@ -16,9 +16,9 @@ from torch import Tensor, nn
 from nnlo import Algo, Data, MPIManager
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError
-from nnlo.flat import Flat, Layout
-from nnlo.training.export import FORMATS, Exports, checked_formats
-from nnlo.training.files import OutputFiles, OutputSelection
+from nnlo.tensors.flat import Flat, Layout
+from nnlo.training.io.export import FORMATS, Exports, checked_formats
+from nnlo.training.io.files import OutputFiles, OutputSelection
 from tests.disks import small_files
 from tests.jobs import Batches, Built, Rows, cut, labelled
 

@@ -16,11 +16,11 @@ from safetensors.torch import load_file, load_model
 from torch import nn
 
 from nnlo.errors import DataError, OptionsError
-from nnlo.flat import Flat, Layout
-from nnlo.gradients import FlatGradients
-from nnlo.training import weight_files
-from nnlo.training.atomic import replacing
-from nnlo.training.files import OutputFiles, OutputSelection, time_stamp, write_history
+from nnlo.model.flat_grad import FlatGradients
+from nnlo.tensors.flat import Flat, Layout
+from nnlo.training.io import weights as weight_files
+from nnlo.training.io.atomic import replacing
+from nnlo.training.io.files import OutputFiles, OutputSelection, time_stamp, write_history
 
 torch.set_num_threads(1)
 

@@ -21,7 +21,7 @@ from nnlo.callbacks import Callback, CSVLogger, JSONLinesLogger, LearningRateMon
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
-from nnlo.training import files
+from nnlo.training.io import files
 from tests.disks import small_files
 from tests.jobs import Built, Rows, labelled
 

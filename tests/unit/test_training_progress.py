@@ -13,7 +13,7 @@ import time
 
 import pytest
 
-from nnlo.training.progress import Progress, duration, figure, has_width, rate_text
+from nnlo.training.loggers.progress import Progress, duration, figure, has_width, rate_text
 
 
 class Clock:

@@ -6,8 +6,8 @@ import json
 import math
 import time
 
-from nnlo.training.record import Recorder, figures_of
-from nnlo.training.strict_json import dumps
+from nnlo.training.io.strict_json import dumps
+from nnlo.training.recorder import Recorder, figures_of
 
 
 class Clock:

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from nnlo.training import formatting as text
 from nnlo.training.plots.series import Curve
-from nnlo.training.report import text
 from nnlo.training.report.charts import bars, lines
 from nnlo.training.report.page import page, write_report
 from nnlo.training.report.scale import Scale

@@ -12,14 +12,14 @@ from nnlo.data.lists import read_list
 from nnlo.drivers import TrainingDriver
 from nnlo.drivers.ExperimentDriver import TrainingOptions
 from nnlo.errors import DataError, OptionsError
-from nnlo.experiments.document import Document
 from nnlo.experiments.experiment import Experiment
 from nnlo.experiments.files import inputs_of
+from nnlo.experiments.yaml_document import Document
 from nnlo.optimize.space_file import space_of_file
-from nnlo.text_files import MAX_LIST_BYTES
+from nnlo.text.decoding import MAX_LIST_BYTES
+from nnlo.text.yaml_reader import convert_untyped, format_yaml, read_yaml
 from nnlo.topology import shapes
 from nnlo.topology.graphs import GraphOptions
-from nnlo.yaml_files import convert_untyped, format_yaml, read_yaml
 
 COMMAND = TrainingDriver.command()
 TRAINS = TrainingOptions()

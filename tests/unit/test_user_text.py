@@ -12,16 +12,16 @@ from matplotlib.figure import Figure
 
 from nnlo.drivers import ExperimentDriver, PlotResults
 from nnlo.experiments.comparison import draw_metric
-from nnlo.experiments.figures import draw_all
 from nnlo.experiments.file_names import file_stems
 from nnlo.experiments.groups import grouped
+from nnlo.experiments.plots.figures import draw_all
 from nnlo.experiments.summary import as_csv, as_text
-from nnlo.optimize.figure import FigureOfMerit
+from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plots import View, draw
 from nnlo.optimize.results import write_results
 from nnlo.optimize.trial import Status, Trial
-from nnlo.training.csv_rows import csv_row
-from nnlo.training.files import OutputFiles, OutputSelection
+from nnlo.training.io.csv_rows import csv_row
+from nnlo.training.io.files import OutputFiles, OutputSelection
 from nnlo.training.plots import curves
 from nnlo.training.plots.overlay import draw_overlay
 from tests.histories import history

@@ -6,8 +6,8 @@ import os
 
 import pytest
 
-from nnlo.comm.motion import MpiRequest, ProgressEngine
-from nnlo.comm.watch import GRACE, INTERVAL, LivenessMonitor
+from nnlo.comm.liveness import GRACE, INTERVAL, LivenessMonitor
+from nnlo.comm.mpi.progress import MpiRequest, ProgressEngine
 from nnlo.errors import LauncherLost, StrandedError
 
 

@@ -16,9 +16,9 @@ from nnlo import Algo, H5Data, ModelPytorch, MPIManager
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.drivers import TrainingDriver
 from nnlo.errors import DataError, OptionsError
-from nnlo.launcher import RANK_VARIABLES
 from nnlo.model import evaluate, get_loss, get_metric, load_weights
-from nnlo.training.files import OutputFiles
+from nnlo.runtime.launcher import RANK_VARIABLES
+from nnlo.training.io.files import OutputFiles
 from tests.jobs import Batches, Built, Rows, cut, labelled
 from tests.unit.test_driver import DATA, MLP, write_h5
 

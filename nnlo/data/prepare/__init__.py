@@ -14,7 +14,7 @@ from pathlib import Path
 from nnlo.data.prepare import cifar10, digits, mnist
 from nnlo.data.prepare.base import Prepared, Preparer
 from nnlo.data.prepare.home import data_home, prepared, read_list
-from nnlo.data.prepare.pieces import Images, Samples, Split, write_set
+from nnlo.data.prepare.writer import Images, Samples, Split, write_set
 from nnlo.errors import DataError, OptionsError
 from nnlo.options import expanded
 from nnlo.registry import Registry

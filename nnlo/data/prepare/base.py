@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from nnlo.data.prepare.pieces import Split
+from nnlo.data.prepare.writer import Split
 
 
 @dataclass(frozen=True)

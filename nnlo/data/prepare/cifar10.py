@@ -18,7 +18,7 @@ from typing import IO
 import numpy as np
 
 from nnlo.data.prepare.fetching import import_pooch
-from nnlo.data.prepare.pieces import Images, Joined, Split
+from nnlo.data.prepare.writer import Images, Joined, Split
 from nnlo.errors import DataError
 
 ARCHIVE, FOLDER = "cifar-10-binary.tar.gz", "cifar-10-batches-bin"

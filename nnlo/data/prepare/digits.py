@@ -10,7 +10,7 @@ import torch
 from numpy.typing import NDArray
 from torch.nn import functional
 
-from nnlo.data.prepare.pieces import Images, Split
+from nnlo.data.prepare.writer import Images, Split
 from nnlo.errors import OptionsError
 
 TEST_SAMPLES = 360

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from nnlo.data.prepare.fetching import import_pooch
 from nnlo.data.prepare.idx import parse_idx, unpacked
-from nnlo.data.prepare.pieces import Images, Split
+from nnlo.data.prepare.writer import Images, Split
 from nnlo.errors import DataError
 
 # Hashes of the decompressed content, since each mirror compresses the files differently.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from nnlo.optimize.plots.looks import INK, add_legend, draw_dots, draw_ring
+from nnlo.optimize.plots.style import INK, add_legend, draw_dots, draw_ring
 from nnlo.optimize.plots.view import View
 from nnlo.training.plots.marks import note
 from nnlo.training.plots.style import wrap_label

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from nnlo.optimize.plots.looks import INK, LOOKS, add_legend
+from nnlo.optimize.plots.style import INK, LOOKS, add_legend
 from nnlo.optimize.plots.view import View
 from nnlo.optimize.trial import Status
-from nnlo.training.report.text import percent, plural
+from nnlo.training.formatting import percent, plural
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -6,8 +6,8 @@ import math
 from typing import TYPE_CHECKING
 
 from nnlo.optimize.dimensions import Categorical, Dimension
-from nnlo.optimize.plots.looks import INK, add_legend, draw_dots, draw_ring
 from nnlo.optimize.plots.model import Dependence, dependences
+from nnlo.optimize.plots.style import INK, add_legend, draw_dots, draw_ring
 from nnlo.optimize.plots.ticks import place_of, shortened, ticks_of
 from nnlo.optimize.plots.view import View
 from nnlo.training.plots.style import wrap_label

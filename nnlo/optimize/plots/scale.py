@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from nnlo.optimize.figure import FigureOfMerit
+from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plots.ticks import Ticks, aligned, range_ticks, written
 from nnlo.training.plots.marks import WIDE_RANGE
 

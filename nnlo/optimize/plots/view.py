@@ -9,14 +9,14 @@ from functools import cached_property
 from typing import Any
 
 from nnlo.optimize.dimensions import Dimension
-from nnlo.optimize.figure import FigureOfMerit
+from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plots.scale import Scale
 from nnlo.optimize.results import cost_of, ranked
 from nnlo.optimize.space_file import dimension_of
 from nnlo.optimize.trial import BusyInterval, Status, Trial
+from nnlo.training.formatting import plural, seconds
+from nnlo.training.loggers.progress import figure
 from nnlo.training.plots.series import time_unit
-from nnlo.training.progress import figure
-from nnlo.training.report.text import plural, seconds
 
 
 @dataclass(frozen=True)

@@ -11,8 +11,8 @@ from typing import Any
 from nnlo.algos import Pattern
 from nnlo.compress import CodecSpec
 from nnlo.errors import DataError, OptionsError
-from nnlo.flat import Layout
 from nnlo.logs import LOG
+from nnlo.tensors.flat import Layout
 from nnlo.training.checkpoint.parcel import Tree
 from nnlo.training.checkpoint.store import Saved, newest
 from nnlo.training.job import Job
@@ -51,7 +51,7 @@ def fingerprint(
 ) -> dict[str, Any]:
     """The properties that a job must share with the one whose checkpoint it resumes from.
 
-    `files` only should be the same, and `order`, that of the samples, is taken over (see `nnlo.roles.sample_order`).
+    `files` only should be the same, and `order`, that of the samples, is taken over (see `nnlo.manager.sample_order`).
     """
     algorithm, server = job.algorithm, job.algorithm.pattern is Pattern.SERVER
     return {

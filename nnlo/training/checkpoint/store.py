@@ -28,9 +28,9 @@ from typing import Any
 
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
-from nnlo.training.atomic import SCRATCH, discard, flush, replacing
 from nnlo.training.checkpoint.parcel import Tree, deserialize
-from nnlo.training.strict_json import dumps
+from nnlo.training.io.atomic import SCRATCH, discard, flush, replacing
+from nnlo.training.io.strict_json import dumps
 
 #: The format that is written. Format 1, which is read too, does not name the order of the samples.
 FORMAT = 2

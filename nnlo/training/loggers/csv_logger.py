@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from nnlo.training.callbacks import Logs
-from nnlo.training.csv_rows import csv_row
-from nnlo.training.outputs import LineFile
-from nnlo.training.record import figures_of
+from nnlo.training.io.csv_rows import csv_row
+from nnlo.training.loggers.base import LineFile
+from nnlo.training.recorder import figures_of
 
 PLAIN = ("epoch", "seconds", "samples", "updates", "lr", "samples_per_second")
 """The values that a row takes from the history entry unchanged."""

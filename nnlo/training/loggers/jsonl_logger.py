@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from nnlo.training.callbacks import Logs
-from nnlo.training.outputs import LineFile
-from nnlo.training.strict_json import encode, strict
+from nnlo.training.io.strict_json import encode, strict
+from nnlo.training.loggers.base import LineFile
 
 
 class JSONLinesLogger(LineFile):

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.errors import OptionsError
-from nnlo.training.atomic import writing
 from nnlo.training.callbacks import Logs
-from nnlo.training.files import stem
-from nnlo.training.outputs import LogFile, OutputCallback
-from nnlo.training.record import figures_of
+from nnlo.training.io.atomic import writing
+from nnlo.training.io.files import stem
+from nnlo.training.loggers.base import LogFile, OutputCallback
+from nnlo.training.recorder import figures_of
 
 
 class TensorBoard(OutputCallback):

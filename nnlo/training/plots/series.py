@@ -7,8 +7,8 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from nnlo.training.measured import MORE_IS_BETTER
-from nnlo.training.record import figures_of
+from nnlo.training.metric_monitor import MORE_IS_BETTER
+from nnlo.training.recorder import figures_of
 
 History = Mapping[str, Any]
 Entry = Mapping[str, Any]

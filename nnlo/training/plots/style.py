@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from nnlo.errors import OptionsError, describe
 from nnlo.logs import LOG
-from nnlo.training.atomic import WriteError, discard
+from nnlo.training.io.atomic import WriteError, discard
 
 if TYPE_CHECKING:
     from matplotlib.artist import Artist

@@ -8,7 +8,9 @@ from typing import Any
 from nnlo.algos import MODES
 from nnlo.optim import Schedule
 from nnlo.options import flag_of
-from nnlo.training.arguments import (
+from nnlo.training import formatting as text
+from nnlo.training.checkpoint.arguments import CheckpointArguments
+from nnlo.training.config.core import (
     DataArguments,
     ModelArguments,
     OptimizerArguments,
@@ -16,17 +18,15 @@ from nnlo.training.arguments import (
     ScheduleArguments,
     TrainingArguments,
 )
-from nnlo.training.checkpoint.arguments import CheckpointArguments
-from nnlo.training.devices import DeviceArguments
-from nnlo.training.observe import ObserveArguments
+from nnlo.training.config.devices import DeviceArguments
+from nnlo.training.config.faults import SurvivalArguments
+from nnlo.training.config.ranks import RanksArguments
+from nnlo.training.config.reading import ReadingArguments
+from nnlo.training.config.weights import WeightsArguments
 from nnlo.training.plots.series import History
-from nnlo.training.ranks import RanksArguments
-from nnlo.training.reading import ReadingArguments
+from nnlo.training.profiling.session import ObserveArguments
 from nnlo.training.replay import ReplayArguments
-from nnlo.training.report import text
 from nnlo.training.report.tables import peak_memory
-from nnlo.training.survival import SurvivalArguments
-from nnlo.training.weights import WeightsArguments
 
 SECTIONS = (
     ModelArguments, WeightsArguments, DataArguments, ReadingArguments, TrainingArguments, OptimizerArguments,

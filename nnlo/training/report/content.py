@@ -6,6 +6,7 @@ from datetime import datetime
 from typing import NamedTuple
 
 from nnlo.topology import Topology
+from nnlo.training import formatting as text
 from nnlo.training.plots.curves import mode_text
 from nnlo.training.plots.series import (
     Curve,
@@ -23,7 +24,6 @@ from nnlo.training.plots.series import (
     total_delays,
     worker_rates,
 )
-from nnlo.training.report import text
 
 
 class Tile(NamedTuple):

@@ -8,8 +8,9 @@ from typing import Any
 
 import numpy as np
 
+from nnlo.training import formatting as text
 from nnlo.training.plots.series import Axis, Curve, History, natural, time_unit
-from nnlo.training.report import charts, text
+from nnlo.training.report import charts
 from nnlo.training.report.figures import Chart
 from nnlo.training.report.tables import host_of
 

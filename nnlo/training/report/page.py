@@ -7,7 +7,7 @@ from typing import Any
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
-from nnlo.training.atomic import replacing
+from nnlo.training.io.atomic import replacing
 from nnlo.training.plots.series import History
 from nnlo.training.report import configuration, content, figures, load, tables
 

@@ -8,6 +8,7 @@ from functools import reduce
 from operator import getitem
 from typing import NamedTuple
 
+from nnlo.training import formatting as text
 from nnlo.training.plots.series import (
     Entry,
     History,
@@ -18,7 +19,6 @@ from nnlo.training.plots.series import (
     number,
     seconds_of,
 )
-from nnlo.training.report import text
 
 LONG = 20
 """Tables with more rows than this are collapsed."""

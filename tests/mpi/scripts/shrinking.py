@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 import signal
 
-from nnlo.comm.agree import all_gather_object
+from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
-from nnlo.comm.contained import TrialWorld
-from nnlo.comm.mpi import MPI
+from nnlo.comm.mpi.lifecycle import MPI
+from nnlo.comm.mpi.trial_world import TrialWorld
 from nnlo.errors import TrialFailed
 
 COMM = MPI.COMM_WORLD

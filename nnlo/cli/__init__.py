@@ -1,0 +1,1 @@
+"""What the commands share: parsing, and resolving options into a run."""

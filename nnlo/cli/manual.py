@@ -1,0 +1,101 @@
+"""Writes tables of all options of a command into the Markdown files of the documentation.
+
+    python -m nnlo.cli.manual docs/reference/options.md     # what `make options` runs
+
+It replaces the text between `<!-- options NAME -->`, or `<!-- options NAME GROUP -->` for a single group of options,
+and `<!-- /options -->`.
+"""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import importlib
+import re
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from nnlo.cli.command import Command, default_of, shown
+
+#: The modules of commands that are not drivers.
+COMMANDS = {"doctor": "nnlo.doctor.command"}
+MARKED = re.compile(r"(<!-- options (\w+)(?: (\w+))? -->\n).*?(<!-- /options -->)", re.DOTALL)
+
+
+def tables(command: Command, only: str | None = None) -> str:
+    """A table for each group of options, or only for the one called `only`."""
+    groups = [(group.title, list(rows(command, group))) for group in command.parser._action_groups]
+    return "\n".join(table(title or "", found) for title, found in groups if found and only in (None, title))
+
+
+def table(title: str, found: list[tuple[str, str, str]]) -> str:
+    lines = [f"### {title}", "", "| option | default | description |", "| --- | --- | --- |"]
+    return "\n".join([*lines, *(f"| {' | '.join(map(cell, row))} |" for row in found), ""])
+
+
+def rows(command: Command, group: argparse._ArgumentGroup) -> Iterator[tuple[str, str, str]]:
+    """(option, default, description) of each option in a group, except those that the help hides."""
+    for action in group._group_actions:
+        field = command.field(action.dest)
+        if action.help == argparse.SUPPRESS:
+            continue
+        if field is None:
+            yield usage(action), "", plain((action.help or "") % {"prog": command.parser.prog})
+        else:
+            yield usage(action), default_text(field), what(field)
+
+
+def default_text(field: dataclasses.Field[Any]) -> str:
+    """The default as Markdown; empty for None, False and empty collections."""
+    default = default_of(field)
+    if default is None or default is False or default in ((), {}):
+        return ""
+    return "on" if default is True else code(shown(default))
+
+
+def what(field: dataclasses.Field[Any]) -> str:
+    """The description of an option, and its choices."""
+    choices = field.metadata["choices"]
+    return plain(field.metadata["help"]) + (f"; one of {', '.join(map(code, choices()))}" if choices else "")
+
+
+def usage(action: argparse.Action) -> str:
+    """The flags of an option, with a placeholder for the value."""
+    metavar = str(action.metavar or "")
+    return ", ".join(code(f"{flag} {metavar}".strip()) for flag in action.option_strings) or code(metavar)
+
+
+def code(text: str) -> str:
+    return f"`{text}`"
+
+
+def plain(text: str) -> str:
+    """Escape characters that Markdown would interpret."""
+    return text.replace("<", "&lt;").replace("*", "\\*")
+
+
+def cell(text: str) -> str:
+    """Escape |, which would end a table cell."""
+    return text.replace("|", "\\|")
+
+
+def filled(text: str) -> str:
+    """`text` with new tables between its markers."""
+    return MARKED.sub(lambda found: f"{found[1]}\n{tables(command_of(found[2]), found[3])}\n{found[4]}", text)
+
+
+def command_of(name: str) -> Command:
+    """The command line of a driver, or of a subcommand of `nnlo`."""
+    command: Command = importlib.import_module(COMMANDS.get(name) or f"nnlo.drivers.{name}").command()
+    return command
+
+
+def main(paths: list[str]) -> None:
+    for path in map(Path, paths):
+        path.write_text(filled(path.read_text(encoding="utf-8")), encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

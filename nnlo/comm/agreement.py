@@ -1,0 +1,111 @@
+"""Collective error handling: either all ranks continue, or all of them raise the same error."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from nnlo import errors
+from nnlo.comm.base import Main, Transport
+from nnlo.errors import NnloError
+
+T = TypeVar("T")
+
+LONGEST_MESSAGE = 4000
+#: The classes of errors that all ranks can raise together, subclasses first.
+KINDS = (
+    errors.MpiFault, errors.OptionsError, errors.DataError, errors.ProtocolError, errors.TrainingError, errors.PreemptedWithoutCheckpoint,
+    errors.Preempted, errors.Finished, errors.NnloError,
+)  # fmt: skip
+
+
+async def all_gather_object(transport: Transport, value: Any) -> list[Any]:
+    """Every rank's `value` (plain JSON), in the order of the group."""
+    gather = transport.everyone if transport.starting else transport.allgather
+    told = await gather(json.dumps(value).encode())
+    unlike = list(set(told))  # most values are equal, and one call parses the others faster than many
+    known = dict(zip(unlike, json.loads(b"[" + b",".join(unlike) + b"]"), strict=True))
+    return [known[data] for data in told]
+
+
+async def raise_on_all(transport: Transport, error: Exception | None) -> None:
+    """Return on every rank if none has an error; otherwise, raise the same error on all of them.
+
+    It has the type of the first error in rank order, and joins the different messages of that type. Errors that are not
+    of this library take precedence: the first rank that has one raises it, which ends the job.
+    """
+    told = await all_gather_object(transport, None if error is None else [kind_of(error), str(error)])
+    complaints = [complaint for complaint in told if complaint is not None]
+    if not complaints:
+        return
+    if foreign := [rank for rank, complaint in enumerate(told) if complaint and complaint[0] is None]:
+        if error is not None and transport.rank == foreign[0]:
+            raise error
+        await transport.allgather(b"")  # never returns: the error of that rank ends this one too
+    name, _ = complaints[0]
+    messages = list(dict.fromkeys(message for other, message in complaints if other == name))
+    agreed: NnloError = getattr(errors, name)("; ".join(messages)[:LONGEST_MESSAGE])
+    agreed.agreed = True
+    raise agreed from error
+
+
+def kind_of(error: Exception) -> str | None:
+    """The name of the class in `nnlo.errors` that all ranks raise for `error`; None if it is not of this library."""
+    return next((kind.__name__ for kind in KINDS if isinstance(error, kind)), None)
+
+
+async def run_on_all(transport: Transport, work: Callable[[], T]) -> T:
+    """Run `work` on every rank and return this rank's result; if it fails on one, all raise, as in `raise_on_all`."""
+    results, fault = attempt(work)
+    await raise_on_all(transport, fault)
+    return results[0]
+
+
+def run_on_all_sync(work: Callable[[], T], undo: Callable[[T], None]) -> T:
+    """Like `run_on_all`, but a plain function, to be called outside of roles on all ranks that the launcher started.
+
+    If `work` fails on another rank, `undo` is called with this rank's result.
+    """
+    results, fault = attempt(work)
+    try:
+        _on_all_ranks(lambda transport: raise_on_all(transport, fault), fault)
+    except NnloError:
+        for result in results:
+            undo(result)
+        raise
+    return results[0]
+
+
+def broadcast_result(work: Callable[[], T]) -> T:
+    """Run `work` on rank 0, and return its result (plain JSON) on all ranks that the launcher started.
+
+    If it fails, all raise, as in `raise_on_all`.
+    """
+    found: list[T] = []
+
+    async def told(transport: Transport) -> None:
+        results, fault = ([None], None) if transport.rank else attempt(work)
+        await raise_on_all(transport, fault)
+        found.extend(await all_gather_object(transport, results[0]))
+
+    _on_all_ranks(told)
+    return found[0]
+
+
+def _on_all_ranks(main: Main[None], fault: Exception | None = None) -> None:
+    """Run `main` over MPI. If MPI cannot be loaded, raises `fault` or, without one, the reason."""
+    try:
+        from nnlo.comm.mpi.lifecycle import MPI
+        from nnlo.comm.mpi_world import MpiWorld
+    except NnloError as error:
+        raise fault or error from None
+    MpiWorld(MPI.COMM_WORLD, transport="mpi").run(main)
+
+
+def attempt(work: Callable[[], T]) -> tuple[list[T], Exception | None]:
+    """Run `work`; returns a list with its result and None or, if it fails, an empty list and the exception."""
+    try:
+        return [work()], None
+    except Exception as error:
+        return [], error

@@ -1,0 +1,31 @@
+"""Ends the whole job after an uncaught exception on one rank, for which the other ranks would wait for ever.
+
+Importing nnlo installs the hook; it does nothing without MPI or with a single rank.
+"""
+
+from __future__ import annotations
+
+import sys
+from types import TracebackType
+
+from nnlo.errors import NnloError
+
+
+def install() -> None:
+    """Install the hook, which calls the previous one first."""
+    before = sys.excepthook
+
+    def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        before(kind, error, trace)
+        if has_company() and not (isinstance(error, NnloError) and error.agreed):
+            from nnlo.comm.mpi.lifecycle import abort
+
+            abort()
+
+    sys.excepthook = hook
+
+
+def has_company() -> bool:
+    """Whether MPI is running with more than one rank."""
+    mpi = sys.modules.get("mpi4py.MPI")
+    return mpi is not None and mpi.Is_initialized() and not mpi.Is_finalized() and mpi.COMM_WORLD.size > 1

@@ -1,0 +1,1 @@
+"""The transport over MPI. Only `lifecycle` imports mpi4py."""

@@ -1,0 +1,250 @@
+"""Communication over MPI, and through shared memory with the ranks of the same host."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from collections.abc import Callable, Sequence
+from functools import cached_property
+from typing import Any, NoReturn, TypeVar
+
+from torch import Tensor
+
+from nnlo.comm.background import BackgroundExecutor, ThreadTask
+from nnlo.comm.base import Averaging, Channel, Neighbourhood, SendRequest, Task, Transport, Waitable
+from nnlo.comm.begun import CollectiveLog
+from nnlo.comm.huge_pages import zeros
+from nnlo.comm.mpi.channel import MpiChannel, MpiGroup
+from nnlo.comm.mpi.ft_allgather import FaultTolerantAllGather
+from nnlo.comm.mpi.large_messages import call_mpi
+from nnlo.comm.mpi.lifecycle import MPI, end_all
+from nnlo.comm.mpi.progress import MpiRequest, ProgressEngine
+from nnlo.comm.mpi_blocking import gathered, settle
+from nnlo.comm.mpi_neighbours import MpiNeighbourhood
+from nnlo.comm.node import SMALL, channel_name
+from nnlo.comm.shared_bell import SharedDoorbell
+from nnlo.comm.shared_group import SharedGroup
+from nnlo.comm.shared_neighbours import SharedNeighbourhood
+from nnlo.comm.shm.channel import SENT, SharedChannel
+from nnlo.comm.shm.mutex import Mutex
+from nnlo.comm.shutdown import end_without_mpi
+from nnlo.errors import PeerLost
+from nnlo.logs import note_error
+
+T = TypeVar("T")
+
+
+class MpiTransport(Transport):
+    """Communicates through shared memory with ranks of this host, if possible, and through MPI with all others.
+
+    name: identifies the group, and is the same on all its ranks.
+    """
+
+    def __init__(
+        self,
+        comm: MPI.Intracomm,
+        peers: tuple[int, ...],
+        spin: bool,
+        motion: ProgressEngine,
+        name: tuple[object, ...] = (),
+    ) -> None:
+        self.comm, self.peers, self.spin = comm, peers, spin
+        self.id = peers[comm.rank]
+        self.motion, self.name, self.direct = motion, name, motion.direct
+        self.survives = motion.watch.failures is not None
+        self._aside = BackgroundExecutor()
+        self._channels: list[MpiChannel] = []
+        self._groups: list[MpiTransport] = []
+        self._graphs: list[MpiNeighbourhood] = []
+        self._splits = 0
+
+    def rank_in_job(self, peer: int) -> int:
+        own, job = self.comm.Get_group(), MPI.COMM_WORLD.Get_group()
+        return int(own.Translate_ranks([self.peers.index(peer)], job)[0])
+
+    def clock(self) -> float:
+        return self.motion.clock()
+
+    def storage(self, nbytes: int) -> Tensor:
+        node = self.motion.node
+        return zeros(nbytes) if node is None or nbytes <= SMALL else node.storage(nbytes)
+
+    @property
+    def shares(self) -> bool:
+        return isinstance(self._collectives, SharedGroup)
+
+    async def common(self, nbytes: int) -> Tensor:
+        assert isinstance(self._collectives, SharedGroup)
+        common = self._collectives.common(nbytes)
+        await self.wait([common])
+        return common.memory
+
+    def mutex(self, memory: Tensor) -> Mutex:
+        return Mutex(memory, creates=self.rank == 0)
+
+    def bell(self, over: Callable[[], bool]) -> SharedDoorbell:
+        assert self.motion.node is not None
+        return SharedDoorbell(self.motion.node, self.peers, over)
+
+    def channel(self, peer: int, tag: int, nbytes: int) -> Channel:
+        node = self.motion.node
+        if node is not None and peer in node.peers:
+            name = channel_name(self.name, min(self.id, peer), max(self.id, peer), tag)
+            return SharedChannel(node, self, peer, name, nbytes)
+        channel = MpiChannel(self, peer, tag, nbytes)
+        self._channels.append(channel)
+        self.motion.channels.append(channel)
+        return channel
+
+    async def compute(self, work: Callable[[], T], samples: int) -> T:
+        return work()
+
+    def offload(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
+        future = self._aside.submit(self.trace.timed(work, name, samples), name)
+        self.motion.expect(future)
+        return ThreadTask(future, rings=self.motion.node is not None)
+
+    async def wait(self, sources: Sequence[Waitable], deadline: float | None = None) -> list[Waitable]:
+        return self.motion.wait(sources, deadline, self.spin)
+
+    def progress(self) -> None:
+        self.motion.progress()
+
+    def stay_alert(self) -> None:
+        self.motion.own_core = self.size == MPI.COMM_WORLD.size  # nothing is known of ranks outside this group
+
+    def look(self) -> None:
+        self.motion.watch.check()
+
+    def start_send(self, memory: Any, peer: int, tag: int, until_taken: bool = False) -> SendRequest:
+        if peer in self.motion.watch.lost:
+            return SENT
+        start = self.comm.Issend if until_taken else self.comm.Isend
+        return self.motion.begin(MpiRequest(call_mpi(start, memory, self.peers.index(peer), tag), peer))
+
+    @property
+    def _near(self) -> bool:
+        return self.motion.node is not None and self.motion.node.peers.issuperset(self.peers)
+
+    @cached_property
+    def _collectives(self) -> SharedGroup | MpiGroup:
+        """Collectives through shared memory if the whole group is on this host, otherwise through MPI."""
+        if self.motion.node is not None and self._near:
+            return SharedGroup(self.motion.node, self.peers, self.name)
+        return MpiGroup(self.comm, self.peers, self.motion, MPI.IN_PLACE)
+
+    def allreduce(self, memory: Tensor) -> Waitable:
+        return self._collectives.allreduce(memory)
+
+    @property
+    def averaging(self) -> Averaging | None:
+        return self._collectives if isinstance(self._collectives, Averaging) else None
+
+    def gather_all(self, mine: Tensor, everyone: Tensor) -> Waitable:
+        return self._collectives.gather_all(mine, everyone)
+
+    def broadcast(self, memory: Tensor, root: int) -> Waitable:
+        return self._collectives.broadcast(memory, root)
+
+    def neighbourhood(self, heard: Sequence[int], hearers: Sequence[int], nbytes: int) -> Neighbourhood:
+        collectives = self._collectives
+        if isinstance(collectives, SharedGroup):
+            return SharedNeighbourhood(collectives, heard)
+        graph: Any = self.comm.Create_dist_graph_adjacent(list(heard), list(hearers))
+        self._graphs.append(MpiNeighbourhood(graph, frozenset(self.peers), self.motion, len(heard), nbytes))
+        return self._graphs[-1]
+
+    async def allgather(self, data: bytes) -> list[bytes]:
+        if self.motion.watch.failures:
+            return FaultTolerantAllGather(self).of(data)
+        return gathered(self.comm, data, self.motion.watch.check)
+
+    async def split(self, color: int | None) -> Transport | None:
+        self._splits += 1
+        colors = await self.everyone(str(color).encode())
+        group: Any = self.comm.Split(MPI.UNDEFINED if color is None else color, self.comm.rank)
+        if color is None:
+            return None
+        mine = str(color).encode()
+        peers = tuple(peer for peer, given in zip(self.peers, colors, strict=True) if given == mine)
+        name = (*self.name, self._splits, color)
+        self._groups.append(MpiTransport(group, peers, self.spin, self.motion, name))
+        return self._groups[-1]
+
+    def outlive(self, peer: int) -> bool:
+        motion = self.motion
+        if not motion.watch.failures:
+            return False
+        if peer not in motion.watch.lost:
+            motion.left_behind |= motion.node is None or not motion.node.kill(peer)
+            motion.watch.lose(peer)
+        return True
+
+    async def perish(self, reason: str) -> NoReturn:
+        text = f"nnlo: rank {self.id} on {MPI.Get_processor_name()} ends: {reason}"
+        note_error(text)
+        print(text, file=sys.stderr, flush=True)
+        os.kill(os.getpid(), signal.SIGKILL)
+        raise AssertionError("the dead go on")
+
+    async def regroup(self, peers: tuple[int, ...]) -> Transport:
+        self._collectives.give_up()
+        for one in self._graphs:
+            one.give_up()
+        comm: Any = self.comm.Shrink()
+        ranks = comm.Get_group().Translate_ranks(None, self.comm.Get_group())
+        found = tuple(self.peers[rank] for rank in ranks)
+        if missing := set(peers).difference(found):
+            raise PeerLost(min(missing))
+        self._groups.append(MpiTransport(comm, found, self.spin, self.motion, (*self.name, "left", *found)))
+        return self._groups[-1]
+
+    def comms(self) -> list[MPI.Intracomm]:
+        """The communicators of this group and of all groups derived from it."""
+        graphs = (one.graph for one in self._graphs)
+        return [self.comm, *graphs, *(comm for group in self._groups for comm in group.comms())]
+
+    def begun(self) -> dict[str, CollectiveLog]:
+        """The records of MPI collectives of this group and all derived from it, by names that all ranks share."""
+        collectives = None if self._near else self._collectives
+        found = {str(self.name): collectives.begun} if isinstance(collectives, MpiGroup) else {}
+        found |= {f"{self.name} {number}": one.begun for number, one in enumerate(self._graphs)}
+        for group in self._groups:
+            found |= group.begun()
+        return found
+
+    def discard(self) -> None:
+        """Free all resources after a failed run, cancelling pending receives; every rank of the group calls this."""
+        self._aside.close()
+        for group in self._groups:
+            group.discard()
+        for channel in self._channels:
+            if channel.posted:
+                channel.request.Cancel()
+                channel.request.Wait()
+            channel.free()
+        if not self.motion.watch.lost:
+            for one in self._graphs:
+                one.graph.Free()
+            self.comm.Free()
+
+    def close(self) -> None:
+        """Complete pending sends and collectives, then free all resources; every rank of the group calls this."""
+        self._aside.close()
+        for group in self._groups:
+            group.close()
+        gathered = FaultTolerantAllGather(self)
+        gathered.see_all_out()
+        if self.motion.watch.failures:
+            if not self.name:
+                gathered.leave()
+                whole = self.size == MPI.COMM_WORLD.size
+                end_without_mpi(end_all if self.motion.left_behind and whole else None)
+            return
+        settle(self.comm.Ibarrier())
+        for channel in self._channels:
+            channel.free()
+        for one in self._graphs:
+            one.graph.Free()
+        self.comm.Free()

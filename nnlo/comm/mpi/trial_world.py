@@ -1,0 +1,206 @@
+"""Ranks that run one training after another: an error on one of them ends only the current one, on all ranks.
+
+A rank that fails sends an alarm to the others, which check for alarms from time to time while they wait. All ranks then
+leave their roles and synchronise; messages still in flight are received and discarded. After that, the next training
+can start.
+"""
+
+from __future__ import annotations
+
+import json
+import traceback
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+from nnlo.comm.agreement import all_gather_object, attempt
+from nnlo.comm.backoff import Backoff
+from nnlo.comm.base import Main
+from nnlo.comm.begun import CollectiveLog
+from nnlo.comm.liveness import LivenessMonitor
+from nnlo.comm.mpi.ft_allgather import FaultTolerantAllGather
+from nnlo.comm.mpi.large_messages import call_mpi
+from nnlo.comm.mpi.lifecycle import MPI, survives
+from nnlo.comm.mpi.progress import MpiCollective, ProgressEngine
+from nnlo.comm.mpi.transport import MpiTransport
+from nnlo.comm.mpi_blocking import gathered
+from nnlo.comm.mpi_world import MpiFailures, MpiWorld, drive
+from nnlo.errors import LauncherLost, NnloError, PeerLost, StrandedError, TrialFailed, located
+from nnlo.logs import note_error
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+#: Errors after which a rank cannot continue, not even with another training.
+FATAL = (LauncherLost, StrandedError, PeerLost)
+#: Run numbers start again after this many: they serve as MPI tags, of which there are at least as many.
+MOST_RUNS = 30_000
+
+
+class TrialAborted(NnloError):
+    """Raised on a rank that learns from an alarm that another one has failed."""
+
+
+class TrialWorld(MpiWorld):
+    """The ranks of `comm`, on which `run` can be called many times.
+
+    The only point-to-point messages on `_control` are alarms; their tag is the number of the run that has failed.
+    `lost`: whether ranks have died that the others survived; these must then create a new world.
+    """
+
+    def __init__(self, comm: MPI.Intracomm) -> None:
+        super().__init__(comm)
+        self._control, self._number = comm.Dup(), 0
+        between = comm.Dup()
+        failures = MpiFailures(between) if survives() else None
+        self._between = MpiTransport(between, tuple(range(self.size)), False, ProgressEngine(None, between, failures))
+        self.lost = False
+
+    def run(self, main: Main[T]) -> T | None:
+        """Like `MpiWorld.run`, but raises TrialFailed on every rank if one raises an error that is not `agreed`.
+
+        Raises PeerLost if this rank cannot continue without one that has died.
+        """
+        transport, found, error = self.open(), None, None
+        self._number = self._number % MOST_RUNS + 1
+        transport.motion.watch.alarm = partial(self._heed, transport.motion.watch)
+        try:
+            found = drive(main(transport))
+        except FATAL as fault:
+            if transport.motion.watch.failures and isinstance(fault, PeerLost):
+                transport.motion.close()
+                raise
+            self.abort(fault)
+        except (Exception, SystemExit) as caught:
+            error = caught
+        transport.motion.watch.alarm = lambda: None
+        failed = self._together(transport, error)
+        self.lost |= bool(transport.motion.watch.lost)
+        if failed:
+            self._hush(transport.motion.watch)
+            transport.discard()
+            transport.motion.close()
+            raise TrialFailed(failed) from error
+        self.close(transport)
+        if error is not None:
+            raise error
+        return found if self.comm.rank == 0 else None
+
+    def everywhere(self, work: Callable[[], R], undo: Callable[[R], None]) -> R:
+        """Run `work` on every rank and return this rank's result. Raises TrialFailed on all ranks if it fails on one.
+
+        The same if one has died; PeerLost if that is the first. Then `undo` is called with this rank's result.
+        """
+        results, error = attempt(work)
+        text = None
+        if error is not None:
+            text = str(error) if isinstance(error, NnloError) else f"rank {self.comm.rank} failed: {located(error)}"
+        try:
+            self._check(text)
+        except NnloError as fault:
+            for result in results:
+                undo(result)
+            raise fault from error
+        return results[0]
+
+    def _check(self, complaint: str | None) -> None:
+        """Raise TrialFailed on all ranks if one of them has a complaint or has died."""
+        try:
+            told = drive(all_gather_object(self._between, complaint))
+        except LauncherLost as fault:
+            self.abort(fault)
+        if len(told) < self.size:
+            self.lost = True
+            told.append("a rank has died")
+        if failed := list(dict.fromkeys(filter(None, told))):
+            raise TrialFailed("; ".join(failed))
+
+    def _alarmed(self, watch: LivenessMonitor) -> bool:
+        """Whether another rank has sent an alarm. Probes one by one: MPI refuses ANY_SOURCE once a rank has died."""
+        with suppress(*watch.errors):
+            return any(self._control.Iprobe(rank, self._number) for rank in self._others(watch))
+        return False
+
+    def _others(self, watch: LivenessMonitor) -> list[int]:
+        return [rank for rank in range(self.comm.size) if rank != self.comm.rank and rank not in watch.lost]
+
+    def _heed(self, watch: LivenessMonitor) -> None:
+        if self._alarmed(watch):
+            raise TrialAborted
+
+    def _together(self, transport: MpiTransport, error: BaseException | None) -> str | None:
+        """Wait until all ranks have left the run; returns the messages of those that failed, or None if none has."""
+        failed = error is not None and not isinstance(error, TrialAborted) and not getattr(error, "agreed", False)
+        if error is not None and failed:
+            if transport.motion.watch.failures and transport.motion.goes_out:
+                self.abort(error)
+            note_error("".join(traceback.format_exception(error)).rstrip())
+            self._alarm(transport)
+        text = f"rank {self.comm.rank} failed: {located(error)}" if error is not None and failed else None
+        mine = transport.begun()
+        told = self._told(
+            transport, json.dumps([text, {name: one.count for name, one in mine.items()}]).encode(), failed
+        )
+        texts, counts = zip(*map(json.loads, told), strict=True)
+        if any(texts) and not transport.motion.watch.failures:
+            self._finish(transport, mine, counts)
+        return "; ".join(filter(None, texts)) or None
+
+    def _finish(
+        self, transport: MpiTransport, begun: Mapping[str, CollectiveLog], everyone: Sequence[Mapping[str, int]]
+    ) -> None:
+        """Complete all pending MPI collectives: none can be cancelled, so ranks that have not started one join it.
+
+        everyone: for each rank, how many collectives it has started on each communicator.
+        """
+        least = {name: min(counts.get(name, 0) for counts in everyone if name in counts) for name in begun}
+        forms = {name: one.after(least[name]) for name, one in begun.items()}
+        told = map(json.loads, gathered(self._control, json.dumps(forms).encode(), lambda: None))
+        others = list(told)
+        for name, one in begun.items():
+            most = max((forms.get(name, []) for forms in others), key=len)
+            one.join(most[one.count - least[name] :])
+        patience = Backoff(spin=False)
+        while any(isinstance(item, MpiCollective) for item in transport.motion.under_way):
+            patience.pause()
+            self._drain(transport, True)
+            transport.motion.progress()
+
+    def _told(self, transport: MpiTransport, own: bytes, failed: bool) -> list[bytes]:
+        """An allgather of `own` among the remaining ranks. Raises PeerLost if the first one is lost."""
+        if transport.motion.watch.failures:
+            return FaultTolerantAllGather(transport).of(own)
+        return gathered(self._control, own, lambda: self._drain(transport, failed))
+
+    def _alarm(self, transport: MpiTransport) -> None:
+        """Send an alarm to the other ranks, and wait until it and all earlier messages have been sent."""
+        others = self._others(transport.motion.watch)
+        alarms = [self._control.Isend([b"", MPI.BYTE], rank, self._number) for rank in others]
+        sends = [item.request for item in transport.motion.under_way if not isinstance(item, MpiCollective)]
+        patience = Backoff(spin=False)
+        while not all(request.Test() for request in [*alarms, *sends]):
+            patience.pause()
+            self._drain(transport, True)
+
+    def _hush(self, watch: LivenessMonitor) -> None:
+        """Receive and discard alarms that have not been received yet."""
+        for rank in self._others(watch):
+            with suppress(*watch.errors):
+                while self._control.Iprobe(rank, self._number):
+                    self._control.Recv([bytearray(1), 0, MPI.BYTE], rank, self._number)
+
+    def _drain(self, transport: MpiTransport, failed: bool) -> None:
+        """If a rank has failed, receive and discard pending messages, so that their senders can continue.
+
+        Not if ranks can survive the loss of others: then `_told` uses the same communicators, and needs its messages.
+        """
+        if transport.motion.node is not None:
+            transport.motion.node.wait(0)
+        if transport.motion.watch.failures or not (failed or self._alarmed(transport.motion.watch)):
+            return
+        status = MPI.Status()
+        for comm in transport.comms():
+            while comm.Iprobe(MPI.ANY_SOURCE, MPI.ANY_TAG, status):
+                scratch = memoryview(bytearray(status.Get_elements(MPI.BYTE)))  # Get_count ends at 2 GiB
+                call_mpi(comm.Recv, scratch, status.Get_source(), status.Get_tag())

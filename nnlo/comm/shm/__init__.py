@@ -1,0 +1,1 @@
+"""Messages and collectives in shared memory, between the ranks of one host."""

@@ -1,0 +1,98 @@
+"""Several ranks in one process on wall time, with the same roles: used by runs without mpirun."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from typing import TypeVar
+
+from nnlo.comm.background import BackgroundExecutor, ThreadTask
+from nnlo.comm.base import Main, Task, Transport, World
+from nnlo.comm.costs import Costs, Host
+from nnlo.comm.virtual.rng import RandomStates, SharedRandomState
+from nnlo.comm.virtual.transport import VirtualTransport
+from nnlo.comm.virtual.world import VirtualGroup, VirtualProcess, VirtualWorld
+
+T = TypeVar("T")
+
+NO_COSTS = Costs(compute=0.0, latency=0.0, bandwidth=float("inf"), local_latency=0.0, local_bandwidth=float("inf"))
+
+
+class LocalWorld(VirtualWorld):
+    """`size` ranks that take turns in this process; their background work runs on threads."""
+
+    def __init__(self, size: int) -> None:
+        super().__init__(size, hosts=[Host(tuple(range(size)), os.cpu_count() or 1)], costs=NO_COSTS, direct=True)
+
+    def _begin(self) -> None:
+        self._since = time.perf_counter()
+        self._came = threading.Condition()
+        self._ended: deque[Callable[[], None]] = deque()
+        self._under_way = 0
+        self._aside: dict[int, BackgroundExecutor] = {}
+        super()._begin()
+
+    def now(self) -> float:
+        return time.perf_counter() - self._since
+
+    def run(self, main: Main[T]) -> T | None:
+        try:
+            return super().run(main)
+        finally:
+            for aside in self._aside.values():
+                aside.close()
+
+    def _streams(self) -> RandomStates:
+        """One random state for all ranks: threads that read data draw from it too, so it must not be swapped."""
+        return SharedRandomState()
+
+    def _threads(self) -> AbstractContextManager[None]:
+        """Leave the number of torch's threads as it is: this process has the machine to itself."""
+        return nullcontext()
+
+    def _transport(self, process: VirtualProcess, group: VirtualGroup) -> Transport:
+        return LocalTransport(self, process, group)
+
+    def _next_event(self) -> Callable[[], None] | None:
+        """Sleep until an event is due or a background task has ended, and return its action; None if none is left."""
+        with self._came:
+            while True:
+                if self._ended:
+                    self._under_way -= 1
+                    return self._ended.popleft()
+                wait = self._events[0][0] - self.now() if self._events else None
+                if wait is not None and wait <= 0:
+                    return super()._next_event()
+                if wait is None and not self._under_way:
+                    return None
+                self._came.wait(wait)
+
+    def start(self, work: Callable[[], T], name: str, process: VirtualProcess) -> Task[T]:
+        """Run `work` on a background thread of that rank."""
+        self._under_way += 1
+        future = self._aside.setdefault(process.id, BackgroundExecutor()).submit(work, name)
+        task = ThreadTask(future)
+        future.add_done_callback(lambda _: self._end(partial(self.notify, process, task)))
+        return task
+
+    def _end(self, action: Callable[[], None]) -> None:
+        with self._came:
+            self._ended.append(action)
+            self._came.notify()
+
+
+class LocalTransport(VirtualTransport):
+    world: LocalWorld
+
+    def offload(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
+        return self.world.start(self.trace.timed(work, name, samples), name, self.process)
+
+
+def on_virtual_clock(world: World) -> bool:
+    """Whether time is simulated in that world."""
+    return isinstance(world, VirtualWorld) and not isinstance(world, LocalWorld)

@@ -1,0 +1,173 @@
+"""Arrays of samples as HDF5 stores them: a whole dataset or one column of it, with the samples on any axis."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+import h5py
+import numpy as np
+
+from nnlo.data.base import Array, Span
+from nnlo.data.hdf5.files import filters_of
+from nnlo.data.hdf5.netcdf import Packing
+
+#: HDF5 keeps decompressed chunks of a dataset up to this size in all, in bytes.
+CACHED_CHUNK = 1 << 20
+#: The most bytes of a table that are in memory while columns are picked from it, unless a chunk is larger.
+TABLE_BYTES = 8 << 20
+
+
+@dataclass(frozen=True)
+class StoredArray:
+    """An array in a dataset, which is read with the samples along axis 0.
+
+    Attributes:
+        dataset: The dataset that holds it.
+        axis: The dataset's axis of samples.
+        shape: The shape as it is read.
+        dtype: The type of its elements as they are stored.
+        key: The field of a compound dataset, or the column of a matrix; None for the whole dataset.
+        packing: How to unpack its values; None to leave them as they are.
+    """
+
+    dataset: h5py.Dataset
+    axis: int
+    shape: tuple[int, ...]
+    dtype: np.dtype[Any]
+    key: str | int | None = None
+    packing: Packing | None = None
+
+    @classmethod
+    def of(cls, dataset: h5py.Dataset, samples_last: bool, field: str | None = None) -> StoredArray:
+        """A dataset of at least one dimension, or one field of it."""
+        axis = dataset.ndim - 1 if samples_last else 0
+        dtype = dataset.dtype if field is None else dataset.dtype[field]
+        shape = tuple(dataset.shape[one] for one in _axis_order(dataset, axis))
+        return cls(dataset, axis, shape + dtype.shape, dtype.base, field)
+
+    @property
+    def chunk_rows(self) -> int:
+        """The number of samples in a chunk; 1 if the dataset is not chunked."""
+        return int(self.dataset.chunks[self.axis]) if self.dataset.chunks else 1
+
+    @cached_property
+    def rows_at_once(self) -> int:
+        """The rows of a chunk, if each read decompresses it anew since it is too large for HDF5 to keep; else 1."""
+        if not self.dataset.chunks or not filters_of(self.dataset):
+            return 1
+        return self.chunk_rows if math.prod(self.dataset.chunks) * self.dataset.dtype.itemsize > CACHED_CHUNK else 1
+
+    def find_value_type(self) -> np.dtype[Any]:
+        """The type of the unpacked values. Integers that may be missing are read to see whether any is."""
+        if self.packing is None:
+            return self.dtype
+        dtype: np.dtype[Any] = self.packing.unpack(np.empty(0, self.dtype)).dtype
+        if dtype.kind != "f" and self.packing.missing:
+            for piece in self._split([(0, self.shape[0])]):
+                if read_arrays([self], [piece])[0].dtype.kind == "f":
+                    return np.dtype(np.float64)
+        return dtype
+
+    def can_fill(self, spans: Sequence[Span], target: Array) -> bool:
+        """Whether HDF5 can read these spans straight into `target`, and that is the fastest way."""
+        if self.axis or self.key is not None or self.packing or self.dataset.dtype.shape:
+            return False
+        return (
+            (self.dtype.name == target.dtype.name or self.dtype.kind == target.dtype.kind == "f")
+            and target.flags.c_contiguous
+            and target.shape == (sum(stop - start for start, stop in spans), *self.shape[1:])
+            and all(stop <= self.shape[0] for _, stop in spans)
+            and (self.rows_at_once == 1 or len(group_by_chunk(spans, self.rows_at_once)) == len(spans))
+        )
+
+    def fill(self, spans: Sequence[Span], target: Array) -> None:
+        """Read spans into a target for which `can_fill` holds; h5py's `read_direct` costs more than a short span."""
+        in_file = self.dataset.id.get_space()
+        memory_type = h5py.h5t.py_create(target.dtype)
+        corner = (0,) * (len(self.shape) - 1)
+        at = 0
+        for start, stop in spans:
+            part = target[at : at + stop - start]
+            if part.size:
+                in_file.select_hyperslab((start, *corner), part.shape)
+                self.dataset.id.read(h5py.h5s.create_simple(part.shape), in_file, part, memory_type)
+            at += stop - start
+
+    def _split(self, spans: Sequence[Span]) -> Iterator[Span]:
+        """The spans, cut at boundaries of chunks into pieces of about TABLE_BYTES."""
+        row_bytes = self.dataset.size * self.dataset.dtype.itemsize // max(1, self.shape[0])
+        step = max(1, TABLE_BYTES // max(1, row_bytes * self.chunk_rows)) * self.chunk_rows
+        for start, stop in spans:
+            cuts = range((start // step + 1) * step, stop, step)
+            yield from zip((start, *cuts), (*cuts, stop), strict=True)
+
+
+def read_arrays(arrays: Sequence[StoredArray], spans: Sequence[Span]) -> list[Array]:
+    """Read rows of several arrays, with one pass over each dataset.
+
+    Args:
+        arrays: What to read.
+        spans: The rows to read, at least one span; those beyond the end of an array are left out.
+
+    Returns:
+        For each array, the unpacked values of these rows, concatenated.
+    """
+    places: dict[tuple[h5py.Dataset, int], list[int]] = defaultdict(list)
+    for place, array in enumerate(arrays):
+        places[array.dataset, array.axis].append(place)
+    values: dict[int, Array] = {}
+    for together in places.values():
+        values.update(zip(together, _read_dataset([arrays[place] for place in together], spans), strict=True))
+    return [array.packing.unpack(values[i]) if array.packing else values[i] for i, array in enumerate(arrays)]
+
+
+def _read_dataset(arrays: Sequence[StoredArray], spans: Sequence[Span]) -> list[Array]:
+    """The rows of arrays in the same dataset. Spans in the same large chunk are read at once."""
+    first = arrays[0]
+    if not first.shape[0]:
+        return [np.empty(array.shape, array.dtype) for array in arrays]
+    spans = [(min(start, first.shape[0]), min(stop, first.shape[0])) for start, stop in spans]
+    source = first.dataset
+    if all(array.key is not None for array in arrays):
+        spans = list(first._split(spans))
+        if source.dtype.hasobject:  # texts take long to convert
+            source = source.fields(list(dict.fromkeys(array.key for array in arrays)))
+    order = _axis_order(first.dataset, first.axis)
+    parts: list[list[Array]] = [[] for _ in arrays]
+    for group in group_by_chunk(spans, first.rows_at_once):
+        begin = group[0][0]
+        if first.axis:
+            block = source[..., begin : group[-1][1]]
+            block = block.transpose(*order, *range(len(order), block.ndim))
+        else:
+            block = source[begin : group[-1][1]]
+        for array, found in zip(arrays, parts, strict=True):
+            picked = block if array.key is None else block[array.key if block.dtype.names else np.s_[:, array.key]]
+            for low, high in group:
+                rows = picked[low - begin : high - begin]
+                is_all = array is first and not first.axis and rows.nbytes == block.nbytes
+                found.append(rows if is_all else rows.copy())  # a view would keep the whole block in memory
+    return [found[0] if len(found) == 1 else np.concatenate(found) for found in parts]
+
+
+def _axis_order(dataset: h5py.Dataset, axis: int) -> list[int]:
+    """The dataset's axes with that of the samples first. MATLAB stores all axes in reverse, which is undone."""
+    others = [one for one in range(dataset.ndim) if one != axis]
+    return [axis, *(reversed(others) if axis and "MATLAB_class" in dataset.attrs else others)]
+
+
+def group_by_chunk(spans: Sequence[Span], rows: int) -> list[list[Span]]:
+    """The spans, with those together that follow one another in the same chunk of `rows` rows."""
+    groups: list[list[Span]] = []
+    for span in spans:
+        last = groups[-1][-1][1] if groups else 0
+        if groups and last <= span[0] and (last - 1) // rows == span[0] // rows:
+            groups[-1].append(span)
+        else:
+            groups.append([span])
+    return groups

@@ -1,0 +1,186 @@
+"""Opening HDF5 files, finding the filters that they need, and short texts for their errors."""
+
+from __future__ import annotations
+
+import importlib
+import os
+from collections.abc import Iterator
+from functools import cache
+from typing import Any
+from weakref import WeakValueDictionary
+
+import h5py
+
+from nnlo.data.hdf5.netcdf import Packing, read_packing
+from nnlo.errors import DataError
+
+#: The most names listed in the error for a missing dataset.
+LISTED_NAMES = 20
+#: A dataset's filter as HDF5 describes it: number, flags, settings and name.
+Filter = tuple[int, int, tuple[int, ...], bytes]
+PLUGINS = "pip install hdf5plugin"
+ABSENT = "is not there or cannot be read (--cache-data copies only the files of the list)"
+
+
+def check_filters(file: str, dataset: h5py.Dataset) -> None:
+    """Raises DataError if a filter that the dataset needs, such as a compression, is not installed."""
+    if lack := missing_filter(dataset):
+        raise DataError(f"{file}: {': '.join(lack)}")
+
+
+def missing_filter(dataset: h5py.Dataset) -> tuple[str, str] | None:
+    """The first missing filter of a dataset, and the fix; None if all are there. Loads hdf5plugin only if needed."""
+    for code, _, _, name in filters_of(dataset):
+        if h5py.h5z.filter_avail(code):
+            continue
+        loaded = plugins_loaded()
+        if not h5py.h5z.filter_avail(code):
+            what = f"'{dataset.name.lstrip('/')}' needs the HDF5 filter {code} ({name.decode(errors='replace')})"
+            return what, "name the folder of its plugin in HDF5_PLUGIN_PATH" if loaded else PLUGINS
+    return None
+
+
+def check_sources(file: str, dataset: h5py.Dataset, is_unpacked: bool) -> None:
+    """Check the datasets in which a virtual dataset has its samples.
+
+    Args:
+        file: The name of its file, for messages.
+        dataset: Any dataset.
+        is_unpacked: Whether its values are unpacked when they are read.
+
+    Raises:
+        DataError: If a source is missing, for which HDF5 would return zeros, or is packed in a way of its own.
+    """
+    for source, path, name in find_sources(dataset):
+        if _is_pattern(source):
+            continue
+        what = f"{file}: '{dataset.name.lstrip('/')}' has samples in {source.file_name} ('{name}')"
+        try:
+            if path is None:
+                raise KeyError(name)
+            packing = _check_source(path, name, os.stat(path).st_mtime_ns, is_unpacked)
+        except KeyError:
+            raise DataError(f"{what}, which {ABSENT}") from None
+        if packing is not None and packing != read_packing(file, dataset):
+            raise DataError(f"{what}, with a scale_factor, add_offset or fill value of its own: list the sources")
+
+
+@cache
+def _check_source(file: str, name: str, modified: int, is_unpacked: bool) -> Packing | None:
+    """The packing of a source, once for each time the file was `modified`. Raises KeyError if the file lacks it."""
+    with open_file(file) as handle:
+        check_filters(file, handle[name])
+        check_sources(file, handle[name], is_unpacked)
+        return read_packing(file, handle[name]) if is_unpacked else None
+
+
+def find_sources(dataset: h5py.Dataset) -> Iterator[tuple[Any, str | None, str]]:
+    """Each source of a virtual dataset, the path at which HDF5 finds its file (else None), and its dataset's name."""
+    for source in dataset.virtual_sources() if dataset.is_virtual else ():
+        paths = () if _is_pattern(source) else _source_paths(dataset, source.file_name.replace("%%", "%"))
+        yield source, next(filter(os.path.isfile, paths), None), source.dset_name.replace("%%", "%").lstrip("/")
+
+
+def _is_pattern(source: Any) -> bool:
+    """Whether a source stands for any number of datasets, of which HDF5 takes as many as there are."""
+    return any("%b" in name.replace("%%", "") for name in (source.file_name, source.dset_name))
+
+
+def _source_paths(dataset: h5py.Dataset, name: str) -> Iterator[str]:
+    """The paths that HDF5 tries for the file of a source, in its order."""
+    own = dataset.file.filename
+    if name == ".":
+        yield own
+        return
+    if os.path.isabs(name):
+        yield name
+        name = os.path.basename(name)
+    prefixes = os.environ.get("HDF5_VDS_PREFIX", "").split(os.pathsep)
+    prefixes.append(os.fsdecode(dataset.id.get_access_plist().get_virtual_prefix()))  # with ${ORIGIN} replaced
+    for folder in (*filter(None, prefixes), os.path.dirname(own), os.curdir, os.path.dirname(os.path.realpath(own))):
+        yield os.path.join(folder, name)
+
+
+def open_member(file: str, group: h5py.Group, name: str) -> h5py.HLObject:
+    """`group[name]`. Raises DataError if it is a link to another file that cannot be followed."""
+    try:
+        return group[name]
+    except KeyError:
+        link = group.get(name, getlink=True)
+        if isinstance(link, h5py.ExternalLink):
+            raise DataError(f"{file}: '{name}' is a link to {link.filename}, which {ABSENT}") from None
+        raise
+
+
+def filters_of(dataset: h5py.Dataset) -> list[Filter]:
+    made = dataset.id.get_create_plist()
+    return [made.get_filter(place) for place in range(made.get_nfilters())]
+
+
+def plugins_loaded() -> bool:
+    """Import hdf5plugin, which registers its filters with HDF5 and takes a moment; False if it is not installed."""
+    try:
+        importlib.import_module("hdf5plugin")
+    except ImportError:
+        return False
+    return True
+
+
+def open_file(file: str) -> h5py.File:
+    """Open a file read-only and without file locks, which network file systems may lack. Raises DataError.
+
+    HDF5 demands the same locking wherever a process opens a file, so a file that the user has open gets h5py's default.
+    """
+    if not os.path.isfile(file):
+        raise DataError(f"{file}: {'is a folder' if os.path.isdir(file) else 'no such file'}")
+    try:
+        try:
+            return h5py.File(file, "r", locking=False)
+        except OSError as error:
+            if "locking flag" not in str(error):
+                raise
+            return h5py.File(file, "r")
+    except OSError as error:
+        raise DataError(f"{file}: cannot be read: {fault_of(error)}") from None
+
+
+class SharedFiles:
+    """The open files of an `H5Data` and its copies, some of which may be read by other threads.
+
+    over: whether the files have been closed; a copy that still reads has to close at once what it opens.
+    """
+
+    def __init__(self) -> None:
+        self.over = False
+        self._files: WeakValueDictionary[int, h5py.File] = WeakValueDictionary()
+
+    def opened(self, file: str) -> h5py.File:
+        handle = open_file(file)
+        self._files[id(handle)] = handle
+        return handle
+
+    def close(self) -> None:
+        self.over = True
+        for reference in self._files.valuerefs():
+            if handle := reference():
+                handle.close()
+
+
+def fault_of(error: OSError) -> str:
+    """h5py's error message, shortened."""
+    message = str(error).splitlines()[0]
+    if "truncated" in message or "eof =" in message:
+        return "truncated"
+    if "signature" in message:
+        return "not an HDF5 file"
+    return os.strerror(error.errno) if error.errno else message
+
+
+def names_in(handle: h5py.File) -> str:
+    """The names of a file's datasets and groups, as text."""
+    names: list[Any] = []
+    handle.visit(names.append)
+    stores = tuple(f"{name}/" for name in names if name.count("/") == 0 and "pandas_type" in handle[name].attrs)
+    names = [name for name in {*names, *handle} if not name.startswith(stores)]  # `visit` leaves out links
+    more = f" and {len(names) - LISTED_NAMES} more" if len(names) > LISTED_NAMES else ""
+    return (", ".join(sorted(names)[:LISTED_NAMES]) or "none") + more

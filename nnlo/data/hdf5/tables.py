@@ -1,0 +1,93 @@
+"""Tables in HDF5 files: compound datasets, groups of datasets, and pandas stores, which are never unpickled."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+import h5py
+import numpy as np
+
+from nnlo.data.hdf5.arrays import StoredArray
+from nnlo.data.hdf5.files import open_member
+from nnlo.data.hdf5.netcdf import read_text
+from nnlo.errors import DataError
+
+
+def open_table(file: str, node: h5py.HLObject, samples_last: bool) -> Mapping[str, StoredArray]:
+    """The columns of a table.
+
+    Args:
+        file: The name of its file, for messages.
+        node: A dataset or a group.
+        samples_last: Whether the samples are on the last axis of a dataset.
+
+    Returns:
+        The columns by name; empty if `node` is no table.
+
+    Raises:
+        DataError: For a pandas store whose columns cannot be named without unpickling.
+    """
+    if is_data_frame(node):
+        return _open_data_frame(file, node)
+    if isinstance(node, h5py.Group):
+        return _GroupColumns(file, node, samples_last)
+    fields = node.dtype.names if isinstance(node, h5py.Dataset) and node.shape else None
+    return {field: StoredArray.of(node, samples_last, field) for field in fields or ()}
+
+
+def is_data_frame(node: h5py.HLObject) -> bool:
+    """Whether pandas has stored a DataFrame in this group."""
+    return isinstance(node, h5py.Group) and "frame" in read_text(node, "pandas_type")
+
+
+def block_columns(dataset: h5py.Dataset) -> list[str]:
+    """The names of the columns in a dataset that is a block of a pandas store; empty for any other dataset."""
+    name = dataset.name.removesuffix("_values")
+    if name == dataset.name or f"{name}_items" not in dataset.file or not is_data_frame(dataset.parent):
+        return []
+    encoding = read_text(dataset.parent, "encoding")
+    encoding = "utf-8" if encoding in ("", "N.") else encoding  # "N." is a pickled None
+    items = dataset.file[f"{name}_items"][()].tolist()
+    return [item.decode(encoding, "replace") if isinstance(item, bytes) else str(item) for item in items]
+
+
+class _GroupColumns(Mapping[str, StoredArray]):
+    """The members of a group; only those that are picked are opened."""
+
+    def __init__(self, file: str, group: h5py.Group, samples_last: bool) -> None:
+        self._file = file
+        self._group = group
+        self._samples_last = samples_last
+
+    def __getitem__(self, name: str) -> StoredArray:
+        member = open_member(self._file, self._group, name) if name in self._group else None
+        if not isinstance(member, h5py.Dataset) or not member.shape:
+            raise KeyError(name)
+        return StoredArray.of(member, self._samples_last)
+
+    def __iter__(self) -> Iterator[str]:
+        return (name for name in self._group if getattr(self._group.get(name), "shape", None))
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+
+def _open_data_frame(file: str, group: h5py.Group) -> dict[str, StoredArray]:
+    """pandas keeps the columns of each type in a matrix `block<i>_values`, and their names in `block<i>_items`."""
+    where = f"{file}: '{group.name.lstrip('/')}' is a pandas store"
+    if read_text(group, "pandas_type") != "frame":
+        raise DataError(f"{where} in the format 'table': save it with to_hdf(..., format='fixed'), the default")
+    columns = {}
+    for block in range(int(group.attrs["nblocks"])):
+        values = group[f"block{block}_values"]
+        items = group.get(f"block{block}_items")
+        if items is None or items.dtype.hasobject:
+            raise DataError(f"{where} with column names of several levels or types: save it with plain names")
+        is_empty = "shape" in values.attrs  # a placeholder, since PyTables cannot store an empty array
+        is_numeric = values.ndim == 2 and (is_empty or "value_type" not in values.attrs)  # not texts or times
+        axis = 0 if not is_numeric or values.attrs.get("transposed") else 1
+        shape = (0 if is_empty else values.shape[axis],)
+        dtype = values.dtype if is_numeric else np.dtype(object)
+        for place, name in enumerate(block_columns(values)):
+            columns[name] = StoredArray(values, axis, shape, dtype, place)
+    return columns

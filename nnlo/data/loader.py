@@ -1,0 +1,218 @@
+"""Batches as tensors, ready to train on: by number if they come from files, in sequence from a user's generator.
+
+A background thread can read them ahead of training.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property, partial
+from itertools import chain, islice
+from typing import Any, TypeAlias
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from nnlo.data.balance import BalanceMonitor
+from nnlo.data.base import Arrays, Data, rows
+from nnlo.data.buffer import Blocks, Tensors, each, stored_type
+from nnlo.data.index import Index
+from nnlo.data.scheduler import UNBOUNDED, BatchSpan
+from nnlo.data.shuffle import Order, Piece
+
+__all__ = ["Batch", "BatchLoader", "GeneratorLoader", "IndexedLoader", "PendingBatch", "Tensors", "as_batch"]
+
+
+@dataclass(frozen=True)
+class Batch:
+    """A batch with its samples along axis 0 of every tensor.
+
+    If the samples could not be read, `x` and `y` are empty, `samples` still counts them, and `fault` says why.
+    """
+
+    x: Tensors
+    y: Tensors
+    samples: int
+    fault: str | None = None
+
+
+#: Runs functions on a background thread, one after another; returns for each a task with `ready` and `result()`.
+Aside: TypeAlias = "Callable[[Callable[[], Any]], Any]"
+
+
+class PendingBatch:
+    """A batch that is being read; it can be assembled without waiting once all its `sources` are ready."""
+
+    def __init__(self, sources: Sequence[Any], make: Callable[[], Batch | None]) -> None:
+        self.sources, self._make = sources, make
+
+    @cached_property
+    def batch(self) -> Batch | None:
+        """The batch, assembled on first access; None past the epoch's end."""
+        return self._make()
+
+
+class BatchLoader(ABC):
+    @abstractmethod
+    def read(self, epoch: int, k: int) -> Batch | None:
+        """Batch k of an epoch, in newly allocated memory; None past the epoch's end."""
+
+    def ahead(self, epoch: int, k: int, coming: Sequence[BatchSpan], aside: Aside) -> PendingBatch | None:
+        """Start reading batch k of an epoch in the background, by `aside`; `coming` are the ranges that follow it.
+
+        None if there is no room for it until an earlier batch is taken, or `forget` is called.
+        """
+        task = aside(partial(self._read_on, epoch, k, coming))
+        return PendingBatch([task], task.result)
+
+    def _read_on(self, epoch: int, k: int, coming: Sequence[BatchSpan]) -> Batch | None:
+        batch = self.read(epoch, k)
+        self.expect(coming)
+        return batch
+
+    def unread(self, epoch: int, k: int, fault: str) -> Batch | None:
+        """A placeholder for batch k, which could not be read; None if its number of samples is not known."""
+        return None
+
+    def forget(self) -> None:  # noqa: B027
+        """The batches that were requested ahead will not be taken."""
+
+    def expect(self, coming: Sequence[BatchSpan]) -> None:  # noqa: B027
+        """Announce the ranges that follow the last batch; a feed that preloads starts reading them."""
+
+    def in_order(self, epoch: int, first: int = 0, stop: int = UNBOUNDED) -> Iterator[Batch]:
+        """The batches [first, stop) of an epoch, or as many of them as there are; preloaded if this feed preloads."""
+        for k in range(first, stop):
+            batch = self.read(epoch, k)
+            if batch is None:
+                return
+            self.expect([BatchSpan(epoch, k + 1, stop - k - 1)])
+            yield batch
+
+
+class IndexedLoader(BatchLoader):
+    """Any batch by its number, read block by block; floats are cast to `dtype`, integers keep their type.
+
+    Only blocks are read in the background. Batches are assembled from them on the caller's thread: a background thread
+    would need half as much CPU time again (`python benchmarks/batches.py`), and ranks have time for it while they wait
+    for a reply.
+    """
+
+    def __init__(
+        self, data: Data, index: Index, order: Order, dtype: torch.dtype, rows_per_read: int | None = None
+    ) -> None:
+        self._order, self._dtype = order, dtype
+        self._blocks = Blocks(data, index, order, dtype, rows_per_read)
+        self._preloads = data.preloading > 0
+        self._wanted: dict[tuple[int, int], list[int]] = {}
+
+    def read(self, epoch: int, k: int) -> Batch | None:
+        return self._together(self._order.batch_pieces(epoch, k)) if k < self._order.batches else None
+
+    def _together(self, pieces: Sequence[Piece]) -> Batch:
+        parts = [self._gather(piece) for piece in pieces]
+        x, y = parts[0] if len(parts) == 1 else (joined([x for x, _ in parts]), joined([y for _, y in parts]))
+        return Batch(x, y, sum(piece.stop - piece.start for piece in pieces))
+
+    def ahead(self, epoch: int, k: int, coming: Sequence[BatchSpan], aside: Aside) -> PendingBatch | None:
+        if self._order.shortest < self._order.batch:  # a batch may span more blocks than there is room for
+            return super().ahead(epoch, k, coming, aside)
+        self._blocks.aside = aside
+        pieces = self._order.batch_pieces(epoch, k)
+        blocks = [piece.block for piece in pieces]
+        keep = {*blocks, *chain.from_iterable(self._wanted.values())}
+        readings = [self._blocks.begin(block, keep) for block in blocks]
+        begun = [reading for reading in readings if reading is not None]
+        if len(begun) < len(blocks):
+            return None
+        self._wanted[epoch, k] = blocks
+        self.expect(coming, keep)
+        return PendingBatch(begun, partial(self._taken, (epoch, k), pieces))
+
+    def _taken(self, place: tuple[int, int], pieces: Sequence[Piece]) -> Batch:
+        self._wanted.pop(place, None)
+        return self._together(pieces)
+
+    def unread(self, epoch: int, k: int, fault: str) -> Batch:
+        start, stop = self._order.span(k)
+        return Batch([], [], stop - start, fault)
+
+    def forget(self) -> None:
+        self._wanted.clear()
+
+    def expect(self, coming: Sequence[BatchSpan], keep: Collection[int] = ()) -> None:
+        if self._preloads:
+            self._blocks.expect((block for dealt in coming for block in self._order.blocks_of(dealt)), keep)
+
+    def _gather(self, piece: Piece) -> tuple[Tensors, Tensors]:
+        x, y = self._blocks[piece.block]
+        index = torch.from_numpy(self._blocks.rows(piece))
+        return self._chosen(x, index, self._dtype), self._chosen(y, index, labels_type(self._dtype))
+
+    def _chosen(self, value: Tensors, index: Tensor, dtype: torch.dtype) -> Tensors:
+        return each(value, lambda t: cast(t.index_select(0, index), dtype))  # type: ignore[no-any-return]
+
+
+class GeneratorLoader(BatchLoader):
+    """The batches of `generate_data`, which is called anew for each epoch; `turn` (i, n) takes batches i, i + n, ...
+
+    Epochs and their batches can only be read in order, each once. Empty batches are skipped. `monitor` is shown
+    the labels.
+    """
+
+    def __init__(
+        self, data: Data, dtype: torch.dtype, turn: tuple[int, int] = (0, 1), monitor: BalanceMonitor | None = None
+    ) -> None:
+        self._monitor = monitor
+        self._data, self._dtype, self._turn = data, dtype, turn
+        self._epoch: int | None = None
+        self._batches: Iterator[tuple[Arrays, Arrays]] = iter(())
+
+    def read(self, epoch: int, k: int) -> Batch | None:
+        if epoch != self._epoch:
+            self._epoch, self._batches = epoch, filter(lambda batch: rows(batch[1]) > 0, self._turns())
+            deque(islice(self._batches, k), maxlen=0)  # when training resumes within an epoch
+        for x, y in self._batches:
+            batch = as_batch(x, y, self._dtype)
+            if self._monitor:
+                self._monitor.observe(each(batch.y, Tensor.cpu))
+            return batch
+        if self._monitor:
+            self._monitor.finish()
+        return None
+
+    def _turns(self) -> Iterator[tuple[Arrays, Arrays]]:
+        return islice(self._data.checked_batches(), self._turn[0], None, self._turn[1])
+
+
+def as_batch(x: Arrays, y: Arrays, dtype: torch.dtype) -> Batch:
+    """A batch with copies of the arrays, since a generator may reuse them while this batch waits."""
+    return Batch(each(x, lambda a: copied(a, dtype)), each(y, lambda a: copied(a, labels_type(dtype))), rows(y))
+
+
+def labels_type(model: torch.dtype) -> torch.dtype:
+    """The dtype of labels that are floats: narrower ones would round the numbers of classes."""
+    return torch.float64 if model == torch.float64 else torch.float32
+
+
+def copied(array: Any, dtype: torch.dtype) -> Tensor:
+    if isinstance(array, Tensor):
+        return cast(array.detach().clone(), dtype)
+    array = np.asarray(array)
+    return cast(torch.from_numpy(np.array(array, stored_type(array.dtype, dtype), order="C")), dtype)
+
+
+def cast(tensor: Tensor, dtype: torch.dtype) -> Tensor:
+    """Floats in the model's dtype; integers unchanged."""
+    return tensor.to(dtype) if tensor.dtype is not dtype and tensor.is_floating_point() else tensor
+
+
+def joined(parts: list[Tensors]) -> Tensors:
+    """The samples of all parts, concatenated."""
+    if isinstance(parts[0], list):
+        return [torch.cat(of_one) for of_one in zip(*parts, strict=True)]
+    return torch.cat([part for part in parts if isinstance(part, Tensor)])

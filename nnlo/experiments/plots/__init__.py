@@ -1,0 +1,1 @@
+"""The plots that compare the runs of an experiment."""

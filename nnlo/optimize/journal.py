@@ -1,0 +1,231 @@
+"""The record of a search, in JSON Lines: its settings, then a line each time that the status of a trial changes.
+
+    {"search": {"space": [...], "seed": 0, ...}}
+    {"number": 0, "status": "done", "figure": 0.25, "figures": [0.5, 0.25], ..., "parameters": {"lr": 0.01}}
+
+Fields that are None are left out. Numbers that are not finite are written as null, as in histories, and read as NaN; a
+search treats them all alike. The last line of a trial is the valid one.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import math
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+from pathlib import Path
+from typing import Any
+
+from nnlo.errors import DataError, OptionsError
+from nnlo.logs import LOG
+from nnlo.optimize.trial import BusyInterval, Status, Trial
+from nnlo.training.checkpoint.store import write_all
+from nnlo.training.formatting import plural
+from nnlo.training.io.atomic import WriteError, flush, writing
+from nnlo.training.io.history_reader import NUMBER, fits
+from nnlo.training.io.strict_json import strict
+
+NAME = "trials.jsonl"
+HEADER = "search"
+NUMBERS = [NUMBER]
+#: The fields that a trial's line may have, and their types.
+SHAPE: dict[str, Any] = {
+    **dict.fromkeys(("number", "after", "block", "deaths"), int),
+    **dict.fromkeys(("status", "reason"), str),
+    **dict.fromkeys(("figure", "spread", "began", "at", "seconds"), NUMBER),
+    **dict.fromkeys(("figures", "folds"), NUMBERS),
+    "parameters": {},
+}
+
+
+class Record:
+    """The record's file, open for writing. A line that cannot be written is kept and written with the next one.
+
+    `unwritten`: the error if lines are missing.
+    """
+
+    unwritten: WriteError | None = None
+
+    def __init__(self, path: Path, size: int, waiting: bytes = b"") -> None:
+        """Truncate the file to its first `size` bytes, and append the lines in `waiting`."""
+        self.path, self._size, self._waiting = path, size, waiting
+        with writing(path):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o666)
+            try:
+                self._lock()
+                os.ftruncate(self._file, size)
+                self._write()
+                flush(path.parent)
+            except (OSError, OptionsError):
+                os.close(self._file)
+                raise
+
+    @classmethod
+    def begin(cls, folder: Path, search: Mapping[str, Any]) -> Record:
+        """Start the record of a new search with these settings; it replaces any other record in `folder`.
+
+        Raises OptionsError if another search is writing to the file, and DataError if it cannot be written.
+        """
+        return cls(folder / NAME, 0, line({HEADER: search}))
+
+    @classmethod
+    def go_on(cls, before: Recorded) -> Record:
+        """Continue the record that was read, without its torn last line, if any. Raises what `begin` raises."""
+        return cls(before.path, before.size)
+
+    def add(self, trial: Trial) -> None:
+        """Write the trial's status to disk. If that fails, a warning is logged and the search goes on."""
+        self._waiting += line(line_of(trial))
+        self._attempt()
+
+    def close(self) -> None:
+        if self._waiting:
+            self._attempt()
+        os.close(self._file)
+
+    def _attempt(self) -> None:
+        self.unwritten = None
+        try:
+            self._write()
+        except OSError as error:
+            self.unwritten = WriteError([self.path], error.strerror)
+            missing = plural(self._waiting.count(b"\n"), "line")
+            LOG.warning("%s: cannot write (%s): %s missing: make room there", self.path, error.strerror, missing)
+
+    def _write(self) -> None:
+        """Write the waiting lines after the last complete one, over what a failed attempt may have left there."""
+        os.lseek(self._file, self._size, os.SEEK_SET)
+        write_all(self._file, self._waiting)
+        os.fsync(self._file)
+        self._size += len(self._waiting)
+        self._waiting = b""
+
+    def _lock(self) -> None:
+        """Lock the file until it is closed, if the file system supports locks."""
+        try:
+            fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise OptionsError(f"{self.path}: another search is writing it: name another --output") from None
+        except OSError as error:
+            LOG.debug("%s: not locked (%s)", self.path, error.strerror)
+
+
+@dataclass(frozen=True)
+class Recorded:
+    """A record that was read.
+
+    search: the settings. lines: a trial for each further line. size: the bytes of all intact lines.
+    """
+
+    path: Path
+    search: dict[str, Any]
+    lines: tuple[Trial, ...]
+    size: int
+
+    @property
+    def trials(self) -> list[Trial]:
+        """The latest state of each trial, in the order of their last lines."""
+        last: dict[int, Trial] = {}
+        for trial in self.lines:
+            last.pop(trial.number, None)
+            last[trial.number] = trial
+        return list(last.values())
+
+    @property
+    def seconds(self) -> float:
+        """How long the search had taken when the last line was written."""
+        return max((trial.at for trial in self.lines), default=0.0)
+
+    @property
+    def stretches(self) -> list[BusyInterval]:
+        """When each block worked on which trial, without work that was interrupted before it was recorded."""
+        found, before = [], dict[int, float]()
+        for one in self.lines:
+            worked, before[one.number] = one.seconds - before.get(one.number, 0.0), one.seconds
+            if worked > 0:
+                found.append(BusyInterval(one.block, one.number, one.at - worked, one.at, one.status))
+        return found
+
+
+def read_record(folder: Path) -> Recorded | None:
+    """The record in `folder`; None if there is none. A torn last line is dropped with a warning.
+
+    Raises DataError, which names the file and the line, if the record is damaged in any other way.
+    """
+    path = folder / NAME
+    try:
+        content = path.read_bytes()
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise DataError(f"{path}: cannot read ({error.strerror}): name the --output of a search") from None
+    size = whole(content)
+    if not size and line({HEADER: {}}).startswith(content[: len(HEADER) + 4]):
+        return None
+    header, *rest = content[:size].split(b"\n")
+    trials = tuple(trial_of(path, number, text) for number, text in enumerate(rest[:-1], 2))
+    found = Recorded(path, search_of(path, header), trials, size)
+    if size < len(content):
+        LOG.warning("%s: the last line is torn, and dropped", path)
+    return found
+
+
+def whole(content: bytes) -> int:
+    """The bytes of all lines but a torn last one: that has no end or, after a power failure, may have a hole in it."""
+    size = content.rfind(b"\n") + 1
+    start = content.rfind(b"\n", 0, max(0, size - 1)) + 1
+    return size if size < len(content) or isinstance(parsed(content[start:size]), dict) else start
+
+
+def parsed(text: bytes) -> Any:
+    """The JSON document; None if the text is not JSON."""
+    try:
+        return json.loads(text)
+    except (ValueError, RecursionError):
+        return None
+
+
+def search_of(path: Path, header: bytes) -> dict[str, Any]:
+    """The settings of the search, from the first line. Raises DataError if that is not the first line of a record."""
+    document = parsed(header)
+    if not isinstance(document, dict) or list(document) != [HEADER] or not isinstance(document[HEADER], dict):
+        raise DataError(f"{path}: not the record of a search: name another --output")
+    return dict(document[HEADER])
+
+
+def trial_of(path: Path, number: int, text: bytes) -> Trial:
+    """The trial on line `number` of the file. Raises DataError if the line does not describe one."""
+    document = parsed(text)
+    try:
+        if not isinstance(document, dict) or not fits(document, SHAPE):
+            raise ValueError
+        told = {name: value_of(SHAPE[name], value) for name, value in document.items()}
+        return Trial(**{**told, "status": Status(told["status"])})
+    except (KeyError, TypeError, ValueError):
+        raise DataError(f"{path}, line {number}: not a trial: mend the line, or remove it") from None
+
+
+def value_of(kind: Any, value: Any) -> Any:
+    """The value of a trial's field, read from JSON; null is NaN. Raises TypeError or ValueError for any other null."""
+    if kind is NUMBERS:
+        return tuple(value_of(NUMBER, one) for one in value)
+    if kind is NUMBER:
+        return math.nan if value is None else float(value)
+    if value is None:
+        raise ValueError
+    return value
+
+
+def line_of(trial: Trial) -> dict[str, Any]:
+    """A trial as its line has it: strict JSON but for the parameters, which are plain values already."""
+    told = {field.name: getattr(trial, field.name) for field in fields(trial)}
+    known = {name: value for name, value in told.items() if value is not None}
+    return {**strict(known), "parameters": dict(trial.parameters)}
+
+
+def line(document: Mapping[str, Any]) -> bytes:
+    """The document as a line of ASCII, which preserves text that is not valid Unicode, such as a file name."""
+    return json.dumps(document, allow_nan=False).encode() + b"\n"

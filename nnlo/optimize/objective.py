@@ -1,0 +1,83 @@
+"""The figure of merit: the metric that a search optimises, and whether it is to be minimised or maximised.
+
+    from nnlo.optimize.objective import FigureOfMerit
+    FigureOfMerit.of("val_loss,min")
+    FigureOfMerit.of("val_acc")
+
+Without min or max, the known direction of the metric applies: accuracies are maximised.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from nnlo.errors import OptionsError
+from nnlo.training.metric_monitor import (
+    LESS_IS_BETTER,
+    MORE_IS_BETTER,
+    canonical,
+    check_mode,
+    direction,
+    measured_figure,
+)
+
+FLAG = "--figure-of-merit"
+DEFAULT = "val_loss,min"
+
+
+@dataclass(frozen=True)
+class FigureOfMerit:
+    """A metric by its `name` in histories, and its `mode`, min or max.
+
+    Values are as measured; costs have their signs set so that less is better.
+    """
+
+    name: str
+    mode: str
+
+    @classmethod
+    def of(cls, text: str = DEFAULT) -> FigureOfMerit:
+        """Parse "metric,min", "metric,max", or "metric" if its direction is known. Raises OptionsError."""
+        parts = [part.strip() for part in text.split(",")]
+        if len(parts) > 2 or not all(parts):
+            raise OptionsError(f"{FLAG} {text!r}: expected metric,min or metric,max, such as '{DEFAULT}'")
+        name = canonical(parts[0])
+        return cls(name, parts[1] if len(parts) == 2 else direction(name, FLAG))
+
+    def __post_init__(self) -> None:
+        """Raises OptionsError if a metric has the wrong direction, such as the largest loss."""
+        check_mode(self.mode, FLAG)
+        kind = self.name.removeprefix("val_")
+        if kind in (*LESS_IS_BETTER, *MORE_IS_BETTER) and self.mode != direction(self.name, FLAG):
+            right = f"{self.name},{direction(self.name, FLAG)}"
+            raise OptionsError(f"{FLAG} {self}: {self.mode} looks for the worst {self.name}: write '{right}'")
+
+    def __str__(self) -> str:
+        return f"{self.name},{self.mode}"
+
+    def check(self, measured: Collection[str]) -> None:
+        """Raises OptionsError if this metric is not among those that a run records, `measured`."""
+        measured_figure(self.name, measured, FLAG)
+
+    def value_of(self, entry: Mapping[str, Any]) -> float:
+        """The figure in a history entry of an epoch; NaN if it is missing."""
+        value = entry.get(self.name)
+        return math.nan if value is None else float(value)
+
+    def cost(self, value: float) -> float:
+        """`value` with its sign set so that less is better; NaN if it is not finite."""
+        if not math.isfinite(value):
+            return math.nan
+        return value if self.mode == "min" else -value
+
+    def better(self, one: float, other: float) -> bool:
+        """Whether the value `one` is better than `other`; a value that is not finite is worse than all that are."""
+        cost, than = self.cost(one), self.cost(other)
+        return cost < than or (math.isnan(than) and not math.isnan(cost))
+
+    def reaches(self, value: float, target: float) -> bool:
+        """Whether `value` is as good as `target`, or better."""
+        return self.cost(value) <= self.cost(target)

@@ -1,0 +1,1 @@
+"""The parameter server pattern: the master, its workers, and aggregators between them."""

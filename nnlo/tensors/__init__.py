@@ -1,0 +1,1 @@
+"""Flat tensors, and the operations on them."""

@@ -1,0 +1,1 @@
+"""The options of a training, in sections that check themselves."""

@@ -1,0 +1,173 @@
+"""Exports the trained model to formats that can be used without its source code: ONNX, TorchScript, torch.export."""
+
+from __future__ import annotations
+
+import copy
+import importlib.util
+import io
+import logging
+import sys
+import tempfile
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, redirect_stderr
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import BinaryIO
+
+import torch
+from torch import Tensor, nn
+
+from nnlo.errors import OptionsError, located
+from nnlo.model.step import evaluating
+from nnlo.options import split_words
+from nnlo.registry import Registry
+from nnlo.training.io.atomic import attempted, joined, replacing
+
+Inputs = tuple[Tensor, ...]
+
+
+@dataclass(frozen=True)
+class Format:
+    """An export format: the ending of its file names, how to write it, and the packages it needs besides torch.
+
+    `write(module, inputs, path)` gets the module in eval mode and its positional arguments with two samples each; the
+    exported model accepts any number of samples.
+    """
+
+    ending: str
+    write: Callable[[nn.Module, Inputs, Path], None]
+    packages: tuple[str, ...] = ()
+
+
+def write_onnx(module: nn.Module, inputs: Inputs, path: Path) -> None:
+    sizes = any_batch(inputs)
+    torch.onnx.export(module, inputs, path, dynamo=True, dynamic_shapes=sizes, external_data=False, verbose=False)
+
+
+def write_torch_export(module: nn.Module, inputs: Inputs, path: Path) -> None:
+    made = torch.export.export(module, inputs, dynamic_shapes=any_batch(inputs))
+    write_whole(path, lambda buffer: torch.export.save(made, buffer))
+
+
+def write_torchscript(module: nn.Module, inputs: Inputs, path: Path) -> None:
+    made = torch.jit.trace(module, inputs)  # type: ignore[no-untyped-call]
+    write_whole(path, lambda buffer: torch.jit.save(made, buffer))
+
+
+def write_whole(path: Path, save: Callable[[BinaryIO], None]) -> None:
+    """Save to memory first and then write the file: a full disk then raises OSError, while torch would abort."""
+    buffer = io.BytesIO()
+    save(buffer)
+    path.write_bytes(buffer.getbuffer())
+
+
+def any_batch(inputs: Inputs) -> tuple[dict[int, torch.export.Dim], ...]:
+    """Dynamic shapes for the exporters: the first axis of all inputs is a batch of any size."""
+    batch = torch.export.Dim("batch")
+    return ({0: batch},) * len(inputs)
+
+
+FORMATS: Registry[Format] = Registry("export format")
+FORMATS.register("onnx", Format("model.onnx", write_onnx, ("onnx", "onnxscript")))
+FORMATS.register("torchscript", Format("model.torchscript.pt", write_torchscript))
+FORMATS.register("torch-export", Format("model.pt2", write_torch_export))
+
+
+def checked_formats(names: str | Sequence[str]) -> tuple[str, ...]:
+    """The formats' canonical names, without duplicates. Raises OptionsError for one that cannot be written here."""
+    names = split_words(names) if isinstance(names, str) else names
+    try:
+        found = tuple(dict.fromkeys(map(FORMATS.canonical, names)))
+    except OptionsError as error:
+        raise OptionsError(f"--export: {error}") from None
+    for name in found:
+        packages = FORMATS[name].packages
+        if not all(importlib.util.find_spec(package) for package in packages):
+            raise OptionsError(f"--export {name} needs {' and '.join(packages)}: pip install {' '.join(packages)}")
+    return found
+
+
+class Exports:
+    """The files that a run exports its model to, by format. inputs: positional arguments to trace the model with."""
+
+    def __init__(self, paths: Mapping[str, Path], inputs: Sequence[Tensor]) -> None:
+        self.paths = dict(paths)
+        self._inputs = tuple(two_samples(value) for value in inputs)
+
+    def check(self, module: nn.Module) -> None:
+        """Try every format. Raises OptionsError if the model cannot be exported to one of them."""
+        with tempfile.TemporaryDirectory(prefix="nnlo-export-") as scratch:
+            for name, path in self.paths.items():
+                self._write(name, module, Path(scratch) / path.name)
+
+    def write(self, module: nn.Module) -> tuple[Path, ...]:
+        """Write every file atomically, even if another one cannot be written. Raises Unwritten."""
+        if unwritten := joined(attempted(partial(self._replace, name, module)) for name in self.paths):
+            raise unwritten
+        return tuple(self.paths.values())
+
+    def _replace(self, name: str, module: nn.Module) -> None:
+        with replacing(self.paths[name]) as scratch:
+            self._write(name, module, scratch)
+
+    def _write(self, name: str, module: nn.Module, path: Path) -> None:
+        try:
+            with quiet(), torch.random.fork_rng(devices=[]):
+                twin = own_memory(module)
+                with evaluating(twin):
+                    FORMATS[name].write(twin, self._inputs, path)
+        except OSError:
+            raise
+        except Exception as error:
+            raise OptionsError(f"--export {name}: the model cannot be exported ({why(error)}): drop it") from error
+
+
+def why(error: BaseException) -> str:
+    """The first cause of an error, with the line of the model where it is known."""
+    while error.__cause__ is not None:
+        error = error.__cause__
+    return located(error)
+
+
+def two_samples(value: Tensor) -> Tensor:
+    """Two samples of a batch, since the exporters would treat a batch size of one as a constant."""
+    return torch.cat([value, value])[:2]
+
+
+def own_memory(module: nn.Module) -> nn.Module:
+    """A copy on the CPU with no parameter or buffer that is a view of a larger tensor, which would be saved whole."""
+    twin = copy.deepcopy(module).cpu()
+    for part in twin.modules():
+        for name, buffer in list(part.named_buffers(recurse=False, remove_duplicate=False)):
+            setattr(part, name, buffer.clone())
+    return twin
+
+
+#: Loggers whose warnings are for developers of torch.
+TALKATIVE = ("torch.onnx", "torch.fx.experimental.symbolic_shapes")
+#: Warnings about a model's inputs named after axes, outputs in a list, and the weights of recurrent layers.
+HARMLESS = ("# The axis name", "Encountering a list at the output", r"The tensor attributes? self\..*_flat_weights")
+
+
+@contextmanager
+def quiet() -> Iterator[None]:
+    """Silence the exporters' warnings for developers, but not the one that a trace may be wrong.
+
+    If the export fails, what they have printed until then is dropped, too.
+    """
+    levels = {logger: logger.level for logger in map(logging.getLogger, TALKATIVE)}
+    for logger in levels:
+        logger.setLevel(logging.ERROR)
+    try:
+        with redirect_stderr(io.StringIO()) as said, warnings.catch_warnings():
+            warnings.simplefilter("ignore", DeprecationWarning)
+            warnings.simplefilter("ignore", FutureWarning)
+            for harmless in HARMLESS:
+                warnings.filterwarnings("ignore", harmless)
+            yield
+        sys.stderr.write(said.getvalue())
+    finally:
+        for logger, level in levels.items():
+            logger.setLevel(level)

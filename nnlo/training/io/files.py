@@ -1,0 +1,213 @@
+"""The output files of a run: their names, and writing them."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import time
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from nnlo.errors import OptionsError
+from nnlo.training.io.atomic import WriteError, discard, replacing, sweep
+from nnlo.training.io.export import FORMATS
+from nnlo.training.io.strict_json import dumps
+from nnlo.training.io.weights import WeightFiles, write_weights
+from nnlo.training.plots.curves import draw
+from nnlo.training.plots.style import try_drawing
+
+
+@dataclass(frozen=True)
+class OutputSelection:
+    """What a run writes besides its history and the plot of its curves; `exports` are formats of the model."""
+
+    weights: bool = True
+    report: bool = False
+    timeline: bool = False
+    exports: tuple[str, ...] = ()
+
+    def check_folder(self, folder: str | os.PathLike[str] | None) -> None:
+        """Raises OptionsError if there is no folder for the files that are asked for."""
+        asked = {"--report": self.report, "--timeline": self.timeline, "--export": self.exports}
+        flags = [flag for flag, wanted in asked.items() if wanted]
+        if flags and folder is None:
+            raise OptionsError(f"{flags[0]} needs a folder to write to: give --output")
+
+
+class OutputFiles:
+    """The files `<folder>/<model>_<trial>_...`: history.json, curves.png, and what else is `wanted`.
+
+    `paths` are all files of the run, `written` those written so far. Each is written atomically, so that a file that
+    exists is complete; files that callbacks add may grow during the run. The default trial name is a time stamp. Raises
+    OptionsError for a trial name that cannot be part of a file name.
+    """
+
+    def __init__(
+        self,
+        folder: str | os.PathLike[str] = ".",
+        model_name: str = "model",
+        trial_name: str | None = None,
+        overwrite: bool = False,
+        wanted: OutputSelection | None = None,
+    ) -> None:
+        self.folder, self.overwrite, self.wanted = Path(folder), overwrite, wanted or OutputSelection()
+        self.trial_name = time_stamp() if trial_name is None else str(trial_name)
+        check_name(self.trial_name)
+        self.stem = stem(model_name, self.trial_name)
+        self.history, self.curves = self.named("history.json"), self.named("curves.png")
+        self.report, self.timeline = self.named("report.html"), self.named("timeline.json")
+        self.weights = WeightFiles(self.named("weights.safetensors"), self.named("weights.pt"))
+        self.exports = {name: self.named(FORMATS[name].ending) for name in self.wanted.exports}
+        self._owners: dict[Path, object] = dict.fromkeys(self._own(), self)
+        self.written: tuple[Path, ...] = ()
+
+    def _own(self) -> list[Path]:
+        """The files that the run itself writes, without those of callbacks."""
+        own = [self.history, *(self.weights if self.wanted.weights else ()), self.curves, *self.exports.values()]
+        own += [self.report] if self.wanted.report else []
+        return own + ([self.timeline] if self.wanted.timeline else [])
+
+    @property
+    def paths(self) -> tuple[Path, ...]:
+        return tuple(self._owners)
+
+    @property
+    def prefix(self) -> str:
+        """What the absolute paths of all files begin with."""
+        return str((self.folder / self.stem).absolute())
+
+    @property
+    def left(self) -> list[Path]:
+        """The files of this run that exist, including those of callbacks."""
+        callbacks = [path for path, owner in self._owners.items() if owner is not self and path.exists()]
+        return [*self.written, *callbacks]
+
+    def named(self, ending: str) -> Path:
+        """The path of the run's file with that ending, for example "metrics.csv"."""
+        return self.folder / f"{self.stem}_{ending}"
+
+    def claim(self, owner: object, path: Path) -> None:
+        """Reserve `path` for a callback, `owner`. Raises OptionsError if the run or another callback writes it."""
+        if self._owners.setdefault(path, owner) is not owner:
+            raise OptionsError(f"callbacks: {path} has a writer already, the run itself or another callback: drop one")
+
+    def check(self) -> None:
+        """Raises OptionsError if the files could not be written at the end of the run; leaves nothing behind."""
+        check_free(self.folder, self.paths, self.overwrite, f"--output {self.folder}", "give another --trial-name")
+
+    def keep(self, module: nn.Module) -> None:
+        """Write the weights, if they are wanted. Raises DataError if a file cannot be written."""
+        if self.wanted.weights:
+            self.write_weights(module)
+
+    def write(self, history: Mapping[str, Any]) -> tuple[Path, ...]:
+        """Write all files made from the history; returns `written`. Raises DataError if a file cannot be written."""
+        for write in self.writers(history):
+            write()
+        return self.written
+
+    def writers(self, history: Mapping[str, Any]) -> list[Callable[[], object]]:
+        """A function for each file made from the history, so that one failure need not prevent the others."""
+        report = [partial(self.write_report, history)] if self.wanted.report else []
+        return [partial(self.write_history, history), partial(self.write_curves, history), *report]
+
+    def write_account(self, history: Mapping[str, Any]) -> tuple[Path, ...]:
+        """Write the history of a run that failed, and the report if one is wanted.
+
+        Removes the files of an earlier run of the same name, so that none of them can be mistaken for this run's. If
+        this one was resumed, they are its own.
+        """
+        for path in self._own():
+            if path not in self.written and not history.get("restored"):
+                discard(path)
+        self.write_history(history)
+        if self.wanted.report:
+            self.write_report(history)
+        return self.written
+
+    def wrote(self, *paths: Path) -> None:
+        """Record that these files were written."""
+        self.written = tuple(dict.fromkeys((*self.written, *paths)))
+
+    def write_history(self, history: Mapping[str, Any]) -> Path:
+        write_history(self.history, history)
+        self.wrote(self.history)
+        return self.history
+
+    def write_report(self, history: Mapping[str, Any]) -> None:
+        from nnlo.training.report.page import write_report  # only reports need a template engine
+
+        write_report(self.report, history)
+        self.wrote(self.report)
+
+    def write_weights(self, module: nn.Module) -> WeightFiles:
+        try:
+            write_weights(self.weights, module)
+        except WriteError as error:
+            self.wrote(*(path for path in self.weights if path not in error.paths))
+            raise
+        self.wrote(*self.weights)
+        return self.weights
+
+    def write_curves(self, history: Mapping[str, Any]) -> Path | None:
+        """Write the plot of the curves; None if matplotlib is not installed, or if that fails, which is only logged."""
+
+        def write(path: Path) -> bool:
+            with replacing(path) as scratch:
+                return draw(history, scratch)
+
+        if not try_drawing(self.curves, write):
+            return None
+        self.wrote(self.curves)
+        return self.curves
+
+
+def time_stamp(seconds: float | None = None) -> str:
+    """The default trial name, such as 20260131-235959-123: the local time now, or at `seconds` since 1970.
+
+    The milliseconds distinguish jobs that a scheduler starts together.
+    """
+    moment = time.time() if seconds is None else seconds
+    return time.strftime("%Y%m%d-%H%M%S", time.localtime(moment)) + f"-{int(moment % 1 * 1000):03d}"
+
+
+def stem(model_name: str, trial_name: str | None) -> str:
+    """The common beginning of the names of a run's files; the default trial name is a time stamp."""
+    return f"{model_name.replace('/', '_')}_{time_stamp() if trial_name is None else trial_name}"
+
+
+def check_free(folder: Path, paths: Iterable[Path], overwrite: bool, what: str, otherwise: str) -> None:
+    """Raises OptionsError, about `what`, if `paths` in `folder` could not be written; leaves nothing behind.
+
+    Removes what killed runs have left there. `otherwise` is the advice if they exist and `overwrite` is not set.
+    """
+    existing = folder.absolute()
+    try:
+        while not os.path.lexists(existing):
+            existing = existing.parent
+        with tempfile.TemporaryFile(dir=existing):
+            pass
+        sweep(folder)
+        taken = [path.name for path in paths if os.path.lexists(path)]
+    except OSError as error:
+        raise OptionsError(f"{what}: cannot write there ({error.strerror}): name another") from None
+    if taken and not overwrite:
+        raise OptionsError(f"{what}: {', '.join(taken)} already there: {otherwise}, or --overwrite")
+
+
+def write_history(path: Path, history: Mapping[str, Any]) -> None:
+    """Write the history as strict JSON: NaN and infinities are null, which pandas reads as NaN. Raises DataError."""
+    with replacing(path) as scratch:
+        scratch.write_text(dumps(history), encoding="utf-8")
+
+
+def check_name(trial_name: str) -> None:
+    if not trial_name.strip() or "/" in trial_name or not trial_name.isprintable():
+        raise OptionsError(f"--trial-name {trial_name!r} cannot be part of a file name: use letters, digits, - and _")
+    if len(trial_name.encode()) > 150:
+        raise OptionsError(f"--trial-name has {len(trial_name.encode())} bytes: at most 150 fit into a file name")

@@ -1,0 +1,83 @@
+"""Writes a model's weights to files."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from safetensors import SafetensorError
+from safetensors.torch import save_file
+from torch import Tensor, nn
+
+from nnlo.training.io.atomic import attempted, joined, replacing
+
+
+class WeightFiles(NamedTuple):
+    """The paths of two files with the same weights: for safetensors' load_model, and for torch's load_state_dict."""
+
+    safetensors: Path
+    pt: Path
+
+
+def write_weights(paths: WeightFiles, module: nn.Module) -> None:
+    """Write all parameters and buffers, including frozen ones, as CPU tensors; tied ones are stored once and stay tied.
+
+    Each file is replaced atomically, even if the other cannot be written. Raises Unwritten.
+    """
+    state = detached(module)
+
+    def write_safetensors() -> None:
+        with replacing(paths.safetensors) as scratch, full_disk():
+            save_file(untied(state), scratch, metadata={"format": "pt"})
+
+    def write_pt() -> None:
+        with replacing(paths.pt) as scratch, open(scratch, "wb") as file, full_disk():
+            torch.save(state, file)
+
+    if unwritten := joined(map(attempted, (write_safetensors, write_pt))):
+        raise unwritten
+
+
+@contextmanager
+def full_disk() -> Iterator[None]:
+    """Raise an OSError where safetensors and torch report a full disk in other ways."""
+    try:
+        yield
+    except (SafetensorError, RuntimeError) as error:
+        cause = error.__context__
+        raise cause if isinstance(cause, OSError) else OSError(str(error).partition("\n")[0]) from error
+
+
+def detached(module: nn.Module) -> dict[str, Any]:
+    """The module's state_dict on the CPU, with every tensor in memory of its own; tied tensors remain tied.
+
+    Parameters that are views of one large tensor would otherwise each be saved with all of it.
+    """
+    state: dict[str, Any] = module.state_dict()
+    copies: dict[tuple[object, ...], Tensor] = {}
+    for name, value in state.items():
+        if isinstance(value, Tensor):
+            key = identity(name, value)
+            if key not in copies:
+                copies[key] = value.detach().to("cpu", copy=True, memory_format=torch.contiguous_format)
+            state[name] = copies[key]
+    return state
+
+
+def identity(name: str, tensor: Tensor) -> tuple[object, ...]:
+    """A key that is equal for tensors that view the same memory in the same way."""
+    if tensor.numel() == 0:
+        return (name,)
+    return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
+
+
+def untied(state: Mapping[str, Any]) -> dict[str, Tensor]:
+    """Each tensor once, under the first of its names in alphabetical order, as in safetensors; without other values."""
+    names: dict[int, str] = {}
+    for name in sorted(state):
+        if isinstance(state[name], Tensor):
+            names.setdefault(id(state[name]), name)
+    return {name: state[name] for name in names.values()}

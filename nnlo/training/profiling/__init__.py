@@ -1,0 +1,1 @@
+"""Timelines of the ranks, and their use of the machine."""
