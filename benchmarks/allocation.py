@@ -20,7 +20,7 @@ from paired import interleaved, report
 from torch import nn
 from workloads import BATCH, RATE, WORKLOADS
 
-from nnlo.allocation import keep_freed_memory
+from nnlo.runtime.memory import keep_freed_memory
 
 STEPS, WARM_UP = 40, 5
 DEFAULT = "glibc's defaults"

@@ -25,7 +25,7 @@ from nnlo.compress.levels import Levels, LevelSettings
 from nnlo.optim import OptimizerSpec
 from nnlo.tensors import fused
 from nnlo.tensors.flat import Layout
-from nnlo.weighing import average
+from nnlo.tensors.ops import average
 
 ELEMENTS, REPEATS = 10_000_000, 7
 #: K of `--mode vote` by default.

@@ -14,8 +14,7 @@ from math import pi
 import numpy as np
 from numpy.typing import NDArray
 
-from nnlo.optimize.dimensions import Real
-from nnlo.optimize.space import Space
+from nnlo.optimize.space import Real, Space
 
 Array = NDArray[np.float64]
 

@@ -32,11 +32,11 @@ from nnlo.optimize.block import CoordinatorLink, Trainer, Weights
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plan import Plan, searched
+from nnlo.optimize.protocol import Outcome, Work
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space_file import space_of
 from nnlo.optimize.trial import Status
-from nnlo.optimize.work import Outcome, Work
 from nnlo.topology import Blocks
 from nnlo.training.signals import Signals
 

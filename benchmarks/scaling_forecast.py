@@ -13,7 +13,7 @@ from torch import Tensor
 
 from nnlo import Callback, MPIManager
 from nnlo.comm.costs import Costs, Host
-from nnlo.comm.tables import BatchedHeaderLayout
+from nnlo.comm.messages import BatchedHeaderLayout
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.tensors.flat import HEADER_BYTES, Arena, Layout
 from nnlo.topology import Topology

@@ -25,11 +25,11 @@ from nnlo.optimize.block import CoordinatorLink, Trainer, Weights
 from nnlo.optimize.coordinator import Watcher
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plan import searched
+from nnlo.optimize.protocol import Outcome, Work
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.search import Limits, Search
 from nnlo.optimize.searchers import SEARCHERS, Asked, Searcher, Told
 from nnlo.optimize.trial import BusyInterval, Parameters, Status
-from nnlo.optimize.work import Outcome, Work
 from nnlo.topology import Blocks
 from nnlo.training.signals import Signals
 

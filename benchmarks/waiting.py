@@ -203,7 +203,7 @@ def hear(bell: Socket | Doorbell, times: int, tell: Connection) -> None:
 def rank(transport: str, wait: str, busy: int) -> None:
     from mpi4py import MPI
 
-    from nnlo.comm.mpi_world import MpiWorld
+    from nnlo.comm.mpi.world import MpiWorld
 
     if wait == ALONE:
         MPI.COMM_WORLD.Barrier()

@@ -25,13 +25,12 @@ from nnlo.logs import LOG, set_up
 from nnlo.manager.checks import check_split
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments, check_read_by
 from nnlo.optimize.command import command_of
+from nnlo.optimize.cross_validation import FileFold, file_folds, fold_groups, pooled
 from nnlo.optimize.files import SearchFiles
-from nnlo.optimize.folds import FileFold, file_folds, fold_groups, pooled
+from nnlo.optimize.launch import device_on, rehearse, search_on
 from nnlo.optimize.objective import FigureOfMerit
-from nnlo.optimize.over_mpi import device_on, search_on
 from nnlo.optimize.plan import Plan
 from nnlo.optimize.pruners import pruner_of
-from nnlo.optimize.rehearsal import rehearse
 from nnlo.optimize.search import Limits, Search
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Space
@@ -41,8 +40,8 @@ from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import build, flag_of, plain
 from nnlo.runtime.launcher import launched_rank
 from nnlo.topology import Blocks
-from nnlo.training.checkpoint.arguments import CheckpointArguments
 from nnlo.training.config.applicable import fitted
+from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import (
     DataArguments,
     ModelArguments,

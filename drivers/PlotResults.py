@@ -13,8 +13,8 @@ import yaml
 import nnlo
 from nnlo.cli.command import Command, run
 from nnlo.errors import DataError, OptionsError
-from nnlo.experiments.comparison import draw_metric
 from nnlo.experiments.file_names import METRIC_CHARACTERS, file_stems, slug
+from nnlo.experiments.plots.comparison import draw_metric
 from nnlo.experiments.results import AXES, Result, read_result
 from nnlo.options import Options, build, option
 from nnlo.runtime.launcher import check_single

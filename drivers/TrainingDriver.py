@@ -21,9 +21,9 @@ from nnlo.optim import Schedule
 from nnlo.optim.flat_optimizer import ALIASES
 from nnlo.options import Options, build, flag_of
 from nnlo.runtime.launcher import launched_rank
-from nnlo.training.checkpoint.arguments import CheckpointArguments
 from nnlo.training.config.applicable import consistent, fitted
 from nnlo.training.config.callbacks import CallbackArguments
+from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import (
     DataArguments,
     ModelArguments,

@@ -9,9 +9,8 @@ from typing import Any
 
 import pytest
 
-from nnlo.optimize.dimensions import Categorical, Integer, Real
 from nnlo.optimize.searchers import SEARCHERS, Asked, Searcher, Told
-from nnlo.optimize.space import Space
+from nnlo.optimize.space import Categorical, Integer, Real, Space
 from nnlo.optimize.trial import Parameters
 
 Cost = Callable[[Parameters], float | None]

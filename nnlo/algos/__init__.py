@@ -15,12 +15,10 @@ from nnlo.algos.base import (
 )
 from nnlo.algos.choco import Choco, ChocoOptions
 from nnlo.algos.dinno import Dinno, DinnoOptions
-from nnlo.algos.downpour import Downpour
-from nnlo.algos.downpour_options import DownpourOptions
+from nnlo.algos.downpour import Downpour, DownpourOptions
 from nnlo.algos.dsgd import Dsgd, DsgdOptions
 from nnlo.algos.dsgt import Dsgt, DsgtOptions
-from nnlo.algos.easgd import Easgd
-from nnlo.algos.easgd_options import EasgdOptions
+from nnlo.algos.easgd import Easgd, EasgdOptions
 from nnlo.algos.gem import Gem, GemOptions
 from nnlo.algos.gossip import GossipAlgorithm, Value
 from nnlo.algos.hogwild import Hogwild

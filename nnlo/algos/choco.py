@@ -20,10 +20,10 @@ from torch import Tensor
 
 from nnlo.algos.base import Place, State, SyncEveryOptions
 from nnlo.algos.gossip import GossipAlgorithm, Value
-from nnlo.blocks import blocks
 from nnlo.compress.options import CompressOptions
 from nnlo.errors import OptionsError
 from nnlo.options import option
+from nnlo.tensors.ops import blocks
 from nnlo.topology.graphs import GraphOptions
 
 

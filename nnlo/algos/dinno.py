@@ -21,8 +21,8 @@ from torch import Tensor
 
 from nnlo.algos.base import Place, State
 from nnlo.algos.gossip import GossipAlgorithm, Value
-from nnlo.blocks import blocks
 from nnlo.options import option
+from nnlo.tensors.ops import blocks
 from nnlo.topology.graphs import GraphOptions
 
 

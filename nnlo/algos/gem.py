@@ -24,9 +24,9 @@ import torch
 from torch import Tensor
 
 from nnlo.algos.base import Lineage, Place, ServerAlgorithm, State, SyncEveryOptions, Update, total
-from nnlo.blocks import blocks
 from nnlo.options import option
 from nnlo.tensors.fused import fused
+from nnlo.tensors.ops import blocks
 
 EPS = 1e-16
 

@@ -9,8 +9,8 @@ from typing import NamedTuple
 from torch import Tensor
 
 from nnlo.algos.base import Algorithm, Pattern, Place, State
-from nnlo.blocks import blocks
 from nnlo.errors import OptionsError
+from nnlo.tensors.ops import blocks
 from nnlo.topology.graphs import GraphOptions
 from nnlo.topology.mixing import Mixing
 

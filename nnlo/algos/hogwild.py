@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 
 from nnlo.algos.base import Lineage, Place, ServerAlgorithm, State
-from nnlo.algos.downpour_options import DownpourOptions
+from nnlo.algos.downpour import DownpourOptions
 from nnlo.compress import Codec
 from nnlo.options import Options
 from nnlo.tensors.flat import Layout, finite

@@ -5,7 +5,7 @@ from __future__ import annotations
 from torch import Tensor
 
 from nnlo.algos.base import Algorithm, State
-from nnlo.weighing import mean_of, unit
+from nnlo.tensors.ops import mean_of, unit
 
 
 class MeanGradient(Algorithm):

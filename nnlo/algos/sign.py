@@ -19,9 +19,9 @@ from torch import Tensor
 
 from nnlo.algos.base import State
 from nnlo.algos.voting import ZEROS, VoteOptions, Voting
-from nnlo.blocks import blocks
 from nnlo.errors import OptionsError
 from nnlo.options import option
+from nnlo.tensors.ops import blocks
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -22,10 +22,10 @@ from torch import Tensor
 
 from nnlo.algos.base import State
 from nnlo.algos.voting import VoteOptions, Voting
-from nnlo.blocks import blocks
 from nnlo.errors import OptionsError
 from nnlo.options import option
 from nnlo.tensors.fused import fused
+from nnlo.tensors.ops import blocks
 
 MOST_BITS = 16
 #: With more bits there are too many levels to report each of them.

@@ -34,11 +34,11 @@ from nnlo.algos.base import (
     total,
 )
 from nnlo.algos.mean_gradient import MeanGradient
-from nnlo.blocks import blocks
 from nnlo.compress.levels import Levels, LevelSettings, WholeLevels, whole_type
 from nnlo.options import option
 from nnlo.tensors.flat import Layout, finite
 from nnlo.tensors.fused import fused, pointers
+from nnlo.tensors.ops import blocks
 
 EXCHANGES = (Pattern.SERVER.value, Pattern.COLLECTIVE.value)
 #: What a zero may become.

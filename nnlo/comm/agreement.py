@@ -97,7 +97,7 @@ def _on_all_ranks(main: Main[None], fault: Exception | None = None) -> None:
     """Run `main` over MPI. If MPI cannot be loaded, raises `fault` or, without one, the reason."""
     try:
         from nnlo.comm.mpi.lifecycle import MPI
-        from nnlo.comm.mpi_world import MpiWorld
+        from nnlo.comm.mpi.world import MpiWorld
     except NnloError as error:
         raise fault or error from None
     MpiWorld(MPI.COMM_WORLD, transport="mpi").run(main)

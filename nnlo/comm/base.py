@@ -1,6 +1,6 @@
 """The interface through which roles communicate, wait, read the clock and run background work.
 
-Roles are coroutines, and await whatever takes time. A real rank waits in place (`nnlo.comm.mpi_world`). On a simulated
+Roles are coroutines, and await whatever takes time. A real rank waits in place (`nnlo.comm.mpi.world`). On a simulated
 clock (`nnlo.comm.virtual.world`), it hands an `Effect` to the `World`, which runs other ranks meanwhile. A rank is identified
 by its peer id, the rank that it had in the first communicator, which never changes.
 """
@@ -15,8 +15,7 @@ from typing import Any, Generic, NoReturn, TypeVar
 
 from torch import Tensor
 
-from nnlo.comm.messages import Header
-from nnlo.comm.tables import Opening
+from nnlo.comm.messages import Header, Opening
 from nnlo.comm.trace import Trace
 from nnlo.errors import TrainingError
 

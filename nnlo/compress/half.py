@@ -7,10 +7,10 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from nnlo.blocks import blocks
 from nnlo.compress.base import Codec, State
 from nnlo.options import Options
 from nnlo.tensors.flat import Layout
+from nnlo.tensors.ops import blocks
 
 
 class Half(Codec[Options]):

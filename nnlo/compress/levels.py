@@ -10,13 +10,13 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from nnlo.blocks import blocks
 from nnlo.compress.base import Codec, State
 from nnlo.compress.packing import Table, pack, packed_bytes, unpack
 from nnlo.errors import OptionsError
 from nnlo.options import Options, option
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.fused import fused
+from nnlo.tensors.ops import blocks
 
 #: Types of integers, the smallest first.
 WHOLE = (torch.int8, torch.int16, torch.int32, torch.int64)

@@ -10,7 +10,7 @@ import math
 import torch
 from torch import Tensor
 
-from nnlo.blocks import blocks
+from nnlo.tensors.ops import blocks
 
 
 def largest(part: Tensor) -> float:

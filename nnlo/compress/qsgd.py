@@ -18,13 +18,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from nnlo.blocks import blocks
 from nnlo.compress.base import State
 from nnlo.compress.norms import norm
 from nnlo.compress.packing import pack
 from nnlo.compress.scaled import ScaledLevels, keep
 from nnlo.options import Options, option
 from nnlo.tensors.flat import Layout
+from nnlo.tensors.ops import blocks
 
 
 @dataclass(frozen=True, kw_only=True)

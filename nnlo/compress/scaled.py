@@ -8,10 +8,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from nnlo.blocks import blocks
 from nnlo.compress.base import Codec, S
 from nnlo.compress.packing import packed_bytes, unpack
 from nnlo.tensors.flat import Layout
+from nnlo.tensors.ops import blocks
 
 
 class ScaledLevels(Codec[S]):

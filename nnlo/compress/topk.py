@@ -13,11 +13,11 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from nnlo.blocks import BLOCK
 from nnlo.compress.base import Codec, State
 from nnlo.errors import OptionsError
 from nnlo.options import Options, option
 from nnlo.tensors.flat import Layout
+from nnlo.tensors.ops import BLOCK
 
 INDEX = torch.int32
 #: The distance between the elements of a sample: a prime, so that it does not follow a column of a layer's weights.

@@ -11,8 +11,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from nnlo.cli.command import Command, run
-from nnlo.doctor.guard import Guard
-from nnlo.doctor.look import Look
+from nnlo.doctor.run import Guard, Look
 from nnlo.doctor.verdict import as_plain, as_text, exit_code
 from nnlo.errors import OptionsError
 from nnlo.options import Options, build, option, split_paths

@@ -20,7 +20,7 @@ CUDA_GPUS = 0
 
 def own_memory() -> Verdict:
     """Whether the system provides shared memory of the kind that ranks on the same host exchange updates through."""
-    from nnlo.comm.node import check_system
+    from nnlo.comm.shm.host import check_system
 
     try:
         check_system()

@@ -6,8 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from nnlo.errors import OptionsError
-from nnlo.experiments.runs import Run, Trains
-from nnlo.experiments.sweep import short
+from nnlo.experiments.runs import Run, Trains, short
 from nnlo.experiments.yaml_document import Document
 from nnlo.training.config.core import DataArguments, ModelArguments, names_of
 from nnlo.training.config.ranks import RanksArguments

@@ -138,7 +138,7 @@ def choose_world(comm: Any, wait: str, transport: str) -> World:
     if not hasattr(comm, "size"):
         raise OptionsError(f"comm must be a communicator, such as MPI.COMM_WORLD, not {comm!r}")
     from nnlo.comm.mpi.lifecycle import check_company
-    from nnlo.comm.mpi_world import MpiWorld
+    from nnlo.comm.mpi.world import MpiWorld
 
     if comm.size == 1:
         check_company()

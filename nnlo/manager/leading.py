@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING
 from nnlo.comm.agreement import all_gather_object, raise_on_all
 from nnlo.comm.base import Transport
 from nnlo.errors import DataError, TrainingError
-from nnlo.manager.account import accounted, told_of
-from nnlo.manager.results import Results
+from nnlo.manager.outputs import Results, accounted, told_of
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.checkpointer import put_back_states
 from nnlo.roles.dispatch import ROLES, AtRankZero

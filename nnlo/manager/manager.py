@@ -12,7 +12,6 @@ from typing import Any
 
 from torch import nn
 
-from nnlo.allocation import keep_freed_memory
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.base import Data
 from nnlo.data.fold import Fold
@@ -36,10 +35,11 @@ from nnlo.model import ModelBuilder
 from nnlo.optim import Schedule
 from nnlo.optim.schedules import Function
 from nnlo.options import split_words, unboxed
+from nnlo.runtime.memory import keep_freed_memory
 from nnlo.tensors.flat import Layout
 from nnlo.training.algo import Algo
 from nnlo.training.callbacks import Callback, Callbacks
-from nnlo.training.checkpoint.arguments import CheckpointArguments
+from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.faults import SurvivalArguments
 from nnlo.training.history import History
 from nnlo.training.io.export import checked_formats

@@ -21,23 +21,21 @@ from nnlo.logs import LOG
 from nnlo.manager.check_data import check_job
 from nnlo.manager.data_cache import CachedFiles
 from nnlo.manager.devices import DeviceAssignment, VisibleDevices, deal, dealt, told
+from nnlo.manager.evaluate import measure_worker, run_evaluation, tried_exports
 from nnlo.manager.leading import Leading
-from nnlo.manager.results import written_late
+from nnlo.manager.outputs import written_late
 from nnlo.manager.sample_order import choose_order
 from nnlo.manager.weighting import has_balanced_weights, resolve_weights, weighted_loss
 from nnlo.roles.compute.team_engine import TeamMember
 from nnlo.roles.context import RankContext, prepare
 from nnlo.roles.coordinator.checkpointer import best_of, figures
 from nnlo.roles.dispatch import ROLES
-from nnlo.roles.evaluation import run_evaluation
-from nnlo.roles.exporting import tried_exports
-from nnlo.roles.measuring import measure_worker
 from nnlo.roles.peers.collective import Peer
 from nnlo.roles.release import release
 from nnlo.roles.replay import turns_of
 from nnlo.roles.server.aggregator import Aggregator
+from nnlo.roles.server.worker import Worker
 from nnlo.roles.time_slice import TimeSlice
-from nnlo.roles.worker import Worker
 from nnlo.runtime.threads import Place, about_binding, has_own_core, own_place, set_threads, whole_cores
 from nnlo.runtime.watchdog import Watchdog
 from nnlo.topology import Role

@@ -57,7 +57,7 @@ def optimize(
     Raises the same error on every rank: OptionsError for settings that cannot work, TrainingError if all trials, or too
     many in a row, fail.
     """
-    from nnlo.optimize.over_mpi import search_on
+    from nnlo.optimize.launch import search_on
 
     blocks, merit = Blocks.of(comm.size, block_size), FigureOfMerit.of(figure)
     check_folds(pruner, folds)

@@ -13,7 +13,7 @@ from nnlo.optimize.search import MAX_FAILURES
 from nnlo.optimize.searchers import SEARCHERS, Searcher
 from nnlo.optimize.space import Space
 from nnlo.options import Options, flag_of, option
-from nnlo.training.durations import seconds_of
+from nnlo.training.config.checkpoint import seconds_of
 
 POPULATION, POINTS = 10, 5
 SAMPLERS = ("tpe", "cmaes", "nsga2")

@@ -11,7 +11,7 @@ from typing import Any
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
 from nnlo.errors import PeerLost
-from nnlo.optimize.work import EpochDecision, Outcome, Verdict, Work
+from nnlo.optimize.protocol import EpochDecision, Outcome, Verdict, Work
 from nnlo.roles.blob_channel import BlobChannel
 
 COORDINATOR = 0

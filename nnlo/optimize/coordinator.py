@@ -12,9 +12,9 @@ from typing import Any
 from nnlo.comm.base import Task, Transport, Waitable
 from nnlo.errors import PeerLost, TrainingError
 from nnlo.logs import LOG
+from nnlo.optimize.protocol import EpochDecision, Outcome, Verdict, Work
 from nnlo.optimize.search import Search
 from nnlo.optimize.trial import Parameters, Status, Trial
-from nnlo.optimize.work import EpochDecision, Outcome, Verdict, Work
 from nnlo.roles.blob_channel import BlobChannel
 from nnlo.topology import Blocks
 from nnlo.training.signals import Signals

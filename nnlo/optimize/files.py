@@ -13,10 +13,10 @@ from typing import Any
 
 from nnlo.logs import LOG
 from nnlo.optimize.plots import View, draw
+from nnlo.optimize.protocol import write_packed
 from nnlo.optimize.results import write_results
 from nnlo.optimize.search import Search
 from nnlo.optimize.trial import Status, Trial
-from nnlo.optimize.weights import write_packed
 from nnlo.training.io.atomic import WriteError, attempted, discard, joined, replacing, superseding
 from nnlo.training.io.weights import WeightFiles
 

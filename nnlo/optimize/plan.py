@@ -18,11 +18,11 @@ from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.journal import Record, Recorded, read_record
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.progress import Counts, SearchProgress
+from nnlo.optimize.protocol import EpochDecision
 from nnlo.optimize.pruners import Pruner
 from nnlo.optimize.search import Limits, Search
 from nnlo.optimize.searchers import Searcher
 from nnlo.optimize.trial import Status, Trial
-from nnlo.optimize.work import EpochDecision
 from nnlo.topology import Blocks
 from nnlo.training.signals import Signals
 

@@ -9,11 +9,11 @@ from typing import Any
 
 from nnlo.optimize.journal import Record
 from nnlo.optimize.objective import FigureOfMerit
+from nnlo.optimize.protocol import EpochDecision, Outcome, Verdict, Work
 from nnlo.optimize.pruners import Pruner
 from nnlo.optimize.results import cost_of
 from nnlo.optimize.searchers import Asked, Searcher, Told
 from nnlo.optimize.trial import BusyInterval, Parameters, Status, Trial
-from nnlo.optimize.work import EpochDecision, Outcome, Verdict, Work
 from nnlo.training.io.atomic import WriteError
 
 DEATHS = 2

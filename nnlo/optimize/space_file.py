@@ -14,8 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.dimensions import Categorical, Dimension, Integer, Real
-from nnlo.optimize.space import Space
+from nnlo.optimize.space import Categorical, Dimension, Integer, Real, Space
 from nnlo.text.decoding import TextError
 from nnlo.text.yaml_reader import Unquoted, convert_untyped, read_yaml
 

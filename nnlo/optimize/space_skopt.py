@@ -8,8 +8,7 @@ from typing import Any
 import numpy as np
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.dimensions import Categorical, Dimension, Integer, Real
-from nnlo.optimize.space import Space
+from nnlo.optimize.space import Categorical, Dimension, Integer, Real, Space
 
 
 def space_of_skopt(dimensions: Iterable[Any], what: str) -> Space:

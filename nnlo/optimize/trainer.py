@@ -14,17 +14,16 @@ from torch import nn
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
 from nnlo.comm.mpi.trial_world import TrialWorld
-from nnlo.comm.mpi_world import MpiWorld, drive
+from nnlo.comm.mpi.world import MpiWorld, drive
 from nnlo.errors import Finished, NnloError, PeerLost, Preempted, TrialFailed, located
 from nnlo.manager import MPIManager
 from nnlo.optimize.block import CoordinatorLink, Trainer, Weights
 from nnlo.optimize.files import folder_of
 from nnlo.optimize.objective import FigureOfMerit
+from nnlo.optimize.protocol import EpochDecision, Outcome, Verdict, Work, packed_weights
 from nnlo.optimize.trial import Parameters, Status
-from nnlo.optimize.weights import packed_weights
-from nnlo.optimize.work import EpochDecision, Outcome, Verdict, Work
 from nnlo.training.callbacks import Callback, Logs
-from nnlo.training.checkpoint.arguments import AUTO
+from nnlo.training.config.checkpoint import AUTO
 from nnlo.training.signals import Signals
 
 #: `build(comm, parameters, **options)` returns the manager of one training on the ranks of `comm`. The options are

@@ -25,7 +25,7 @@ from nnlo.model.step import enter_training
 from nnlo.optim import Group, OptimizerSpec, groups_of
 from nnlo.optim.groups import without_decay
 from nnlo.roles.replay import MessageOrder
-from nnlo.roles.shared_centre import SharedParameterStore, shared_centre
+from nnlo.roles.shared_store import SharedParameterStore, shared_centre
 from nnlo.roles.team import Team, form_crew, form_team
 from nnlo.roles.time_slice import TimeSlice
 from nnlo.runtime.watchdog import Watchdog

@@ -8,18 +8,17 @@ from typing import NamedTuple, TypeAlias
 
 from nnlo.algos import Pattern
 from nnlo.comm.base import Transport
-from nnlo.roles.chair import PeerCoordinator
 from nnlo.roles.context import RankContext
-from nnlo.roles.direct_worker import AsyncSharedMemoryWorker, MeetingWorker
-from nnlo.roles.gossip import GossipWorker
-from nnlo.roles.joint_worker import SyncSharedMemoryWorker
-from nnlo.roles.master import Master
-from nnlo.roles.milestones import StopRequest
+from nnlo.roles.coordinator.validation import StopRequest
 from nnlo.roles.peers.collective import CollectiveWorker, Peer
+from nnlo.roles.peers.coordinator import PeerCoordinator
+from nnlo.roles.peers.gossip import GossipWorker
 from nnlo.roles.peers.gossip_coordinator import GossipCoordinator
+from nnlo.roles.server.master import Master
 from nnlo.roles.server.pipelined_worker import PipelinedWorker
 from nnlo.roles.server.shm_master import SharedMemoryMaster
-from nnlo.roles.worker import Worker
+from nnlo.roles.server.shm_worker import AsyncSharedMemoryWorker, MeetingWorker, SyncSharedMemoryWorker
+from nnlo.roles.server.worker import Worker
 from nnlo.training.callbacks import Callbacks
 from nnlo.training.history import History
 from nnlo.training.job import Job

@@ -18,7 +18,7 @@ from nnlo.roles.server.store import ReceivedUpdate
 from nnlo.training.job import Job
 
 if TYPE_CHECKING:
-    from nnlo.roles.master import Master
+    from nnlo.roles.server.master import Master
 
 
 def suits(job: Job, setup: RankContext) -> bool:

@@ -20,7 +20,7 @@ from nnlo.model.step import sum_names
 from nnlo.optim import Group, OptimizerSpec, Schedule
 from nnlo.tensors.flat import Layout
 from nnlo.topology import Topology
-from nnlo.training.checkpoint.arguments import CheckpointArguments
+from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.faults import SurvivalArguments
 from nnlo.training.replay import ReplayArguments
 from nnlo.training.seeds import Purpose, derived

@@ -15,7 +15,7 @@ from nnlo import Algo, Data
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError, PeerLost, TrainingError
-from nnlo.roles.gossip import GossipWorker
+from nnlo.roles.peers.gossip import GossipWorker
 from nnlo.topology.graphs import GraphOptions
 from tests.jobs import Array, Batch, Rows, Run, labelled, same_bits, train_here
 

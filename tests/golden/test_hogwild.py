@@ -15,7 +15,7 @@ from nnlo import Algo
 from nnlo.comm.costs import Costs, Host
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
-from nnlo.roles.shared_centre import READS
+from nnlo.roles.shared_store import READS
 from nnlo.tensors.flat import HEADER_BYTES
 from tests.golden.test_synchronous import LR, check_dyadic, integers, linear, one_process
 from tests.jobs import Batches, Rows, Run, cut, labelled, same_bits, train_here

@@ -12,7 +12,7 @@ from torch import Tensor
 from nnlo import Algo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.roles.server.store import ParameterStore
-from nnlo.roles.worker import Worker
+from nnlo.roles.server.worker import Worker
 from nnlo.tensors.flat import HEADER_BYTES, aligned
 from tests.golden.test_compression import (
     ALL,

@@ -18,8 +18,8 @@ from nnlo.callbacks import CSVLogger
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, Finished, OptionsError, Preempted, PreemptedWithoutCheckpoint, TrainingError
-from nnlo.roles.direct_worker import AsyncSharedMemoryWorker
-from nnlo.roles.worker import Worker
+from nnlo.roles.server.shm_worker import AsyncSharedMemoryWorker
+from nnlo.roles.server.worker import Worker
 from nnlo.training.checkpoint.store import Draft
 from tests.golden.test_restoring import EPOCHS, EXACT, SAMPLES, algo_of, kept_in, learn, network, same_figures, sgd
 from tests.jobs import Batches, Built, Rows, Run, labelled, on_one_host, same_bits, train_here

@@ -17,9 +17,9 @@ from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import TrainingError
 from nnlo.roles import blob_channel as parcels
-from nnlo.roles.chair import PeerCoordinator
+from nnlo.roles.peers.coordinator import PeerCoordinator
+from nnlo.roles.peers.recovery import Recovery
 from nnlo.roles.peers.worker import NOT_BEGUN, PeerWorker
-from nnlo.roles.regrouping import Recovery
 from nnlo.training.checkpoint.store import Saved
 from tests.golden.test_asynchronous import OneHot
 from tests.golden.test_restoring import EXACT, algo_of, kept_in, network

@@ -9,7 +9,7 @@ from torch import nn
 from nnlo import Algo, Callback
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual.transport import VirtualTransport
-from nnlo.roles import reports
+from nnlo.roles.peers import reporting as reports
 from tests.jobs import Rows, labelled, on_one_host, train_here
 
 STEP, STEPS = 0.007, 150

@@ -16,7 +16,7 @@ from nnlo import Algo, Callback
 from nnlo.comm.costs import Costs, Fault, FaultKind, Host
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.optim import Schedule
-from nnlo.roles import shared_centre
+from nnlo.roles import shared_store as shared_centre
 from nnlo.roles.server import shm_master as direct_master
 from tests.golden.test_asynchronous import OneHot
 from tests.jobs import Rows, Run, labelled, on_one_host, same_bits, train_here

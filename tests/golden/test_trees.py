@@ -17,7 +17,7 @@ from torch import nn
 
 from nnlo import Algo, Data
 from nnlo.algos import MODES
-from nnlo.algos.easgd_options import EasgdOptions
+from nnlo.algos.easgd import EasgdOptions
 from nnlo.comm.costs import Costs, Fault, FaultKind, Host
 from nnlo.comm.messages import Header, Kind
 from nnlo.comm.virtual import VirtualWorld

@@ -10,7 +10,7 @@ from mpi4py import MPI
 from torch import nn
 
 from nnlo import Algo
-from nnlo.comm import shared_group
+from nnlo.comm.shm import group as shared_group
 from tests.golden.test_collective_training import PARTS, SAME, allreduce, local
 from tests.golden.test_synchronous import integers, linear, one_process
 from tests.jobs import Batches, Rows, cut, same_bits, train

@@ -11,11 +11,11 @@ import torch
 from mpi4py import MPI
 
 from nnlo.comm import liveness as watch
-from nnlo.comm import mpi_node
 from nnlo.comm.mpi import large_messages
+from nnlo.comm.mpi import world as mpi_node
 from nnlo.comm.mpi.ft_allgather import FaultTolerantAllGather
 from nnlo.comm.mpi.trial_world import TrialWorld
-from nnlo.comm.mpi_world import MpiWorld
+from nnlo.comm.mpi.world import MpiWorld
 from nnlo.comm.torch_group import meet
 from nnlo.errors import OptionsError, TrialFailed
 from tests import transport_bodies as bodies

@@ -5,7 +5,7 @@ from __future__ import annotations
 from mpi4py import MPI
 
 from nnlo.comm.base import Transport
-from nnlo.comm.mpi_world import MpiWorld
+from nnlo.comm.mpi.world import MpiWorld
 from tests import transport_bodies as bodies
 
 

@@ -82,7 +82,7 @@ def test_the_log_file_holds_whole_lines_of_all_ranks(folder: Path) -> None:
 FAILING = """
 from pathlib import Path
 from mpi4py import MPI
-from nnlo.comm.mpi_world import MpiWorld
+from nnlo.comm.mpi.world import MpiWorld
 from nnlo.logs import set_up
 
 async def main(transport):

@@ -9,7 +9,7 @@ from torch import nn
 
 from nnlo.algos import Lineage
 from nnlo.comm.messages import Header, Kind
-from nnlo.roles.account import StepRecorder
+from nnlo.roles.coordinator.accounting import StepRecorder
 from nnlo.roles.server.store import ReceivedUpdate
 from nnlo.tensors.flat import Arena, Layout
 from nnlo.training.callbacks import Callback, Callbacks

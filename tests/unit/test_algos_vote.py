@@ -12,8 +12,8 @@ from torch import Tensor
 
 from nnlo.algos.sign import Sign, SignOptions
 from nnlo.algos.vote import BINNINGS, BinnedVote, BinnedVoteOptions
-from nnlo.blocks import BLOCK
 from nnlo.errors import OptionsError
+from nnlo.tensors.ops import BLOCK
 from tests.voting import Workers, layout
 
 each_binning = pytest.mark.parametrize("binning", BINNINGS)

@@ -14,9 +14,9 @@ from torch import Tensor
 from nnlo.algos.sign import Sign, SignOptions
 from nnlo.algos.vote import BinnedVote, BinnedVoteOptions
 from nnlo.algos.voting import Voting, fill_zeros, rounded_mean
-from nnlo.blocks import BLOCK
 from nnlo.compress.levels import whole_type
 from nnlo.optim import OptimizerSpec
+from nnlo.tensors.ops import BLOCK
 from tests.voting import Workers
 
 N = 257

@@ -11,14 +11,14 @@ from functools import partial
 import pytest
 
 import nnlo.manager.manager
-from nnlo.allocation import VARIABLES, keep_freed_memory
 from nnlo.errors import DataError
+from nnlo.runtime.memory import VARIABLES, keep_freed_memory
 
 GLIBC = hasattr(ctypes.CDLL(None), "gnu_get_libc_version")
 
 PAGES = """
 import resource, sys, torch
-from nnlo.allocation import keep_freed_memory
+from nnlo.runtime.memory import keep_freed_memory
 if sys.argv[1] == "kept":
     assert keep_freed_memory({})
 for turn in range(20):

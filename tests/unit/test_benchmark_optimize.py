@@ -15,16 +15,15 @@ from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.optimize.block import CoordinatorLink, Trainer, Weights
 from nnlo.optimize.coordinator import Watcher
-from nnlo.optimize.dimensions import Real
 from nnlo.optimize.journal import Record, read_record
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plan import searched
+from nnlo.optimize.protocol import EpochDecision, Outcome, Work
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.search import Search
 from nnlo.optimize.searchers import SEARCHERS
-from nnlo.optimize.space import Space
+from nnlo.optimize.space import Real, Space
 from nnlo.optimize.trial import BusyInterval, Status
-from nnlo.optimize.work import EpochDecision, Outcome, Work
 from nnlo.topology import Blocks
 from nnlo.training.signals import Signals
 

@@ -7,8 +7,8 @@ import torch
 from torch import Tensor
 
 from nnlo.algos.voting import rounded_mean
-from nnlo.blocks import BLOCK, blocks
 from nnlo.compress.levels import Levels, LevelSettings
+from nnlo.tensors.ops import BLOCK, blocks
 from tests.codecs import ALL, codec_of, layout_of
 from tests.servers import server
 
@@ -18,7 +18,7 @@ DYADIC = torch.arange(-20, 20, dtype=torch.float64).div(8)
 @pytest.fixture
 def tiny(monkeypatch: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
     """Blocks of 3 elements."""
-    monkeypatch.setattr("nnlo.blocks.BLOCK", 3)
+    monkeypatch.setattr("nnlo.tensors.ops.BLOCK", 3)
     return monkeypatch
 
 
@@ -44,7 +44,7 @@ def test_codecs(text: str, tiny: pytest.MonkeyPatch) -> None:
     layout = layout_of([(3, 8), (16,)], torch.float64)
     found = []
     for size in (3, BLOCK):
-        tiny.setattr("nnlo.blocks.BLOCK", size)
+        tiny.setattr("nnlo.tensors.ops.BLOCK", size)
         codec, out = codec_of(text, layout), torch.zeros(layout.numel, dtype=torch.float64)
         memory = torch.zeros(codec.nbytes, dtype=torch.uint8)
         codec.encode(DYADIC, memory, codec.init(1))
@@ -77,7 +77,7 @@ def test_a_mean_of_votes(most: int, tiny: pytest.MonkeyPatch) -> None:
 def test_gradient_energy_matching(variant: str, tiny: pytest.MonkeyPatch) -> None:
     found = []
     for size in (3, BLOCK):
-        tiny.setattr("nnlo.blocks.BLOCK", size)
+        tiny.setattr("nnlo.tensors.ops.BLOCK", size)
         here = server("gem", DYADIC, 2, gem_variant=variant)
         for _ in range(3):
             here.round(bowl)

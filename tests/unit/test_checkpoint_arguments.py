@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from nnlo.errors import OptionsError
-from nnlo.training.checkpoint.arguments import CheckpointArguments
+from nnlo.training.config.checkpoint import CheckpointArguments
 
 BASE = Path("base")
 

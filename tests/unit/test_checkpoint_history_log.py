@@ -13,7 +13,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.training.checkpoint import store as store_module
 from nnlo.training.checkpoint.contents import RECORD
 from nnlo.training.checkpoint.history_log import HistoryLog
-from nnlo.training.checkpoint.parcel import serialize
+from nnlo.training.checkpoint.serialize import serialize
 from nnlo.training.checkpoint.store import HISTORY, Saved, Store, newest
 from tests.golden.test_restoring import network
 from tests.histories import history

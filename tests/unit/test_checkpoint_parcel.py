@@ -23,7 +23,7 @@ from torch import Tensor
 
 from nnlo.errors import DataError
 from nnlo.optim import OPTIMIZERS, OptimizerSpec
-from nnlo.training.checkpoint.parcel import KEY, Tree, deserialize, serialize
+from nnlo.training.checkpoint.serialize import KEY, Tree, deserialize, serialize
 
 SIGNS = ("tensor", "tuple", "numbered")
 DTYPES = (

@@ -23,7 +23,7 @@ import torch
 
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
-from nnlo.training.checkpoint.parcel import Tree, serialize
+from nnlo.training.checkpoint.serialize import Tree, serialize
 from nnlo.training.checkpoint.store import BEST, MANIFEST, STATUS, UNFINISHED, Draft, Saved, Store, newest
 from nnlo.training.io.strict_json import dumps
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import torch
 
-from nnlo.blocks import BLOCK
 from nnlo.compress.topk import STRIDE, Topk, TopkOptions, candidates, estimate
 from nnlo.errors import OptionsError
 from nnlo.tensors.flat import Layout, Slot
+from nnlo.tensors.ops import BLOCK
 from tests.codecs import codec_of, layout_of, random_vector, through
 
 

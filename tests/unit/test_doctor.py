@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from nnlo.doctor import hosts, look, memory, network, software
+from nnlo.doctor import hosts, memory, network, software
+from nnlo.doctor import run as look
 from nnlo.doctor.hosts import Facts
 from nnlo.doctor.verdict import FAIL, OK, WARN, Verdict, as_plain, as_text, exit_code, merged, ranks_text
 from nnlo.main import main
@@ -212,7 +213,7 @@ def test_a_check_that_raises_is_a_verdict() -> None:
 
 GUARDED = """
 import os, sys, time
-from nnlo.doctor.guard import Guard
+from nnlo.doctor.run import Guard
 with Guard(0.5, {speaks}) as guard:
     guard.expect("found so far\\n")
     {act}
@@ -238,7 +239,7 @@ def test_who_is_ended_by_mpi_has_last_words(act: str, code: int, told: str) -> N
 
 
 def test_a_rank_that_does_not_speak_is_ended_too() -> None:
-    program = "import nnlo.doctor.guard as guard\nguard.TIME_TO_SPEAK = 0.1\n"
+    program = "import nnlo.doctor.run as guard\nguard.TIME_TO_SPEAK = 0.1\n"
     command = [sys.executable, "-c", program + GUARDED.format(act="time.sleep(50)", speaks=False)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=30)
     assert (done.returncode, done.stdout) == (-signal.SIGKILL, "")

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from nnlo.algos.look_ahead import LookAheadSGD
+from nnlo.algos.easgd import LookAheadSGD
 from tests.servers import Server, server
 
 W = [3.0, -1.0, 0.5]

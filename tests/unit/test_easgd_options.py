@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from nnlo import Algo
-from nnlo.algos.easgd_options import EasgdOptions
+from nnlo.algos.easgd import EasgdOptions
 from nnlo.errors import OptionsError
 from tests.servers import Server, server
 

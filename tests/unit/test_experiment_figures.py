@@ -12,10 +12,8 @@ import networkx as nx
 import pytest
 
 from nnlo.drivers import PlotResults
-from nnlo.experiments.comparison import draw_metric, furthest
-from nnlo.experiments.groups import grouped
-from nnlo.experiments.lines import Line, taking_turns
 from nnlo.experiments.plots import figures
+from nnlo.experiments.plots.comparison import Line, draw_metric, furthest, grouped, taking_turns
 from nnlo.experiments.plots.figures import draw_all, draw_graph, in_common
 from nnlo.experiments.results import Result, result_of
 from nnlo.experiments.runs import Run

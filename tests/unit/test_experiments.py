@@ -19,16 +19,15 @@ from nnlo import MPIManager
 from nnlo.drivers import ExperimentDriver, PlotResults
 from nnlo.drivers.ExperimentDriver import TrainingOptions
 from nnlo.errors import DataError, OptionsError
-from nnlo.experiments.comparison import as_in_names
 from nnlo.experiments.delays import delay_of, drawn
 from nnlo.experiments.experiment import Experiment
 from nnlo.experiments.file_names import slug
 from nnlo.experiments.files import ExperimentFiles
-from nnlo.experiments.groups import grouped
 from nnlo.experiments.planner import Experimenter
+from nnlo.experiments.plots.comparison import as_in_names, grouped
 from nnlo.experiments.results import Result, placed, read_result, result_of, rises, spread, typical
+from nnlo.experiments.runs import grid
 from nnlo.experiments.summary import as_csv, as_text
-from nnlo.experiments.sweep import grid
 from nnlo.experiments.yaml_document import Document
 
 SMALL = """

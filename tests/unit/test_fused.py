@@ -18,7 +18,7 @@ from nnlo.compress.levels import Levels, LevelSettings
 from nnlo.optim import OptimizerSpec
 from nnlo.optim.clip import Clip
 from nnlo.tensors import fused
-from nnlo.weighing import average, mean_of, weighted
+from nnlo.tensors.ops import average, mean_of, weighted
 from tests.codecs import layout_of
 from tests.compiler import has_compiler
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from nnlo.comm.huge_pages import HUGE, zeros
+from nnlo.runtime.memory import HUGE, zeros
 
 
 @pytest.mark.parametrize("nbytes", [0, 1, HUGE - 1, HUGE, 3 * HUGE + 5])

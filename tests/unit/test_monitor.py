@@ -17,8 +17,9 @@ from nnlo import Algo, Callback, MPIManager
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
-from nnlo.training import gpus, monitor
-from nnlo.training.monitor import ResourceMonitor, Samples
+from nnlo.training.profiling import resources as gpus
+from nnlo.training.profiling import resources as monitor
+from nnlo.training.profiling.resources import ResourceMonitor, Samples
 from tests.jobs import Built, Rows, labelled, train_here
 
 

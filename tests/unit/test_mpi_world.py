@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nnlo.comm import mpi_world
+from nnlo.comm.mpi import world as mpi_world
 
 
 def test_a_long_wait_for_others_is_explained_once(

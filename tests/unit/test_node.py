@@ -14,8 +14,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from nnlo.comm.node import GREETING, HostEndpoint, channel_name
 from nnlo.comm.shm.channel import SharedChannel
+from nnlo.comm.shm.host import GREETING, HostEndpoint, channel_name
 from nnlo.comm.shm.segments import Bytes
 from nnlo.comm.shm.socket_link import INLINE, RING
 from nnlo.errors import LauncherLost, ProtocolError

@@ -11,7 +11,7 @@ from torch import nn
 
 from nnlo.errors import OptionsError
 from nnlo.optim import OPTIMIZERS, Clip, Group, OptimizerSpec, groups_of
-from nnlo.optim.kernels import KERNELS
+from nnlo.optim.flat_optimizer import KERNELS
 from nnlo.optim.shared_state import can_share, share, state_bytes
 from nnlo.tensors.flat import Layout
 

@@ -12,10 +12,9 @@ import skopt
 from threadpoolctl import threadpool_info, threadpool_limits
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.dimensions import Categorical, Integer, Real
 from nnlo.optimize.searchers import Asked, Told
 from nnlo.optimize.searchers.bayesian import Bayesian, costs
-from nnlo.optimize.space import Space
+from nnlo.optimize.space import Categorical, Integer, Real, Space
 from nnlo.optimize.trial import Parameters
 from tests.searching import MIXED, SQUARE, Cost, points, quadratic, search, told
 

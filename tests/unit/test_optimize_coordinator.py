@@ -15,15 +15,14 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import PeerLost, Preempted, TrainingError
 from nnlo.optimize.block import CoordinatorLink, Trainer, Weights
 from nnlo.optimize.coordinator import Watcher
-from nnlo.optimize.dimensions import Real
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plan import searched
+from nnlo.optimize.protocol import EpochDecision, Outcome, Work
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.search import Limits, Search
 from nnlo.optimize.searchers import SEARCHERS
-from nnlo.optimize.space import Space
+from nnlo.optimize.space import Real, Space
 from nnlo.optimize.trial import Status, Trial
-from nnlo.optimize.work import EpochDecision, Outcome, Work
 from nnlo.topology import Blocks
 from nnlo.training.signals import Signals
 

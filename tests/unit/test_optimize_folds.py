@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nnlo.errors import DataError, OptionsError
-from nnlo.optimize.folds import file_folds, fold_groups, pooled, scored
+from nnlo.optimize.cross_validation import file_folds, fold_groups, pooled, scored
 
 
 @given(files=st.integers(2, 40), folds=st.integers(2, 40), seed=st.integers(0, 2**63 - 1))

@@ -12,10 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.dimensions import Categorical, Integer, Real
 from nnlo.optimize.searchers import Told
 from nnlo.optimize.searchers.genetic import Genetic, parents
-from nnlo.optimize.space import Space
+from nnlo.optimize.space import Categorical, Integer, Real, Space
 from tests.searching import MIXED, SQUARE, points, quadratic, search, told
 
 CHOICES = Space([Categorical("kind", tuple("abcde")), Real("x", 0, 1), Integer("k", 0, 9)])

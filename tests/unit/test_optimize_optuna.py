@@ -14,8 +14,7 @@ import pytest
 
 from nnlo.errors import OptionsError
 from nnlo.optimize.searchers import SEARCHERS, Asked, Told
-from nnlo.optimize.searchers.optuna import Optuna, history
-from nnlo.optimize.searchers.optuna_journal import OptunaJournal
+from nnlo.optimize.searchers.optuna import Optuna, OptunaJournal, history
 from nnlo.optimize.trial import Status, Trial
 from tests.searching import MIXED, SQUARE, cmaes, optuna, points, quadratic, search, told
 

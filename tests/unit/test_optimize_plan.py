@@ -21,13 +21,12 @@ from nnlo.optimize import optimize
 from nnlo.optimize.files import SearchFiles, folder_of
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plan import Plan
+from nnlo.optimize.protocol import Outcome, Work, packed_weights
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.search import Search
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space_file import space_of
 from nnlo.optimize.trial import Status, Trial
-from nnlo.optimize.weights import packed_weights
-from nnlo.optimize.work import Outcome, Work
 from nnlo.topology import Blocks
 from tests.disks import small_files
 

@@ -15,11 +15,10 @@ import pytest
 
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plots import View, draw
+from nnlo.optimize.plots.axes import Scale, log_ticks, shortened, ticks_of, with_ends, written
+from nnlo.optimize.plots.dependence import dependences
 from nnlo.optimize.plots.draw import PICTURES
-from nnlo.optimize.plots.model import dependences
-from nnlo.optimize.plots.scale import Scale
 from nnlo.optimize.plots.style import LOOKS
-from nnlo.optimize.plots.ticks import log_ticks, shortened, ticks_of, with_ends, written
 from nnlo.optimize.space_file import dimension_of
 from nnlo.optimize.trial import BusyInterval, Status, Trial
 from nnlo.training.plots.curves import head_lines

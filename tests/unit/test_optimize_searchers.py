@@ -12,11 +12,9 @@ import numpy as np
 import pytest
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.dimensions import Categorical, Integer, Real
 from nnlo.optimize.searchers import SEARCHERS
-from nnlo.optimize.searchers.grid import Grid
-from nnlo.optimize.searchers.random import Random
-from nnlo.optimize.space import Space
+from nnlo.optimize.searchers.simple import Grid, Random
+from nnlo.optimize.space import Categorical, Integer, Real, Space
 from nnlo.optimize.trial import Parameters
 from tests.searching import MIXED, ROWS, SQUARE, Cost, points, quadratic, search, searcher_of
 

@@ -14,8 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.dimensions import Categorical, Dimension, Integer, Real
-from nnlo.optimize.space import Space
+from nnlo.optimize.space import Categorical, Dimension, Integer, Real, Space
 
 MIXED: tuple[Any, ...] = ("sgd", None, True, 0.5, 3)
 PLACES = st.floats(0, 1)

@@ -11,7 +11,7 @@ from skopt import space as skopt
 
 from nnlo.errors import OptionsError
 from nnlo.model.source import load_model
-from nnlo.optimize.dimensions import Categorical, Dimension, Integer, Real
+from nnlo.optimize.space import Categorical, Dimension, Integer, Real
 from nnlo.optimize.space_file import space_of_file
 from nnlo.optimize.space_skopt import space_of_skopt
 

@@ -12,13 +12,13 @@ from torch import nn
 
 from nnlo import Algo
 from nnlo.comm.costs import Costs
-from nnlo.comm.mpi_world import drive
+from nnlo.comm.mpi.world import drive
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.optimize.objective import FigureOfMerit
+from nnlo.optimize.protocol import EpochDecision, Outcome, Verdict, Work
 from nnlo.optimize.trainer import Asks, ManagerTrainer
 from nnlo.optimize.trial import Status
-from nnlo.optimize.work import EpochDecision, Outcome, Verdict, Work
-from nnlo.training.checkpoint.parcel import deserialize
+from nnlo.training.checkpoint.serialize import deserialize
 from tests.jobs import Rows, labelled, train_here
 
 

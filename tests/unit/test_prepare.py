@@ -20,7 +20,7 @@ import pytest
 
 from nnlo.data.prepare import Images, Split, data_home, mnist, prepare, prepared, preparers
 from nnlo.data.prepare.home import read_list
-from nnlo.data.prepare.idx import parse_idx, unpacked
+from nnlo.data.prepare.mnist import parse_idx, unpacked
 from nnlo.data.prepare.writer import publish, write_part, write_set
 from nnlo.drivers import GetData
 from nnlo.errors import DataError, OptionsError

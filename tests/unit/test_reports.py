@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 import pytest
 import torch
 
-from nnlo.roles.reports import MOST_HELD, RIPE, StatsReporter
+from nnlo.roles.peers.reporting import MOST_HELD, RIPE, StatsReporter
 
 
 @pytest.fixture

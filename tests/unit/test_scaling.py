@@ -7,8 +7,7 @@ from typing import Any
 import pytest
 import torch
 
-from nnlo.comm.messages import Header, Kind
-from nnlo.comm.tables import BatchedHeader
+from nnlo.comm.messages import BatchedHeader, Header, Kind
 from nnlo.topology import Topology
 
 NAMES = (

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from nnlo.comm.messages import Header, Kind
-from nnlo.roles.shared_centre import CLOCK, HOLDER, ROOM, VERSION, SharedParameterStore
+from nnlo.roles.shared_store import CLOCK, HOLDER, ROOM, VERSION, SharedParameterStore
 
 SUMS = 2
 

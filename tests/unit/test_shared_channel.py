@@ -14,9 +14,9 @@ from torch import Tensor
 from nnlo.comm.base import SendRequest
 from nnlo.comm.messages import Header, Kind
 from nnlo.comm.mpi.progress import ProgressEngine
-from nnlo.comm.node import SMALL, HostEndpoint
 from nnlo.comm.shm import channel as shared
 from nnlo.comm.shm.channel import BROUGHT, SharedChannel
+from nnlo.comm.shm.host import SMALL, HostEndpoint
 from nnlo.errors import PeerLost, ProtocolError
 from nnlo.tensors.flat import HEADER_BYTES
 

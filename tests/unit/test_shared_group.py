@@ -10,11 +10,11 @@ import pytest
 import torch
 from torch import Tensor
 
-from nnlo.comm import shared_group
 from nnlo.comm.base import Waitable
-from nnlo.comm.node import HostEndpoint
-from nnlo.comm.shared_group import SharedGroup
+from nnlo.comm.shm import group as shared_group
 from nnlo.comm.shm.collectives import slices
+from nnlo.comm.shm.group import SharedGroup
+from nnlo.comm.shm.host import HostEndpoint
 from nnlo.errors import PeerLost
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="this system has no memfd_create")

@@ -12,9 +12,8 @@ import pytest
 
 from nnlo.training import formatting as text
 from nnlo.training.plots.series import Curve
-from nnlo.training.report.charts import bars, lines
 from nnlo.training.report.page import page, write_report
-from nnlo.training.report.scale import Scale
+from nnlo.training.report.svg import Scale, bars, lines
 from tests.reports import EVIL, Reader, full, read, rows
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")

@@ -13,7 +13,7 @@ from nnlo.algos import MODES
 from nnlo.drivers import TrainingDriver
 from nnlo.options import plain
 from nnlo.training.report.configuration import circumstances, defaults, options
-from nnlo.training.report.load import load
+from nnlo.training.report.figures import load
 from nnlo.training.report.page import page
 from tests.reports import EVIL, full, read, rows
 

@@ -18,7 +18,7 @@ from nnlo.experiments.yaml_document import Document
 from nnlo.optimize.space_file import space_of_file
 from nnlo.text.decoding import MAX_LIST_BYTES
 from nnlo.text.yaml_reader import convert_untyped, format_yaml, read_yaml
-from nnlo.topology import shapes
+from nnlo.topology import graphs as shapes
 from nnlo.topology.graphs import GraphOptions
 
 COMMAND = TrainingDriver.command()

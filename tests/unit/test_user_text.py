@@ -11,9 +11,8 @@ import pytest
 from matplotlib.figure import Figure
 
 from nnlo.drivers import ExperimentDriver, PlotResults
-from nnlo.experiments.comparison import draw_metric
 from nnlo.experiments.file_names import file_stems
-from nnlo.experiments.groups import grouped
+from nnlo.experiments.plots.comparison import draw_metric, grouped
 from nnlo.experiments.plots.figures import draw_all
 from nnlo.experiments.summary import as_csv, as_text
 from nnlo.optimize.objective import FigureOfMerit

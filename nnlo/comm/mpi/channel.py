@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor
 
 from nnlo.comm.base import Channel, SendRequest, Waitable
-from nnlo.comm.begun import CollectiveLog
 from nnlo.comm.messages import Header
+from nnlo.comm.mpi.collectives import CollectiveLog
 from nnlo.comm.mpi.large_messages import call_mpi, split_for_reduction
 from nnlo.comm.mpi.progress import MpiRequest, ProgressEngine
 from nnlo.comm.shm.channel import SENT

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from nnlo.comm.backoff import Backoff
 from nnlo.comm.base import SendRequest, Waitable
 from nnlo.comm.liveness import FailureSource, LivenessMonitor
-from nnlo.comm.node import LONGEST_AWAY, LONGEST_WAIT, HostEndpoint
+from nnlo.comm.shm.host import LONGEST_AWAY, LONGEST_WAIT, HostEndpoint
 from nnlo.errors import PeerLost
 
 #: How often a rank that spins tests MPI's requests before it looks at anything else.

@@ -13,24 +13,20 @@ from torch import Tensor
 
 from nnlo.comm.background import BackgroundExecutor, ThreadTask
 from nnlo.comm.base import Averaging, Channel, Neighbourhood, SendRequest, Task, Transport, Waitable
-from nnlo.comm.begun import CollectiveLog
-from nnlo.comm.huge_pages import zeros
 from nnlo.comm.mpi.channel import MpiChannel, MpiGroup
+from nnlo.comm.mpi.collectives import CollectiveLog, MpiNeighbourhood, gathered, settle
 from nnlo.comm.mpi.ft_allgather import FaultTolerantAllGather
 from nnlo.comm.mpi.large_messages import call_mpi
 from nnlo.comm.mpi.lifecycle import MPI, end_all
 from nnlo.comm.mpi.progress import MpiRequest, ProgressEngine
-from nnlo.comm.mpi_blocking import gathered, settle
-from nnlo.comm.mpi_neighbours import MpiNeighbourhood
-from nnlo.comm.node import SMALL, channel_name
-from nnlo.comm.shared_bell import SharedDoorbell
-from nnlo.comm.shared_group import SharedGroup
-from nnlo.comm.shared_neighbours import SharedNeighbourhood
 from nnlo.comm.shm.channel import SENT, SharedChannel
+from nnlo.comm.shm.group import SharedGroup, SharedNeighbourhood
+from nnlo.comm.shm.host import SMALL, SharedDoorbell, channel_name
 from nnlo.comm.shm.mutex import Mutex
 from nnlo.comm.shutdown import end_without_mpi
 from nnlo.errors import PeerLost
 from nnlo.logs import note_error
+from nnlo.runtime.memory import zeros
 
 T = TypeVar("T")
 

@@ -17,15 +17,14 @@ from typing import TypeVar
 from nnlo.comm.agreement import all_gather_object, attempt
 from nnlo.comm.backoff import Backoff
 from nnlo.comm.base import Main
-from nnlo.comm.begun import CollectiveLog
 from nnlo.comm.liveness import LivenessMonitor
+from nnlo.comm.mpi.collectives import CollectiveLog, gathered
 from nnlo.comm.mpi.ft_allgather import FaultTolerantAllGather
 from nnlo.comm.mpi.large_messages import call_mpi
 from nnlo.comm.mpi.lifecycle import MPI, survives
 from nnlo.comm.mpi.progress import MpiCollective, ProgressEngine
 from nnlo.comm.mpi.transport import MpiTransport
-from nnlo.comm.mpi_blocking import gathered
-from nnlo.comm.mpi_world import MpiFailures, MpiWorld, drive
+from nnlo.comm.mpi.world import MpiFailures, MpiWorld, drive
 from nnlo.errors import LauncherLost, NnloError, PeerLost, StrandedError, TrialFailed, located
 from nnlo.logs import note_error
 

@@ -23,11 +23,10 @@ import torch
 from torch import Tensor
 
 from nnlo.comm.base import Channel, SendRequest, Transport
-from nnlo.comm.messages import Header
-from nnlo.comm.node import LONGEST_AWAY, SMALL, HostEndpoint
+from nnlo.comm.messages import Header, Opening
+from nnlo.comm.shm.host import LONGEST_AWAY, SMALL, HostEndpoint
 from nnlo.comm.shm.segments import Bytes, Payload
 from nnlo.comm.shm.socket_link import ELSEWHERE, IN_PLACE, INLINE, RING
-from nnlo.comm.tables import Opening
 from nnlo.errors import PeerLost, ProtocolError
 from nnlo.tensors.flat import ALIGNMENT, HEADER_BYTES, aligned
 

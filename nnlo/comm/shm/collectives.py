@@ -22,10 +22,10 @@ from nnlo.comm.shm.segments import Bytes
 from nnlo.comm.shm.socket_link import SHOWN, SUMMED
 from nnlo.errors import PeerLost
 from nnlo.tensors.flat import ALIGNMENT
-from nnlo.weighing import average
+from nnlo.tensors.ops import average
 
 if TYPE_CHECKING:
-    from nnlo.comm.shared_group import SharedGroup
+    from nnlo.comm.shm.group import SharedGroup
 
 
 class ShmCollective(Waitable):

@@ -13,20 +13,21 @@ from torch import Tensor
 
 from nnlo.comm.base import Channel, Doorbell, Neighbourhood, SendRequest, Task, Transport, Waitable
 from nnlo.comm.messages import Header
-from nnlo.comm.virtual.world import Delay, Rendezvous, VirtualGroup, VirtualProcess, VirtualWorld, Wait
-from nnlo.comm.virtual_collective import (
+from nnlo.comm.virtual.collectives import (
     CollectivePart,
     Done,
     Memories,
     VirtualCollective,
+    VirtualNeighbourhood,
     add_up,
     hand_out,
+    nothing,
     pass_round,
     ring_allreduce,
     ring_gather,
     tree_broadcast,
 )
-from nnlo.comm.virtual_neighbours import VirtualNeighbourhood, nothing
+from nnlo.comm.virtual.world import Delay, Rendezvous, VirtualGroup, VirtualProcess, VirtualWorld, Wait
 from nnlo.errors import PeerLost, ProtocolError
 
 T = TypeVar("T")

@@ -21,15 +21,13 @@ from torch import Tensor
 
 from nnlo.comm.base import Effect, Main, Transport, Waitable, World
 from nnlo.comm.costs import Costs, Fault, FaultInjected, FaultKind, Host
-from nnlo.comm.cpu import Cpu, CpuBacklog
+from nnlo.comm.virtual.resources import Cpu, CpuBacklog, Links
 from nnlo.comm.virtual.rng import RandomStates, one_torch_thread
-from nnlo.comm.virtual_links import Links
 from nnlo.errors import PeerLost, ProtocolError
 
 if TYPE_CHECKING:
+    from nnlo.comm.virtual.collectives import CollectivePart, NeighbourInbox, VirtualCollective, VirtualNeighbourhood
     from nnlo.comm.virtual.transport import VirtualChannel, VirtualDoorbell
-    from nnlo.comm.virtual_collective import CollectivePart, VirtualCollective
-    from nnlo.comm.virtual_neighbours import NeighbourInbox, VirtualNeighbourhood
 
 T = TypeVar("T")
 Action: TypeAlias = Callable[[], None]

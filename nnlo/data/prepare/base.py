@@ -1,12 +1,18 @@
-"""`Preparer`, which describes how a data set is made, and `Prepared`, the result."""
+"""`Preparer`, which describes how a data set is made, and `Prepared`, the result.
+
+Import of pooch, the optional package that downloads data sets.
+"""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from nnlo.data.prepare.writer import Split
+from nnlo.errors import OptionsError
 
 
 @dataclass(frozen=True)
@@ -38,3 +44,15 @@ class Prepared:
     test_list: Path
     pieces: tuple[int, int]
     samples: tuple[int, int] | None
+
+
+def import_pooch(data_set: str, files: str) -> Any:
+    """The module pooch, set to log warnings only. Raises OptionsError if it is not installed."""
+    try:
+        import pooch
+    except ImportError:
+        raise OptionsError(
+            f"fetching {data_set} needs pooch: pip install pooch, or give {files} with --source"
+        ) from None
+    pooch.get_logger().setLevel(logging.WARNING)
+    return pooch

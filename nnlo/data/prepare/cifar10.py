@@ -17,7 +17,7 @@ from typing import IO
 
 import numpy as np
 
-from nnlo.data.prepare.fetching import import_pooch
+from nnlo.data.prepare.base import import_pooch
 from nnlo.data.prepare.writer import Images, Joined, Split
 from nnlo.errors import DataError
 

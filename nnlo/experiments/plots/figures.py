@@ -11,9 +11,8 @@ from pathlib import Path
 
 import networkx as nx
 
-from nnlo.experiments.comparison import draw_metric
 from nnlo.experiments.file_names import METRIC_CHARACTERS, file_stems
-from nnlo.experiments.lines import is_known
+from nnlo.experiments.plots.comparison import draw_metric, is_known
 from nnlo.experiments.results import AXES, Result
 from nnlo.training.io.atomic import replacing
 from nnlo.training.plots.curves import head_lines

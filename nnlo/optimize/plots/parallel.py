@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from nnlo.optimize.plots.axes import Ticks, between, place_of, shortened, with_ends
 from nnlo.optimize.plots.style import INK, LOOKS, add_legend, draw_marks
-from nnlo.optimize.plots.ticks import Ticks, between, place_of, shortened, with_ends
 from nnlo.optimize.plots.view import View
 from nnlo.optimize.trial import Status, Trial
 from nnlo.training.plots.style import COLORS

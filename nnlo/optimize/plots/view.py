@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-from nnlo.optimize.dimensions import Dimension
 from nnlo.optimize.objective import FigureOfMerit
-from nnlo.optimize.plots.scale import Scale
+from nnlo.optimize.plots.axes import Scale
 from nnlo.optimize.results import cost_of, ranked
+from nnlo.optimize.space import Dimension
 from nnlo.optimize.space_file import dimension_of
 from nnlo.optimize.trial import BusyInterval, Status, Trial
 from nnlo.training.formatting import plural, seconds

@@ -3,9 +3,8 @@
 from nnlo.optimize.searchers.base import SEARCHERS, Asked, Searcher, Told
 from nnlo.optimize.searchers.bayesian import Bayesian
 from nnlo.optimize.searchers.genetic import Genetic
-from nnlo.optimize.searchers.grid import Grid
 from nnlo.optimize.searchers.optuna import Optuna
-from nnlo.optimize.searchers.random import Random
+from nnlo.optimize.searchers.simple import Grid, Random
 
 SEARCHERS.register("bayesian", Bayesian)
 SEARCHERS.register("random", Random)

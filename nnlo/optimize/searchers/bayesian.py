@@ -16,10 +16,9 @@ from typing import Any
 import numpy as np
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.dimensions import Categorical, Dimension, Integer, Range, Value
 from nnlo.optimize.searchers.base import Asked, Searcher, Told
 from nnlo.optimize.searchers.draws import Purpose, generator, succeeded, unlike
-from nnlo.optimize.space import Space, Unit
+from nnlo.optimize.space import Categorical, Dimension, Integer, Range, Space, Unit, Value
 from nnlo.optimize.trial import Parameters
 
 #: The number of initial trials whose points fill the space evenly; at most half of all trials.

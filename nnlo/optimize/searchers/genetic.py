@@ -15,10 +15,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.dimensions import Categorical
 from nnlo.optimize.searchers.base import Asked, Searcher, Told
 from nnlo.optimize.searchers.draws import Purpose, generator, succeeded, unlike
-from nnlo.optimize.space import Space, Unit
+from nnlo.optimize.space import Categorical, Space, Unit
 from nnlo.optimize.trial import Parameters
 
 #: How fast mutations shrink over the generations: the exponent b of Michalewicz's Delta(t, y).

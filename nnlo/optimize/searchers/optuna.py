@@ -3,6 +3,8 @@
 The Optuna study exists only in memory: it is rebuilt by replaying all events of the search in order, with a sampler of
 the same seed. To save time, it is kept between calls of `ask` as long as the events it has seen are the first of the
 new ones.
+
+Writes the trials of a search to an Optuna journal, for its dashboard: `optuna-dashboard FILE`.
 """
 
 from __future__ import annotations
@@ -13,11 +15,10 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.dimensions import Categorical, Dimension, Integer, Range
 from nnlo.optimize.searchers.base import Asked, Searcher, Told
 from nnlo.optimize.searchers.draws import Purpose, generator, succeeded, unlike
-from nnlo.optimize.space import Space
-from nnlo.optimize.trial import Parameters, Trial
+from nnlo.optimize.space import Categorical, Dimension, Integer, Range, Space
+from nnlo.optimize.trial import Parameters, Status, Trial
 
 #: The file that Optuna's dashboard reads.
 JOURNAL = "optuna_journal.log"
@@ -61,7 +62,6 @@ class Optuna(Searcher):
 
     def journal(self, folder: Path, less_is_better: bool) -> Callable[[Trial], None]:
         """Writes a journal for Optuna's dashboard."""
-        from nnlo.optimize.searchers.optuna_journal import OptunaJournal
 
         return OptunaJournal(folder / JOURNAL, self.space, "search", less_is_better).write
 
@@ -137,3 +137,40 @@ def extra(package: str) -> Any:
         return importlib.import_module(package)
     except ImportError:
         raise OptionsError(f"--hyper-opt optuna needs {package}: pip install {package}") from None
+
+
+STATES = {Status.DONE: "COMPLETE", Status.PRUNED: "PRUNED", Status.FAILED: "FAIL"}
+
+
+class OptunaJournal:
+    """A file of JSON lines that grows as trials end.
+
+    An existing file is deleted without being read; a resumed search writes its earlier trials again. Raises
+    OptionsError if Optuna is not installed.
+    """
+
+    def __init__(self, path: Path, space: Space, study: str, less_is_better: bool) -> None:
+        self._optuna = extra("optuna")
+        self._optuna.logging.set_verbosity(self._optuna.logging.WARNING)
+        self._distributions = {one.name: distribution(self._optuna, one) for one in space.dimensions}
+        path.unlink(missing_ok=True)
+        storages = self._optuna.storages
+        self._study = self._optuna.create_study(
+            storage=storages.JournalStorage(storages.journal.JournalFileBackend(str(path))),
+            study_name=study,
+            direction="minimize" if less_is_better else "maximize",
+        )
+
+    def write(self, trial: Trial) -> None:
+        """Add a trial that has ended. Optuna gives it a number of its own; ours becomes a user attribute."""
+        told = {"number": trial.number, "block": trial.block, "seconds": trial.seconds, "reason": trial.reason}
+        self._study.add_trial(
+            self._optuna.trial.create_trial(
+                state=self._optuna.trial.TrialState[STATES[trial.status]],
+                value=trial.figure,
+                params=dict(trial.parameters),
+                distributions=self._distributions,
+                intermediate_values=dict(enumerate(trial.figures, start=1)),
+                user_attrs={name: value for name, value in told.items() if value is not None},
+            )
+        )

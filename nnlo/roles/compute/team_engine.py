@@ -26,7 +26,7 @@ from nnlo.roles.compute.engine import GradientEngine
 from nnlo.roles.context import RankContext
 from nnlo.roles.team import LEAD, Team
 from nnlo.tensors.flat import HEADER_BYTES, Arena
-from nnlo.training.checkpoint.parcel import deserialize, serialize
+from nnlo.training.checkpoint.serialize import deserialize, serialize
 from nnlo.training.job import Job
 
 UNLIKE = (

@@ -16,13 +16,13 @@ from nnlo.errors import DataError, PeerLost, Preempted, PreemptedWithoutCheckpoi
 from nnlo.logs import LOG
 from nnlo.roles.blob_channel import BlobChannel
 from nnlo.roles.context import RankContext
-from nnlo.roles.milestones import ValidationScheduler
+from nnlo.roles.coordinator.validation import ValidationScheduler
 from nnlo.training.callbacks import Callback
-from nnlo.training.checkpoint.arguments import CheckpointArguments
 from nnlo.training.checkpoint.contents import MASTER, RECORD, worker_file
 from nnlo.training.checkpoint.history_log import HistoryLog
-from nnlo.training.checkpoint.parcel import Tree, serialize
+from nnlo.training.checkpoint.serialize import Tree, serialize
 from nnlo.training.checkpoint.store import Draft, Store
+from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.history import History
 from nnlo.training.job import Job
 from nnlo.training.metric_monitor import MetricMonitor, monitor_of

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from nnlo.comm.base import Waitable
 from nnlo.errors import TrainingError
 from nnlo.tensors.flat import Layout, finite
-from nnlo.weighing import weighted
+from nnlo.tensors.ops import weighted
 
 
 class Buckets:

@@ -14,9 +14,9 @@ from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.context import RankContext
 from nnlo.roles.peers.buckets import Buckets
 from nnlo.roles.peers.reducers import Reducer, mean, reducing
+from nnlo.roles.peers.stats import RoundStats
 from nnlo.roles.peers.worker import PeerWorker
 from nnlo.roles.release import release
-from nnlo.roles.round import RoundStats
 from nnlo.tensors.flat import finite
 from nnlo.training.job import Job
 

@@ -14,13 +14,12 @@ from nnlo.comm.base import Transport
 from nnlo.comm.messages import Header
 from nnlo.data.scheduler import UNBOUNDED
 from nnlo.errors import PeerLost
-from nnlo.roles.chair import PeerCoordinator
 from nnlo.roles.context import RankContext
-from nnlo.roles.gossip import VIEWS
-from nnlo.roles.milestones import StopRequest
-from nnlo.roles.regrouping import WEIGHTS
-from nnlo.roles.shares import StaticPartition
-from nnlo.roles.validator import Figures, Snapshot
+from nnlo.roles.coordinator.validation import Figures, Snapshot, StopRequest
+from nnlo.roles.peers.coordinator import PeerCoordinator
+from nnlo.roles.peers.gossip import VIEWS
+from nnlo.roles.peers.recovery import WEIGHTS
+from nnlo.roles.peers.stats import StaticPartition
 from nnlo.tensors.flat import Arena
 from nnlo.training.callbacks import Callbacks
 from nnlo.training.history import History

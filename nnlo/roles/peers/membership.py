@@ -13,11 +13,11 @@ from nnlo.comm.base import Waitable
 from nnlo.comm.messages import Kind
 from nnlo.errors import PeerLost, ProtocolError, TrainingError
 from nnlo.roles.blob_channel import BlobChannel
-from nnlo.roles.shares import in_parts
-from nnlo.training.checkpoint.parcel import deserialize, serialize
+from nnlo.roles.peers.stats import in_parts
+from nnlo.training.checkpoint.serialize import deserialize, serialize
 
 if TYPE_CHECKING:
-    from nnlo.roles.chair import PeerCoordinator
+    from nnlo.roles.peers.coordinator import PeerCoordinator
 
 State = dict[str, Any]
 

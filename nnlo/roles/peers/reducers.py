@@ -14,9 +14,9 @@ from nnlo.algos.base import State
 from nnlo.comm.base import Averaging, Transport, Waitable
 from nnlo.compress import Compressor, Reduction
 from nnlo.roles.peers.buckets import Buckets
-from nnlo.roles.round import RoundStats, StatsAllGather
+from nnlo.roles.peers.stats import RoundStats, StatsAllGather
 from nnlo.tensors.flat import Layout, finite
-from nnlo.weighing import mean_of, weighted
+from nnlo.tensors.ops import mean_of, weighted
 
 
 class Reducer(ABC):

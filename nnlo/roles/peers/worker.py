@@ -24,15 +24,13 @@ from nnlo.roles.blob_channel import BlobChannel
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.compute.team_engine import computing
 from nnlo.roles.context import RankContext
-from nnlo.roles.peer_state import PeerState
+from nnlo.roles.peers.recovery import PeerState, Recovery
 from nnlo.roles.peers.reducers import Reducer
-from nnlo.roles.regrouping import Recovery
-from nnlo.roles.reports import GO, MASTER, REPORT_BYTES, SHOW, StatsReporter, snapshot_bytes, weights_start
-from nnlo.roles.round import NOTHING, SIGNALLED, RoundStats, StatsAllGather, record_size
-from nnlo.roles.shares import StaticPartition
+from nnlo.roles.peers.reporting import GO, MASTER, REPORT_BYTES, SHOW, StatsReporter, snapshot_bytes, weights_start
+from nnlo.roles.peers.stats import NOTHING, SIGNALLED, RoundStats, StaticPartition, StatsAllGather, record_size
 from nnlo.roles.sync_points import SyncPointSchedule
 from nnlo.tensors.flat import Arena
-from nnlo.training.checkpoint.parcel import deserialize
+from nnlo.training.checkpoint.serialize import deserialize
 from nnlo.training.job import Job
 
 NOT_BEGUN = -1  # `rounds` of a worker that has no weights yet

@@ -18,8 +18,7 @@ from torch import Tensor
 
 from nnlo.algos import Lineage, Update
 from nnlo.comm.base import SendRequest, Transport, Waitable
-from nnlo.comm.messages import Flag, Header, Kind
-from nnlo.comm.tables import BatchedHeader
+from nnlo.comm.messages import BatchedHeader, Flag, Header, Kind
 from nnlo.errors import PeerLost
 from nnlo.logs import LOG
 from nnlo.roles.context import RankContext
@@ -27,7 +26,7 @@ from nnlo.roles.server.delta_encoder import moves_of
 from nnlo.roles.server.send_buffers import SendBuffer, SendBufferPool
 from nnlo.roles.server.store import ReceivedUpdate, merge_buffers
 from nnlo.roles.server.wire import WireFormat
-from nnlo.roles.worker import EXCHANGE, MASTER
+from nnlo.roles.server.worker import EXCHANGE, MASTER
 from nnlo.tensors.flat import HEADER_BYTES, Arena
 from nnlo.training.job import Job
 

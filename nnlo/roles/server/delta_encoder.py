@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from nnlo.comm.base import Channel
-from nnlo.comm.tables import Opening
+from nnlo.comm.messages import Opening
 from nnlo.compress import Codec
 from nnlo.roles.server.send_buffers import SendBufferPool
 from nnlo.roles.server.wire import WireFormat

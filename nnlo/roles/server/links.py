@@ -7,10 +7,9 @@ from collections.abc import Mapping, Sequence
 from torch import Tensor
 
 from nnlo.comm.base import Channel, Transport
-from nnlo.comm.messages import Header, Kind
-from nnlo.comm.tables import BatchedHeader, BatchedHeaderLayout, Opening
+from nnlo.comm.messages import BatchedHeader, BatchedHeaderLayout, Header, Kind, Opening
 from nnlo.roles.server.wire import WireFormat
-from nnlo.roles.worker import EXCHANGE
+from nnlo.roles.server.worker import EXCHANGE
 from nnlo.tensors.flat import HEADER_BYTES, Arena
 from nnlo.topology import Role, Topology
 

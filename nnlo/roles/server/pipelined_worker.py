@@ -7,7 +7,7 @@ from dataclasses import replace
 from nnlo.comm.base import SendRequest, Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.roles.context import RankContext
-from nnlo.roles.worker import PendingRequest, Worker
+from nnlo.roles.server.worker import PendingRequest, Worker
 from nnlo.tensors.flat import HEADER_BYTES
 from nnlo.training.job import Job
 

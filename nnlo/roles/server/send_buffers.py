@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from nnlo.comm.base import Channel, SendRequest
-from nnlo.comm.tables import Opening
+from nnlo.comm.messages import Opening
 from nnlo.tensors.flat import Arena
 
 #: The number of idle arenas to keep for reuse.

@@ -10,13 +10,12 @@ from nnlo.comm.messages import Header
 from nnlo.data.scheduler import BatchSpan
 from nnlo.roles.compute.prefetch import DEPTH
 from nnlo.roles.context import RankContext
-from nnlo.roles.gathering import StepBarrier
-from nnlo.roles.master import Master
-from nnlo.roles.milestones import StopRequest
+from nnlo.roles.coordinator.validation import StopRequest
+from nnlo.roles.server.master import Master
 from nnlo.roles.server.replies import Reply
 from nnlo.roles.server.store import ReceivedUpdate
 from nnlo.roles.server.wire import WireFormat
-from nnlo.roles.shared_centre import HOLDER, READS, WRITTEN, JournalEntry, SharedParameterStore
+from nnlo.roles.shared_store import HOLDER, READS, WRITTEN, JournalEntry, SharedParameterStore, StepBarrier
 from nnlo.roles.sync_points import NEVER
 from nnlo.tensors.flat import HEADER_BYTES
 from nnlo.training.callbacks import Callbacks

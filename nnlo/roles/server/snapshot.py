@@ -14,11 +14,11 @@ from nnlo.errors import PeerLost
 from nnlo.roles.blob_channel import BlobChannel
 from nnlo.roles.context import RankContext
 from nnlo.training.checkpoint.contents import Restored
-from nnlo.training.checkpoint.parcel import Tree, serialize
+from nnlo.training.checkpoint.serialize import Tree, serialize
 from nnlo.training.seeds import random_state, set_random_state
 
 if TYPE_CHECKING:
-    from nnlo.roles.master import Master
+    from nnlo.roles.server.master import Master
 
 
 class SnapshotBarrier:

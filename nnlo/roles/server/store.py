@@ -12,14 +12,13 @@ from torch import Tensor
 
 from nnlo.algos import Lineage, Place, ServerAlgorithm, Update
 from nnlo.comm.base import Channel
-from nnlo.comm.messages import Flag, Header
-from nnlo.comm.tables import Opening
+from nnlo.comm.messages import Flag, Header, Opening
 from nnlo.compress import Codec
-from nnlo.roles.kept import algorithm_state_dict, load_algorithm_state
 from nnlo.roles.server.delta_encoder import moves_of
 from nnlo.roles.server.send_buffers import CopyOnWriteWeights, SendBuffer, SendBufferPool
 from nnlo.roles.server.wire import WireFormat
 from nnlo.tensors.flat import Arena
+from nnlo.training.checkpoint.serialize import algorithm_state_dict, load_algorithm_state
 
 
 class ReceivedUpdate(NamedTuple):

@@ -7,7 +7,7 @@ from typing import Any
 from torch import Tensor
 
 from nnlo.algos import ServerAlgorithm
-from nnlo.comm.tables import BatchedHeaderLayout
+from nnlo.comm.messages import BatchedHeaderLayout
 from nnlo.compress import Codec
 from nnlo.tensors.flat import HEADER_BYTES, Arena, Layout
 

@@ -13,7 +13,7 @@ from nnlo.compress import CodecSpec
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.tensors.flat import Layout
-from nnlo.training.checkpoint.parcel import Tree
+from nnlo.training.checkpoint.serialize import Tree
 from nnlo.training.checkpoint.store import Saved, newest
 from nnlo.training.job import Job
 

@@ -28,7 +28,7 @@ from typing import Any
 
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
-from nnlo.training.checkpoint.parcel import Tree, deserialize
+from nnlo.training.checkpoint.serialize import Tree, deserialize
 from nnlo.training.io.atomic import SCRATCH, discard, flush, replacing
 from nnlo.training.io.strict_json import dumps
 

@@ -11,7 +11,7 @@ from nnlo.comm.trace import RecordingTrace, spans_of_each
 from nnlo.logs import LOG
 from nnlo.options import Options, option
 from nnlo.training.history import peak_memory
-from nnlo.training.monitor import ResourceMonitor
+from nnlo.training.profiling.resources import ResourceMonitor
 from nnlo.training.profiling.timeline import RankSpans, gather_spans
 
 

@@ -9,7 +9,7 @@ from nnlo.algos import MODES
 from nnlo.optim import Schedule
 from nnlo.options import flag_of
 from nnlo.training import formatting as text
-from nnlo.training.checkpoint.arguments import CheckpointArguments
+from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import (
     DataArguments,
     ModelArguments,

@@ -9,7 +9,8 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from nnlo.training.io.atomic import replacing
 from nnlo.training.plots.series import History
-from nnlo.training.report import configuration, content, figures, load, tables
+from nnlo.training.report import configuration, content, figures, tables
+from nnlo.training.report import figures as load
 
 
 def write_report(path: Path, history: History) -> None:

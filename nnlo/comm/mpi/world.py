@@ -1,0 +1,188 @@
+"""Connects the ranks of a host through shared memory, if they can share any.
+
+The ranks of an MPI communicator: each runs its role, and an error on one of them ends the job.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import sys
+import time
+import traceback
+from typing import Any, NoReturn, TypeVar
+
+from nnlo.comm.backoff import sharpen_timer
+from nnlo.comm.base import Main, World
+from nnlo.comm.mpi.collectives import settle
+from nnlo.comm.mpi.lifecycle import LOOKS, MPI, abort, survives
+from nnlo.comm.mpi.progress import ProgressEngine
+from nnlo.comm.mpi.transport import MpiTransport
+from nnlo.comm.shm.host import HostEndpoint
+from nnlo.errors import LauncherLost, NnloError, OptionsError
+from nnlo.logs import LOG, note_error
+
+_reported: set[str] = set()
+
+
+def node_of(comm: MPI.Intracomm, transport: str) -> HostEndpoint | None:
+    """This rank's connections to the others on its host; None if there are no others, or if `transport` is "mpi".
+
+    If the ranks of a host cannot share memory, returns None there and warns or, if `transport` is "shm", raises the
+    same OptionsError on all ranks of `comm`.
+    """
+    if transport == "mpi":
+        return None
+    host = comm.Split_type(MPI.COMM_TYPE_SHARED)
+    peers, token = host.allgather(comm.rank), host.bcast(os.urandom(8).hex())
+    node = None
+    obstacle = ""
+    try:
+        node = HostEndpoint(token, comm.rank, frozenset(peers)) if len(peers) > 1 else None
+    except OSError as error:
+        obstacle = str(error)
+    obstacle = _first_obstacle(host, obstacle)  # from here on, all ranks of the host listen
+    if node is not None and not obstacle and not node.reaches(peers[0]):
+        obstacle = "they are in separate containers or network namespaces"
+    obstacle = _first_obstacle(host, obstacle)
+    host.Free()
+    if node is not None and obstacle:
+        node.close()
+        node = None
+    if anywhere := _first_obstacle(comm, obstacle):
+        _report(anywhere, comm.rank, transport)
+    return node
+
+
+def _first_obstacle(comm: MPI.Comm, own: str) -> str:
+    """The reason of the first rank that cannot share memory; empty if all can."""
+    first = comm.allreduce(comm.rank if own else comm.size, MPI.MIN)
+    return str(comm.bcast(own, first)) if first < comm.size else ""
+
+
+def _report(obstacle: str, rank: int, transport: str) -> None:
+    """Refuse --transport shm, or warn of the fall-back: once in a job, however many trainings it runs."""
+    problem = f"the ranks of a host cannot share memory here ({obstacle})"
+    if transport == "shm":
+        fault = OptionsError(f"--transport shm: {problem}: give --transport auto")
+        fault.agreed = True
+        raise fault
+    if rank == 0 and obstacle not in _reported:
+        LOG.warning("%s: they exchange MPI messages instead, as with --transport mpi", problem)
+    _reported.add(obstacle)
+
+
+T = TypeVar("T")
+
+#: Seconds that a rank waits per lower rank, and at most, before it prints an error and aborts: if several ranks fail in
+#: the same way, only one of them should report it.
+TURN_TO_SPEAK, LONGEST_TURN = 0.4, 2.0
+#: Seconds after which a rank that waits for others to begin says so.
+LONG = 30.0
+
+
+def drive(coroutine: Any) -> Any:
+    """Run a role to its end and return its result. A rank has only one, so it waits in place and is never suspended."""
+    try:
+        awaited = coroutine.send(None)
+    except StopIteration as stop:
+        return stop.value
+    raise TypeError(f"a role may await only its transport, not {awaited!r}")
+
+
+class MpiWorld(World):
+    """The ranks of an mpi4py communicator.
+
+    spin: whether idle ranks wait without sleeping, which needs a core for each rank. transport: how ranks on the same
+    host communicate, one of TRANSPORTS.
+    """
+
+    def __init__(self, comm: MPI.Intracomm, spin: bool = False, transport: str = "auto") -> None:
+        self.comm, self.size, self.spin, self.transport = comm, comm.size, spin, transport
+
+    def open(self) -> MpiTransport:
+        """Create this rank's transport to all others; every rank calls this."""
+        sharpen_timer()
+        settle(self.comm.Ibarrier(), Reminder(self.comm.rank))
+        comm = self.comm.Dup()
+        failures = MpiFailures(comm) if survives() else None
+        motion = ProgressEngine(node_of(self.comm, self.transport), comm, failures, direct=self.transport == "auto")
+        return MpiTransport(comm, tuple(range(self.size)), self.spin, motion)
+
+    def run(self, main: Main[T]) -> T | None:
+        try:
+            transport = self.open()
+        except MPI.Exception as error:
+            self.abort(error)
+        try:
+            result: T = drive(main(transport))
+        except BaseException as error:
+            if not getattr(error, "agreed", False):
+                self.abort(error)
+            self.close(transport)
+            raise
+        self.close(transport)
+        return result if self.comm.rank == 0 else None
+
+    def close(self, transport: MpiTransport) -> None:
+        transport.close()
+        transport.motion.close()
+
+    def abandon(self, reason: str) -> None:
+        print(f"nnlo: rank {self.comm.rank}: {reason}", file=sys.stderr, flush=True)
+        abort()
+
+    def abort(self, error: BaseException) -> NoReturn:
+        """Print the error and abort the job: the other ranks may be doing anything, so they cannot be asked to exit."""
+        if isinstance(error, LauncherLost):  # MPI cannot abort without it, but every rank notices by itself
+            note_error(str(error))
+            os._exit(1)
+        time.sleep(min(self.comm.rank * TURN_TO_SPEAK, LONGEST_TURN))
+        text = message(error, f"nnlo: rank {self.comm.rank} on {MPI.Get_processor_name()}")
+        note_error(text)
+        print(text, file=sys.stderr, flush=True)
+        abort()
+
+
+def message(error: BaseException, where: str) -> str:
+    """What to print about the error that ends the job; `where` names the rank that raised it."""
+    if isinstance(error, KeyboardInterrupt):
+        return "nnlo: interrupted: all ranks end, and weights that were not saved are lost"
+    if isinstance(error, NnloError):
+        return f"{where}: {error}"
+    if isinstance(error, MPI.Exception) and error.Get_error_class() in (MPI.ERR_PROC_FAILED, MPI.ERR_REVOKED):
+        return f"{where}: another rank has died, and what was under way needs all of them: start the job again"
+    return f"{where} failed:\n{''.join(traceback.format_exception(error))}"
+
+
+class Reminder:
+    """Called while this rank waits for the others to begin: says after a while what they have to do."""
+
+    def __init__(self, rank: int) -> None:
+        self._due = time.monotonic() + LONG if rank < 2 else math.inf  # rank 0, or one that waits for rank 0
+
+    def __call__(self) -> None:
+        if time.monotonic() > self._due:
+            self._due = math.inf
+            LOG.warning(
+                "still waiting for other ranks to start; in a program of your own, each has to make a manager and call "
+                "train(), evaluate() or check_data()"
+            )
+
+
+class MpiFailures:
+    """The ranks of `comm` that have died, as Open MPI's ULFM reports them."""
+
+    error = MPI.Exception
+
+    def __init__(self, comm: MPI.Intracomm) -> None:
+        self._comm, self._group = comm, comm.Get_group()
+
+    def found(self) -> list[int]:
+        """The ranks that are known to be dead; ends this one if another has aborted the job."""
+        for _ in range(LOOKS):
+            self._comm.Iprobe(self._comm.rank)  # ANY_SOURCE would fail once a rank has died
+        if MPI.COMM_WORLD.Is_revoked():
+            abort()
+        failed = self._comm.Get_failed()
+        return failed.Translate_ranks(None, self._group) if failed.size else []

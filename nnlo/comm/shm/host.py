@@ -1,0 +1,290 @@
+"""Communication between ranks of one host: data in shared memory, and notices on sockets, which need no polling.
+
+Every two ranks that communicate have a socket of their own. A notice on it says where a message lies in memory that
+both have mapped; small messages travel with the notice. A rank that waits sleeps in the kernel until a socket has data,
+or until another rank or thread rings its doorbell, which is quicker but tells nothing.
+
+Wakes ranks of one host that wait for a change in memory that they share.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import socket
+import struct
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from hashlib import blake2b
+
+from torch import Tensor
+
+from nnlo.comm.base import Doorbell
+from nnlo.comm.shm.segments import Segments, mapped
+from nnlo.comm.shm.socket_link import ELSEWHERE, OPEN, RING, SHOWN, SUMMED, WAKE, Inbox, SocketLink
+from nnlo.errors import ProtocolError
+
+GREETING = struct.Struct("<I")
+#: Seconds within which a rank that connects must say which one it is.
+GREETING_TIME = 1.0
+CREDENTIALS = struct.Struct("iII")
+DESCRIPTOR = struct.Struct("i")
+TRUNCATED = int(socket.MSG_CTRUNC)  # a plain integer: `&` of the enumeration takes as long as recvmsg()
+ROOM_FOR_ONE = socket.CMSG_SPACE(DESCRIPTOR.size)
+#: Messages of up to this many bytes travel on the socket.
+SMALL = 1024
+ROOM = RING.size + SMALL
+BACKLOG = 512
+#: The longest sleep in seconds before a rank checks again, since a signal may arrive just before it falls asleep.
+LONGEST_WAIT = 1.0
+#: The same if there are other hosts: MPI makes progress only when it is called, and may still hold messages that this
+#: rank has sent, or has to forward.
+LONGEST_AWAY = 0.01
+#: Sleeps shorter than this, in seconds, are timed to the microsecond, by select().
+SHORT = 0.01
+#: select() takes only file descriptors below this.
+SELECTABLE = 1024
+
+
+def check_system() -> None:
+    """Raises OSError if this system lacks or forbids what ranks need to share memory."""
+    for module, name in ((os, "eventfd"), (select, "epoll"), (socket, "SO_PEERCRED")):
+        if not hasattr(module, name):
+            raise OSError(f"this system has no {name}")
+    Segments().storage(1)
+
+
+class HostEndpoint:
+    """This rank's connections to others on its host. `token` names the job; `peers` are all its ranks on this host."""
+
+    def __init__(self, token: str, rank: int, peers: frozenset[int]) -> None:
+        check_system()
+        self.rank, self.peers, self._token = rank, peers, token
+        self.segments = Segments()
+        self._links: dict[int, SocketLink] = {}
+        self._inboxes: dict[int, Inbox] = {}
+        self._early: dict[int, list[Callable[[Inbox], None]]] = {}
+        self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._listener.bind(self._address(rank))
+        self._listener.listen(BACKLOG)
+        self._bell, self._ringing = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK), threading.Lock()
+        self._poll = select.epoll()
+        self.ended: Callable[[int], None] = lambda peer: None
+        self._hear: dict[int, Callable[[], None]] = {self._listener.fileno(): self._accept}
+        self._poll.register(self._listener, select.EPOLLIN)
+        self._poll.register(self._bell, select.EPOLLIN | select.EPOLLET)  # every ring is an edge, so it is never read
+
+    def _address(self, rank: int) -> str:
+        return f"\0nnlo-{self._token}-{rank}"
+
+    # Waiting.
+
+    def wait(self, seconds: float) -> None:
+        """Handle what has arrived on the sockets; if nothing has, sleep until something does, for at most `seconds`."""
+        if 0 < seconds < SHORT and self._poll.fileno() < SELECTABLE:  # epoll counts in milliseconds
+            select.select([self._poll], [], [], seconds)
+            seconds = 0
+        for descriptor, _ in self._poll.poll(seconds):
+            hear = self._hear.get(descriptor)
+            if hear:
+                hear()
+
+    def wake(self) -> None:
+        """End a `wait`; called from other threads of this process."""
+        with self._ringing:
+            if not self._poll.closed:
+                os.eventfd_write(self._bell, 1)
+
+    def storage(self, nbytes: int) -> Tensor:
+        """Allocate shared memory, from which messages are sent without a copy."""
+        return self.segments.storage(nbytes)
+
+    # Links.
+
+    def link(self, peer: int) -> SocketLink:
+        """The link to a rank, created on first use. Of two ranks, the one with the higher number connects."""
+        if peer not in self._links:
+            self._links[peer] = SocketLink(peer)
+            if self.rank > peer:
+                connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+                connection.connect(self._address(peer))
+                connection.send(GREETING.pack(self.rank))
+                self._joined(self._links[peer], connection)
+        return self._links[peer]
+
+    def reaches(self, peer: int) -> bool:
+        """Whether that rank can be connected to: what looks like one host may have separate network namespaces."""
+        try:
+            with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as trial:
+                trial.setblocking(False)
+                trial.connect(self._address(peer))
+        except BlockingIOError:  # it is there, but its backlog is full
+            return True
+        except OSError:
+            return False
+        return True
+
+    def _accept(self) -> None:
+        connection, _ = self._listener.accept()
+        connection.settimeout(GREETING_TIME)
+        try:
+            greeting = connection.recv(GREETING.size) if user_of(connection) == os.getuid() else b""
+        except OSError:
+            greeting = b""
+        peer = int(GREETING.unpack(greeting)[0]) if len(greeting) == GREETING.size else -1
+        expected = peer in self.peers and peer > self.rank
+        if not expected or self.link(peer).connection is not None:  # a test by `reaches`, or another program
+            connection.close()
+            return
+        connection.settimeout(None)
+        self._joined(self.link(peer), connection)
+
+    def _joined(self, link: SocketLink, connection: socket.socket) -> None:
+        descriptor = connection.fileno()
+        self._hear[descriptor] = lambda: self._listen(link, connection)
+        self._poll.register(descriptor, select.EPOLLIN)
+        link.connected(connection)
+
+    def _listen(self, link: SocketLink, connection: socket.socket) -> None:
+        try:
+            words, handed, flags, _ = connection.recvmsg(ROOM, ROOM_FOR_ONE)
+        except ConnectionResetError:
+            words = b""
+        if not words:
+            self._hang_up(link)
+            self.ended(link.peer)
+            return
+        if flags & TRUNCATED:
+            raise ProtocolError("this process may open no more files: raise the limit (ulimit -n)")
+        self._note(link, words, DESCRIPTOR.unpack(handed[0][2])[0] if handed else None)
+
+    def _note(self, link: SocketLink, words: bytes, descriptor: int | None) -> None:
+        """Act on a notice, and on the descriptor that came with it."""
+        kind, name, number, start, nbytes = RING.unpack_from(words)
+        if kind == WAKE:
+            if descriptor is None:
+                link.hand(self._bell)
+            else:
+                link.bell = descriptor
+            return
+        if descriptor is not None:
+            link.segments[number] = mapped(descriptor)
+        inbox = self._inboxes.get(name)
+        if inbox is None:  # kept until the inbox is there
+            self._early.setdefault(name, []).append(partial(tell, link, kind, words, number, start, nbytes))
+        else:
+            tell(link, kind, words, number, start, nbytes, inbox)
+
+    def _hang_up(self, link: SocketLink) -> None:
+        """Close the connection to a rank that has ended or is lost."""
+        if link.connection is not None and not link.over:
+            self._poll.unregister(link.connection)
+            del self._hear[link.connection.fileno()]
+        link.close()
+
+    def lose(self, peer: int) -> None:
+        """Close the connection to a rank that is lost, and tell its inboxes; this rank continues."""
+        link = self._links.get(peer)
+        if link is not None:
+            self._hang_up(link)
+            link.lose()
+
+    def kill(self, peer: int) -> bool:
+        """Kill that rank's process; returns False if its process id is unknown."""
+        link = self._links.get(peer)
+        process = process_of(link.connection) if link and link.connection else 0
+        if process > 0:
+            os.kill(process, signal.SIGKILL)
+        return process > 0
+
+    # Channels.
+
+    def open(self, name: int, inbox: Inbox, peer: int, memory: Tensor, nbytes: int) -> None:
+        """Open a channel's end: the other end gets access to its inbox, the first `nbytes` bytes of `memory`'s segment.
+
+        Raises ProtocolError if it is open already.
+        """
+        if name in self._inboxes:
+            raise ProtocolError(f"rank {self.rank} opens a channel to rank {peer} twice")
+        found = self.segments.find(memory)
+        assert found is not None
+        self.link(peer).say(RING.pack(OPEN, name, found[0].number, 0, nbytes), found[0])
+        self.listen(name, inbox, peer)
+
+    def listen(self, name: int, inbox: Inbox, peer: int) -> None:
+        """Pass all messages of that rank under this name to `inbox`, including those that have already arrived."""
+        self._inboxes[name] = inbox
+        for what in self._early.pop(name, []):
+            what(inbox)
+        self.link(peer).listens(inbox)
+
+    def close(self) -> None:
+        """Close all connections; other threads of this process may still call `wake`."""
+        with self._ringing:
+            if self._poll.closed:
+                return
+            self._poll.close()
+            os.close(self._bell)
+        self._listener.close()
+        for link in self._links.values():
+            link.close()
+            link.inboxes.clear()
+        for table in (self._links, self._hear, self._inboxes, self._early):
+            table.clear()
+
+
+def tell(link: SocketLink, kind: int, words: bytes, number: int, start: int, nbytes: int, inbox: Inbox) -> None:
+    """Pass a message to the inbox that it is for."""
+    if kind == OPEN:
+        inbox.opened(link.segments[number][:nbytes])
+    elif kind == ELSEWHERE:
+        inbox.rung(kind, link.segments[number][start : start + nbytes], nbytes)
+    elif kind in (SHOWN, SUMMED):
+        inbox.rung(kind, link.segments[number][start:], nbytes)
+    else:
+        inbox.rung(kind, memoryview(words)[RING.size :], nbytes)
+
+
+def user_of(connection: socket.socket) -> int:
+    """The user id of the process at the other end."""
+    return credentials_of(connection)[1]
+
+
+def process_of(connection: socket.socket) -> int:
+    """The id of the process at the other end; 0 if it is not visible from here."""
+    return credentials_of(connection)[0]
+
+
+def credentials_of(connection: socket.socket) -> tuple[int, ...]:
+    """The ids of the process at the other end, its user and its group."""
+    return CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size))
+
+
+def channel_name(group: tuple[object, ...], low: int, high: int, tag: int) -> int:
+    """The name of the channel with this tag between two ranks of a group, the same at both ends."""
+    return hashed(group, low, high, tag)
+
+
+def collective_name(group: tuple[object, ...], rank: int) -> int:
+    """The name of a rank's messages for the collectives of a group, the same on all ranks of the group."""
+    return hashed(group, "collectives", rank)
+
+
+def hashed(*parts: object) -> int:
+    return int.from_bytes(blake2b(repr(parts).encode(), digest_size=8).digest(), "little")
+
+
+class SharedDoorbell(Doorbell):
+    """One rank's bell, which rings the doorbells of the others among `peers`."""
+
+    rings = True
+
+    def __init__(self, node: HostEndpoint, peers: Sequence[int], over: Callable[[], bool]) -> None:
+        super().__init__(over)
+        self._links = {peer: node.link(peer) for peer in peers if peer != node.rank}
+
+    def ring(self, peers: Iterable[int]) -> None:
+        for peer in peers:
+            self._links[peer].ring()

@@ -1,0 +1,78 @@
+"""The options for checkpoints.
+
+Parses durations in options: 90s, 10m, 2h.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from pathlib import Path
+
+from nnlo.errors import OptionsError
+from nnlo.options import Options, option
+
+SECONDS = {"s": 1.0, "m": 60.0, "h": 3600.0}
+
+
+def seconds_of(flag: str, text: str) -> float:
+    """The duration in seconds. Raises OptionsError if it is malformed or zero."""
+    found = re.fullmatch(r"(\d+(?:\.\d+)?)([smh])", text.strip())
+    if not found or not float(found[1]):
+        raise OptionsError(f"{flag} {text!r}: give a time, as 90s, 10m or 2h")
+    return float(found[1]) * SECONDS[found[2]]
+
+
+AUTO = "auto"
+
+
+@dataclass(frozen=True, kw_only=True)
+class CheckpointArguments(Options):
+    """Checkpoints"""
+
+    checkpoint: Path | None = option(
+        None, help="folder for checkpoints; one is also saved at the end of the run", metavar="BASE"
+    )
+    checkpoint_interval: int = option(5, help="epochs between two checkpoints", metavar="N", at_least=1)
+    checkpoint_every: str | None = option(
+        None, help="also save a checkpoint at this interval, for example 90s, 10m or 2h",
+        metavar="TIME",
+    )  # fmt: skip
+    keep: int = option(2, help="number of recent checkpoints to keep", metavar="N", at_least=1)
+    keep_best: tuple[str, ...] = option(
+        (),
+        help="also keep the checkpoint with the best value of this metric, for example val_loss or val_acc,max",
+        metavar="METRIC[,min|max]",
+    )
+    restore: Path | None = option(
+        None,
+        help="continue from the last checkpoint in this folder; auto: from the last one in --checkpoint, or start "
+        "a new run if there is none",
+        metavar="BASE",
+    )
+
+    def check(self) -> None:
+        given = {"--checkpoint-every": self.checkpoint_every, "--keep-best": self.keep_best}
+        for flag, value in given.items():
+            if value and self.checkpoint is None:
+                raise OptionsError(f"{flag} is for --checkpoint: name a folder there, or drop it")
+        if len(self.keep_best) > 2:
+            raise OptionsError(f"--keep-best takes METRIC, METRIC,min or METRIC,max, not {','.join(self.keep_best)!r}")
+        if self.automatic and self.checkpoint is None:
+            raise OptionsError("--restore auto looks into the folder of --checkpoint: name that, or a folder here")
+        _ = self.seconds
+
+    @property
+    def automatic(self) -> bool:
+        """Whether to start a new run if there is no checkpoint."""
+        return self.restore is not None and str(self.restore) == AUTO
+
+    @property
+    def source(self) -> Path | None:
+        """The folder to restore from; None to start a new run."""
+        return self.checkpoint if self.automatic else self.restore
+
+    @property
+    def seconds(self) -> float | None:
+        """The time between two checkpoints; None for no limit. Raises OptionsError."""
+        return None if self.checkpoint_every is None else seconds_of("--checkpoint-every", self.checkpoint_every)
