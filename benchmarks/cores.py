@@ -18,7 +18,7 @@ from statistics import median
 
 from throughput import LIMIT, MEETING, MODES, PEERS, commands
 from turns import Contender, started
-from workloads import BATCH, WORKLOADS
+from workloads import WORKLOADS
 
 TICK = 1e3 / os.sysconf("SC_CLK_TCK")
 IDLE, WAITING_FOR_DISKS = 3, 4
@@ -36,12 +36,12 @@ def idle() -> float:
     return TICK * (int(fields[IDLE]) + int(fields[WAITING_FOR_DISKS]))
 
 
-def turn(contender: Contender, seconds: float) -> Mapping[str, float]:
+def turn(contender: Contender, seconds: float, batch: int) -> Mapping[str, float]:
     """Let it compute for this long; returns milliseconds for each batch."""
     samples, pids = contender.samples(), contender.pids()
     before, nowhere = {pid: spent(pid) for pid in pids}, idle()
     contender.turn(seconds)
-    batches = (contender.samples() - samples) / BATCH
+    batches = (contender.samples() - samples) / batch
     used = sorted((spent(pid) - before[pid] for pid in pids), reverse=True)
     found = Counter({"two busiest": sum(used[:2]), "others": sum(used[2:]), "idle": idle() - nowhere})
     return {name: value / batches for name, value in found.items()}
@@ -62,7 +62,7 @@ def main() -> None:
         with started(chosen) as contenders:
             for _ in range(arguments.rounds):
                 for name, contender in contenders.items():
-                    turns[name].append(turn(contender, arguments.seconds))
+                    turns[name].append(turn(contender, arguments.seconds, workload.batch))
     for name, rounds in turns.items():
         figures = "  ".join(f"{part} {median(one[part] for one in rounds):.2f}" for part in rounds[0])
         print(f"{name:32} {figures}  ms of all cores per batch")

@@ -2,7 +2,7 @@
 
     python benchmarks/throughput.py --rounds 20 --out .
 
-All train the same networks (`workloads.py`) with plain SGD, batches of 100 and one thread per process. They take turns:
+All train the same networks (`workloads.py`) with the same optimizer and one thread per process. They take turns:
 while one computes, all processes of the others are stopped (`turns.py`). The others have their data in memory; nnlo
 reads HDF5 files during training, and measures the loss and accuracy of every batch. The limit for asynchronous modes is
 two independent loops, that for the others two loops that meet after every step.
@@ -34,9 +34,10 @@ PEERS = {
     DDP: ("ddp.py", 2),
     "RPC parameter server, 2 workers": ("rpc.py", 3),
 }
-#: The flags of `TrainingDriver`, and the number of workers.
+#: The flags of `TrainingDriver`, and the number of workers. A workload with another optimizer replaces SGD by that.
 MODES = {
     "downpour": (SGD, 2),
+    "downpour --transport mpi": (f"{SGD} --transport mpi", 2),
     "downpour --pipeline": (f"{SGD} --pipeline", 2),
     "downpour --hogwild": (f"{SGD} --hogwild", 2),
     "downpour --hogwild --sync-every 8": (f"{SGD} --hogwild --sync-every 8", 2),
@@ -58,7 +59,8 @@ def commands(workload: Workload, listed: Path, wanted: Sequence[str]) -> dict[st
         script, *flags = line.split()
         found[name] = [sys.executable, str(SCRIPTS / script), workload.model, str(listed), *flags], processes
     for name, (line, workers) in MODES.items():
-        found[name] = training(workload, listed, line, workers), 1 + workers
+        own = line.replace("--optimizer sgd", f"--optimizer {workload.optimizer}")
+        found[name] = training(workload, listed, own, workers), 1 + workers
     return {name: run for name, run in found.items() if not wanted or name in (*wanted, *BASES)}
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -23,22 +23,43 @@ ENDLESS = 10**6
 
 @dataclass(frozen=True)
 class Workload:
-    """A model of nnlo.models by name, the shape of a sample and how many an epoch has."""
+    """A network, its data and its optimizer.
+
+    Attributes:
+        model: The name of a model of nnlo.models, or of a file beside this one.
+        shape: The shape of a sample.
+        samples: The number of samples in an epoch.
+        params: The arguments of the model's `get_model`.
+        batch: The batch size.
+        optimizer: "sgd" or "adam".
+    """
 
     model: str
     shape: tuple[int, ...]
     samples: int
     params: Mapping[str, Any]
+    batch: int = BATCH
+    optimizer: str = "sgd"
+
+    @property
+    def source(self) -> str:
+        """The value of `--model`."""
+        file = Path(__file__).with_name(f"{self.model}.py")
+        return str(file) if file.exists() else self.model
 
     def build(self) -> nn.Module:
         torch.manual_seed(0)
-        return load_model(self.model).get_model(**self.params)
+        return load_model(self.source).get_model(**self.params)
+
+    def build_optimizer(self, parameters: Iterable[Tensor]) -> torch.optim.Optimizer:
+        """The optimizer of the contenders that use torch alone."""
+        return torch.optim.Adam(parameters, RATE) if self.optimizer == "adam" else torch.optim.SGD(parameters, RATE)
 
     @property
     def flags(self) -> list[str]:
         """The workload as flags of `TrainingDriver`, without the number of epochs."""
         params = ",".join(f"{name}={value}" for name, value in self.params.items())
-        return ["--model", self.model, *(["--model-params", params] if params else []), "--batch", str(BATCH)]
+        return ["--model", self.source, *(["--model-params", params] if params else []), "--batch", str(self.batch)]
 
     def write(self, folder: Path) -> Path:
         """Write HDF5 files with float32 features and integer labels; returns the list that names them."""
@@ -53,8 +74,9 @@ class Workload:
         return listed
 
 
-#: Networks with 22 thousand, 1.9 million and 10 million parameters.
+#: Networks with 5 thousand, 22 thousand, 1.9 million and 10 million parameters.
 WORKLOADS = {
+    "tiny": Workload("tiny", (16,), 256_000, {}, batch=256, optimizer="adam"),
     "mnist": Workload("mnist", (28, 28, 1), 24_000, {}),
     "cifar10": Workload("cifar10", (32, 32, 3), 2_400, {"dropout": 0.0}),
     "mlp": Workload("mlp", (784,), 4_000, {"hidden": 2048, "layers": 3}),

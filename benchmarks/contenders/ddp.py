@@ -27,7 +27,7 @@ def rank(workload: str, listed: Path, folder: Path, meeting: str, place: int) ->
     torch.distributed.init_process_group("gloo", init_method=f"file://{meeting}", rank=place, world_size=COUNT)
     x, y = in_memory(listed)
     model = torch.nn.parallel.DistributedDataParallel(WORKLOADS[workload].build())
-    train(model, x[place::COUNT].contiguous(), y[place::COUNT].contiguous(), Counter(folder))
+    train(WORKLOADS[workload], model, x[place::COUNT].contiguous(), y[place::COUNT].contiguous(), Counter(folder))
 
 
 def main() -> None:

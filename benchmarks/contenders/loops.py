@@ -17,7 +17,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 import torch
 from torch import nn
 from turns import Counter
-from workloads import BATCH, RATE, WORKLOADS, in_memory
+from workloads import WORKLOADS, Workload, in_memory
 
 
 class Meeting:
@@ -32,16 +32,23 @@ class Meeting:
             self._end.recv(1)
 
 
-def shuffled(samples: int) -> Iterator[torch.Tensor]:
+def shuffled(samples: int, batch: int) -> Iterator[torch.Tensor]:
     """The rows of each batch, epoch after epoch."""
     while True:
-        yield from torch.randperm(samples).split(BATCH)
+        yield from torch.randperm(samples).split(batch)
 
 
-def train(model: nn.Module, x: torch.Tensor, y: torch.Tensor, counter: Counter, meet: Meeting | None = None) -> None:
+def train(
+    workload: Workload,
+    model: nn.Module,
+    x: torch.Tensor,
+    y: torch.Tensor,
+    counter: Counter,
+    meet: Meeting | None = None,
+) -> None:
     """Train without end."""
-    optimizer = torch.optim.SGD(model.parameters(), lr=RATE)
-    for rows in shuffled(len(x)):
+    optimizer = workload.build_optimizer(model.parameters())
+    for rows in shuffled(len(x), workload.batch):
         optimizer.zero_grad()
         nn.functional.cross_entropy(model(x[rows]), y[rows]).backward()
         optimizer.step()
@@ -65,8 +72,9 @@ def main() -> None:
     place = int(arguments.count == 2 and os.fork() == 0)
     torch.set_num_threads(arguments.threads)
     mine = slice(place, None, arguments.count)
-    x, y, model = x[mine].contiguous(), y[mine].contiguous(), WORKLOADS[arguments.workload].build()
-    train(model, x, y, Counter(arguments.folder), Meeting(ends[place]) if arguments.barrier else None)
+    workload = WORKLOADS[arguments.workload]
+    meet = Meeting(ends[place]) if arguments.barrier else None
+    train(workload, workload.build(), x[mine].contiguous(), y[mine].contiguous(), Counter(arguments.folder), meet)
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ from loops import shuffled
 from torch import Tensor, nn
 from torch.distributed import rpc
 from turns import Counter
-from workloads import RATE, WORKLOADS, in_memory
+from workloads import WORKLOADS, in_memory
 
 WORKERS = 2
 SERVER = "server"
@@ -31,7 +31,7 @@ class Server:
 
     def __init__(self, workload: str) -> None:
         self.model, self.lock = WORKLOADS[workload].build(), threading.Lock()
-        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=RATE)
+        self.optimizer = WORKLOADS[workload].build_optimizer(self.model.parameters())
         self.optimizer.zero_grad()
         self.waiting = threading.Barrier(WORKERS)
 
@@ -61,7 +61,7 @@ def work(workload: str, listed: Path, counter: Counter, place: int) -> None:
     x, y = in_memory(listed)
     x, y = x[place::WORKERS].contiguous(), y[place::WORKERS].contiguous()
     weights = rpc.rpc_sync(SERVER, meet)
-    for rows in shuffled(len(x)):
+    for rows in shuffled(len(x), WORKLOADS[workload].batch):
         with torch.no_grad():
             for parameter, value in zip(model.parameters(), weights, strict=True):
                 parameter.copy_(value)
