@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from nnlo import Algo
-from nnlo.algos import Lineage, Place, ServerAlgorithm, Update
+from nnlo.algos import InitContext, ServerAlgorithm, Update, UpdateInfo
 from nnlo.tensors.flat import Layout, Slot
 
 Gradient = Callable[[Tensor], Tensor]
@@ -25,9 +25,9 @@ class Server:
         self.codec = self.algorithm.wire(self.layout)
         self.x = [torch.zeros_like(w) for _ in range(workers)]
         self.memory = [torch.zeros_like(w) for _ in range(workers)]
-        self.master = self.algorithm.init_master(self.w, Place(0, workers, self.layout))
+        self.master = self.algorithm.init_master(self.w, InitContext(0, workers, self.layout))
         self.states = [
-            self.algorithm.init(x, memory, Place(1 + i, workers, self.layout))
+            self.algorithm.init(x, memory, InitContext(1 + i, workers, self.layout))
             for i, (x, memory) in enumerate(zip(self.x, self.memory, strict=True))
         ]
         for x, state in zip(self.x, self.states, strict=True):
@@ -44,7 +44,7 @@ class Server:
     def exchange(self, *workers: int) -> None:
         """One step of the centre with the updates of these workers, and their answers."""
         before = self.w.clone()
-        lineages = [Lineage(i, 0, 0, 1) for i in workers]
+        lineages = [UpdateInfo(i, 0, 0, 1) for i in workers]
         updates = [Update(self.update(i), lineage) for i, lineage in zip(workers, lineages, strict=True)]
         merged = self.algorithm.merge(updates, self.w, self.master)
         answer = self.algorithm.step(self.w, merged, lineages, self.master)

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from nnlo.algos import Lineage, Place, Update
+from nnlo.algos import InitContext, Update, UpdateInfo
 from nnlo.algos.voting import Voting
 from nnlo.compress import Codec
 from nnlo.optim import OptimizerSpec
@@ -40,7 +40,7 @@ class Workers:
     ) -> None:
         self.algorithm, self.layout = algorithm, layout(len(weights), weights.dtype)
         self.codec = algorithm.wire(self.layout)
-        places = [Place(i, count, self.layout, seed, optimizer) for i in range(count + 1)]
+        places = [InitContext(i, count, self.layout, seed, optimizer) for i in range(count + 1)]
         self.w, self.x = weights.clone(), [weights.clone() for _ in range(count)]
         self.update = [torch.zeros_like(weights) for _ in range(count)]
         threes = zip(self.x, self.update, places[1:], strict=True)
@@ -64,7 +64,7 @@ class Workers:
         return self.exchange(sent)
 
     def exchange(self, sent: Mapping[int, Tensor]) -> Tensor:
-        lineages = [Lineage(i, 0, 0, 1 + i) for i in sent]
+        lineages = [UpdateInfo(i, 0, 0, 1 + i) for i in sent]
         together = self.algorithm.pattern.value == "server"
         if together:
             updates = [Update(sent[one.sender].clone(), one) for one in lineages]

@@ -4,6 +4,7 @@ from nnlo.algos.allreduce import Allreduce, AllreduceOptions
 from nnlo.algos.base import (
     Algorithm,
     CollectiveAlgorithm,
+    InitContext,
     Lineage,
     Mode,
     Pattern,
@@ -12,6 +13,7 @@ from nnlo.algos.base import (
     ServerOptions,
     SyncEveryOptions,
     Update,
+    UpdateInfo,
 )
 from nnlo.algos.choco import Choco, ChocoOptions
 from nnlo.algos.dinno import Dinno, DinnoOptions
@@ -82,11 +84,13 @@ __all__ = [
     "Algorithm",
     "CollectiveAlgorithm",
     "GossipAlgorithm",
+    "InitContext",
     "Lineage",
     "Mode",
     "Pattern",
     "Place",
     "ServerAlgorithm",
     "Update",
+    "UpdateInfo",
     "Value",
 ]

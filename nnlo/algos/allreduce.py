@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from nnlo.algos.base import CollectiveAlgorithm, Place, State, SyncEveryOptions
+from nnlo.algos.base import CollectiveAlgorithm, InitContext, State, SyncEveryOptions
 from nnlo.algos.mean_gradient import MeanGradient
 from nnlo.compress.options import CompressOptions
 from nnlo.errors import OptionsError
@@ -71,7 +71,7 @@ class Allreduce(MeanGradient, CollectiveAlgorithm):
         self.codec, self.feedback = options.codec, options.feedback
         self.bucket_bytes, self.asks_for_buckets = options.bucket_bytes, options.bucket_mib is not None
 
-    def init(self, x: Tensor, update: Tensor, place: Place) -> State:
+    def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
         return {**self.summing(update), "optimizer": place.build_optimizer(x)}
 
     def apply(self, x: Tensor, merged: Tensor, state: State) -> None:

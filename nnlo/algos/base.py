@@ -34,7 +34,7 @@ class Pattern(Enum):
     GOSSIP = "gossip"  # workers with their neighbours on a graph, each with weights of its own
 
 
-class Lineage(NamedTuple):
+class UpdateInfo(NamedTuple):
     """Where an update comes from: its sender, the centre version and the number of samples that it was computed from.
 
     `delay` is its staleness: the number of centre steps since that version.
@@ -46,16 +46,19 @@ class Lineage(NamedTuple):
     samples: int
 
 
+Lineage = UpdateInfo
+
+
 class Update(NamedTuple):
     """An update of shape (n,) and its lineage; `workers`: how many workers' updates `combine` has merged into it."""
 
     vector: Tensor
-    lineage: Lineage
+    lineage: UpdateInfo
     workers: int = 1
 
 
 @dataclass(frozen=True)
-class Place:
+class InitContext:
     """The rank whose state is initialised, and what the state can be built from.
 
     `index` is the number of the worker, from 1 to `workers`; 0 is the master. `seed` is the same on all ranks.
@@ -79,6 +82,9 @@ class Place:
     def build_optimizer(self, vector: Tensor) -> FlatOptimizer | None:
         """An optimizer for `vector`, shape (n,); None if the mode has none."""
         return self.optimizer.build(vector, self.groups) if self.optimizer else None
+
+
+Place = InitContext
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -135,7 +141,7 @@ class Algorithm(ABC):
         return self.codec.build(layout) if self.codec else None
 
     @abstractmethod
-    def init(self, x: Tensor, update: Tensor, place: Place) -> State:
+    def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
         """The initial state of a worker; `update`, shape (n,), is the memory that `send` fills."""
 
     def start(self, x: Tensor, weights: Tensor, state: State) -> None:
@@ -255,15 +261,15 @@ class ServerAlgorithm(Algorithm):
     # On the master.
 
     @abstractmethod
-    def init_master(self, w: Tensor, place: Place) -> State:
+    def init_master(self, w: Tensor, place: InitContext) -> State:
         """The initial state of the master."""
 
-    def accepts(self, lineage: Lineage, state: State) -> bool:
+    def accepts(self, lineage: UpdateInfo, state: State) -> bool:
         """Whether an update may be applied; if not, its sender starts again from the centre weights."""
         return True
 
     @abstractmethod
-    def step(self, w: Tensor, merged: Tensor, lineages: Sequence[Lineage], state: State) -> Tensor:
+    def step(self, w: Tensor, merged: Tensor, lineages: Sequence[UpdateInfo], state: State) -> Tensor:
         """Apply `merged` to `w` in place; returns the reply to the senders, shape (n,), for `reply_wire` to encode.
 
         The result is not used if `reply_wire` gives no codec or `reply_is_move` is set.

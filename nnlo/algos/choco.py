@@ -18,7 +18,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from nnlo.algos.base import Place, State, SyncEveryOptions
+from nnlo.algos.base import InitContext, State, SyncEveryOptions
 from nnlo.algos.gossip import GossipAlgorithm, Value
 from nnlo.compress.options import CompressOptions
 from nnlo.errors import OptionsError
@@ -56,7 +56,7 @@ class Choco(GossipAlgorithm):
         super().__init__(options, options.sync_every)
         self.codec, self.gamma = options.codec, options.choco_gamma
 
-    def init(self, x: Tensor, update: Tensor, place: Place) -> State:
+    def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
         return {
             "sent": update,
             "known": torch.zeros_like(x),
@@ -69,7 +69,7 @@ class Choco(GossipAlgorithm):
         state["known"].copy_(x)
         state["around"].copy_(x)
 
-    def rejoin(self, x: Tensor, place: Place, state: State) -> None:
+    def rejoin(self, x: Tensor, place: InitContext, state: State) -> None:
         """Neighbours no longer share copies of their weights: all copies start again at 0."""
         state["known"].zero_()
         state["around"].zero_()

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from nnlo.algos.base import Place, State
+from nnlo.algos.base import InitContext, State
 from nnlo.algos.gossip import GossipAlgorithm, Value
 from nnlo.options import option
 from nnlo.tensors.ops import blocks
@@ -50,7 +50,7 @@ class Dinno(GossipAlgorithm):
         super().__init__(options, options.primal_steps)
         self.options = options
 
-    def init(self, x: Tensor, update: Tensor, place: Place) -> State:
+    def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
         return {
             "sent": update,
             "p": torch.zeros_like(x),
@@ -66,7 +66,7 @@ class Dinno(GossipAlgorithm):
         state["anchor"].copy_(x)
         state["pull"].zero_()
 
-    def rejoin(self, x: Tensor, place: Place, state: State) -> None:
+    def rejoin(self, x: Tensor, place: InitContext, state: State) -> None:
         """Reset p, which has to sum to 0 over all nodes."""
         state["p"].zero_()
         state["degree"] = place.neighbours

@@ -33,7 +33,7 @@ from typing import Any
 
 from torch import Tensor
 
-from nnlo.algos.base import Lineage, Place, ServerAlgorithm, ServerOptions, State, Update, mean
+from nnlo.algos.base import InitContext, ServerAlgorithm, ServerOptions, State, Update, UpdateInfo, mean
 from nnlo.algos.mean_gradient import MeanGradient
 from nnlo.compress import Codec, CodecSpec
 from nnlo.compress.options import CompressOptions, check_not_summed
@@ -176,7 +176,7 @@ class Downpour(MeanGradient, ServerAlgorithm):
     def reply_wire(self, layout: Layout) -> Codec[Any] | None:
         return self.down.build(layout) if self.down else None
 
-    def init(self, x: Tensor, update: Tensor, place: Place) -> State:
+    def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
         state = {**self.summing(update), "factor": 1.0}
         if self.reply_is_move and self.options.local_lr:
             state["had"] = x.clone()
@@ -200,10 +200,10 @@ class Downpour(MeanGradient, ServerAlgorithm):
         elif x.data_ptr() != reply.data_ptr():
             x.copy_(reply)
 
-    def init_master(self, w: Tensor, place: Place) -> State:
+    def init_master(self, w: Tensor, place: InitContext) -> State:
         return {"optimizer": place.build_optimizer(w), "known": {}}
 
-    def accepts(self, lineage: Lineage, state: State) -> bool:
+    def accepts(self, lineage: UpdateInfo, state: State) -> bool:
         return self.most_late is None or lineage.delay <= self.most_late
 
     def merge(self, updates: Sequence[Update], w: Tensor, state: State) -> Tensor:
@@ -213,7 +213,7 @@ class Downpour(MeanGradient, ServerAlgorithm):
             merged.addcmul_(moved.mul_(merged), merged, value=self.options.delay_compensation)
         return merged
 
-    def step(self, w: Tensor, merged: Tensor, lineages: Sequence[Lineage], state: State) -> Tensor:
+    def step(self, w: Tensor, merged: Tensor, lineages: Sequence[UpdateInfo], state: State) -> Tensor:
         """Updates that a master in between has combined count as that many steps, taken at the same weights."""
         optimizer: FlatOptimizer = state["optimizer"]
         factor, steps = optimizer.factor, 1 if self.synchronous else len(lineages)

@@ -21,7 +21,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from nnlo.algos.base import Place, State, SyncEveryOptions
+from nnlo.algos.base import InitContext, State, SyncEveryOptions
 from nnlo.algos.gossip import GossipAlgorithm, Value, mixed
 from nnlo.options import option
 from nnlo.topology.graphs import GraphOptions
@@ -55,7 +55,7 @@ class Dsgd(GossipAlgorithm):
         super().__init__(options, options.sync_every)
         self.order, self.mu = options.dsgd_order, options.dsgd_mu
 
-    def init(self, x: Tensor, update: Tensor, place: Place) -> State:
+    def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
         return {"sent": update, "optimizer": place.build_optimizer(x), "factor": 1.0, "fall": 1.0, "rate": math.nan}
 
     def start(self, x: Tensor, weights: Tensor, state: State) -> None:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from nnlo.algos.base import Place, State
+from nnlo.algos.base import InitContext, State
 from nnlo.algos.gossip import GossipAlgorithm, Value, mixed
 from nnlo.options import option
 from nnlo.topology.graphs import GraphOptions
@@ -41,7 +41,7 @@ class Dsgt(GossipAlgorithm):
         super().__init__(options)
         self.init_grads = options.init_grads
 
-    def init(self, x: Tensor, update: Tensor, place: Place) -> State:
+    def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
         return {
             "sent": update,
             "y": torch.zeros_like(x),
@@ -57,7 +57,7 @@ class Dsgt(GossipAlgorithm):
         state["y"].add_(gradient).sub_(state["gradient"])
         state["gradient"].copy_(gradient)
 
-    def rejoin(self, x: Tensor, place: Place, state: State) -> None:
+    def rejoin(self, x: Tensor, place: InitContext, state: State) -> None:
         """Restart from y_i = g_i, so that the mean of all y_i equals that of all gradients again."""
         state["y"].copy_(state["gradient"])
 

@@ -36,7 +36,7 @@ from typing import Any, Self
 import torch
 from torch import Tensor
 
-from nnlo.algos.base import Lineage, Place, ServerAlgorithm, ServerOptions, State, Update, total
+from nnlo.algos.base import InitContext, ServerAlgorithm, ServerOptions, State, Update, UpdateInfo, total
 from nnlo.algos.worker_optimizer import SGD_RATE, WorkerOptimizerOptions
 from nnlo.compress.options import CompressOptions
 from nnlo.errors import OptionsError
@@ -210,11 +210,11 @@ class Easgd(ServerAlgorithm):
         self.workers_may_step = self.answers_before and not self.synchronous
         self.meets = self.sends_x
 
-    def init(self, x: Tensor, update: Tensor, place: Place) -> State:
+    def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
         alpha = self.options.alpha(place.workers)
         return {"exchanged": update, "alpha": alpha, "optimizer": self._build_optimizer(x, place)}
 
-    def _build_optimizer(self, x: Tensor, place: Place) -> FlatOptimizer | LookAheadSGD:
+    def _build_optimizer(self, x: Tensor, place: InitContext) -> FlatOptimizer | LookAheadSGD:
         spec = self.options.worker_spec
         if momentum := self.options.elastic_momentum:
             return LookAheadSGD(x, self.rate, momentum, spec.settings.get("weight_decay", 0.0))
@@ -268,7 +268,7 @@ class Easgd(ServerAlgorithm):
     def combine(self, updates: Sequence[Update]) -> Tensor:
         return total(updates)
 
-    def init_master(self, w: Tensor, place: Place) -> State:
+    def init_master(self, w: Tensor, place: InitContext) -> State:
         if place.index == 0 and (warning := self.options.instability(place.workers)):
             LOG.warning("%s", warning)
         return {"alpha": self.options.alpha(place.workers)}
@@ -281,7 +281,7 @@ class Easgd(ServerAlgorithm):
             stretch(update.vector, w, state["alpha"], update.workers)
         return total(updates)
 
-    def step(self, w: Tensor, merged: Tensor, lineages: Sequence[Lineage], state: State) -> Tensor:
+    def step(self, w: Tensor, merged: Tensor, lineages: Sequence[UpdateInfo], state: State) -> Tensor:
         if self.pull_first or len(lineages) > 1:
             return w.add_(merged)
         return w.lerp_(merged, state["alpha"])

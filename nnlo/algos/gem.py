@@ -23,7 +23,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from nnlo.algos.base import Lineage, Place, ServerAlgorithm, State, SyncEveryOptions, Update, total
+from nnlo.algos.base import InitContext, ServerAlgorithm, State, SyncEveryOptions, Update, UpdateInfo, total
 from nnlo.options import option
 from nnlo.tensors.fused import fused
 from nnlo.tensors.ops import blocks
@@ -72,7 +72,7 @@ class Gem(ServerAlgorithm):
         self.sync_every, self.rate = options.sync_every, options.gem_lr
         self.gradient_is_update = options.sync_every == 1
 
-    def init(self, x: Tensor, update: Tensor, place: Place) -> State:
+    def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
         stale, momentum = x.clone(), torch.zeros_like(x)
         return {"update": update, "stale": stale, "momentum": momentum, "batches": 0, "factor": 1.0}
 
@@ -142,11 +142,11 @@ class Gem(ServerAlgorithm):
     def combine(self, updates: Sequence[Update]) -> Tensor:
         return total(updates)
 
-    def init_master(self, w: Tensor, place: Place) -> State:
+    def init_master(self, w: Tensor, place: InitContext) -> State:
         return {}
 
     def merge(self, updates: Sequence[Update], w: Tensor, state: State) -> Tensor:
         return total(updates)
 
-    def step(self, w: Tensor, merged: Tensor, lineages: Sequence[Lineage], state: State) -> Tensor:
+    def step(self, w: Tensor, merged: Tensor, lineages: Sequence[UpdateInfo], state: State) -> Tensor:
         return w.add_(merged)

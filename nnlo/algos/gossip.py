@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from nnlo.algos.base import Algorithm, Pattern, Place, State
+from nnlo.algos.base import Algorithm, InitContext, Pattern, State
 from nnlo.errors import OptionsError
 from nnlo.tensors.ops import blocks
 from nnlo.topology.graphs import GraphOptions
@@ -62,7 +62,7 @@ class GossipAlgorithm(Algorithm):
     def mix(self, x: Tensor, values: Sequence[Value], own: int, state: State) -> None:
         """End a round: mix into x what this node (at index `own`) and its neighbours sent, in the order of nodes."""
 
-    def rejoin(self, x: Tensor, place: Place, state: State) -> None:
+    def rejoin(self, x: Tensor, place: InitContext, state: State) -> None:
         """Nodes were lost and the neighbours changed: reset what the state holds about them, but keep the weights."""
 
     def shown(self, x: Tensor, state: State) -> Tensor:

@@ -20,14 +20,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from nnlo.algos.base import Lineage, Place, ServerAlgorithm, State
+from nnlo.algos.base import InitContext, ServerAlgorithm, State, UpdateInfo
 from nnlo.algos.downpour import DownpourOptions
 from nnlo.compress import Codec
 from nnlo.options import Options
 from nnlo.tensors.flat import Layout, finite
 
 
-class Nothing(Codec[Options]):
+class _EmptyCodec(Codec[Options]):
     """A codec of 0 bytes, for a vector that the other side does not need."""
 
     needs_feedback = False
@@ -50,9 +50,9 @@ class Hogwild(ServerAlgorithm):
         self.sync_every = options.sync_every
 
     def wire(self, layout: Layout) -> Codec[Any]:
-        return Nothing(Options(), layout)
+        return _EmptyCodec(Options(), layout)
 
-    def init(self, x: Tensor, update: Tensor, place: Place) -> State:
+    def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
         return {"optimizer": place.build_optimizer(x), "said": torch.zeros(1)}
 
     def local(self, x: Tensor, gradient: Tensor, samples: int, state: State) -> None:
@@ -70,9 +70,9 @@ class Hogwild(ServerAlgorithm):
     def receive(self, x: Tensor, reply: Tensor, state: State) -> None:
         """Nothing to do: x is up to date."""
 
-    def init_master(self, w: Tensor, place: Place) -> State:
+    def init_master(self, w: Tensor, place: InitContext) -> State:
         """The master's optimizer takes no steps; it only provides the learning rate."""
         return {"optimizer": place.build_optimizer(w)}
 
-    def step(self, w: Tensor, merged: Tensor, lineages: Sequence[Lineage], state: State) -> Tensor:
+    def step(self, w: Tensor, merged: Tensor, lineages: Sequence[UpdateInfo], state: State) -> Tensor:
         return w

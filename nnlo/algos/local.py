@@ -24,7 +24,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from nnlo.algos.base import CollectiveAlgorithm, Place, State, SyncEveryOptions
+from nnlo.algos.base import CollectiveAlgorithm, InitContext, State, SyncEveryOptions
 from nnlo.algos.worker_optimizer import WorkerOptimizerOptions, finite_state
 from nnlo.compress.options import CompressOptions
 from nnlo.errors import OptionsError
@@ -84,7 +84,7 @@ class Local(CollectiveAlgorithm):
     def batches(self, epoch: int) -> int:
         return 1 if epoch < self.averaged_until else self.sync_every
 
-    def init(self, x: Tensor, update: Tensor, place: Place) -> State:
+    def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
         """`u` scales with the learning rate: it is stored for a rate of `u_factor` times the initial one."""
         state = {"w": x.clone(), "delta": update, "optimizer": self.options.worker_spec.build(x, place.groups)}
         state |= {"factor": 1.0, "averages": self.averaged_until > 0}

@@ -24,13 +24,13 @@ from torch import Tensor
 
 from nnlo.algos.base import (
     CollectiveAlgorithm,
-    Lineage,
+    InitContext,
     Pattern,
-    Place,
     ServerAlgorithm,
     State,
     SyncEveryOptions,
     Update,
+    UpdateInfo,
     total,
 )
 from nnlo.algos.mean_gradient import MeanGradient
@@ -98,7 +98,7 @@ class Voting(MeanGradient, ServerAlgorithm, CollectiveAlgorithm):
 
     # On a worker.
 
-    def init(self, x: Tensor, update: Tensor, place: Place) -> State:
+    def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
         counts = self.pattern is Pattern.COLLECTIVE  # on every worker: any may have to report in the end
         levels = self.integers(x)
         return {"levels": levels, **self.summing(update), **self.memory(x), **self.replica(x, place, counts)}
@@ -121,10 +121,10 @@ class Voting(MeanGradient, ServerAlgorithm, CollectiveAlgorithm):
     def combine(self, updates: Sequence[Update]) -> Tensor:
         return total(updates)
 
-    def init_master(self, w: Tensor, place: Place) -> State:
+    def init_master(self, w: Tensor, place: InitContext) -> State:
         return self.replica(w, place, counts=True)
 
-    def step(self, w: Tensor, merged: Tensor, lineages: Sequence[Lineage], state: State) -> Tensor:
+    def step(self, w: Tensor, merged: Tensor, lineages: Sequence[UpdateInfo], state: State) -> Tensor:
         self.apply(w, merged, state)
         return merged
 
@@ -134,7 +134,7 @@ class Voting(MeanGradient, ServerAlgorithm, CollectiveAlgorithm):
         """Memory for a level of each weight."""
         return torch.zeros(x.shape, dtype=whole_type(self.levels.most))
 
-    def replica(self, x: Tensor, place: Place, counts: bool) -> State:
+    def replica(self, x: Tensor, place: InitContext, counts: bool) -> State:
         """The state that every rank needs to apply votes, and to count them if it `counts`."""
         return {
             "optimizer": place.build_optimizer(x),

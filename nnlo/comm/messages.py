@@ -1,8 +1,7 @@
 """The 64-byte header that opens every message.
 
-Messages about several workers: one header for the whole message, then a row for each worker.
-
-A row is the worker's own header and its sums of loss and metrics. The rows take the place of the sums in an arena.
+A message of an aggregator concerns several workers. After its header, it has a row for each of them: the worker's own
+header and its sums of loss and metrics. The rows take the place of the sums in an arena.
 """
 
 from __future__ import annotations
@@ -25,18 +24,36 @@ assert FORMAT.size == HEADER_BYTES
 
 
 class Kind(IntEnum):
+    """What a message says, and who sends it."""
+
+    # Between a parameter server and its workers.
     HELLO = 1  # worker: ready to start, requests the centre weights
     UPDATE = 2  # worker: an update, computed from the centre weights at `version`
-    REPLY = 3  # master: the reply to an update or a request, perhaps with a range of batches
-    STOP = 4  # master: there is no more work
-    BYE = 5  # worker: leaves
+    REPLY = 3  # master: the reply to an update or a request, perhaps with a span of batches
     WEIGHTS = 6  # master: the centre weights, uncompressed, to start from or to start again from
     REQUEST = 7  # worker: has computed an update, and requests the centre weights before it sends that
-    IDLE = 8  # worker: has no batches left, requests a range
-    REPORT = 9  # first worker of a collective: what all workers did in a round
-    SNAPSHOT = 10  # the same with the weights, after which rank 0 decides whether to continue
-    STATE = 11  # worker: sends its state for a checkpoint, and waits; also a piece of that; rank 0: requests a SNAPSHOT
-    STOPPED = 12  # worker of a collective: waits, as another one is lost; lead of a team: drop the batches dealt so far
+    IDLE = 8  # worker: requests a span of batches
+    STATE = 11  # worker: sends its state for a checkpoint, and pauses
+
+    # In every pattern.
+    STOP = 4  # there is no more work
+    BYE = 5  # worker: leaves
+    BLOB = 13  # a chunk of a message of any length
+
+    # Between peers and rank 0.
+    REPORT = 9  # first worker: what all workers did in a round
+    SNAPSHOT = 10  # first worker: the same with the weights, after which rank 0 decides whether to continue
+    STOPPED = 12  # worker: waits, as another one is lost
+    CONTINUE = 14  # rank 0: the reply to a SNAPSHOT if it is not STOP
+    SNAPSHOT_REQUEST = 15  # rank 0: send a SNAPSHOT after the next round
+    NODE_WEIGHTS = 16  # node of a graph: its own weights, with each SNAPSHOT
+
+    # From the leader of a team to its members; each may also bring a span of batches.
+    TEAM_COMPUTE = 17  # compute your rows of the next batch
+    TEAM_ASSIGN = 18  # nothing but the span
+    TEAM_RESET = 19  # drop the batches assigned so far
+    TEAM_SAVE = 20  # send your state for a checkpoint
+    TEAM_LOAD = 21  # receive your state from a checkpoint
 
 
 class Flag:
@@ -44,10 +61,10 @@ class Flag:
 
     NONE = 0
     NON_FINITE = 1  # the update contains inf or nan, and is not sent
-    EXHAUSTED = 2  # the worker's data generator ended before its range of batches
-    MORE = 4  # to a master below the head: further replies, given at the same time, follow in the next message
-    LOST = 8  # with BYE, from a master below the head: the worker is lost
-    SAVE = 16  # master: take this in, then send your state for the checkpoint and wait
+    EXHAUSTED = 2  # the worker's data generator ended before its span of batches
+    MORE = 4  # to an aggregator: further replies, given at the same time, follow in the next message
+    LOST = 8  # with BYE, from an aggregator: the worker is lost
+    SAVE = 16  # rank 0: process this, then send your state for the checkpoint and wait
     SIGNALLED = 32  # the sender has caught a signal that asks the job to stop
     UNREAD = 64  # the update's batch could not be read, so there is no vector
     ALL = NON_FINITE | EXHAUSTED | MORE | LOST | SAVE | SIGNALLED | UNREAD
@@ -62,9 +79,9 @@ class Header:
     """The header of a message. Never changed once created; a frozen dataclass would take eight times as long to create.
 
     `version` is the centre step of the weights that an update was computed from, or that a reply carries. `samples` is
-    the number of samples behind an update or, in a reply, the master's clock. `nbytes` is the size of the whole
-    message. `epoch`, `first` and `count` are the range of batches that an update covers or a reply deals out. `busy_us`
-    is the time that the sender spent on computing the update, in microseconds.
+    the number of samples behind an update or, in a reply, the position of the learning-rate schedule. `nbytes` is the
+    size of the whole message. `epoch`, `first` and `count` are the span of batches that an update covers or a reply
+    assigns. `busy_us` is the time that the sender spent on computing the update, in microseconds.
     """
 
     kind: Kind
@@ -76,6 +93,11 @@ class Header:
     first: int = 0
     count: int = 0
     busy_us: int = 0
+
+    @property
+    def has_payload(self) -> bool:
+        """Whether the message has more than this header."""
+        return self.nbytes > HEADER_BYTES
 
     def write(self, memory: memoryview | bytearray) -> None:
         FORMAT.pack_into(

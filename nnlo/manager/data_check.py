@@ -16,8 +16,8 @@ from nnlo.data.partition import check_classes, one_file
 from nnlo.data.schema import Schema
 from nnlo.errors import OptionsError
 from nnlo.manager.data_probe import SAMPLE_ROWS, add_data_hint
+from nnlo.manager.preflight import build_model, make_layout, try_on
 from nnlo.model import check_fit
-from nnlo.roles.context import build_model, make_layout, try_on
 from nnlo.training.job import Job
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from nnlo.algos import Pattern
 from nnlo.data.scheduler import UNBOUNDED
+from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.server.wire import WireFormat
 from nnlo.tensors.flat import Arena, Layout
 from nnlo.topology import Role
@@ -50,12 +51,20 @@ class DryRun(Callback):
             self.manager.stop(REASON, at_once=True)
 
 
-def told(job: Job, history: History, layout: Layout, pools: Sequence[int], tallies: Tallies, one_process: bool) -> str:
+def told(
+    job: Job,
+    plan: ExchangePlan,
+    history: History,
+    layout: Layout,
+    pools: Sequence[int],
+    tallies: Tallies,
+    one_process: bool,
+) -> str:
     """The report on a training of this job, one fact per line.
 
     pools: the batches of an epoch, as one number for all workers or one for each.
     """
-    lines = [*ranks(job, history), *data(job, history, pools), *exchange(job, layout, tallies)]
+    lines = [*ranks(job, history), *data(job, history, pools), ("protocol", str(plan)), *exchange(job, layout, tallies)]
     lines += memory(history, one_process)
     width = max(len(name) for name, _ in lines)
     head = f"{history['model']}: {layout.numel:,} parameters, {job.topology}; a dry run, nothing was written"
@@ -97,8 +106,8 @@ def exchange(job: Job, layout: Layout, tallies: Tallies) -> Iterator[Line]:
     sums = len(job.metric_names)
     yield "arena", f"{Arena.nbytes(layout, sums):,} bytes: the weights, buffers and sums of a message"
     if job.algorithm.pattern is Pattern.SERVER:
-        wires = WireFormat(job.server, layout, sums)
-        up, down = wires.update_bytes, wires.told_bytes[1]
+        wires = WireFormat.for_messages(job, layout)
+        up, down = wires.update_bytes, wires.reply_bytes
     else:
         tally = next(iter(tallies.values()))
         made = max(1, tally["updates"] + tally["refused"])

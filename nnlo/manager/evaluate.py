@@ -22,8 +22,9 @@ from nnlo.data.loader import Tensors, as_batch
 from nnlo.errors import DataError, OptionsError
 from nnlo.manager.data_probe import ProbeBatch, first_batch
 from nnlo.manager.data_setup import ValidationDataPlan, training_intake, validation_intake
+from nnlo.manager.preflight import build_model
 from nnlo.model import check_fit, evaluate, replica_of
-from nnlo.roles.context import RankContext, build_model
+from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.validation import Validator
 from nnlo.training.config.devices import CPU
 from nnlo.training.io.export import Exports
@@ -70,7 +71,7 @@ def tried_exports(paths: Mapping[str, Path], job: Job, setup: RankContext) -> Ex
 
     Raises OptionsError if the model cannot be exported in one of the formats.
     """
-    exports = Exports(paths, inputs(setup.intake.sample or own_batch(job), setup.layout.dtype))
+    exports = Exports(paths, inputs(setup.train_data.sample or own_batch(job), setup.layout.dtype))
     exports.check(setup.module)
     return exports
 
@@ -96,7 +97,7 @@ def measure_worker(job: Job, setup: RankContext) -> dict[str, float]:
 
     If the share is empty, there is only the number, 0. Raises DataError.
     """
-    batches, samples = setup.intake.measured.batches(setup.layout.dtype), 0
+    batches, samples = setup.train_data.measured.batches(setup.layout.dtype), 0
     first = next(batches, None)
     if first is None:
         return {"samples": 0}

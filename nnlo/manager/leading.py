@@ -9,9 +9,9 @@ from nnlo.comm.base import Transport
 from nnlo.errors import DataError, TrainingError
 from nnlo.manager.outputs import Results, accounted, told_of
 from nnlo.roles.context import RankContext
-from nnlo.roles.coordinator.checkpointer import put_back_states
-from nnlo.roles.dispatch import ROLES, AtRankZero
-from nnlo.roles.release import release
+from nnlo.roles.coordinator.base import Coordinator
+from nnlo.roles.coordinator.checkpointer import load_callback_states
+from nnlo.roles.dispatch import make_coordinator
 from nnlo.training.callbacks import Callbacks
 from nnlo.training.checkpoint.lock import claimed
 from nnlo.training.history import History, outcome
@@ -38,29 +38,28 @@ class Leading:
         """Train, write the results, and agree with the workers on whether the run failed."""
         manager, job, transport = self._manager, self._job, self._transport
         log = RunLog(job, history)
-        progress = [Progress(job.epochs, self._setup.intake.samples)] if manager.verbose else []
+        progress = [Progress(job.epochs, self._setup.train_data.samples)] if manager.verbose else []
         callbacks = Callbacks([*manager.callbacks, log, *progress])
         callbacks.set_manager(manager)
-        crew = self._setup.crew or transport
-        master = ROLES[job.algorithm.pattern].rank_zero(crew, job, self._setup, callbacks, manager, history)
-        manager.model = master.milestones.snapshot.module
-        manager.recorder, manager.pools = master.recorder, self._setup.intake.pools
+        master = make_coordinator(job, self._setup, callbacks, manager, history)
+        manager.model = master.validation.snapshot.module
+        manager.recorder, manager.pools = master.recorder, self._setup.train_data.pools
+        manager.plan = self._setup.plan
         manager.restored = self._setup.restored is not None
         callbacks.on_train_begin({})
         done = self._continue()
-        master.checkpoints.check()
+        master.checkpointer.check()
         callbacks.on_epoch_begin(done, {})
         if manager.files is not None:
             manager.files.written = ()
         claim = claimed(job.checkpoints.checkpoint)
-        with accounted(manager.files, history, master.seconds), told_of(master.checkpoints), claim:
+        with accounted(manager.files, history, master.seconds), told_of(master.checkpointer), claim:
             await master.run()
             master.failure = master.failure or untrained(history)
             unwritten = await self._finish(master, callbacks, history)
         log.wrote(manager.files.written if manager.files else ())
         await raise_on_all(transport, master.failure or unwritten)
         del manager.recorder
-        release(master.milestones, master)
         return history
 
     def _continue(self) -> int:
@@ -68,13 +67,13 @@ class Leading:
         restored, manager = self._setup.restored, self._manager
         if restored is None:
             return 0
-        put_back_states(manager.callbacks, restored.record["callbacks"])
+        load_callback_states(manager.callbacks, restored.record["callbacks"])
         Callbacks([one for one in manager.callbacks if one.retells]).retell(restored.history)
         if restored.record["stopping"] and not restored.saved.about["over"]:
             manager.stop(restored.record["stop"])
         return restored.epochs
 
-    async def _finish(self, master: AtRankZero, callbacks: Callbacks, history: History) -> DataError | None:
+    async def _finish(self, master: Coordinator, callbacks: Callbacks, history: History) -> DataError | None:
         """Write the results, including what the workers report; returns the error if files could not be written.
 
         The weights are written first, so that no later failure can lose them.
@@ -93,20 +92,20 @@ class Leading:
         finally:
             unwritten: DataError | None = joined([lost, *(results.write(history, spans, failed) if results else [])])
             if files and not failed and not files.wanted.weights:  # so that only the last checkpoint holds them
-                unwritten = unwritten or master.checkpoints.fault
+                unwritten = unwritten or master.checkpointer.fault
         ended = master.failure or unwritten
         state = "failed" if unwritten else history["outcome"].partition(":")[0]
-        master.checkpoints.tell(state, ended.exit_code if ended else 0)
+        master.checkpointer.write_status(state, ended.exit_code if ended else 0)
         return unwritten
 
-    def _conclude(self, master: AtRankZero, history: History) -> None:
+    def _conclude(self, master: Coordinator, history: History) -> None:
         """Record in the history how long training took and how it ended."""
         stopped = self._manager.stop_training and not master.finished
         history["seconds"] = master.seconds()
         history["outcome"] = outcome(master.failure, stopped)
         history["stop_reason"] = (self._manager.stop_reason or "a callback") if stopped else None
         if stopped and not (self._manager.stop_at_once or master.failure):
-            master.milestones.leave_off(master.clock)
+            master.validation.close_partial_epoch(master)
 
 
 def untrained(history: History) -> TrainingError | None:

@@ -35,6 +35,7 @@ from nnlo.model import ModelBuilder
 from nnlo.optim import Schedule
 from nnlo.optim.schedules import Function
 from nnlo.options import split_words, unboxed
+from nnlo.roles.plan import ExchangePlan
 from nnlo.runtime.memory import keep_freed_memory
 from nnlo.tensors.flat import Layout
 from nnlo.training.algo import Algo
@@ -106,6 +107,7 @@ class MPIManager:
     restored = False  # whether training resumes from a checkpoint
     model: nn.Module | None = None
     recorder: Recorder | None = None  # on rank 0, while it trains
+    plan: ExchangePlan  # the protocol of the last training
     pools: Sequence[int] = ()  # batches per epoch: one number for all workers, or one for each
     history: History | None = None
     _under_way: str | None = None
@@ -281,7 +283,7 @@ class MPIManager:
             return None
         one_process = isinstance(self.world, VirtualWorld)
         job = replace(self.job, loss=weighted_loss(self.job))
-        return told(job, history, Layout.of(self.model), self.pools, rehearsal.tallies, one_process)
+        return told(job, self.plan, history, Layout.of(self.model), self.pools, rehearsal.tallies, one_process)
 
     def stop(self, reason: str, at_once: bool = False) -> None:
         """Stop training at the next validation point; only to be called on rank 0.

@@ -50,7 +50,7 @@ def told_of(checkpoints: Checkpointer) -> Iterator[None]:
     try:
         yield
     except BaseException:
-        checkpoints.tell("failed", 1)
+        checkpoints.write_status("failed", 1)
         raise
 
 

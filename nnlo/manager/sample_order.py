@@ -42,11 +42,11 @@ async def choose_order(transport: Transport, job: Job, setup: RankContext) -> Ra
     Raises:
         DataError: On every rank, if a file or the record to replay cannot be read.
     """
-    source = setup.intake.source
+    source = setup.train_data.source
     if source is None:
         return setup
     stored = []
-    if setup.restores or job.replay.replay is not None:
+    if setup.resuming or job.replay.replay is not None:
         found = await run_on_all(transport, lambda: [] if transport.rank else _stored_order(job, setup))
         stored = (await all_gather_object(transport, found))[0]
     if stored == [None]:
@@ -56,7 +56,7 @@ async def choose_order(transport: Transport, job: Job, setup: RankContext) -> Ra
     intake = await _mix(transport, job, setup, source)
     if stored and stored != [intake.order] and setup.restored and len(intake.pools) == 1:
         LOG.warning("--restore: the training files have other chunks or labels: samples of this epoch may count twice")
-    return replace(setup, intake=intake)
+    return replace(setup, train_data=intake)
 
 
 def _stored_order(job: Job, setup: RankContext) -> list[str | None]:
@@ -68,7 +68,7 @@ def _stored_order(job: Job, setup: RankContext) -> list[str | None]:
 
 async def _mix(transport: Transport, job: Job, setup: RankContext, source: FileSource) -> TrainingDataPlan:
     """The intake in the order of a new run."""
-    intake = setup.intake
+    intake = setup.train_data
     if source.largest_part <= source.buffer:
         return replace(intake, order=_WHOLE)
     batch = source.data.batch_size
@@ -126,9 +126,9 @@ async def _share_chunk_rows(transport: Transport, source: FileSource) -> dict[st
 
 async def _measure_skew(transport: Transport, job: Job, setup: RankContext, order: Shuffle | None) -> float:
     """The `label_skew` of the shuffle buffers of `order`, or of the consecutive ones; the worst of all data splits."""
-    source = setup.intake.source
+    source = setup.train_data.source
     assert source is not None
-    probes = transport.rank in job.topology.leads if len(setup.intake.pools) > 1 else transport.rank == 0
+    probes = transport.rank in job.topology.leads if len(setup.train_data.pools) > 1 else transport.rank == 0
     probe = partial(_probe, source, order or source.order, is_classification(job))
     skews: list[float] = await all_gather_object(
         transport, await run_on_all(transport, probe if probes else lambda: 0.0)

@@ -24,19 +24,14 @@ from nnlo.manager.devices import DeviceAssignment, VisibleDevices, deal, dealt, 
 from nnlo.manager.evaluate import measure_worker, run_evaluation, tried_exports
 from nnlo.manager.leading import Leading
 from nnlo.manager.outputs import written_late
+from nnlo.manager.preflight import prepare
 from nnlo.manager.sample_order import choose_order
 from nnlo.manager.weighting import has_balanced_weights, resolve_weights, weighted_loss
-from nnlo.roles.compute.team_engine import TeamMember
-from nnlo.roles.context import RankContext, prepare
-from nnlo.roles.coordinator.checkpointer import best_of, figures
-from nnlo.roles.dispatch import ROLES
-from nnlo.roles.peers.collective import Peer
-from nnlo.roles.release import release
-from nnlo.roles.replay import turns_of
-from nnlo.roles.server.aggregator import Aggregator
-from nnlo.roles.server.worker import Worker
-from nnlo.roles.time_slice import TimeSlice
-from nnlo.runtime.threads import Place, about_binding, has_own_core, own_place, set_threads, whole_cores
+from nnlo.roles.context import RankContext
+from nnlo.roles.coordinator.checkpointer import keep_best_monitor, measured_names
+from nnlo.roles.dispatch import run_role
+from nnlo.roles.replay import open_message_order
+from nnlo.runtime.threads import Place, about_binding, has_own_core, own_place, set_threads
 from nnlo.runtime.watchdog import Watchdog
 from nnlo.topology import Role
 from nnlo.training.callbacks import Callbacks
@@ -86,7 +81,7 @@ class Session:
         with CachedFiles(await run_on_all(transport, self._job)) as cached:
             job = await resolve_weights(transport, await cached.copied(transport))
             setup = await prepare(transport, job, dealt.devices[transport.rank])
-            job = await run_on_all(transport, partial(job.resolved, setup.intake.samples))
+            job = await run_on_all(transport, partial(job.resolved, setup.train_data.samples))
             await on_master(transport, partial(self._check_callbacks, setup))
             setup = await self._checkpointed(transport, job, setup)
             setup = await choose_order(transport, job, setup)
@@ -96,17 +91,17 @@ class Session:
             transport.starting = False
             transport.trace.add("setup", 0.0)
             if transport.rank:
-                setup = replace(setup, time_slice=TimeSlice(self._takes_turns(transport, places)))
                 await self._work(transport, job, setup, places[transport.rank][0])
                 return None
             LOG.info("%s", self._begin_line(setup))
+            LOG.info("exchange: %s", setup.plan)
             if dealt.told:
                 LOG.info("GPUs: %s", dealt.told)
             history = self._begin_history(transport.peers, setup, places, threads, dealt.devices)
             try:
                 return await Leading(manager, transport, job, setup, exports).run(history)
             finally:
-                setup.turns.close()
+                setup.message_order.close()
                 Callbacks(manager.callbacks).close()
 
     def _check_files(self) -> None:
@@ -158,13 +153,6 @@ class Session:
     def _masters(self) -> list[int]:
         return [node.rank for node in self._manager.job.topology.nodes if not node.worker]
 
-    def _takes_turns(self, transport: Transport, places: Sequence[Place]) -> bool:
-        """Whether this is a worker with less than a core, whose long turns there would keep nobody waiting."""
-        manager, masters = self._manager, self._masters()
-        if isinstance(manager.world, VirtualWorld) or manager.job.algorithm.synchronous or transport.spin:
-            return False
-        return transport.rank not in masters and whole_cores(transport.rank, places, masters) == 0
-
     async def _checkpointed(self, transport: Transport, job: Job, setup: RankContext) -> RankContext:
         """`setup` with the checkpoint to resume from, if there is one. Raises the same error on every rank."""
         base, restored, restores = job.checkpoints.checkpoint, None, False
@@ -174,7 +162,7 @@ class Session:
             restored = await on_master(transport, partial(self._restored, job, setup, job.checkpoints.source))
             restores = (await all_gather_object(transport, restored is not None))[0]
         keeps = restores or base is not None
-        return replace(setup, keeps=keeps, restores=restores, restored=restored, signals=self._manager.signals)
+        return replace(setup, checkpointing=keeps, resuming=restores, restored=restored, signals=self._manager.signals)
 
     def _restored(self, job: Job, setup: RankContext, source: Path) -> Restored | None:
         own = setup.fingerprint(job)
@@ -209,16 +197,16 @@ class Session:
         manager = self._manager
         devices = manager.devices.recorded()
         about = side_by_side({name: value for name, value in manager.settings.items() if name not in devices})
-        about |= {"ranks": transport.size, "threads": threads, "checkpoints": str(setup.keeps)}
+        about |= {"ranks": transport.size, "threads": threads, "checkpoints": str(setup.checkpointing)}
         about |= setup.fingerprint(job)
-        turns = await on_master(transport, partial(turns_of, job, about))
-        return replace(setup, turns=turns) if turns else setup
+        turns = await on_master(transport, partial(open_message_order, job, setup.plan, about))
+        return replace(setup, message_order=turns) if turns else setup
 
     def _check_callbacks(self, setup: RankContext) -> None:
         callbacks = Callbacks(self._manager.callbacks)
         callbacks.set_manager(self._manager)
-        callbacks.check(figures(self._manager.job, setup))
-        best_of(self._manager.job.checkpoints, self._manager.job, setup)
+        callbacks.check(measured_names(self._manager.job, setup))
+        keep_best_monitor(self._manager.job, setup)
 
     def _exports(self, job: Job, setup: RankContext) -> Exports | None:
         files = self._manager.files
@@ -231,12 +219,9 @@ class Session:
         watchdog = Watchdog(job.survival.stall_timeout if in_company else 0.0, f"rank {transport.id} on {host}")
         watchdog.start()
         try:
-            role = role_of(transport, job, replace(setup, watchdog=watchdog))
-            await role.run()
-            release(role)
+            await run_role(transport, job, replace(setup, watchdog=watchdog))
         finally:
             watchdog.stop()
-            setup.time_slice.close()
             if setup.team:
                 setup.team.close()
         LOG.info("done", extra=whose)
@@ -251,9 +236,9 @@ class Session:
         """A summary of the model, the data and the ranks, for the log."""
         alone = isinstance(self._manager.world, LocalWorld)
         ranks = "one process (for more: mpirun -np 3 ...)" if alone else str(self._manager.job.topology)
-        samples = f"{setup.intake.samples:,} training samples"
-        if setup.validation and setup.validation.samples:
-            samples += f", {setup.validation.samples:,} to validate on"
+        samples = f"{setup.train_data.samples:,} training samples"
+        if setup.val_data and setup.val_data.samples:
+            samples += f", {setup.val_data.samples:,} to validate on"
         return f"{self._manager.job.builder.name}: {setup.layout.numel:,} parameters, {samples}; {ranks}"
 
     def _begin_history(
@@ -279,8 +264,8 @@ class Session:
             parameters=setup.layout.numel,
             train_data=named(manager.train_list),
             val_data=named(manager.val_list),
-            train_samples=setup.intake.samples,
-            val_samples=setup.validation.samples if setup.validation else 0,
+            train_samples=setup.train_data.samples,
+            val_samples=setup.val_data.samples if setup.val_data else 0,
         )
 
 
@@ -304,15 +289,6 @@ async def introduced(transport: Transport) -> list[Place]:
         fault = f"rank 0 has nnlo {told[0][0]}, and {other}: install the same version on all hosts"
         await raise_on_all(transport, OptionsError(fault))
     return [place for _, place in told]
-
-
-def role_of(transport: Transport, job: Job, setup: RankContext) -> Worker | Peer | Aggregator | TeamMember:
-    """The role of a rank other than 0."""
-    if setup.crew is None:
-        return TeamMember(transport, job, setup)
-    if job.topology.nodes[transport.rank].role is Role.MASTER:
-        return Aggregator(setup.crew, job, setup)
-    return ROLES[job.algorithm.pattern].other(setup.crew, job, setup)
 
 
 async def on_master(transport: Transport, work: Callable[[], Any]) -> Any:

@@ -17,10 +17,10 @@ from nnlo.data.loader import as_batch, copied
 from nnlo.errors import DataError, OptionsError
 from nnlo.manager.data_probe import add_data_hint, first_batch, first_rows
 from nnlo.manager.data_setup import enough, of_all, training_index
+from nnlo.manager.preflight import build_model
 from nnlo.model import Loss, check_fit, output_of
 from nnlo.model.weighted_loss import LabelWeightedLoss, OutputScale, with_weights
 from nnlo.model.weighting import BALANCED, LabelForm, Weighting, balanced_weights
-from nnlo.roles.context import build_model
 from nnlo.training.job import Job
 
 #: The most elements of labels that are read at once.

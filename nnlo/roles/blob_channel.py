@@ -1,79 +1,101 @@
-"""Messages of any length between rank 0 and a worker, such as the worker's state for a checkpoint."""
+"""Messages of any length between two ranks, such as a worker's state for a checkpoint."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Protocol
 
 import torch
 
+from nnlo.comm import tags
 from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.messages import Header, Kind
-from nnlo.roles.coordinator.failures import FailureDetector
+from nnlo.errors import PeerLost
 from nnlo.tensors.flat import HEADER_BYTES
 
-STATES = 3  # the tag of the channel between rank 0 and a worker
-PIECE_BYTES = 1 << 18
+CHUNK_BYTES = 1 << 18
+
+
+class Timeout(Protocol):
+    """Limits how long a peer may be silent."""
+
+    def deadline(self) -> float | None: ...
+    def evict(self, peers: Sequence[int]) -> None: ...
 
 
 class BlobChannel:
-    """Exchanges messages of any length with `peer`, in pieces of up to PIECE_BYTES. Raises PeerLost if it is lost.
+    """Exchanges messages of any length with a peer, in chunks. Its coroutines raise `PeerLost` if the peer is lost.
 
-    `losses` gives up the peer if it is silent for too long; None to wait without limit.
+    Args:
+        transport: The group of both ranks.
+        peer: The other rank.
+        timeout: Evicts the peer if it is silent for too long; None to wait without limit.
     """
 
-    def __init__(self, transport: Transport, peer: int, losses: FailureDetector | None = None) -> None:
-        self._transport, self._peer, self._losses = transport, peer, losses
-        self._channel = transport.channel(peer, STATES, HEADER_BYTES + PIECE_BYTES)
+    def __init__(self, transport: Transport, peer: int, timeout: Timeout | None = None) -> None:
+        self._transport = transport
+        self._peer = peer
+        self._timeout = timeout
+        self._channel = transport.channel(peer, tags.BLOBS, HEADER_BYTES + CHUNK_BYTES)
         self._posted = False
-        self._opening: Header | None = None
+        self._first_header: Header | None = None
 
-    async def send(self, data: bytes, kind: Kind = Kind.STATE) -> None:
-        """Send a message; returns once all of it has been sent."""
-        rest, out = memoryview(data), self._channel.outgoing
+    async def send(self, data: bytes, kind: Kind = Kind.BLOB) -> None:
+        """Send a message, and wait until all of it has been sent."""
+        rest = memoryview(data)
+        out = self._channel.outgoing
         while True:
-            piece, rest = rest[:PIECE_BYTES], rest[PIECE_BYTES:]
-            if piece:
-                out[HEADER_BYTES : HEADER_BYTES + len(piece)] = torch.frombuffer(bytearray(piece), dtype=torch.uint8)
-            header = Header(kind, nbytes=HEADER_BYTES + len(piece), count=len(rest))
-            sent = self._channel.send(header, out)
-            await self._wait(sent)
+            chunk = rest[:CHUNK_BYTES]
+            rest = rest[CHUNK_BYTES:]
+            if chunk:
+                out[HEADER_BYTES : HEADER_BYTES + len(chunk)] = torch.frombuffer(bytearray(chunk), dtype=torch.uint8)
+            header = Header(kind, nbytes=HEADER_BYTES + len(chunk), count=len(rest))
+            await self._wait(self._channel.send(header, out))
             if not rest:
                 return
 
     def listen(self) -> Waitable:
-        """A source that becomes ready once a message arrives or the peer is lost."""
+        """Post a receive; the result is ready once a message arrives or the peer is lost."""
         if not self._posted:
             self._channel.post()
             self._posted = True
         return self._channel
 
-    async def begins(self) -> Kind:
-        """Wait until the next message begins to arrive; returns its kind."""
-        if self._opening is None:
-            self._opening = await self._piece()
-        return self._opening.kind
+    async def peek_kind(self) -> Kind:
+        """Wait until the next message begins to arrive, and return its kind."""
+        if self._first_header is None:
+            self._first_header = await self._receive_chunk()
+        return self._first_header.kind
 
-    async def receive(self, take: Callable[[memoryview], object]) -> None:
-        """Receive the next message; `take` is called with each piece, whose memory is then reused."""
-        await self.begins()
-        header, self._opening = self._opening, None
+    async def receive(self, consume: Callable[[memoryview], object]) -> None:
+        """Receive the next message, calling `consume` with each chunk, whose memory is then reused."""
+        await self.peek_kind()
+        header = self._first_header
+        self._first_header = None
         memory = self._channel.incoming.numpy().data
         while header is not None:
-            take(memory[HEADER_BYTES : header.nbytes])
-            header = await self._piece() if header.count else None
+            consume(memory[HEADER_BYTES : header.nbytes])
+            header = await self._receive_chunk() if header.count else None
 
     async def receive_all(self) -> bytes:
-        whole = bytearray()
-        await self.receive(whole.extend)
-        return bytes(whole)
+        """Receive the next message in one piece."""
+        data = bytearray()
+        await self.receive(data.extend)
+        return bytes(data)
 
-    async def _piece(self) -> Header:
+    async def discard(self) -> None:
+        """Receive the next message and drop it, so that its sender can go on. A lost peer is no error."""
+        with suppress(PeerLost):
+            await self.receive(lambda chunk: None)
+
+    async def _receive_chunk(self) -> Header:
         await self._wait(self.listen())
         self._posted = False
         return self._channel.take()
 
     async def _wait(self, source: Waitable) -> None:
         while not source.ready:
-            deadline = self._losses.deadline() if self._losses else None
-            if not await self._transport.wait([source], deadline) and self._losses:
-                self._losses.give_up([self._peer])
+            deadline = self._timeout.deadline() if self._timeout else None
+            if not await self._transport.wait([source], deadline) and self._timeout:
+                self._timeout.evict([self._peer])

@@ -1,55 +1,60 @@
-"""The roles that run an algorithm, chosen by the exchange pattern that it declares, never by its name."""
+"""Chooses the role of each rank from the exchange plan and the topology, never from an algorithm's name."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
-from typing import NamedTuple, TypeAlias
-
 from nnlo.algos import Pattern
 from nnlo.comm.base import Transport
+from nnlo.roles.compute.team_engine import TeamMember
 from nnlo.roles.context import RankContext
+from nnlo.roles.coordinator.base import Coordinator
 from nnlo.roles.coordinator.validation import StopRequest
-from nnlo.roles.peers.collective import CollectiveWorker, Peer
+from nnlo.roles.peers.collective import CollectiveWorker
 from nnlo.roles.peers.coordinator import PeerCoordinator
 from nnlo.roles.peers.gossip import GossipWorker
 from nnlo.roles.peers.gossip_coordinator import GossipCoordinator
+from nnlo.roles.peers.worker import run_peer
+from nnlo.roles.plan import Backend, ExchangePlan, Order
+from nnlo.roles.server.aggregator import Aggregator
 from nnlo.roles.server.master import Master
 from nnlo.roles.server.pipelined_worker import PipelinedWorker
 from nnlo.roles.server.shm_master import SharedMemoryMaster
-from nnlo.roles.server.shm_worker import AsyncSharedMemoryWorker, MeetingWorker, SyncSharedMemoryWorker
+from nnlo.roles.server.shm_worker import AsyncSharedMemoryWorker, SyncSharedMemoryWorker
 from nnlo.roles.server.worker import Worker
+from nnlo.topology import Role
 from nnlo.training.callbacks import Callbacks
 from nnlo.training.history import History
 from nnlo.training.job import Job
 
-AtRankZero: TypeAlias = Master | PeerCoordinator
+
+def make_coordinator(
+    job: Job, context: RankContext, callbacks: Callbacks, stop_request: StopRequest, history: History
+) -> Coordinator:
+    """Build the role of rank 0; the arguments are those of `Coordinator`."""
+    assert context.exchange_group is not None
+    plan = context.plan
+    role: type[Master | PeerCoordinator]
+    if plan.pattern is Pattern.SERVER:
+        role = Master if plan.backend is Backend.MESSAGES else SharedMemoryMaster
+    else:
+        role = GossipCoordinator if plan.pattern is Pattern.GOSSIP else PeerCoordinator
+    return role(context.exchange_group, job, context, callbacks, stop_request, history)
 
 
-class Roles(NamedTuple):
-    """The role of rank 0, and that of the workers."""
-
-    rank_zero: Callable[[Transport, Job, RankContext, Callbacks, StopRequest, History], AtRankZero]
-    other: Callable[[Transport, Job, RankContext], Worker | Peer]
-
-
-def master_of(
-    transport: Transport, job: Job, setup: RankContext, callbacks: Callbacks, owner: StopRequest, history: History
-) -> Master:
-    kind = SharedMemoryMaster if setup.centre else Master
-    return kind(transport, job, setup, callbacks, owner, history)
-
-
-def worker_of(transport: Transport, job: Job, setup: RankContext) -> Worker:
-    if setup.centre is None:
-        return (PipelinedWorker if job.server.pipelined else Worker)(transport, job, setup)
-    if setup.centre.gathering:
-        return SyncSharedMemoryWorker(transport, job, setup)
-    return (MeetingWorker if job.server.meets else AsyncSharedMemoryWorker)(transport, job, setup)
+async def run_role(transport: Transport, job: Job, context: RankContext) -> None:
+    """Run the role of a rank other than 0 until training ends. `transport` is the group of all ranks."""
+    group = context.exchange_group
+    plan = context.plan
+    if group is None:
+        await TeamMember(transport, job, context).run()
+    elif job.topology.nodes[transport.rank].role is Role.MASTER:
+        await Aggregator(group, job, context).run()
+    elif plan.pattern is Pattern.SERVER:
+        await _server_worker_class(plan)(group, job, context).run()
+    else:
+        await run_peer(GossipWorker if plan.pattern is Pattern.GOSSIP else CollectiveWorker, group, job, context)
 
 
-ROLES: dict[Pattern, Roles] = {
-    Pattern.SERVER: Roles(master_of, worker_of),
-    Pattern.COLLECTIVE: Roles(PeerCoordinator, partial(Peer, CollectiveWorker)),
-    Pattern.GOSSIP: Roles(GossipCoordinator, partial(Peer, GossipWorker)),
-}
+def _server_worker_class(plan: ExchangePlan) -> type[Worker]:
+    if plan.backend is Backend.MESSAGES:
+        return PipelinedWorker if plan.order is Order.PIPELINED else Worker
+    return SyncSharedMemoryWorker if plan.is_synchronous else AsyncSharedMemoryWorker

@@ -1,40 +1,40 @@
-"""The order in which a master takes workers' messages: that of arrival, which may be recorded, or a recorded one."""
+"""The order in which the master receives messages: that of their arrival, which may be recorded, or a recorded one."""
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import torch
 
-from nnlo.algos import Pattern
 from nnlo.comm.base import Channel
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.logs import LOG
+from nnlo.roles.plan import ExchangePlan
 from nnlo.tensors.flat import Arena
 from nnlo.training.job import Job
 from nnlo.training.replay import LOST, NOW, Record, Recorded, read_record
 
 
 class MessageOrder:
-    """Messages are taken as they arrive, and nothing is recorded."""
+    """Messages are received as they arrive, and nothing is recorded."""
 
-    def of(self, heard: Iterable[Channel], waiting: Collection[int]) -> list[Channel]:
-        """The channels to listen to, out of those `heard`; workers that are `waiting` for an answer send nothing."""
-        return list(heard)
+    def select(self, channels: Sequence[Channel], awaiting_reply: Collection[int]) -> Sequence[Channel]:
+        """The channels to listen to next. Workers that are `awaiting_reply` send nothing."""
+        return channels
 
-    def takes(self, channel: Channel) -> None:
-        """Called when a message is taken from a channel."""
+    def on_message(self, channel: Channel) -> None:
+        """Called when a message is received from a channel."""
 
-    def lost(self, channel: Channel) -> None:
-        """Called instead if the peer turns out to be lost."""
+    def on_peer_lost(self, channel: Channel) -> None:
+        """Called instead if its peer turns out to be lost."""
 
-    def saves(self, due: bool) -> bool:
-        """Whether to begin a checkpoint now; `due`: whether this run would by itself."""
+    def decide_checkpoint(self, due: bool) -> bool:
+        """Whether to begin a checkpoint now, given whether one is `due` in this run."""
         return due
 
-    def end(self, arena: Arena) -> None:
+    def finish(self, arena: Arena) -> None:
         """Called with the final weights."""
 
     def close(self) -> None:
@@ -42,98 +42,116 @@ class MessageOrder:
 
 
 class RecordingOrder(MessageOrder):
-    """Messages are taken as they arrive, and their order is recorded."""
+    """Messages are received as they arrive, and their order is recorded."""
 
     def __init__(self, record: Record) -> None:
         self._record = record
 
-    def takes(self, channel: Channel) -> None:
+    def on_message(self, channel: Channel) -> None:
         self._record.add(channel.peer)
 
-    def lost(self, channel: Channel) -> None:
+    def on_peer_lost(self, channel: Channel) -> None:
         self._record.add(LOST)
 
-    def saves(self, due: bool) -> bool:
+    def decide_checkpoint(self, due: bool) -> bool:
         if due:
             self._record.add(NOW)
         return due
 
-    def end(self, arena: Arena) -> None:
-        self._record.end(digest(arena))
+    def finish(self, arena: Arena) -> None:
+        self._record.end(_digest(arena))
 
     def close(self) -> None:
         self._record.close()
 
 
 class ReplayOrder(MessageOrder):
-    """Messages are taken in the recorded order, then as they arrive. Raises TrainingError if the run deviates."""
+    """Messages are received in the recorded order, then as they arrive. Raises `TrainingError` if the run deviates.
 
-    def __init__(self, recorded: Recorded, where: str) -> None:
-        self._codes, self._digest, self._where, self._next = recorded.codes, recorded.digest, where, 0
+    Args:
+        recorded: The record.
+        source: The flag and the file, for messages.
+    """
 
-    def of(self, heard: Iterable[Channel], waiting: Collection[int]) -> list[Channel]:
+    def __init__(self, recorded: Recorded, source: str) -> None:
+        self._codes = recorded.codes
+        self._digest = recorded.digest
+        self._source = source
+        self._next = 0
+
+    def select(self, channels: Sequence[Channel], awaiting_reply: Collection[int]) -> Sequence[Channel]:
         if self._next == len(self._codes):
-            return list(heard)
+            return channels
         peer = self._codes[self._next]
         if peer == LOST:
-            raise TrainingError(f"{self._where}: there a rank was lost, which a replay cannot repeat")
-        found = [channel for channel in heard if channel.peer == peer]
-        if not found or peer in waiting:
-            raise self._astray(f"rank {peer} was heard there, and {'waits' if found else 'is not there'} now")
-        return found
+            raise TrainingError(f"{self._source}: there a rank was lost, which a replay cannot repeat")
+        selected = [channel for channel in channels if channel.peer == peer]
+        if not selected or peer in awaiting_reply:
+            raise self._deviation(
+                f"rank {peer} sent a message there, and {'waits' if selected else 'is not there'} now"
+            )
+        return selected
 
-    def takes(self, channel: Channel) -> None:
-        if self._next < len(self._codes):
-            self._next += 1
-            if self._next == len(self._codes) and self._digest is None:
-                LOG.warning("%s: the record ends after %d messages; the run goes on by itself", self._where, self._next)
+    def on_message(self, channel: Channel) -> None:
+        if self._next == len(self._codes):
+            return
+        self._next += 1
+        if self._next == len(self._codes) and self._digest is None:
+            LOG.warning("%s: the record ends after %d messages; the run goes on by itself", self._source, self._next)
 
-    def saves(self, due: bool) -> bool:
+    def decide_checkpoint(self, due: bool) -> bool:
         if self._next == len(self._codes):
             return due
-        saves = self._codes[self._next] == NOW
-        self._next += saves
-        return saves
+        recorded = self._codes[self._next] == NOW
+        self._next += recorded
+        return recorded
 
-    def end(self, arena: Arena) -> None:
+    def finish(self, arena: Arena) -> None:
         if self._digest is None:
             return
-        if self._next != len(self._codes) or digest(arena) != self._digest:
-            raise self._astray("the run has come to other weights")
-        LOG.info("%s: the same weights, bit for bit, after %d messages", self._where, self._next)
+        if self._next != len(self._codes) or _digest(arena) != self._digest:
+            raise self._deviation("the run has come to other weights")
+        LOG.info("%s: the same weights, bit for bit, after %d messages", self._source, self._next)
 
-    def _astray(self, what: str) -> TrainingError:
+    def _deviation(self, what: str) -> TrainingError:
         return TrainingError(
-            f"{self._where}: the run does not follow its record after {self._next} messages: {what}: give the same "
+            f"{self._source}: the run does not follow its record after {self._next} messages: {what}: give the same "
             "options, data, libraries and kind of machine"
         )
 
 
-def turns_of(job: Job, about: Mapping[str, Any]) -> MessageOrder:
-    """The turns of a job with --record or --replay; `about`: what must be the same in the recorded run and its replay.
+def open_message_order(job: Job, plan: ExchangePlan, settings: Mapping[str, Any]) -> MessageOrder:
+    """Open the record of a job with --record or --replay.
 
-    Raises OptionsError and DataError.
+    Args:
+        job: The job.
+        plan: Its exchange protocol.
+        settings: What must be the same in the recorded run and in its replay.
+
+    Raises:
+        OptionsError: If the job cannot be recorded, or differs from the recorded one.
+        DataError: If the file cannot be read or written.
     """
     flag = "--record" if job.replay.replay is None else "--replay"
     if job.topology.masters > 1:
         raise OptionsError(f"{flag} knows one master: drop --n-masters")
-    if job.algorithm.pattern is Pattern.SERVER and job.server.in_place:
+    if plan.is_in_place:
         raise OptionsError(f"{flag} is not for --hogwild, where no order is kept: drop one of them")
     if job.replay.record is not None:
-        return RecordingOrder(Record(job.replay.record, about))
+        return RecordingOrder(Record(job.replay.record, settings))
     assert job.replay.replay is not None
+    source = f"{flag} {job.replay.replay}"
     recorded = read_record(job.replay.replay)
-    for name, value in about.items():
-        if recorded.about.get(name) != value:
-            was, now = recorded.about.get(name), value
-            raise OptionsError(f"{flag} {job.replay.replay}: {name} was {was} then and is {now} now: give the same")
-    return ReplayOrder(recorded, f"{flag} {job.replay.replay}")
+    for name, value in settings.items():
+        if (before := recorded.about.get(name)) != value:
+            raise OptionsError(f"{source}: {name} was {before} then and is {value} now: give the same")
+    return ReplayOrder(recorded, source)
 
 
-def digest(arena: Arena) -> bytes:
+def _digest(arena: Arena) -> bytes:
     """The SHA-256 of weights and float buffers."""
-    found = hashlib.sha256()
+    digest = hashlib.sha256()
     for part in (arena.vector, arena.buffers):
         if part.numel():
-            found.update(part.view(torch.uint8).numpy().data)
-    return found.digest()
+            digest.update(part.view(torch.uint8).numpy().data)
+    return digest.digest()

@@ -1,151 +1,81 @@
-"""The centre weights in memory that the master shares with all workers, who apply their updates there themselves.
+"""The memory of a parameter server whose workers, all on one host, apply their updates themselves.
 
-On a single host, this takes the place of messages in asynchronous modes: a worker that has computed an update takes the
-centre's lock, does to the weights and to the master's optimizer what the master would do, takes in what would be its
-reply, and notes the update in a journal. From that, the master learns of it within READS seconds: it counts samples,
-deals batches, validates and saves checkpoints as ever.
+A worker that has computed an update takes the lock, steps the centre weights and the optimizer's state as the master
+would, reads what would be its reply, and appends the update's header to a journal. The master polls the journal, and
+counts samples, assigns batches, validates and saves checkpoints as it does with messages.
 
-Where the master has to act between two updates, the centre is `closed`: from the update that reaches a point of the run
-until the master has passed that point, no other is applied. Workers then ask the master before they go on, as they do
-after each update while it `calls` them.
+Where the master has to act between two updates, the store is closed: from the update that reaches a sync point until
+the master has passed that point, no other is applied. Workers then ask the master before they go on, as they also do
+after each update while it is waiting for them to save a checkpoint.
 
-If a worker dies before it has noted an update, that is not counted, and another worker is dealt its batches. It may
-have been applied all the same, wholly or in part.
+If a worker dies before it has appended an update, that is not counted, and its batches are assigned to another worker.
+It may have been applied all the same, wholly or in part.
 
-In synchronous modes, one worker takes the step for all of them (see `gathering`).
-
-Synchronous steps in memory that all ranks share: the last worker to arrive with its update takes the step for all.
-
-The workers' updates lie side by side, each in its worker's slot. The first to arrive decides whether the step is taken
-here. Otherwise all updates of the round go to the master, by messages that say no more than that they are there: at
-points of the run, when the master calls, and whenever a worker runs out of batches or has something else to tell.
-
-If a worker dies while it takes the step, that is repeated with the updates that are left. It may have been applied
-before, wholly or in part, and one of these updates may already be the sum of several.
+In synchronous modes, the last worker to reach the `StepBarrier` takes the step for all.
 """
 
 from __future__ import annotations
 
 import struct
-import weakref
+import threading
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
-from functools import partial
 from typing import NamedTuple
 
-import torch
 from torch import Tensor
 
-from nnlo.algos import Pattern
 from nnlo.algos.base import State
-from nnlo.comm.agreement import run_on_all
-from nnlo.comm.base import Transport
 from nnlo.comm.messages import Header
 from nnlo.comm.shm.mutex import MUTEX_BYTES
-from nnlo.errors import OptionsError
-from nnlo.optim import Group
-from nnlo.optim.shared_state import can_share, share, state_bytes
-from nnlo.roles.server.wire import WireFormat
-from nnlo.tensors.flat import ALIGNMENT, HEADER_BYTES, Arena, Layout, aligned
-from nnlo.training.job import Job
+from nnlo.optim.shared_state import share
+from nnlo.tensors.flat import ALIGNMENT, HEADER_BYTES, aligned
 
-# The first words: how many workers have arrived, and the version, plus 1, whose updates go to the master. Then follow
-# two for each worker: how many updates it can still compute after its last, and the version, plus 1, at which it has
-# arrived.
-ARRIVED, ASIDE, OWN = range(3)
-LEFT, AT = range(2)
-#: What is left to a worker that is lost, and for which nobody waits.
-PLENTY = 1 << 62
+#: Seconds between two reads of the journal.
+JOURNAL_POLL_SECONDS = 0.1
+#: The number of unread updates that the journal holds.
+JOURNAL_CAPACITY = 1024
 
+# The control fields, of 64 bits each.
+VERSION = 0  # the number of steps
+SAMPLES = 1  # the number of samples behind them
+BATCHES = 2  # the number of batches behind them
+ENTRIES_WRITTEN = 3
+ENTRIES_READ = 4
+LOCK_HOLDER = 5  # its peer id plus 1
+WORKERS = 6
+STOPPING = 7
+MASTER_WAITING = 8  # workers are to ask the master after each update
+VERSION_DUE = 9  # the store closes when VERSION, SAMPLES or BATCHES reach these three
+SAMPLES_DUE = 10
+BATCHES_DUE = 11
 
-class StepBarrier:
-    """memory: uint8 of `gathering_bytes`, all zero at first. All methods but `over` need the centre's lock."""
-
-    def __init__(self, centre: SharedParameterStore, memory: Tensor, peers: Sequence[int], update_bytes: int) -> None:
-        self._centre: SharedParameterStore = weakref.proxy(centre)  # which has this as a part
-        start = words_bytes(len(peers))
-        self._words = memory[:start].numpy().data.cast("q")
-        self._own = {peer: OWN + 2 * place for place, peer in enumerate(peers)}
-        self.slots: Mapping[int, Tensor] = {
-            peer: memory[start + place * aligned(update_bytes) :][:update_bytes] for place, peer in enumerate(peers)
-        }
-
-    def arrives(self, peer: int, left: int, plain: bool) -> bool:
-        """Whether the step that this update belongs to is taken here.
-
-        left: how many updates the worker can still compute after it. plain: whether it is one that needs no master.
-        """
-        words, own, version = self._words, self._own[peer], self._centre.version
-        words[own + LEFT] = left
-        if words[ASIDE] == version + 1:
-            return False
-        if not (plain and left and (words[ARRIVED] or self._opens(peer))):
-            self.send_aside()
-            return False
-        words[ARRIVED] += 1
-        words[own + AT] = version + 1
-        return True
-
-    def _opens(self, peer: int) -> bool:
-        """Whether all others will come with an update, and can compute another one after that."""
-        others = (self._words[own + LEFT] for other, own in self._own.items() if other != peer)
-        return self._centre.open_for(len(self._own)) and all(left > 1 for left in others)
-
-    def send_aside(self) -> None:
-        """Have the updates of this round go to the master."""
-        self._words[ASIDE], self._words[ARRIVED] = self._centre.version + 1, 0
-
-    @property
-    def complete(self) -> bool:
-        return self._words[ARRIVED] == self._centre.workers
-
-    def here(self) -> Iterator[int]:
-        """The workers that have arrived in this round."""
-        version = self._centre.version
-        if self._words[ASIDE] != version + 1:
-            yield from (peer for peer, own in self._own.items() if self._words[own + AT] == version + 1)
-
-    def end(self) -> None:
-        """The step has been taken."""
-        self._words[ARRIVED] = 0
-
-    def lose(self, peer: int) -> None:
-        """Go on without a worker."""
-        self._words[self._own[peer] + LEFT] = PLENTY
-        self.send_aside()
-
-    def over(self, version: int) -> bool:
-        """Whether a worker that has arrived at `version` can go on: the step has been taken, or the master takes it."""
-        return self._centre.version > version or self._words[ASIDE] == version + 1
+_CONTROL_BYTES = 2 * ALIGNMENT
+_CHECKSUM_BYTES = 8
+_FENCE_LOCK = threading.Lock()
 
 
-def words_bytes(workers: int) -> int:
-    return aligned((OWN + 2 * workers) * 8)
+def memory_fence() -> None:
+    """Keep the processor from moving later loads and stores ahead of earlier ones, as ARM and POWER otherwise do.
 
-
-def gathering_bytes(workers: int, update_bytes: int) -> int:
-    return words_bytes(workers) + workers * aligned(update_bytes)
-
-
-#: Seconds between two looks of the master into the journal.
-READS = 0.1
-#: How many updates the journal holds that the master has not read.
-ROOM = 1024
-
-# The centre's words: its version, its clock in samples, and the number of batches behind it; how many updates the
-# journal has had, and how many of them the master has read; the rank that holds the lock, plus 1; the number of
-# workers; whether training is over, and whether the master calls; and the version, clock and number of batches at which
-# the next point of the run is due.
-VERSION, CLOCK, BATCHES, WRITTEN, READ, HOLDER, WORKERS, OVER, CALLS, LAST, CLOCK_DUE, BATCHES_DUE = range(12)
-WORDS_BYTES = 2 * ALIGNMENT
-CHECKSUM_BYTES = 8
+    Python has no fence of its own, but a release followed by an acquire is one. It need not order a later load after an
+    earlier store.
+    """
+    with _FENCE_LOCK:
+        pass
+    with _FENCE_LOCK:
+        pass
 
 
 class JournalEntry(NamedTuple):
-    """An update in the journal: its sender, the centre's version before it, its header, and its sums over samples.
+    """An update that a worker has applied or rejected.
 
-    `after`: version, clock and number of batches of the centre after it.
+    Attributes:
+        peer: The worker that computed it.
+        version: The version of the centre before it.
+        after: The version, samples and batches after it.
+        header: Its header.
+        sums: Its loss and metrics, summed over samples.
     """
 
     peer: int
@@ -155,174 +85,266 @@ class JournalEntry(NamedTuple):
     sums: list[float]
 
     @property
-    def moves(self) -> bool:
-        """Whether the centre's version changes with this update, the last of its step."""
+    def ends_step(self) -> bool:
+        """Whether the version changes with this update, the last of its step."""
         return self.after[0] > self.version
 
 
-class SharedParameterStore:
-    """As a context manager, it holds the lock.
+class SharedStoreMemory:
+    """One rank's view of the lock, control fields, journal, optimizer state and centre weights.
 
-    memory: uint8, for lock, words, journal, `state` bytes of the optimizer's state and, from `weights` on, an arena.
-    sums: the number of sums (loss and metrics) that come with an update. peer: this rank. `gathering`: where updates
-    come together in synchronous modes.
+    As a context manager, it holds the lock. The master uses its methods without the lock, so that a worker that hangs
+    there cannot block it; they are ordered by fences.
+
+    Args:
+        memory: Zeroed uint8 that all ranks share: `header_bytes(sums)`, the optimizer's state, then an arena.
+        sums: The number of sums (loss and metrics) that come with an update.
+        state_bytes: The size of the optimizer's state.
+        lock: The mutex at the start of `memory`.
+        peer: This rank.
+
+    Attributes:
+        weights: The memory of the arena.
     """
 
-    gathering: StepBarrier | None = None
+    def __init__(
+        self, memory: Tensor, sums: int, state_bytes: int, lock: AbstractContextManager[None], peer: int
+    ) -> None:
+        self._lock = lock
+        self._peer = peer
+        self._body_format = struct.Struct(f"<6q{sums}d")
+        self._entry_bytes = _entry_bytes(sums)
+        self._draft = bytearray(HEADER_BYTES + self._body_format.size)
+        self._entry_format = struct.Struct(f"<{len(self._draft)}sQ")  # an entry and its checksum
+        journal_start = MUTEX_BYTES + _CONTROL_BYTES
+        state_start = self.header_bytes(sums)
+        self._fields = memory[MUTEX_BYTES:journal_start].numpy().data.cast("q")
+        self._journal = memory[journal_start:state_start].numpy().data
+        self._optimizer_state = memory[state_start : state_start + state_bytes]
+        self.weights = memory[state_start + state_bytes :]
 
-    def __init__(self, memory: Tensor, sums: int, state: int, lock: AbstractContextManager[None], peer: int) -> None:
-        self._lock, self._peer = lock, peer
-        self._form = struct.Struct(f"<6q{sums}d")
-        self._size = entry_bytes(sums)
-        self._draft = bytearray(HEADER_BYTES + self._form.size)
-        self._checked = struct.Struct(f"<{len(self._draft)}sQ")  # an entry, and its checksum
-        start = MUTEX_BYTES + WORDS_BYTES
-        self._words = memory[MUTEX_BYTES:start].numpy().data.cast("q")
-        self._journal = memory[start : start + ROOM * self._size].numpy().data
-        start += ROOM * self._size
-        self._state, self.weights = memory[start : start + state], memory[start + state :]
+    @staticmethod
+    def header_bytes(sums: int) -> int:
+        """The size of the lock, the control fields and the journal."""
+        return MUTEX_BYTES + _CONTROL_BYTES + JOURNAL_CAPACITY * _entry_bytes(sums)
 
-    def take_over(self, state: State, keeps: bool) -> None:
-        """Have the optimizer in the master's `state` use the shared memory; keeps: which gets its values."""
-        if len(self._state):
+    def share_optimizer(self, state: State, copy_values: bool) -> None:
+        """Move the optimizer of a master's `state` into shared memory; one rank has to `copy_values` there."""
+        if len(self._optimizer_state):
             state["optimizer"].begin()
-            share(state["optimizer"], self._state, keeps)
+            share(state["optimizer"], self._optimizer_state, copy_values)
 
-    def word(self, place: int) -> int:
-        return self._words[place]
-
-    # Workers.
-
-    def __enter__(self) -> None:
-        self._lock.__enter__()
-        if self._words[HOLDER]:  # which has died
-            self._complete()
-        self._words[HOLDER] = self._peer + 1
-
-    def __exit__(self, *error: object) -> None:
-        self._words[HOLDER] = 0
-        self._lock.__exit__(None, None, None)
-
-    @property
-    def closed(self) -> bool:
-        """Whether no update may be applied now."""
-        words = self._words
-        due = words[VERSION] >= words[LAST] or words[CLOCK] >= words[CLOCK_DUE] or words[BATCHES] >= words[BATCHES_DUE]
-        return due or words[OVER] > 0 or words[WRITTEN] - words[READ] == ROOM
-
-    def open_for(self, updates: int) -> bool:
-        """Whether a step with that many updates may be taken now without asking the master before the next."""
-        words = self._words
-        return not (self.closed or words[CALLS]) and words[WRITTEN] + updates - words[READ] <= ROOM
+    def read_field(self, field: int) -> int:
+        return self._fields[field]
 
     @property
     def version(self) -> int:
-        return self._words[VERSION]
+        return self._fields[VERSION]
 
     @property
     def workers(self) -> int:
-        return self._words[WORKERS]
+        return self._fields[WORKERS]
 
-    def note(self, header: Header, sums: Sequence[float], applied: bool, peer: int | None = None) -> None:
-        """Count an update, of this rank if no other is given; `applied`: whether the centre's version changes."""
-        words, draft = self._words, self._draft
-        version, number = words[VERSION], words[WRITTEN]
-        after = version + applied, words[CLOCK] + header.samples, words[BATCHES] + header.count
+    # For workers.
+
+    def __enter__(self) -> None:
+        self._lock.__enter__()
+        if self._fields[LOCK_HOLDER]:
+            self._recover_from_dead_holder()
+        self._fields[LOCK_HOLDER] = self._peer + 1
+
+    def __exit__(self, *error: object) -> None:
+        self._fields[LOCK_HOLDER] = 0
+        self._lock.__exit__(None, None, None)
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether no update may be applied now."""
+        fields = self._fields
+        return (
+            fields[VERSION] >= fields[VERSION_DUE]
+            or fields[SAMPLES] >= fields[SAMPLES_DUE]
+            or fields[BATCHES] >= fields[BATCHES_DUE]
+            or fields[STOPPING] > 0
+            or fields[ENTRIES_WRITTEN] - fields[ENTRIES_READ] == JOURNAL_CAPACITY
+        )
+
+    def can_step(self, updates: int) -> bool:
+        """Whether a step with that many updates may be taken now, without asking the master before the next."""
+        fields = self._fields
+        has_room = fields[ENTRIES_WRITTEN] + updates - fields[ENTRIES_READ] <= JOURNAL_CAPACITY
+        return has_room and not (self.is_closed or fields[MASTER_WAITING])
+
+    def append_journal(self, peer: int, header: Header, sums: Sequence[float], ends_step: bool) -> None:
+        """Count the update of worker `peer`, after it was applied or rejected. Needs the lock."""
+        fields = self._fields
+        draft = self._draft
+        version = fields[VERSION]
+        number = fields[ENTRIES_WRITTEN]
+        after = (version + ends_step, fields[SAMPLES] + header.samples, fields[BATCHES] + header.count)
         header.write(draft)
-        self._form.pack_into(draft, HEADER_BYTES, number, self._peer if peer is None else peer, version, *after, *sums)
-        self._checked.pack_into(self._journal, number % ROOM * self._size, draft, zlib.crc32(draft))
-        self._set(after, number + 1)
+        self._body_format.pack_into(draft, HEADER_BYTES, number, peer, version, *after, *sums)
+        memory_fence()  # the master that sees this entry must see the weights, too
+        offset = number % JOURNAL_CAPACITY * self._entry_bytes
+        self._entry_format.pack_into(self._journal, offset, draft, zlib.crc32(draft))
+        self._set_counters(after, number + 1)
 
-    def _complete(self) -> None:
-        """Count the update that a worker has noted in full before it died, if it has not counted that itself."""
-        number = self._words[WRITTEN]
-        entry = self._entry(number)
+    def _recover_from_dead_holder(self) -> None:
+        """Count the entry that a worker has written in full before it died, if it has not counted that itself."""
+        number = self._fields[ENTRIES_WRITTEN]
+        entry = self._read_entry(number)
         if entry is not None:
-            self._set(entry.after, number + 1)
+            self._set_counters(entry.after, number + 1)
 
-    def _set(self, after: Sequence[int], written: int) -> None:
-        words = self._words
-        version, words[CLOCK], words[BATCHES] = after
-        words[VERSION] = version  # after the clock, which workers read that wait for the version
-        words[WRITTEN] = written
+    def _set_counters(self, counters: Sequence[int], entries: int) -> None:
+        fields = self._fields
+        fields[VERSION], fields[SAMPLES], fields[BATCHES] = counters
+        fields[ENTRIES_WRITTEN] = entries
 
-    def _entry(self, number: int) -> JournalEntry | None:
-        """Entry `number` of the journal; None if it has not been written in full, which its checksum tells."""
-        memory, checksum = self._checked.unpack_from(self._journal, number % ROOM * self._size)
-        found, peer, version, *rest = self._form.unpack_from(memory, HEADER_BYTES)
-        if found != number or zlib.crc32(memory) != checksum:
+    def _read_entry(self, number: int) -> JournalEntry | None:
+        """An entry of the journal; None if its checksum shows that it has not been written in full."""
+        offset = number % JOURNAL_CAPACITY * self._entry_bytes
+        data, checksum = self._entry_format.unpack_from(self._journal, offset)
+        stored_number, peer, version, *rest = self._body_format.unpack_from(data, HEADER_BYTES)
+        if stored_number != number or zlib.crc32(data) != checksum:
             return None
-        return JournalEntry(peer, version, rest[:3], Header.read(memory), rest[3:])
+        return JournalEntry(peer, version, rest[:3], Header.read(data), rest[3:])
 
-    # The master.
+    # For the master.
 
-    def count_from(self, version: int, clock: int, batches: int) -> None:
+    def set_counters(self, version: int, samples: int, batches: int) -> None:
         """Continue from these values; to be called while no worker can apply an update."""
-        self._set((version, clock, batches), self._words[WRITTEN])
+        self._set_counters((version, samples, batches), self._fields[ENTRIES_WRITTEN])
 
-    def read(self) -> Iterator[JournalEntry]:
-        """The updates that the master has not read yet; it does not need the lock."""
-        words = self._words
-        while (entry := self._entry(words[READ])) is not None:
-            words[READ] += 1
-            yield entry
+    def read_journal(self) -> list[JournalEntry]:
+        """Take the entries that have not been read yet."""
+        entries: list[JournalEntry] = []
+        first = self._fields[ENTRIES_READ]
+        while (entry := self._read_entry(first + len(entries))) is not None:
+            entries.append(entry)
+        memory_fence()  # only now may the weights be read, and these entries be overwritten
+        self._fields[ENTRIES_READ] = first + len(entries)
+        return entries
 
-    def rule(self, over: bool, calls: bool, workers: int, due: tuple[int, int, int]) -> None:
-        """Set the master's words. due: the version, clock and number of batches at which the next point is due."""
-        words = self._words
-        words[WORKERS], words[OVER], words[CALLS] = workers, over, calls
-        words[LAST], words[CLOCK_DUE], words[BATCHES_DUE] = due
+    def set_control(self, stopping: bool, master_waiting: bool, workers: int, due: tuple[int, int, int]) -> None:
+        """Set the master's fields. `due` are the version, samples and batches at which the store closes."""
+        memory_fence()  # the store may reopen here, so a snapshot of the weights must be complete
+        fields = self._fields
+        fields[WORKERS] = workers
+        fields[STOPPING] = stopping
+        fields[MASTER_WAITING] = master_waiting
+        memory_fence()  # a worker that finds the store open must see these three
+        fields[VERSION_DUE], fields[SAMPLES_DUE], fields[BATCHES_DUE] = due
 
 
-def entry_bytes(sums: int) -> int:
-    return aligned(HEADER_BYTES + (6 + sums) * 8 + CHECKSUM_BYTES)
+def _entry_bytes(sums: int) -> int:
+    return aligned(HEADER_BYTES + (6 + sums) * 8 + _CHECKSUM_BYTES)
 
 
-async def shared_centre(
-    transport: Transport, crew: Transport | None, job: Job, layout: Layout, groups: tuple[Group, ...]
-) -> SharedParameterStore | None:
-    """The centre that the ranks of `crew` share; None if they exchange messages instead.
+# The fields of the barrier. Versions are stored plus 1, so that zeroed memory holds none.
+_ARRIVED = 0  # the number of workers that have joined this step
+_FALLBACK_VERSION = 1  # the version whose updates go to the master
+_FIRST_WORKER = 2  # from here on, each worker has the following two
+_UPDATES_LEFT = 0  # how many updates it can still compute after its last
+_JOINED_VERSION = 1
+#: The updates left to a lost worker, for which nobody waits.
+_UNLIMITED = 1 << 62
 
-    Every rank of `transport` calls this. Raises OptionsError on all of them if the mode needs a shared centre and there
-    can be none.
+
+class StepBarrier:
+    """Collects the updates of a synchronous step in shared memory, each in the slot of its worker.
+
+    The first worker to arrive decides whether the last one takes the step. Otherwise the step falls back to the master,
+    to which all workers then send their headers: at sync points, while a checkpoint is under way, and whenever a worker
+    runs out of batches or has a flag to report.
+
+    If a worker dies while it takes the step, that is repeated with the updates that are left. It may have been applied
+    before, wholly or in part, and one of these updates may already be the sum of several.
+
+    Methods that change the barrier need the lock of `shared`.
+
+    Args:
+        shared: The store.
+        memory: Zeroed uint8 of `nbytes(len(peers), update_bytes)` that all ranks share.
+        peers: The workers.
+        update_bytes: The size of a slot.
+
+    Attributes:
+        slots: The memory of each worker's update, by peer id.
+        joined_version: The version at which this rank last called `try_join`.
     """
-    needs = job.algorithm.pattern is Pattern.SERVER and job.server.in_place
-    if needs:
-        await run_on_all(transport, partial(check, crew, job))
-    if crew is None or not (needs or (crew.direct and crew.shares and suits(job))):
-        return None
-    state = 0
-    if job.optimizer is not None and not needs:
-        optimizer = job.optimizer.build(torch.zeros(layout.numel, dtype=layout.dtype), groups)
-        if not can_share(optimizer):
-            return None
-        optimizer.begin()
-        state = state_bytes(optimizer)
-    sums, workers = len(job.metric_names), crew.peers[1:]
-    nbytes = MUTEX_BYTES + WORDS_BYTES + ROOM * entry_bytes(sums) + state + Arena.nbytes(layout, sums)
-    update = WireFormat(job.server, layout, sums, shares=True).update_bytes if job.algorithm.synchronous else 0
-    memory = await crew.common(nbytes + (gathering_bytes(len(workers), update) if update else 0))
-    centre = SharedParameterStore(memory[:nbytes], sums, state, crew.mutex(memory), crew.id)
-    centre.gathering = StepBarrier(centre, memory[nbytes:], workers, update) if update else None
-    return centre
 
+    def __init__(self, shared: SharedStoreMemory, memory: Tensor, peers: Sequence[int], update_bytes: int) -> None:
+        self._shared = shared
+        start = self.nbytes(len(peers), 0)
+        self._fields = memory[:start].numpy().data.cast("q")
+        self._offsets = {peer: _FIRST_WORKER + 2 * index for index, peer in enumerate(peers)}
+        self.slots: Mapping[int, Tensor] = {
+            peer: memory[start + index * aligned(update_bytes) :][:update_bytes] for index, peer in enumerate(peers)
+        }
+        self.joined_version = 0
 
-def suits(job: Job) -> bool:
-    """Whether workers may apply their updates themselves.
+    @staticmethod
+    def nbytes(workers: int, update_bytes: int) -> int:
+        return aligned((_FIRST_WORKER + 2 * workers) * 8) + workers * aligned(update_bytes)
 
-    They may not if there is a master in between, or if an order of messages is recorded or replayed. In synchronous
-    modes, they all continue from the centre's weights.
-    """
-    recorded = job.replay.record is not None or job.replay.replay is not None
-    if job.algorithm.pattern is not Pattern.SERVER or job.topology.masters > 1 or recorded:
-        return False
-    server = job.server
-    return server.workers_may_step and (server.follows or server.lockstep or not server.synchronous)
+    def try_join(self, peer: int, updates_left: int, is_routine: bool) -> bool:
+        """Add a worker's update to the current step.
 
+        Args:
+            peer: The worker.
+            updates_left: How many updates it can still compute after this one.
+            is_routine: Whether the update has a vector and no flag for the master.
 
-def check(crew: Transport | None, job: Job) -> None:
-    """Raises OptionsError if ranks cannot share the centre."""
-    if job.topology.masters > 1:
-        raise OptionsError("--hogwild knows one master: drop --n-masters, or --hogwild")
-    if crew is not None and not crew.shares:
-        raise OptionsError("--hogwild needs all ranks on one host, in shared memory: start it so, or drop --hogwild")
+        Returns:
+            False if the step falls back to the master.
+        """
+        fields = self._fields
+        offset = self._offsets[peer]
+        version = self.joined_version = self._shared.version
+        fields[offset + _UPDATES_LEFT] = updates_left
+        if fields[_FALLBACK_VERSION] == version + 1:
+            return False
+        if not (is_routine and updates_left and (fields[_ARRIVED] or self._can_begin_step(peer))):
+            self._fall_back_to_master()
+            return False
+        fields[_ARRIVED] += 1
+        fields[offset + _JOINED_VERSION] = version + 1
+        return True
+
+    def _can_begin_step(self, peer: int) -> bool:
+        """Whether all other workers will come with an update, and can compute another one after that."""
+        others = (self._fields[offset + _UPDATES_LEFT] for other, offset in self._offsets.items() if other != peer)
+        return self._shared.can_step(len(self._offsets)) and all(left > 1 for left in others)
+
+    def _fall_back_to_master(self) -> None:
+        self._fields[_FALLBACK_VERSION] = self._shared.version + 1
+        self._fields[_ARRIVED] = 0
+
+    @property
+    def is_complete(self) -> bool:
+        return self._fields[_ARRIVED] == self._shared.workers
+
+    def arrived_workers(self) -> list[int]:
+        """The workers that have joined the current step."""
+        stamp = self._shared.version + 1
+        if self._fields[_FALLBACK_VERSION] == stamp:
+            return []
+        return [peer for peer, offset in self._offsets.items() if self._fields[offset + _JOINED_VERSION] == stamp]
+
+    def reset(self) -> None:
+        """Prepare for the next step, once this one has been taken."""
+        self._fields[_ARRIVED] = 0
+
+    def remove_worker(self, peer: int) -> None:
+        """Go on without a worker; the current step falls back to the master."""
+        self._fields[self._offsets[peer] + _UPDATES_LEFT] = _UNLIMITED
+        self._fall_back_to_master()
+
+    def is_released(self) -> bool:
+        """Whether the step that this rank has joined was taken or has fallen back to the master.
+
+        This is polled without the lock, so it is only a hint: take the lock before reading what the step has written.
+        """
+        version = self.joined_version
+        return self._shared.version > version or self._fields[_FALLBACK_VERSION] == version + 1

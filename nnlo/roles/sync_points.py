@@ -1,72 +1,83 @@
-"""The points of a run at which rank 0 validates, and those among them at which an epoch ends."""
+"""Sync points: the places in a run at which rank 0 validates, closes an epoch, or may stop training."""
 
 from __future__ import annotations
 
 #: A user's generator is taken to be endless when it has yielded this many times the expected samples.
-RUNAWAY = 2
-#: Later than any clock, which has 64 bits.
+_RUNAWAY_FACTOR = 2
+#: More than any counter, which has 64 bits.
 NEVER = (1 << 63) - 1
-ENDLESS = "generate_data() yields far more than count_data() says: it must return after one epoch"
+RUNAWAY_MESSAGE = "generate_data() yields far more than count_data() says: it must return after one epoch"
 
 
 class SyncPointSchedule:
-    """The clock counts samples: each time it passes a multiple of `samples`, one of the `epochs` ends.
+    """Finds the sync points from the numbers of samples and batches done, so that all ranks agree on them.
 
-    With `every`, there is also a point after every `every` batches. Any rank that knows the clock can work out the
-    points. `cut`: the run ends after a number of steps instead, perhaps within an epoch, and `epochs` is no limit.
+    An epoch ends each time the samples pass a multiple of `epoch_samples`. The last one ends when training has
+    `finished`, which many methods are told.
+
+    Args:
+        epoch_samples: The number of samples in an epoch.
+        epochs: The number of epochs.
+        every: The number of batches between further sync points; None for none.
+        ends_by_steps: The run ends after a number of steps, perhaps within an epoch, and `epochs` is no limit.
     """
 
-    def __init__(self, samples: int, epochs: int, every: int | None, cut: bool = False) -> None:
-        self._samples, self.epochs, self._every, self._cut = samples, NEVER if cut else epochs, every, cut
-        self.epochs_closed = self._batches = 0
+    def __init__(self, epoch_samples: int, epochs: int, every: int | None, ends_by_steps: bool = False) -> None:
+        self._epoch_samples = epoch_samples
+        self._every = every
+        self._ends_by_steps = ends_by_steps
+        self._batches_at_last = 0
+        self.epochs = NEVER if ends_by_steps else epochs
+        self.epochs_closed = 0
 
-    def epoch_due(self, clock: int, finished: bool) -> bool:
-        """Whether the clock (in samples) has passed the end of an epoch; the last one ends when training does."""
-        return self.epochs_closed < self.epochs and (finished or self.behind(clock))
+    def is_due(self, samples: int, batches: int, finished: bool) -> bool:
+        if self._every is not None and batches // self._every > self._batches_at_last // self._every:
+            return True
+        return self._is_epoch_due(samples, finished)
 
-    def behind(self, clock: int) -> bool:
-        """Whether the clock has passed the end of an epoch that is still open, other than the last."""
-        return self.epochs_closed + 1 < self.epochs and clock >= (self.epochs_closed + 1) * self._samples
+    def _is_epoch_due(self, samples: int, finished: bool) -> bool:
+        if finished:
+            return self.epochs_closed < self.epochs
+        epoch = self.epochs_closed + 1
+        return epoch < self.epochs and samples >= epoch * self._epoch_samples
 
-    def gone_over(self, clock: int) -> bool:
+    def has_skipped_epoch(self, samples: int) -> bool:
         """When training has finished: whether another epoch has to be closed before the last one.
 
-        The last one is never left empty, even if training ends early, after a loss, just where an epoch does.
+        The last one is never left empty, even if training ends early, after a failure, just where an epoch does.
         """
-        return self.behind(clock - (self._samples if self._cut else 1))
+        return self._is_epoch_due(samples - (self._epoch_samples if self._ends_by_steps else 1), False)
 
-    def due(self, clock: int, batches: int, finished: bool) -> bool:
-        inside = self._every is not None and batches // self._every > self._batches // self._every
-        return inside or self.epoch_due(clock, finished)
+    def is_runaway(self, samples: int) -> bool:
+        """Whether far more samples have come than all epochs should have."""
+        return samples > _RUNAWAY_FACTOR * self.epochs * self._epoch_samples
 
-    def next(self) -> tuple[int, int]:
-        """The clock and the number of batches at which the next point is due, unless training has finished before."""
-        another = self.epochs_closed + 1 < self.epochs
-        epoch = (self.epochs_closed + 1) * self._samples if another else NEVER
-        return epoch, (self._batches // self._every + 1) * self._every if self._every else NEVER
+    def next_due(self) -> tuple[int, int]:
+        """The samples and the batches at which the next sync point is due, unless training finishes before."""
+        epoch = self.epochs_closed + 1
+        samples = epoch * self._epoch_samples if epoch < self.epochs else NEVER
+        batches = (self._batches_at_last // self._every + 1) * self._every if self._every else NEVER
+        return samples, batches
 
-    def take(self, clock: int, batches: int, finished: bool) -> bool:
-        """Pass a point that is due; returns whether an epoch ends there."""
-        self._batches = batches
-        if not self.epoch_due(clock, finished):
+    def advance(self, samples: int, batches: int, finished: bool) -> bool:
+        """Pass a sync point that is due; returns whether an epoch ends there."""
+        self._batches_at_last = batches
+        if not self._is_epoch_due(samples, finished):
             return False
-        if finished and self._cut:
+        if finished and self._ends_by_steps:
             self.epochs = self.epochs_closed + 1
         self.epochs_closed = self.epochs if finished else self.epochs_closed + 1
         return True
 
-    def pass_all(self, clock: int, batches: int, finished: bool) -> bool:
-        """The same; before the last point, close all epochs whose ends a single step has passed."""
-        while finished and self.gone_over(clock):
-            self.take(clock, batches, False)
-        return self.take(clock, batches, finished)
+    def advance_all(self, samples: int, batches: int, finished: bool) -> bool:
+        """Like `advance`, but before the last sync point, close all epochs whose ends a single step has passed."""
+        while finished and self.has_skipped_epoch(samples):
+            self.advance(samples, batches, False)
+        return self.advance(samples, batches, finished)
 
     def state_dict(self) -> dict[str, int]:
-        return {"epochs_closed": self.epochs_closed, "batches": self._batches}
+        return {"epochs_closed": self.epochs_closed, "batches": self._batches_at_last}
 
     def load_state_dict(self, state: dict[str, int]) -> None:
-        self.epochs_closed, self._batches = state["epochs_closed"], state["batches"]
-
-    def endless(self, clock: int) -> bool:
-        """Whether far more samples have come than all epochs should have."""
-        return clock > RUNAWAY * self.epochs * self._samples
+        self.epochs_closed = state["epochs_closed"]
+        self._batches_at_last = state["batches"]

@@ -1,4 +1,4 @@
-"""Teams: the ranks of one worker, a lead and members, each of which computes a part of every batch."""
+"""Teams: a worker of several ranks, a leader and its members, each of which computes a part of every batch."""
 
 from __future__ import annotations
 
@@ -12,49 +12,51 @@ from nnlo.errors import PeerLost
 from nnlo.topology import Node, Role
 from nnlo.training.job import Job
 
-LEAD = 0
+LEADER = 0
 
 
 class Team:
-    """Broadcasts and sums among the ranks of `transport`, by `collectives`; a full batch has `batch` samples."""
+    """Broadcasts and sums among the ranks of one worker.
 
-    def __init__(self, transport: Transport, collectives: Collectives, batch: int) -> None:
-        self.transport, self._collectives, self._batch = transport, collectives, batch
+    If a rank is lost, members raise `PeerLost`. The leader ends its own process instead, so that other ranks see the
+    whole worker as lost.
 
-    @property
-    def leads(self) -> bool:
-        """Whether this rank is the lead."""
-        return self.transport.rank == LEAD
+    Args:
+        transport: The group of these ranks.
+        collectives: What broadcasts and sums: that group, or one of torch.distributed.
+        batch_size: The number of samples in a full batch.
+    """
 
-    def part(self, samples: int) -> slice:
-        """This rank's rows of a batch: nearly equal parts, of which the lead's is the largest and never empty.
+    def __init__(self, transport: Transport, collectives: Collectives, batch_size: int) -> None:
+        self.transport = transport
+        self._collectives = collectives
+        self._batch_size = batch_size
+
+    def own_rows(self, samples: int) -> slice:
+        """This rank's rows of a batch: nearly equal parts, of which the leader's is the largest and never empty.
 
         Fewer ranks share a short batch if parts of one row, which BatchNorm refuses, would come out otherwise.
         """
         ranks = self.transport.size
-        if samples < self._batch:
+        if samples < self._batch_size:
             ranks = max(1, min(ranks, samples // 2))
-        ends = (-(-place * samples // ranks) for place in (self.transport.rank, self.transport.rank + 1))
+        ends = (-(-rank * samples // ranks) for rank in (self.transport.rank, self.transport.rank + 1))
         return slice(*(min(end, samples) for end in ends))
 
-    async def share(self, memories: Sequence[Tensor]) -> None:
-        """Broadcast the lead's memories to the whole team."""
-        await self._all([self._collectives.broadcast(memory, LEAD) for memory in memories])
+    async def broadcast(self, tensors: Sequence[Tensor]) -> None:
+        """Replace each tensor by the leader's."""
+        await self._wait_all([self._collectives.broadcast(tensor, LEADER) for tensor in tensors])
 
-    async def add_up(self, memories: Sequence[Tensor]) -> None:
-        """Replace each memory by its sum over the team."""
-        await self._all([self._collectives.allreduce(memory) for memory in memories])
+    async def all_reduce(self, tensors: Sequence[Tensor]) -> None:
+        """Replace each tensor by its sum over the team."""
+        await self._wait_all([self._collectives.allreduce(tensor) for tensor in tensors])
 
-    async def _all(self, sources: Sequence[Waitable]) -> None:
-        """Wait for all sources. Raises PeerLost on members.
-
-        A lead that has lost a member ends its own process instead, so that other ranks see the whole worker as lost.
-        """
+    async def _wait_all(self, sources: Sequence[Waitable]) -> None:
         try:
-            while under_way := [source for source in sources if not source.ready]:
-                await self.transport.wait(under_way)
+            while pending := [source for source in sources if not source.ready]:
+                await self.transport.wait(pending)
         except PeerLost as lost:
-            if self.leads:
+            if self.transport.rank == LEADER:
                 await self.transport.perish(f"rank {lost.peer} of its team is lost")
             raise
 
@@ -75,11 +77,11 @@ async def form_team(transport: Transport, job: Job, node: Node) -> Team | None:
     return Team(group, collectives, job.data.batch_size) if group and collectives else None
 
 
-async def form_crew(transport: Transport, job: Job, node: Node) -> Transport | None:
+async def form_exchange_group(transport: Transport, job: Job, node: Node) -> Transport | None:
     """The group of ranks that exchange updates; None on members of teams. Every rank of the job calls this."""
     if job.topology.processes == 1:
         return transport
-    crew = await transport.split(None if node.role is Role.MEMBER else 0)
-    if crew is not None:
-        crew.trace = transport.trace
-    return crew
+    group = await transport.split(None if node.role is Role.MEMBER else 0)
+    if group is not None:
+        group.trace = transport.trace
+    return group

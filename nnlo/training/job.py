@@ -11,7 +11,7 @@ from weakref import WeakSet
 import torch
 from torch import nn
 
-from nnlo.algos import Algorithm, CollectiveAlgorithm, GossipAlgorithm, Place, ServerAlgorithm
+from nnlo.algos import Algorithm, CollectiveAlgorithm, GossipAlgorithm, InitContext, ServerAlgorithm
 from nnlo.data.base import Data
 from nnlo.data.fold import Fold
 from nnlo.data.partition import DataSplit
@@ -121,10 +121,12 @@ class Job:
         assert isinstance(self.algorithm, GossipAlgorithm)
         return self.algorithm
 
-    def place(self, index: int, workers: int, layout: Layout, groups: tuple[Group, ...], neighbours: int = 0) -> Place:
+    def place(
+        self, index: int, workers: int, layout: Layout, groups: tuple[Group, ...], neighbours: int = 0
+    ) -> InitContext:
         """What an algorithm needs to create its state, on the master (`index` 0) or on one of its `workers`."""
         seed = derived(self.seed, Purpose.ALGORITHM)
-        return Place(index, workers, layout, seed, self.optimizer, groups, neighbours)
+        return InitContext(index, workers, layout, seed, self.optimizer, groups, neighbours)
 
     def factor(self, clock: int, samples: int) -> float:
         """The schedule's factor for learning rates when the master's clock is at `clock`, with `samples` per epoch."""

@@ -8,7 +8,16 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from nnlo.algos import CollectiveAlgorithm, GossipAlgorithm, Lineage, Pattern, Place, ServerAlgorithm, Update, Value
+from nnlo.algos import (
+    CollectiveAlgorithm,
+    GossipAlgorithm,
+    InitContext,
+    Pattern,
+    ServerAlgorithm,
+    Update,
+    UpdateInfo,
+    Value,
+)
 from nnlo.compress import Compressor, Reduction
 from nnlo.tensors.flat import Layout
 from tests.conformance.table import Row
@@ -89,11 +98,11 @@ class Ranks:
         for one in self.workers if isinstance(self.algorithm, ServerAlgorithm) else ():
             self.algorithm.answered(one.index + 1, self.w, self.state)
 
-    def place(self, index: int, workers: int) -> Place:
+    def place(self, index: int, workers: int) -> InitContext:
         neighbours = 0
         if isinstance(self.algorithm, GossipAlgorithm):
             neighbours = len(self.algorithm.mixings(workers)[0].heard_by(index - 1))
-        return Place(index, workers, LAYOUT, 5, self.optimizer, neighbours=neighbours)
+        return InitContext(index, workers, LAYOUT, 5, self.optimizer, neighbours=neighbours)
 
     def round(self, turn: int) -> None:
         """Every worker computes its batches and exchanges once."""
@@ -133,7 +142,7 @@ class Ranks:
 
     def updates(self, senders: Sequence[Rank], samples: int) -> list[Update]:
         return [
-            Update(one.send(), Lineage(one.index + 1, one.read, self.version - one.read, samples)) for one in senders
+            Update(one.send(), UpdateInfo(one.index + 1, one.read, self.version - one.read, samples)) for one in senders
         ]
 
     def serve(self, senders: Sequence[Rank], samples: int) -> None:

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from nnlo import Algo
-from nnlo.algos import CollectiveAlgorithm, Place
+from nnlo.algos import CollectiveAlgorithm, InitContext
 from nnlo.errors import OptionsError
 from nnlo.tensors.flat import Layout
 
@@ -69,7 +69,7 @@ class Workers:
         self.x = [torch.zeros_like(w) for _ in range(workers)]
         self.memory = [torch.full_like(w, math.nan) for _ in range(workers)]
         layout = Layout.of(nn.Linear(len(w), 1, bias=False, dtype=w.dtype))
-        places = [Place(1 + i, workers, layout, optimizer=algo.optimizer) for i in range(workers)]
+        places = [InitContext(1 + i, workers, layout, optimizer=algo.optimizer) for i in range(workers)]
         self.state = [self.algorithm.init(*one) for one in zip(self.x, self.memory, places, strict=True)]
         for x, state in zip(self.x, self.state, strict=True):
             self.algorithm.start(x, w, state)

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from nnlo import Algo
-from nnlo.algos.base import Place
+from nnlo.algos.base import InitContext
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.compress import CodecSpec
 from nnlo.errors import OptionsError
@@ -69,7 +69,7 @@ def largest(p: Tensor, layout: Layout, step: int) -> Tensor:
 
 def stochastic(p: Tensor, layout: Layout, step: int) -> Tensor:
     """Five levels on either side of 0, by the stream of worker 1."""
-    draws = np.random.default_rng((Place(1, 1, layout, derived(SEED, Purpose.ALGORITHM)).stream, step))
+    draws = np.random.default_rng((InitContext(1, 1, layout, derived(SEED, Purpose.ALGORITHM)).stream, step))
     parts = []
     for part in tensors(layout, p):
         width = part.norm() / 5

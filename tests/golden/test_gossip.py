@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from nnlo import Algo
-from nnlo.algos import GossipAlgorithm, Place, Value
+from nnlo.algos import GossipAlgorithm, InitContext, Value
 from nnlo.compress import CodecSpec
 from nnlo.errors import OptionsError
 from nnlo.tensors.flat import Layout
@@ -54,7 +54,7 @@ class Nodes:
         self.x = [torch.zeros_like(start) for _ in range(nodes)]
         self.state = []
         for node, x in enumerate(self.x):
-            place = Place(
+            place = InitContext(
                 1 + node, nodes, layout, optimizer=algo.optimizer, neighbours=len(self.mixings[0].heard_by(node))
             )
             update = torch.full((self.algorithm.vectors * N,), math.nan, dtype=torch.float64)
@@ -324,7 +324,7 @@ def test_after_a_loss_what_was_kept_of_others_begins_anew(mode: str) -> None:
     rest.a, rest.c = fresh.a, fresh.c = nodes.a[:6], nodes.c[:6]
     for node in range(6):
         rest.x[node].copy_(nodes.x[node])
-        place = Place(1 + node, 6, rest.layout, neighbours=2)
+        place = InitContext(1 + node, 6, rest.layout, neighbours=2)
         rest.state[node] = nodes.state[node]
         rest.algorithm.rejoin(rest.x[node], place, rest.state[node])
         assert torch.equal(rest.x[node], nodes.x[node])

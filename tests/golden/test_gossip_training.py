@@ -307,17 +307,17 @@ def test_a_node_that_stops_before_it_shows_its_weights_shows_those_of_the_next_p
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """At the first point, node 2 dies and node 3 notices that."""
-    show, stopped = GossipWorker.show, []
+    show, stopped = GossipWorker._send_own_weights, []
 
     async def failing(self: GossipWorker) -> None:
         if self.transport.id == 2:
             await self.transport.perish("it is told to")
         if self.transport.id == 3 and not stopped:
-            stopped.append(self.rounds)
+            stopped.append(self.progress.rounds)
             raise PeerLost(2)
         await show(self)
 
-    monkeypatch.setattr(GossipWorker, "show", failing)
+    monkeypatch.setattr(GossipWorker, "_send_own_weights", failing)
     world = VirtualWorld(4, costs=Costs(compute=1e-3, notice=0.02))
     val, algo = Rows(*labelled(16, seed=1), 8), Algo("sgd", mode="dsgd", lr=0.1)
     run = train_here(world, Rows(*labelled(96), 8), algo, lambda: nn.Linear(8, 4), val=val, epochs=2)

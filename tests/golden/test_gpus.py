@@ -75,7 +75,7 @@ def elsewhere(monkeypatch: pytest.MonkeyPatch) -> list[Replica]:
     monkeypatch.setattr(
         DeviceAssignment, "none", classmethod(lambda cls, ranks: DeviceAssignment(["cuda:0"] * ranks, ""))
     )
-    monkeypatch.setattr("nnlo.roles.context.replica_of", replica_of)
+    monkeypatch.setattr("nnlo.manager.preflight.replica_of", replica_of)
     monkeypatch.setattr("nnlo.model.gradient.CudaStream", Prompt)
     return made
 

@@ -15,7 +15,7 @@ from nnlo import Algo
 from nnlo.comm.costs import Costs, Host
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
-from nnlo.roles.shared_store import READS
+from nnlo.roles.shared_store import JOURNAL_POLL_SECONDS
 from nnlo.tensors.flat import HEADER_BYTES
 from tests.golden.test_synchronous import LR, check_dyadic, integers, linear, one_process
 from tests.jobs import Batches, Rows, Run, cut, labelled, same_bits, train_here
@@ -114,4 +114,4 @@ def test_nobody_waits_for_an_answer() -> None:
     world = VirtualWorld(2, hosts=[Host((0, 1), cores=2)], costs=costs)
     algo = Algo("sgd", lr=LR, loss="mse", metrics=(), hogwild=True)
     run = train_here(world, Batches(cut(*integers(STEPS * ROWS), [ROWS] * STEPS)), algo, linear)
-    assert 0.5 + STEPS <= run.history["epochs"][-1]["seconds"] <= 0.5 + STEPS + READS
+    assert 0.5 + STEPS <= run.history["epochs"][-1]["seconds"] <= 0.5 + STEPS + JOURNAL_POLL_SECONDS

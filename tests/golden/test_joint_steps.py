@@ -13,7 +13,7 @@ from nnlo import Algo
 from nnlo.comm.costs import Costs, Fault, FaultKind, Host
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.roles.server.shm_master import SharedMemoryMaster
-from nnlo.roles.server.store import ParameterStore
+from nnlo.roles.server.store import MasterStore
 from tests.golden.test_asynchronous import OneHot
 from tests.jobs import Rows, Run, labelled, on_one_host, same_bits, train_here
 
@@ -63,8 +63,8 @@ def test_same_weights_and_history(mode: str, workers: int) -> None:
 
 def test_the_master_takes_the_first_and_the_last_step_of_an_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
     versions: list[int] = []
-    step = ParameterStore.step
-    monkeypatch.setattr(ParameterStore, "step", lambda self, *rest: versions.append(self.version) or step(self, *rest))
+    step = MasterStore.apply
+    monkeypatch.setattr(MasterStore, "apply", lambda self, *rest: versions.append(self.version) or step(self, *rest))
     train_here(on_one_host(3), Rows(X[:200], Y[:200], 10), Algo("sgd", synchronous=True), Faulty, epochs=2)
     assert versions == [0, 9, 10, 19]
 
@@ -105,13 +105,13 @@ def test_the_others_go_on_without_a_lost_worker(
     late: the master hears of the loss before it has read of the lost worker's last step.
     """
     if late:
-        catch_up = SharedMemoryMaster.catch_up
+        drain = SharedMemoryMaster._drain_journal
 
         async def seldom(self: SharedMemoryMaster) -> None:
-            if not world.lost.intersection(self.links):
-                await catch_up(self)
+            if not world.lost.intersection(self._links):
+                await drain(self)
 
-        monkeypatch.setattr(SharedMemoryMaster, "catch_up", seldom)
+        monkeypatch.setattr(SharedMemoryMaster, "_drain_journal", seldom)
     samples, epochs, faults = 96, 3, [Fault(peer, step, FaultKind.DIE)]
     x = np.arange(samples, dtype="float64")[:, None]
     world = on_one_host(4, costs=Costs(compute=1e-3, jitter=0.5, notice=0.01), faults=faults)

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from nnlo import Algo
-from nnlo.algos.base import Lineage, Place, Update
+from nnlo.algos.base import InitContext, Update, UpdateInfo
 from nnlo.algos.downpour import Downpour, DownpourOptions
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
@@ -158,7 +158,7 @@ LAYOUT = Layout.of(nn.Linear(2, 2))
 
 def master(w: Tensor, **options: Any) -> tuple[Downpour, dict[str, Any]]:
     algorithm = Downpour(DownpourOptions(**options))
-    place = Place(0, 2, LAYOUT, optimizer=OptimizerSpec.of("sgd", {"lr": 1.0}))
+    place = InitContext(0, 2, LAYOUT, optimizer=OptimizerSpec.of("sgd", {"lr": 1.0}))
     return algorithm, algorithm.init_master(w, place)
 
 
@@ -178,7 +178,7 @@ def test_a_gradient_too_long_to_square_is_compensated_by_what_moved_little() -> 
     algorithm, state = master(w, delay_compensation=1.0)
     algorithm.answered(1, w, state)
     w.add_(2.0**-90)
-    huge = Update(torch.full((6,), 2.0**100), Lineage(1, 0, 1, 1))
+    huge = Update(torch.full((6,), 2.0**100), UpdateInfo(1, 0, 1, 1))
     assert torch.equal(algorithm.merge([huge], w, state), torch.full((6,), 2.0**100 + 2.0**110))
 
 

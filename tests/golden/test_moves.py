@@ -11,7 +11,7 @@ from torch import Tensor
 
 from nnlo import Algo
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.roles.server.store import ParameterStore
+from nnlo.roles.server.store import MasterStore
 from nnlo.roles.server.worker import Worker
 from nnlo.tensors.flat import HEADER_BYTES, aligned
 from tests.golden.test_compression import (
@@ -96,17 +96,16 @@ def test_synchronous_workers_have_the_same_weights(down: str) -> None:
 @pytest.mark.parametrize("down", ["fp16", "sign", "topk:ratio=0.1", "qsgd:levels=5"])
 def test_both_ends_have_the_same_bits(down: str, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     made: list[Any] = []
-    monkeypatch.setattr("nnlo.manager.session.release", lambda role: None)
-    for kind in (Worker, ParameterStore):
+    for kind in (Worker, MasterStore):
         monkeypatch.setattr(kind, "__init__", keeping(kind.__init__, made))
     trained(3, algo(down, **options), data((16,) * 10))
-    stepper, *workers = sorted(made, key=lambda one: isinstance(one, Worker))
-    assert isinstance(stepper, ParameterStore) and stepper.moves is not None and len(workers) == 3
+    store, *workers = sorted(made, key=lambda one: isinstance(one, Worker))
+    assert isinstance(store, MasterStore) and store.deltas is not None and len(workers) == 3
     for worker in workers:
-        had = stepper.moves._weights[worker.transport.id]
-        assert torch.equal(worker.x, had) and not torch.equal(had, stepper.centre.arena.vector)
-        if stepper.state["known"]:
-            assert torch.equal(stepper.state["known"][worker.transport.id], had)
+        had = store.deltas._weights[worker.transport.id]
+        assert torch.equal(worker.x, had) and not torch.equal(had, store.arena.vector)
+        if store.state["known"]:
+            assert torch.equal(store.state["known"][worker.transport.id], had)
 
 
 def keeping(begin: Any, made: list[Any]) -> Any:

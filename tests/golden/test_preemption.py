@@ -126,7 +126,7 @@ def test_it_can_leave_again_while_a_point_is_still_due(
 ) -> None:
     """That point was left due the first time, as the validation before it was under way."""
     dropped: list[int] = []
-    monkeypatch.setattr(AsyncSharedMemoryWorker, "drop", lambda worker, header: dropped.append(header.samples))
+    monkeypatch.setattr(AsyncSharedMemoryWorker, "_drop_update", lambda worker, header: dropped.append(header.samples))
 
     def train(**options: Any) -> Run:
         world, data = on_one_host(4, costs=Costs(compute=1e-3, offload=1e-2)), Rows(*labelled(80), 8)
@@ -149,7 +149,7 @@ def test_it_leaves_if_only_rank_0_is_told(
     mode: str, samples: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """While a checkpoint is under way, and a validation holds up the next point."""
-    monkeypatch.setattr(Worker, "signed", lambda worker, header: header)
+    monkeypatch.setattr(Worker, "_with_signal_flag", lambda worker, header: header)
     world, data = on_one_host(4, costs=Costs(compute=1e-3, offload=1e-2)), Rows(*labelled(40), 8)
     algo, val = Algo("sgd", mode=mode, validate_every=1), Rows(*labelled(40, seed=1), 8)
     with pytest.raises(Preempted):

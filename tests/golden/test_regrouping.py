@@ -16,10 +16,11 @@ from nnlo import Algo, Callback, Data
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import TrainingError
-from nnlo.roles import blob_channel as parcels
+from nnlo.roles import blob_channel
+from nnlo.roles.peers import worker as peer_worker
 from nnlo.roles.peers.coordinator import PeerCoordinator
-from nnlo.roles.peers.recovery import Recovery
-from nnlo.roles.peers.worker import NOT_BEGUN, PeerWorker
+from nnlo.roles.peers.state import NOT_BEGUN
+from nnlo.roles.peers.worker import PeerWorker
 from nnlo.training.checkpoint.store import Saved
 from tests.golden.test_asynchronous import OneHot
 from tests.golden.test_restoring import EXACT, algo_of, kept_in, network
@@ -50,7 +51,7 @@ def at_the_end(monkeypatch: pytest.MonkeyPatch) -> dict[int, Tensor]:
 
     async def watched(self: PeerWorker) -> None:
         await run(self)
-        found[self.transport.id] = torch.cat([self.x, self.up.buffers])
+        found[self.transport.id] = torch.cat([self.model.x, self.model.arena.buffers])
 
     monkeypatch.setattr(PeerWorker, "run", watched)
     return found
@@ -78,13 +79,13 @@ def test_the_others_do_what_it_had_not_done(peer: int, bucket_mib: int, at_the_e
 
 def test_reports_that_are_overtaken_count_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Rank 0 is slow, so it hears that workers have stopped while it is two reports behind."""
-    arrival = PeerCoordinator.arrival
+    arrival = PeerCoordinator._wait
 
     async def late(self: PeerCoordinator) -> None:
         await self.transport.wait([], self.transport.clock() + 1)
         await arrival(self)
 
-    monkeypatch.setattr(PeerCoordinator, "arrival", late)
+    monkeypatch.setattr(PeerCoordinator, "_wait", late)
     run = one_hot(world((3, 3)), epochs=2)
     assert [entry["samples"] for entry in run.history["epochs"]] == [SAMPLES, 2 * SAMPLES]
 
@@ -212,7 +213,7 @@ def test_a_checkpoint_that_a_loss_breaks_off_is_made_later(
     piece: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One dies before it has shown its state, or while it does."""
-    monkeypatch.setattr(parcels, "PIECE_BYTES", piece)
+    monkeypatch.setattr(blob_channel, "CHUNK_BYTES", piece)
     (size, options), way = EXACT["allreduce"], 1e-4
     costs = Costs(compute=1e-3, notice=way, latency=way, bandwidth=1e7)
     comm = VirtualWorld(size, costs=costs, faults=[Fault(2, 3, FaultKind.DIE, 0.01)])
@@ -230,14 +231,14 @@ def test_one_that_is_lost_before_the_first_round_is_not_missed(
     seed: int, begun: list[int], at_the_end: dict[int, Tensor], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It has passed on the first weights, and dies before one of the others has them, or both."""
-    position, found = Recovery._position, list[int]()
+    await_new_group = peer_worker.await_new_group
+    found = []
 
-    def noted(self: Recovery) -> dict[str, Any]:
-        where = position(self)
-        found.append(where["rounds"])
-        return where
+    def noted(channel, position, state):
+        found.append(position.rounds)
+        return await_new_group(channel, position, state)
 
-    monkeypatch.setattr(Recovery, "_position", noted)
+    monkeypatch.setattr(peer_worker, "await_new_group", noted)
     slow = Costs(compute=1e-3, notice=1e-6, spread=0.5)
     comm = VirtualWorld(4, costs=slow, faults=[Fault(1, 0, FaultKind.DIE, 1e-6)], seed=seed)
     assert shares(one_hot(comm, algo={**SGD, "lr": 48.0})) == {16: 96}

@@ -16,8 +16,8 @@ from nnlo import Algo, Callback
 from nnlo.comm.costs import Costs, Fault, FaultKind, Host
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.optim import Schedule
-from nnlo.roles import shared_store as shared_centre
-from nnlo.roles.server import shm_master as direct_master
+from nnlo.roles import shared_store
+from nnlo.roles.server import shm_master
 from tests.golden.test_asynchronous import OneHot
 from tests.jobs import Rows, Run, labelled, on_one_host, same_bits, train_here
 
@@ -82,8 +82,8 @@ def test_each_step_has_the_rate_of_the_centres_clock(options: dict[str, Any]) ->
 
 
 def test_a_full_journal_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared_centre, "ROOM", 3)
-    monkeypatch.setattr(direct_master, "READS", 10.0)
+    monkeypatch.setattr(shared_store, "JOURNAL_CAPACITY", 3)
+    monkeypatch.setattr(shm_master, "JOURNAL_POLL_SECONDS", 10.0)
     run = train_here(on_one_host(2), Rows(*labelled(200), 1), Algo("sgd", lr=0.1), lambda: nn.Linear(8, 4))
     assert run.last["updates"] == run.last["samples"] == 200
 

@@ -21,7 +21,7 @@ from nnlo.algos.easgd import EasgdOptions
 from nnlo.comm.costs import Costs, Fault, FaultKind, Host
 from nnlo.comm.messages import Header, Kind
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.roles.server.aggregator import Aggregator
+from nnlo.roles.server.aggregator import select_messages
 from nnlo.roles.server.send_buffers import SendBufferPool
 from nnlo.topology import Topology
 from tests.golden.test_synchronous import LR, integers, linear
@@ -102,13 +102,13 @@ def test_synchronously_a_tree_is_one_master(mode: str, options: dict[str, Any], 
 def test_nothing_is_left_to_be_received_or_answered(
     mode: str, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    rings: list[SendBufferPool] = []
+    pools: list[SendBufferPool] = []
     begin = SendBufferPool.__init__
-    monkeypatch.setattr(SendBufferPool, "__init__", lambda ring, make: (rings.append(ring), begin(ring, make))[-1])
+    monkeypatch.setattr(SendBufferPool, "__init__", lambda pool, make: (pools.append(pool), begin(pool, make))[-1])
     world, (x, y) = VirtualWorld(7), integers(64)
     train_here(world, Batches(cut(x, y, [4] * 16)), algo_of(mode, options), linear, num_masters=3)
     assert not any(channel._posted for channel in world.endpoints.values())
-    assert rings and all(pinned.owed == 0 for ring in rings for pinned in ring._spare)
+    assert pools and all(buffer.reserved == 0 for pool in pools for buffer in pool._spare)
 
 
 def test_workers_without_a_batch_are_waited_for_no_more() -> None:
@@ -226,11 +226,9 @@ def told(kind: Kind, version: int, nbytes: int) -> Header:
 )
 def test_a_message_tells_of_one_version_where_that_matters(synchronous: bool, backups: int, chosen: list[int]) -> None:
     """What came first decides; the order is that of the workers."""
-    relay = Aggregator.__new__(Aggregator)
-    relay.algorithm = SimpleNamespace(synchronous=synchronous, backup_workers=backups)  # type: ignore[assignment]
-    relay.workers = [2, 3, 4]
-    relay.held = {4: told(Kind.HELLO, 0, 64), 3: told(Kind.UPDATE, 5, 256), 2: told(Kind.UPDATE, 4, 256)}
-    assert list(relay.chosen()) == chosen
+    plan = SimpleNamespace(is_synchronous=synchronous, backup_workers=backups)
+    pending = {4: told(Kind.HELLO, 0, 64), 3: told(Kind.UPDATE, 5, 256), 2: told(Kind.UPDATE, 4, 256)}
+    assert list(select_messages(plan, [2, 3, 4], pending)) == chosen
 
 
 class Uneven(Data):
@@ -337,14 +335,14 @@ def test_every_epoch_has_its_entry_though_a_step_may_end_two(shape: tuple[int, i
 def test_nothing_is_owed_to_a_worker_that_was_lost(
     mode: str, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    rings: list[SendBufferPool] = []
+    pools: list[SendBufferPool] = []
     begin = SendBufferPool.__init__
-    monkeypatch.setattr(SendBufferPool, "__init__", lambda ring, make: (rings.append(ring), begin(ring, make))[-1])
+    monkeypatch.setattr(SendBufferPool, "__init__", lambda pool, make: (pools.append(pool), begin(pool, make))[-1])
     x, y = integers(160)
     fault = Fault(peer=1, step=2, kind=FaultKind.DIE)
     run = trained((1, 3, 1), Rows(x, y, 4), algo_of(mode, options), faults=[fault], epochs=2)
     assert run.last["samples"] == 320
-    assert rings and all(pinned.owed == 0 for ring in rings for pinned in ring._spare)
+    assert pools and all(buffer.reserved == 0 for pool in pools for buffer in pool._spare)
 
 
 @pytest.mark.parametrize(("mode", "options"), [SYNCHRONOUS[0], ASYNCHRONOUS[0], ASYNCHRONOUS[3]])

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import tempfile
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from types import NoneType
@@ -21,7 +20,6 @@ from nnlo import Algo, Data, H5Data
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.training.io.strict_json import dumps
 from tests.jobs import Batch, Batches, Rows, Run, cut, labelled, same_bits, train, train_here
-from tests.slices import own_slice
 
 X, Y = labelled(205)
 VX, VY = labelled(70, seed=1)
@@ -284,22 +282,3 @@ def body_trainings_leave_no_files_open(comm: MPI.Intracomm) -> None:
         train(comm, Rows(X, Y, 10), Algo("sgd"), plain)
         counts.append(len(os.listdir("/proc/self/fd")))
     assert counts[3] <= counts[0], counts
-
-
-def body_workers_that_share_a_core_take_long_turns(comm: MPI.Intracomm) -> None:
-    default, seen, cores = own_slice(), [], os.sched_getaffinity(0)
-
-    class Slow(nn.Linear):
-        def forward(self, x: torch.Tensor) -> torch.Tensor:
-            end = time.thread_time() + 0.01
-            while time.thread_time() < end:
-                seen.append(own_slice())
-            return super().forward(x)
-
-    os.sched_setaffinity(0, {comm.bcast(min(cores))})
-    try:
-        train(comm, Batches(cut(X, Y, [17] * 12)), Algo("sgd"), lambda: Slow(8, 4))
-    finally:
-        os.sched_setaffinity(0, cores)
-    assert (max(seen, default=default) >= 0.01) == (comm.rank > 0 and workers(comm) > 1)
-    assert own_slice() == default

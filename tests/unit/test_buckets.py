@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from nnlo.comm.base import Waitable
 from nnlo.errors import TrainingError
 from nnlo.model.flat_grad import FlatGradients
-from nnlo.roles.peers.buckets import Buckets, runs_of
+from nnlo.roles.peers.buckets import Buckets, assign_buckets
 from nnlo.tensors.flat import Flat, Layout
 
 FLOAT = 4
@@ -223,10 +223,10 @@ def test_a_gradient_that_is_not_finite_from_the_start_is_left_out() -> None:
     rank = Rank(chain())
     for _ in range(2):
         assert rank.round(X, lambda output: output.sum() * torch.nan)[0] == "|"
-        assert not rank.buckets.good
+        assert not rank.buckets.is_finite
         assert not rank.gradient.any()
     rank.round(X)
-    assert rank.buckets.good
+    assert rank.buckets.is_finite
 
 
 def test_buffers_that_are_not_finite_leave_the_gradient_out() -> None:
@@ -234,7 +234,7 @@ def test_buffers_that_are_not_finite_leave_the_gradient_out() -> None:
     rank.buffers.fill_(torch.inf)
     for _ in range(2):
         assert rank.round(X)[0] == "|"
-        assert not rank.buckets.good
+        assert not rank.buckets.is_finite
         assert not rank.gradient.any()
 
 
@@ -246,20 +246,20 @@ def test_a_gradient_that_ceases_to_be_finite_spoils_the_sum() -> None:
     with torch.no_grad():
         module[2].weight.fill_(torch.inf)
     assert rank.round(X)[0] == "2.bias"
-    assert not rank.buckets.good
-    assert rank.buckets.spoils
+    assert not rank.buckets.is_finite
+    assert rank.buckets.poisoned_sum
     with torch.no_grad():
         module[2].weight.fill_(1.0)
     rank.round(X)
-    assert rank.buckets.good
-    assert not rank.buckets.spoils
+    assert rank.buckets.is_finite
+    assert not rank.buckets.poisoned_sum
 
 
 def test_a_gradient_that_is_left_out_spoils_nothing() -> None:
     rank = Rank(chain())
     rank.round(X)
     rank.round(X, lambda output: output.sum() * torch.nan)
-    assert not rank.buckets.spoils
+    assert not rank.buckets.poisoned_sum
 
 
 def test_what_is_under_way_moves_on_with_every_gradient() -> None:
@@ -280,7 +280,7 @@ def test_the_module_is_left_as_it_was() -> None:
 def test_a_worker_without_a_batch_is_not_counted() -> None:
     rank = Rank(chain())
     rank.round(None)
-    assert not rank.buckets.good
+    assert not rank.buckets.is_finite
 
 
 def test_other_backward_passes_start_nothing() -> None:
@@ -300,12 +300,12 @@ def test_other_backward_passes_start_nothing() -> None:
         (10**9, [[0, 1, 2, 3, 4, 5]]),
     ],
 )
-def test_parts_are_runs_of_whole_parameters(nbytes: int, runs: list[list[int]]) -> None:
+def test_parts_are_assign_buckets_whole_parameters(nbytes: int, runs: list[list[int]]) -> None:
     """Of 12, 4, 8, 2, 2 and 1 elements."""
-    assert [list(run) for run in runs_of(Layout.of(chain()), nbytes)] == runs
+    assert [list(run) for run in assign_buckets(Layout.of(chain()), nbytes)] == runs
 
 
 def test_one_huge_parameter_is_a_part_of_its_own() -> None:
     module = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1000), nn.Linear(1000, 1))
-    assert [list(run) for run in runs_of(Layout.of(module), 1000 * FLOAT)] == [[4, 5], [3], [2], [0, 1]]
-    assert [list(run) for run in runs_of(Layout.of(module.double()), 2000 * FLOAT)] == [[4, 5], [3], [2], [0, 1]]
+    assert [list(run) for run in assign_buckets(Layout.of(module), 1000 * FLOAT)] == [[4, 5], [3], [2], [0, 1]]
+    assert [list(run) for run in assign_buckets(Layout.of(module.double()), 2000 * FLOAT)] == [[4, 5], [3], [2], [0, 1]]

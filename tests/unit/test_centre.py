@@ -68,7 +68,7 @@ class Made:
         return self.arenas[-1]
 
     def step(self, value: float) -> None:
-        self.centre.writable().vector.fill_(value)
+        self.centre.make_writable().vector.fill_(value)
 
     def send(self, first: int = 0) -> tuple[Leaving, Arena]:
         """A reply leaves from the current memory; those of equal `first` have equal headers."""
@@ -88,7 +88,7 @@ def test_without_messages_one_arena_is_enough() -> None:
 def test_a_step_leaves_what_is_being_sent_alone() -> None:
     made = Made()
     made.step(1.0)
-    made.centre.writable().buffers.fill_(4.0)
+    made.centre.make_writable().buffers.fill_(4.0)
     _, leaving = made.send()
     before = leaving.storage.clone()
     made.step(2.0)

@@ -284,7 +284,7 @@ def ahead(ranges, lengths, steps, later=()):
             for dealt in later if step == 0 else ():
                 prefetch.add(dealt)
             assert len(feed.read_) <= len(got) + len([*ranges, *later]) * DEPTH
-        return prefetch.ranges
+        return prefetch.spans
 
     feed, got = Recording(lengths), []
     return got, feed, VirtualWorld(1).run(main)
@@ -329,8 +329,8 @@ def taken(data, order, ranges, world=None):
         for _ in range(sum(dealt.count for dealt in ranges)):
             prefetch.prepare()
             got.append((await prefetch.next()).y.tolist())
-        assert prefetch.ranges == []
-        return len(prefetch._feed._wanted)
+        assert prefetch.spans == []
+        return len(prefetch._loader._wanted)
 
     got = []
     assert (world or LocalWorld(1)).run(main) == 0

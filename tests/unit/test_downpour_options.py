@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from nnlo import Algo
-from nnlo.algos.base import Lineage
+from nnlo.algos.base import UpdateInfo
 from nnlo.algos.downpour import Downpour
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
@@ -49,7 +49,7 @@ def test_staleness(flags: str, divisors: list[int]) -> None:
 )
 def test_max_staleness(flags: str, late: int | None) -> None:
     algorithm = downpour(flags)
-    refused = [delay for delay in range(9) if not algorithm.accepts(Lineage(1, 0, delay, 4), {})]
+    refused = [delay for delay in range(9) if not algorithm.accepts(UpdateInfo(1, 0, delay, 4), {})]
     assert refused == list(range(late or 9, 9))
 
 

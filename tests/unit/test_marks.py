@@ -12,11 +12,11 @@ def closed(steps: list[int], epochs: int, cut: bool = False) -> list[int]:
     marks, found = SyncPointSchedule(10, epochs, None, cut), []
     for clock in steps:
         finished = clock == steps[-1]
-        while finished and marks.gone_over(clock):
-            marks.take(clock, 0, False)
+        while finished and marks.has_skipped_epoch(clock):
+            marks.advance(clock, 0, False)
             found.append(marks.epochs_closed)
-        if marks.due(clock, 0, finished):
-            marks.take(clock, 0, finished)
+        if marks.is_due(clock, 0, finished):
+            marks.advance(clock, 0, finished)
             found.append(marks.epochs_closed)
     return found
 
@@ -33,5 +33,5 @@ def test_after_a_loss_the_last_epoch_has_the_last_samples(last: int) -> None:
 
 
 def test_a_number_of_steps_may_end_anywhere() -> None:
-    assert closed([5, 10, 15], epochs=1, cut=True) == [1, 2]
-    assert closed([5, 10, 15, 20], epochs=1, cut=True) == [1, 2]
+    assert closed([5, 10, 15], epochs=1, ends_by_steps=True) == [1, 2]
+    assert closed([5, 10, 15, 20], epochs=1, ends_by_steps=True) == [1, 2]

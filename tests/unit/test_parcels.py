@@ -6,11 +6,12 @@ from typing import Any
 
 import pytest
 
+from nnlo.comm import tags
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Header, Kind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import PeerLost
-from nnlo.roles.blob_channel import PIECE_BYTES, STATES, BlobChannel
+from nnlo.roles.blob_channel import CHUNK_BYTES, BlobChannel
 from nnlo.tensors.flat import HEADER_BYTES
 
 
@@ -18,27 +19,27 @@ class Patient:
     """Gives up a rank after a second of silence, as `FailureDetector` does after a longer one."""
 
     def __init__(self, transport: Transport) -> None:
-        self._transport, self.given_up = transport, list[int]()
+        self._transport, self.evicted = transport, list[int]()
 
     def deadline(self) -> float:
         return self._transport.clock() + 1.0
 
-    def give_up(self, peers: list[int]) -> None:
-        self.given_up += peers
+    def evict(self, peers: list[int]) -> None:
+        self.evicted += peers
         assert all(self._transport.outlive(peer) for peer in peers)
 
 
 @pytest.mark.parametrize("pieces", [0, 1])
-def test_a_rank_that_hangs_before_or_within_a_message_is_given_up(pieces: int) -> None:
+def test_a_rank_that_hangs_before_or_within_a_message_is_evicted(pieces: int) -> None:
     async def main(transport: Transport) -> Any:
         if transport.id == 0:
             patient: Any = Patient(transport)
             with pytest.raises(PeerLost, match="rank 1"):
                 await BlobChannel(transport, 1, patient).receive_all()
-            return patient.given_up
-        channel = transport.channel(0, STATES, HEADER_BYTES + PIECE_BYTES)
+            return patient.evicted
+        channel = transport.channel(0, tags.BLOBS, HEADER_BYTES + CHUNK_BYTES)
         for _ in range(pieces):
-            channel.send(Header(Kind.STATE, nbytes=HEADER_BYTES + 10, count=10))
+            channel.send(Header(Kind.BLOB, nbytes=HEADER_BYTES + 10, count=10))
         await transport.wait([], None)
 
     assert VirtualWorld(2).run(main) == [1]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from nnlo.comm.base import SendRequest
-from nnlo.roles.server.send_buffers import KEPT_SPARES, LOOKS, SendBufferPool
+from nnlo.roles.server.send_buffers import KEPT_SPARES, MAX_PROBES, SendBufferPool
 
 
 class Flight(SendRequest):
@@ -25,19 +25,19 @@ def ring() -> tuple[SendBufferPool, list[Any]]:
 
 def leave(of: SendBufferPool) -> Flight:
     """Send a message."""
-    pinned, flight = of.fresh(), Flight()
+    pinned, flight = of.acquire(), Flight()
     pinned.sends.append(flight)
-    of.back(pinned)
+    of.release(pinned)
     return flight
 
 
 def test_no_arena_in_flight_is_written_to() -> None:
     own, made = ring()
-    flights = [leave(own) for _ in range(3 * LOOKS)]
-    assert len(made) == 3 * LOOKS
+    flights = [leave(own) for _ in range(3 * MAX_PROBES)]
+    assert len(made) == 3 * MAX_PROBES
     flights[5].ready = True
-    found = [own.fresh() for _ in range(4)]
-    assert [one.arena for one in found if one.arena in made[: 3 * LOOKS]] == [made[5]]
+    found = [own.acquire() for _ in range(4)]
+    assert [one.arena for one in found if one.arena in made[: 3 * MAX_PROBES]] == [made[5]]
     assert len({id(one.arena) for one in found}) == 4
 
 
@@ -47,7 +47,7 @@ def test_memory_is_bounded_even_if_one_message_never_arrives() -> None:
     for _ in range(500):
         flights.append(leave(own))
         flights[-20].ready = True
-    assert len(made) < 20 + 2 * LOOKS
+    assert len(made) < 20 + 2 * MAX_PROBES
 
 
 def test_after_a_burst_few_idle_arenas_stay() -> None:

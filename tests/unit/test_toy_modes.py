@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from nnlo import Algo
-from nnlo.algos import MODES, CollectiveAlgorithm, Lineage, Mode, Place, ServerAlgorithm
+from nnlo.algos import MODES, CollectiveAlgorithm, InitContext, Mode, ServerAlgorithm, UpdateInfo
 from nnlo.algos.base import State
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.drivers import TrainingDriver
@@ -35,7 +35,7 @@ class ToyServer(ServerAlgorithm):
     def __init__(self, options: ToyOptions) -> None:
         self.rate = options.toy_rate
 
-    def init(self, x: Tensor, update: Tensor, place: Place) -> State:
+    def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
         return {"update": update}
 
     def local(self, x: Tensor, gradient: Tensor, samples: int, state: State) -> None:
@@ -48,10 +48,10 @@ class ToyServer(ServerAlgorithm):
     def receive(self, x: Tensor, reply: Tensor, state: State) -> None:
         """The reply lies where the weights are."""
 
-    def init_master(self, w: Tensor, place: Place) -> State:
+    def init_master(self, w: Tensor, place: InitContext) -> State:
         return {}
 
-    def step(self, w: Tensor, merged: Tensor, lineages: Sequence[Lineage], state: State) -> Tensor:
+    def step(self, w: Tensor, merged: Tensor, lineages: Sequence[UpdateInfo], state: State) -> Tensor:
         return w.add_(merged)
 
 
@@ -61,7 +61,7 @@ class ToyDifferences(ToyServer):
     gradient_is_update = False
     synchronous = workers_may_step = True
 
-    def init(self, x: Tensor, update: Tensor, place: Place) -> State:
+    def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
         return {"update": update, "old": x.clone()}
 
     def start(self, x: Tensor, weights: Tensor, state: State) -> None:
@@ -87,7 +87,7 @@ class ToyCollective(CollectiveAlgorithm):
     def __init__(self, options: ToyOptions) -> None:
         self.rate = options.toy_rate
 
-    def init(self, x: Tensor, update: Tensor, place: Place) -> State:
+    def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
         return {"update": update}
 
     def local(self, x: Tensor, gradient: Tensor, samples: int, state: State) -> None:
@@ -106,7 +106,7 @@ class ToyElsewhere(ToyCollective):
 
     gradient_is_update = False
 
-    def init(self, x: Tensor, update: Tensor, place: Place) -> State:
+    def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
         return {"own": torch.zeros_like(x)}
 
     def local(self, x: Tensor, gradient: Tensor, samples: int, state: State) -> None:

@@ -11,13 +11,11 @@ import numpy as np
 from nnlo.comm.backoff import Backoff
 from nnlo.comm.base import SendRequest
 from nnlo.comm.mpi.large_messages import call_mpi
+from nnlo.comm.tags import GATHERED
 from nnlo.errors import PeerLost
 
 if TYPE_CHECKING:
     from nnlo.comm.mpi.transport import MpiTransport
-
-#: The tag of these messages; channels use lower ones.
-GATHERED = 1 << 14
 
 
 class FaultTolerantAllGather:

@@ -1,11 +1,11 @@
-"""Reads batches and computes their gradients on a rank that trains, with the model laid out in flat memory."""
+"""Computes the gradients of a worker's batches, with the model laid out in flat memory."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, TypeAlias
 
 from torch import Tensor
 
@@ -19,13 +19,19 @@ from nnlo.tensors.flat import Arena, Flat
 from nnlo.training.job import Job
 from nnlo.training.seeds import random_state, set_random_state
 
+#: Called before or after the gradient of a batch is computed, with its number of samples.
+BatchHook: TypeAlias = Callable[[int], None]
 
-@dataclass
+
+@dataclass(slots=True)
 class ComputeResult:
-    """The batches computed for one update: `first` to `first + count - 1` of an epoch, with `samples` samples in all.
+    """The batches behind one update: `first` to `first + count - 1` of an epoch.
 
-    `busy`: the seconds that they took. `ended`: the user's generator has ended. `unread`: the number of samples in a
-    batch that could not be read, which is then the only one.
+    Attributes:
+        samples: The number of samples in them.
+        busy: The seconds that they took.
+        exhausted: The user's generator has ended.
+        unread: The number of samples in a batch that could not be read, which is then the only one.
     """
 
     epoch: int
@@ -33,102 +39,136 @@ class ComputeResult:
     count: int = 0
     samples: int = 0
     busy: float = 0.0
-    ended: bool = False
+    exhausted: bool = False
     unread: int = 0
-
-    @property
-    def busy_us(self) -> int:
-        return round(1e6 * self.busy)
 
 
 class GradientEngine:
-    """Computes gradients of batches at the weights `x` into `gradient`, both of shape (n,).
+    """Reads the batches that were assigned to a worker, and runs their forward and backward passes.
 
-    Loss and metrics, summed over samples, are added to `sums`. The float buffers lie in the arena `up`. `waited`: the
-    seconds since the last batch that this rank has waited for others of its team.
+    Args:
+        transport: This rank's group.
+        job: The job.
+        context: This rank's model and data.
+        x: The memory of the model's weights, shape (n,).
+        gradient: The memory of its gradient, shape (n,).
+        arena: Holds the model's float buffers.
+        metric_sums: Receives the loss and metrics, summed over samples.
+
+    Attributes:
+        saved_buffers: The float buffers from before the last `compute`.
     """
 
     def __init__(
-        self, transport: Transport, job: Job, setup: RankContext, x: Tensor, gradient: Tensor, up: Arena, sums: Tensor
+        self,
+        transport: Transport,
+        job: Job,
+        context: RankContext,
+        x: Tensor,
+        gradient: Tensor,
+        arena: Arena,
+        metric_sums: Tensor,
     ) -> None:
-        self._transport, self._sums = transport, sums
-        self.flat = Flat(setup.module, setup.layout, x, up.buffers, adopts=setup.common is not None)
-        self._gradient, self._replica, how = gradient, setup.replica, (job.loss, job.metrics, job.amp)
+        self._transport = transport
+        self._gradient = gradient
+        self._metric_sums = metric_sums
+        self._replica = context.replica
+        self._watchdog = context.watchdog
+        self._delay = job.delay
+        self._skips_bad_batches = job.survival.on_bad_file == "skip"
+        self._team_wait_seconds = 0.0
+        self.flat = Flat(context.module, context.layout, x, arena.buffers, adopts=context.shared is not None)
         self._step = (
-            RemoteGradient(setup.replica, self.flat, gradient, *how)
-            if setup.replica
-            else BatchGradient(setup.module, setup.layout, gradient, *how)
+            RemoteGradient(context.replica, self.flat, gradient, job.loss, job.metrics, job.amp)
+            if context.replica
+            else BatchGradient(context.module, context.layout, gradient, job.loss, job.metrics, job.amp)
         )
-        self.kept = up.buffers.clone()
-        self.waited = 0.0
-        self._watchdog, self._time_slice, self._delay = setup.watchdog, setup.time_slice, job.delay
-        self._skips = job.survival.on_bad_file == "skip"
-        self.prefetch = Prefetcher(transport, setup.intake.feed(setup.layout.dtype), self._skips)
+        self.saved_buffers = arena.buffers.clone()
+        self.prefetcher = Prefetcher(transport, context.train_data.feed(context.layout.dtype), self._skips_bad_batches)
 
-    def add(self, dealt: BatchSpan) -> None:
-        """Add a range of batches to compute."""
-        self.prefetch.add(dealt)
+    @property
+    def has_batches(self) -> bool:
+        return bool(self.prefetcher.spans)
 
-    async def deal_again(self, dealt: Sequence[BatchSpan]) -> None:
-        """Replace all ranges that are still to be computed by these."""
-        self.prefetch.restart(dealt)
+    def assign(self, span: BatchSpan) -> None:
+        """Add a span of batches to compute."""
+        self.prefetcher.add(span)
 
-    async def next(self) -> Batch | None:
-        """The next batch; None if the user's generator has ended."""
-        return await self.prefetch.next()
+    async def reassign(self, spans: Sequence[BatchSpan]) -> None:
+        """Replace all spans that are still to be computed by these."""
+        self.prefetcher.restart(spans)
 
-    async def end(self) -> None:
-        """Called once there is nothing more to compute."""
-        self._step.close()
+    async def compute(
+        self, max_batches: int, before: BatchHook, after: BatchHook, refill: Callable[[], None] | None = None
+    ) -> ComputeResult:
+        """Compute the gradients of the batches for one update.
 
-    async def one(self, batch: Batch, before: Callable[[int], None], after: Callable[[int], None]) -> None:
-        """Compute the gradient of a batch; `before` and `after` are called with its number of samples."""
-        await self._transport.compute(partial(self._compute, batch, before, after), batch.samples)
-
-    async def work(
-        self, most: int, before: Callable[[int], None], after: Callable[[int], None],
-        deal: Callable[[], None] | None = None,
-    ) -> ComputeResult:  # fmt: skip
-        """Compute the gradients of at most `most` batches; `before` and `after` are called for each, as in `one`.
-
-        All are from one range unless `deal` is given: it is called before each batch, to add the next range in time.
+        Args:
+            max_batches: The most batches to compute.
+            before: Called before each gradient.
+            after: Called after each gradient.
+            refill: Called before each batch, to assign the next span in time. Without it, all batches are of one span.
         """
-        self._sums.zero_()
-        self.keep_buffers()
-        first = self.prefetch.ranges[0]
-        done = ComputeResult(first.epoch, first.first)
-        over = None  # the number of batches done when the generator last ended
-        while done.count < (most if deal else min(most, first.count)):
+        transport = self._transport
+        self._metric_sums.zero_()
+        self.save_buffers()
+        span = self.prefetcher.spans[0]
+        result = ComputeResult(span.epoch, span.first)
+        limit = max_batches if refill else min(max_batches, span.count)
+        count_at_exhaustion = None
+        while result.count < limit:
             self._watchdog.begin()
-            if deal:
-                deal()
-            if done.count and self._skips and (coming := await self.prefetch.peek()) and coming.fault:
+            if refill:
+                refill()
+            if result.count and self._skips_bad_batches and (ahead := await self.prefetcher.peek()) and ahead.fault:
                 break
-            batch = await self.next()
+            batch = await self._next_batch()
             if batch is None:
-                done.ended = True
-                if deal is None or over == done.count:
+                result.exhausted = True
+                if refill is None or count_at_exhaustion == result.count:
                     break
-                over = done.count
+                count_at_exhaustion = result.count
                 continue
             if batch.fault is not None:
-                done.unread, done.count = batch.samples, 1
+                result.unread = batch.samples
+                result.count = 1
                 break
-            began = self._transport.clock()
-            await self.one(batch, before, after)
+            began = transport.clock()
+            await self._compute_batch(batch, before, after)
             if self._delay is not None:
-                await self._transport.wait([], self._transport.clock() + self._delay(self._transport.id))
-            done.busy += self._transport.clock() - began - self.waited
-            self.waited = 0.0
-            self._transport.trace.add("compute", began, batch.samples)
-            done.samples, done.count = done.samples + batch.samples, done.count + 1
+                await transport.wait([], transport.clock() + self._delay(transport.id))
+            result.busy += transport.clock() - began - self._team_wait_seconds
+            self._team_wait_seconds = 0.0
+            transport.trace.add("compute", began, batch.samples)
+            result.samples += batch.samples
+            result.count += 1
         self._watchdog.end()
-        return done
+        return result
+
+    async def _next_batch(self) -> Batch | None:
+        return await self.prefetcher.next()
+
+    async def _compute_batch(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
+        await self._transport.compute(partial(self._forward_backward, batch, before, after), batch.samples)
+
+    def _forward_backward(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
+        before(batch.samples)
+        self._step(batch.x, batch.y, self._metric_sums)
+        after(batch.samples)
+
+    def save_buffers(self) -> None:
+        """Save the float buffers for `restore_buffers`."""
+        if self.saved_buffers.numel():
+            self.saved_buffers.copy_(self.flat.buffers)
+
+    def restore_buffers(self) -> None:
+        """Return to the float buffers from before the last `compute`, whose update is dropped."""
+        self.flat.buffers.copy_(self.saved_buffers)
 
     async def state_dict(self) -> dict[str, Any]:
         """The state of the random generators, here and on a GPU, and the loss scale of fp16."""
-        there = self._replica.random_state() if self._replica else None
-        return {"random": random_state(), "step": self._step.state_dict(), "device": there}
+        device_state = self._replica.random_state() if self._replica else None
+        return {"random": random_state(), "step": self._step.state_dict(), "device": device_state}
 
     async def load_state_dict(self, state: dict[str, Any]) -> None:
         set_random_state(state["random"])
@@ -136,17 +176,6 @@ class GradientEngine:
         if self._replica and state.get("device") is not None:
             self._replica.set_random_state(state["device"])
 
-    def keep_buffers(self) -> None:
-        """Save the float buffers for `restore_buffers`."""
-        if self.kept.numel():
-            self.kept.copy_(self.flat.buffers)
-
-    def restore_buffers(self) -> None:
-        """Return to the float buffers from before the last `work`, whose update is dropped."""
-        self.flat.buffers.copy_(self.kept)
-
-    def _compute(self, batch: Batch, before: Callable[[int], None], after: Callable[[int], None]) -> None:
-        before(batch.samples)
-        self._step(batch.x, batch.y, self._sums)
-        after(batch.samples)
-        self._time_slice.count()
+    async def close(self) -> None:
+        """Called once there is nothing more to compute."""
+        self._step.close()

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from bisect import insort
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from functools import partial
-from itertools import islice
 from typing import Any
 
 from nnlo.comm.base import Task, Transport
@@ -19,107 +18,109 @@ DEPTH = 4
 
 
 class Prefetcher:
-    """The ranges of batches that a worker was dealt, oldest first, and the batches that are being read ahead.
+    """Reads ahead in the spans of batches that were assigned to a worker.
 
-    skips: whether to skip batches that cannot be read.
+    Args:
+        transport: Runs the reads in the background.
+        loader: Reads batches.
+        skips_bad_batches: Whether a batch that cannot be read yields a placeholder instead of an error.
+
+    Attributes:
+        spans: The batches that have not been taken yet, in order.
     """
 
-    def __init__(self, transport: Transport, feed: BatchLoader, skips: bool = False) -> None:
-        self._transport, self._feed, self._skips = transport, feed, skips
-        self._aside: Callable[[Callable[[], Any]], Task[Any]] = partial(transport.offload, name="reading")
-        self.ranges: list[BatchSpan] = []
-        self._ahead: dict[tuple[int, int], PendingBatch] = {}
+    def __init__(self, transport: Transport, loader: BatchLoader, skips_bad_batches: bool = False) -> None:
+        self._transport = transport
+        self._loader = loader
+        self._skips_bad_batches = skips_bad_batches
+        self._offload: Callable[[Callable[[], Any]], Task[Any]] = partial(transport.offload, name="reading")
+        self._pending: dict[tuple[int, int], PendingBatch] = {}  # by epoch and index
         self._skipped = 0
+        self.spans: list[BatchSpan] = []
 
-    def add(self, dealt: BatchSpan) -> None:
-        insort(self.ranges, dealt)
+    def add(self, span: BatchSpan) -> None:
+        insort(self.spans, span)
         self._fill()
 
-    def restart(self, ranges: Iterable[BatchSpan]) -> None:
-        """Replace all ranges by these."""
-        self._ahead.clear()
-        self._feed.forget()
-        self.ranges = sorted(ranges)
+    def restart(self, spans: Iterable[BatchSpan]) -> None:
+        """Replace all spans by these."""
+        self._pending.clear()
+        self._loader.forget()
+        self.spans = sorted(spans)
         self._fill()
-
-    def _upcoming(self) -> Iterator[tuple[int, int]]:
-        for dealt in self.ranges:
-            for k in range(dealt.first, dealt.stop):
-                yield dealt.epoch, k
-
-    def _fill(self) -> None:
-        """Start to read the next batches in order, as far as there is room; for the very next, room is made."""
-        upcoming = list(islice(self._upcoming(), DEPTH))
-        for place in upcoming:
-            if place in self._ahead or self._begin(place):
-                continue
-            if place != upcoming[0]:
-                return
-            self._ahead.clear()
-            self._feed.forget()
-            self._begin(place)
-
-    def _begin(self, place: tuple[int, int]) -> bool:
-        begun = self._feed.ahead(*place, self._after(place), self._aside)
-        if begun is not None:
-            self._ahead[place] = begun
-        return begun is not None
-
-    def _after(self, place: tuple[int, int]) -> list[BatchSpan]:
-        """The dealt ranges that follow that batch."""
-        epoch, k = place
-        later = [dealt for dealt in self.ranges if (dealt.epoch, dealt.stop) > (epoch, k + 1)]
-        return [
-            BatchSpan(epoch, k + 1, dealt.stop - k - 1) if dealt.first <= k and dealt.epoch == epoch else dealt
-            for dealt in later
-        ]
 
     async def next(self) -> Batch | None:
         """Take the next batch; None if the user's generator has ended, and with it the worker's part of the epoch."""
-        dealt, batch = self.ranges[0], await self.peek()
-        del self._ahead[dealt.epoch, dealt.first]
+        span = self.spans[0]
+        batch = await self.peek()
+        del self._pending[span.epoch, span.first]
         if batch is None:
-            self._end(dealt.epoch)
+            self.spans = [other for other in self.spans if other.epoch != span.epoch]
+            self._pending = {key: pending for key, pending in self._pending.items() if key[0] != span.epoch}
+        elif span.count > 1:
+            self.spans[0] = BatchSpan(span.epoch, span.first + 1, span.count - 1)
         else:
-            rest = BatchSpan(dealt.epoch, dealt.first + 1, dealt.count - 1)
-            self.ranges[0:1] = [rest] if rest.count else []
+            del self.spans[0]
         self._fill()
         return batch
 
     async def peek(self) -> Batch | None:
         """The next batch, without taking it."""
-        dealt = self.ranges[0]
-        ahead = self._ahead[dealt.epoch, dealt.first]
-        for source in ahead.sources:
+        span = self.spans[0]
+        pending = self._pending[span.epoch, span.first]
+        for source in pending.sources:
             if not source.ready:
                 began = self._transport.trace.now()
                 await self._transport.wait([source])
                 self._transport.trace.add("batch wait", began)
-        return self._made(dealt.epoch, dealt.first, ahead)
+        return self._assemble(span.epoch, span.first, pending)
 
-    def _made(self, epoch: int, k: int, ahead: PendingBatch) -> Batch | None:
-        """The assembled batch, or a placeholder for one to skip. Raises DataError or OSError if it cannot be read."""
+    def prepare(self) -> None:
+        """Assemble the next batch if its data have been read: a use for the time spent waiting for other ranks."""
+        if self.spans:
+            span = self.spans[0]
+            pending = self._pending[span.epoch, span.first]
+            if all(source.ready for source in pending.sources):
+                self._assemble(span.epoch, span.first, pending)
+
+    def _fill(self) -> None:
+        """Start to read the next batches in order, as far as there is room; for the very next, room is made."""
+        depth = 0
+        for span in self.spans:
+            epoch = span.epoch
+            for index in range(span.first, span.stop):
+                if (epoch, index) not in self._pending and not self._start_read(epoch, index):
+                    if depth:
+                        return
+                    self._pending.clear()
+                    self._loader.forget()
+                    self._start_read(epoch, index)
+                depth += 1
+                if depth == DEPTH:
+                    return
+
+    def _start_read(self, epoch: int, index: int) -> bool:
+        """Start to read a batch; False if the loader has no room for it."""
+        following = [
+            BatchSpan(epoch, index + 1, span.stop - index - 1) if span.first <= index and span.epoch == epoch else span
+            for span in self.spans
+            if (span.epoch, span.stop) > (epoch, index + 1)
+        ]
+        pending = self._loader.ahead(epoch, index, following, self._offload)
+        if pending is not None:
+            self._pending[epoch, index] = pending
+        return pending is not None
+
+    def _assemble(self, epoch: int, index: int, pending: PendingBatch) -> Batch | None:
+        """The batch, or a placeholder for one to skip. Raises DataError or OSError if it cannot be read."""
         try:
-            return ahead.batch
+            return pending.batch
         except (DataError, OSError) as error:
-            unread = self._feed.unread(epoch, k, str(error)) if self._skips else None
-            if unread is None:
+            placeholder = self._loader.unread(epoch, index, str(error)) if self._skips_bad_batches else None
+            if placeholder is None:
                 raise
             self._skipped += 1
             if self._skipped.bit_count() == 1:  # only the 1st, 2nd, 4th, 8th, ..., not to flood the log
                 LOG.warning("%s: batches skipped here until now: %d", error, self._skipped)
-            self._ahead[epoch, k] = PendingBatch([], lambda: unread)
-            return unread
-
-    def prepare(self) -> None:
-        """Assemble the next batch if its data have been read: a use for the time spent waiting for other ranks."""
-        if self.ranges:
-            epoch, first = self.ranges[0].epoch, self.ranges[0].first
-            ahead = self._ahead[epoch, first]
-            if all(source.ready for source in ahead.sources):
-                self._made(epoch, first, ahead)
-
-    def _end(self, epoch: int) -> None:
-        """Drop the remaining ranges and batches of an epoch."""
-        self.ranges = [dealt for dealt in self.ranges if dealt.epoch != epoch]
-        self._ahead = {place: task for place, task in self._ahead.items() if place[0] != epoch}
+            self._pending[epoch, index] = PendingBatch([], lambda: placeholder)
+            return placeholder

@@ -1,105 +1,133 @@
-"""Records each step of the centre in the statistics of its epoch, and reports it to callbacks.
-
-Decides which updates are applied: not those that hold inf or nan, nor those that are too stale.
-"""
+"""Rank 0's bookkeeping of updates: which of them may be applied, and the statistics of those that were."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
 
-from nnlo.comm.messages import Flag
+from nnlo.algos import UpdateInfo
+from nnlo.comm.messages import Flag, Header
 from nnlo.logs import LOG
-from nnlo.roles.server.store import ParameterStore, ReceivedUpdate
+from nnlo.tensors.flat import Arena
 from nnlo.training.callbacks import Callbacks
 from nnlo.training.recorder import Recorder
 
 
+class ReceivedUpdate(NamedTuple):
+    """A worker's update at the rank that applies or counts it.
+
+    Attributes:
+        info: Its sender, staleness and number of samples.
+        header: Its header.
+        arena: The memory that it lies in, perhaps combined with those of other workers.
+        sums: Its loss and metrics, summed over samples.
+    """
+
+    info: UpdateInfo
+    header: Header
+    arena: Arena
+    sums: list[float]
+
+
 class StepRecorder:
-    """Adds steps to `recorder` and reports them to `callbacks`; `samples`: the size of an epoch."""
+    """Adds steps to the statistics of their epoch, and reports them to callbacks."""
 
-    def __init__(self, recorder: Recorder, callbacks: Callbacks, samples: int) -> None:
-        self._recorder, self._callbacks, self._samples = recorder, callbacks, samples
+    def __init__(self, recorder: Recorder, callbacks: Callbacks, epoch_samples: int) -> None:
+        self._recorder = recorder
+        self._callbacks = callbacks
+        self._epoch_samples = epoch_samples
 
-    def add(self, arrived: Sequence[ReceivedUpdate], step: int, clock: int) -> None:
-        """Record step number `step` (from 0) and the updates that it applied; `clock`: the master's clock after it."""
-        for one in arrived:
-            peer, _, delay, samples = one.lineage
-            self._recorder.update(peer, samples, one.sums, delay, one.header.busy_us * 1e-6)
+    def record(self, updates: Sequence[ReceivedUpdate], step: int, samples_done: int) -> None:
+        """Record step number `step`, from 0, which has applied these updates and brought the run to `samples_done`."""
+        for update in updates:
+            peer, _, staleness, samples = update.info
+            self._recorder.update(peer, samples, update.sums, staleness, update.header.busy_us * 1e-6)
         self._recorder.step()
         if self._callbacks.wants_updates:
-            self._callbacks.on_train_batch_end(step, self._logs(arrived, clock))
+            self._callbacks.on_train_batch_end(step, self._logs(updates, samples_done))
 
-    def _logs(self, arrived: Sequence[ReceivedUpdate], clock: int) -> dict[str, Any]:
-        _, _, staleness, samples = arrived[0].lineage
-        sums = arrived[0].sums
-        for one in arrived[1:]:
-            staleness, samples = max(staleness, one.lineage.delay), samples + one.lineage.samples
-            sums = [mine + theirs for mine, theirs in zip(sums, one.sums, strict=True)]
-        position = {"samples": clock, "epoch": clock / self._samples, "staleness": staleness}
+    def _logs(self, updates: Sequence[ReceivedUpdate], samples_done: int) -> dict[str, Any]:
+        _, _, staleness, samples = updates[0].info
+        sums = updates[0].sums
+        for update in updates[1:]:
+            staleness = max(staleness, update.info.delay)
+            samples += update.info.samples
+            sums = [total + value for total, value in zip(sums, update.sums, strict=True)]
+        position = {"samples": samples_done, "epoch": samples_done / self._epoch_samples, "staleness": staleness}
         return self._recorder.step_logs(position, samples, sums)
 
 
 class UpdateFilter:
-    """Counts refused updates; after `most_bad` non-finite ones in a row, `failure` is the reason to end the job.
+    """Rejects updates that hold inf or nan or are too stale, and counts them.
 
-    `rate_flag`: the option of the learning rate, which that message advises to lower.
+    Args:
+        recorder: The statistics of the epoch.
+        max_in_a_row: The number of non-finite updates in a row that ends the job.
+        rate_flag: The option of the learning rate, which the error advises to lower.
+
+    Attributes:
+        failure: The reason to end the job, once there is one.
     """
 
-    def __init__(self, recorder: Recorder, most_bad: int, rate_flag: str) -> None:
-        self._recorder, self._most_bad, self._rate_flag = recorder, most_bad, rate_flag
-        self._in_a_row = self._bad = 0
+    def __init__(self, recorder: Recorder, max_in_a_row: int, rate_flag: str) -> None:
+        self._recorder = recorder
+        self._max_in_a_row = max_in_a_row
+        self._rate_flag = rate_flag
+        self._in_a_row = 0
+        self._non_finite = 0
         self.failure: str | None = None
 
-    def state_dict(self) -> dict[str, int]:
-        return {"in_a_row": self._in_a_row, "bad": self._bad}
-
-    def load_state_dict(self, state: dict[str, int]) -> None:
-        self._in_a_row, self._bad = state["in_a_row"], state["bad"]
-
-    def accepts(self, one: ReceivedUpdate, stepper: ParameterStore) -> bool:
-        """Whether this update may be applied; if not, it is recorded why."""
-        if one.header.flags & Flag.UNREAD:
-            self._recorder.skipped(one.peer, one.header.samples)
+    def admit(self, update: ReceivedUpdate, is_fresh: Callable[[UpdateInfo], bool]) -> bool:
+        """Decide whether an update is applied, and record why if it is not."""
+        info, header, _, _ = update
+        if header.flags & Flag.UNREAD:
+            self._recorder.skipped(info.sender, header.samples)
             return False
-        if not one.finite:
-            self.refuse(one.peer, one.header.samples)
+        if header.flags & Flag.NON_FINITE:
+            self.record_non_finite(info.sender, header.samples)
             return False
-        if not one.header.samples:
+        if not header.samples:
             return False
-        self.good()
-        if stepper.accepts(one.lineage):
+        self._in_a_row = 0
+        if is_fresh(info):
             return True
-        header = one.header
-        self._recorder.late(one.peer, header.samples, header.busy_us * 1e-6)
+        self._recorder.late(info.sender, header.samples, header.busy_us * 1e-6)
         return False
 
-    def good(self) -> None:
-        """An update was finite, which ends a row of bad ones."""
+    def record_finite(self) -> None:
+        """End a run of non-finite updates."""
         self._in_a_row = 0
 
-    def refuse(self, peer: int, samples: int) -> None:
-        """Record that an update of rank `peer` is not finite."""
+    def record_non_finite(self, peer: int, samples: int) -> None:
         self._recorder.refused(peer, samples)
-        self._count(peer)
+        self._count_non_finite(peer)
 
-    def drop(self, samples: Mapping[int, int], counts: bool) -> None:
-        """Record that the sum of these ranks' updates, with their samples, is not finite and was dropped.
+    def record_non_finite_sum(self, samples: Mapping[int, int], counts: bool) -> None:
+        """Record that the sum of several finite updates is not finite, and was dropped.
 
-        counts: whether that counts as one bad update, since none of them has been counted by itself.
+        Args:
+            samples: The samples of each update, by worker.
+            counts: Whether that counts as a non-finite update, since no other of its round has.
         """
-        for peer, lost in samples.items():
-            self._recorder.refused(peer, lost)
+        for peer, count in samples.items():
+            self._recorder.refused(peer, count)
         if counts:
-            self._count(max(samples))
+            self._count_non_finite(max(samples))
 
-    def _count(self, peer: int) -> None:
+    def _count_non_finite(self, peer: int) -> None:
         self._in_a_row += 1
-        self._bad += 1
-        if self._bad.bit_count() == 1:  # only the 1st, 2nd, 4th, 8th, ..., not to flood the log
-            LOG.warning("an update of rank %d is inf or nan and refused: %d until now", peer, self._bad)
-        if self._in_a_row == self._most_bad:
+        self._non_finite += 1
+        if self._non_finite.bit_count() == 1:  # only the 1st, 2nd, 4th, 8th, ..., not to flood the log
+            LOG.warning("an update of rank %d is inf or nan and refused: %d until now", peer, self._non_finite)
+        if self._in_a_row == self._max_in_a_row:
             self.failure = (
                 f"{self._in_a_row} updates in a row were inf or nan, the last from rank {peer}: "
                 f"lower {self._rate_flag}, or look for such values in the data"
             )
+
+    def state_dict(self) -> dict[str, int]:
+        return {"in_a_row": self._in_a_row, "bad": self._non_finite}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        self._in_a_row = state["in_a_row"]
+        self._non_finite = state["bad"]

@@ -22,132 +22,163 @@ from nnlo.training.checkpoint.contents import MASTER, RECORD, worker_file
 from nnlo.training.checkpoint.history_log import HistoryLog
 from nnlo.training.checkpoint.serialize import Tree, serialize
 from nnlo.training.checkpoint.store import Draft, Store
-from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.history import History
 from nnlo.training.job import Job
 from nnlo.training.metric_monitor import MetricMonitor, monitor_of
 from nnlo.version import __version__
 
-FLAG = "--keep-best"
-
 
 class Checkpointer:
-    """`owner`: the manager; `seconds`: the training clock.
+    """Saves a checkpoint in three calls: `begin`, `collect` and `commit`.
 
-    `best`: the best value so far of the loss or metric that --keep-best names, or NaN; `last`: the name of the latest
-    checkpoint, or None; `fault`: the error if a later one could not be written.
+    Args:
+        transport: Runs the writing in the background.
+        job: The job.
+        context: Rank 0's model and data, and the checkpoint that the run resumes from.
+        validation: The validations, whose results belong to a checkpoint.
+        owner: The manager, with the callbacks, the output files and any request to stop.
+        history: The run's history.
+        seconds: Gives the training time.
+
+    Attributes:
+        is_enabled: Whether the job saves checkpoints.
+        best: The best value so far of the loss or metric that --keep-best names, or NaN.
+        last: The name of the latest checkpoint, if there is one.
+        fault: The error if a later one could not be written.
     """
 
     fault: DataError | None = None
 
     def __init__(
-        self, transport: Transport, job: Job, setup: RankContext, milestones: ValidationScheduler, owner: Any, history: History,
+        self,
+        transport: Transport,
+        job: Job,
+        context: RankContext,
+        validation: ValidationScheduler,
+        owner: Any,
+        history: History,
         seconds: Callable[[], float],
-    ) -> None:  # fmt: skip
-        wanted = job.checkpoints
-        self._transport, self._job, self._setup, self._milestones = transport, job, setup, milestones
-        self._owner, self._history, self._seconds = owner, history, seconds
-        self._store = Store(wanted.checkpoint, wanted.keep) if wanted.checkpoint else None
-        self._interval, self._every = wanted.checkpoint_interval, wanted.seconds
-        self._epochs, self._at = self._before = 0, seconds()
-        if setup.restored:
-            before = setup.restored.master
-            self._epochs, self._at = before["marks"]["epochs_closed"], before["seconds"]
+    ) -> None:
+        options = job.checkpoints
+        self._transport = transport
+        self._job = job
+        self._context = context
+        self._validation = validation
+        self._owner = owner
+        self._history = history
+        self._seconds = seconds
+        self._store = Store(options.checkpoint, options.keep) if options.checkpoint else None
+        self.is_enabled = self._store is not None
+        self._interval_epochs = options.checkpoint_interval
+        self._interval_seconds = options.seconds
+        self._saved_epochs = 0
+        self._saved_seconds = seconds()
+        self._saved_before = (self._saved_epochs, self._saved_seconds)
+        if context.restored:
+            self._saved_epochs = context.restored.master["marks"]["epochs_closed"]
+            self._saved_seconds = context.restored.master["seconds"]
         self._draft: Draft | None = None
-        self._log = HistoryLog(RECORD, wanted.keep)
+        self._log = HistoryLog(RECORD, options.keep)
         self._about: dict[str, Any] = {}
         self._at_end = False  # whether the checkpoint under way is written at the end of an epoch
         self._task: Task[None] | None = None
         self.best = math.nan
         self.last = next(reversed(self._store.names()), None) if self._store else None
-        milestones.settled = self._finish
-        self._monitor = best_of(wanted, job, setup)
-        if self._monitor and setup.restored and setup.restored.record["keep_best"] == self._monitor.name:
-            self.best = setup.restored.record["best"]
+        self._monitor = keep_best_monitor(job, context)
+        if self._monitor and context.restored and context.restored.record["keep_best"] == self._monitor.name:
+            self.best = context.restored.record["best"]
 
     def check(self) -> None:
         """Raises TrainingError if the state of a callback cannot be saved, rather than at the first checkpoint."""
         if self._store is not None:
-            states_of(self._owner.callbacks)
+            _callback_states(self._owner.callbacks)
 
     # When to save a checkpoint.
 
-    def due(self, over: bool, signalled: bool) -> bool:
-        """Whether to save a checkpoint now. over: training ends here; signalled: a signal has told the job to leave."""
+    def is_due(self, over: bool, signalled: bool) -> bool:
+        """Whether to save a checkpoint now, given whether training is `over` and whether a signal preempts the job."""
         if self._store is None:
             return False
-        by_time = self._every is not None and self._seconds() - self._at >= self._every
-        return over or signalled or self._by_epoch or by_time
+        interval = self._interval_seconds
+        by_time = interval is not None and self._seconds() - self._saved_seconds >= interval
+        return over or signalled or self._is_due_by_epoch or by_time
 
     @property
-    def _by_epoch(self) -> bool:
-        """Whether a checkpoint is due since an epoch has ended."""
-        return self._milestones.marks.epochs_closed // self._interval > self._epochs // self._interval
+    def _is_due_by_epoch(self) -> bool:
+        interval = self._interval_epochs
+        return self._validation.sync_points.epochs_closed // interval > self._saved_epochs // interval
 
     # Its content.
 
-    async def begin(self, clock: int, steps: int, over: bool, leaves: bool) -> None:
+    async def begin(self, samples: int, steps: int, over: bool, preempting: bool) -> None:
         """Begin a checkpoint, while no update is under way, once the one before it is complete.
 
-        over: training ends here. leaves: the job ends here; rather than wait for a validation that can be put off, it
-        drops the checkpoint before.
+        Args:
+            samples: The samples done.
+            steps: The steps taken.
+            over: Training ends here.
+            preempting: The job ends here. Rather than wait for a validation that can be deferred, this drops the
+                checkpoint before.
         """
-        if self._draft is not None and leaves and self._milestones.can_put_off:
+        if self._draft is not None and preempting and self._validation.can_defer:
             self._discard()
         elif self._draft is not None:
-            await self._milestones.settle()
-        await self._done()
+            await self._validation.wait()
+        await self._wait_for_write()
         assert self._store is not None
-        closed = self._milestones.marks.epochs_closed
-        self._before = self._epochs, self._at
-        self._at_end = self._by_epoch or (over and closed > self._epochs)
-        self._epochs, self._at = closed, self._seconds()
+        closed = self._validation.sync_points.epochs_closed
+        self._saved_before = (self._saved_epochs, self._saved_seconds)
+        self._at_end = self._is_due_by_epoch or (over and closed > self._saved_epochs)
+        self._saved_epochs = closed
+        self._saved_seconds = self._seconds()
         self._draft = self._store.draft()
         self._about = {
             "nnlo": __version__,
             "model": self._job.builder.name,
-            "samples": clock,
-            "epoch": clock / self._milestones.samples,
+            "samples": samples,
+            "epoch": samples / self._validation.epoch_samples,
             "rounds": steps,
             "over": over,
-            "job": self._setup.fingerprint(self._job),
+            "job": self._context.fingerprint(self._job),
         }
 
-    async def collect(self, numbered: Sequence[tuple[int, BlobChannel]], all_of_them: bool = False) -> bool:
+    async def collect(self, numbered: Sequence[tuple[int, BlobChannel]], require_all: bool = False) -> bool:
         """Receive the states of workers, each under its number, without those of workers that are lost meanwhile.
 
-        all_of_them: drop the checkpoint if one of them is missing. Returns whether there still is a checkpoint.
+        With `require_all`, the checkpoint is dropped if one is missing. Returns whether there still is a checkpoint.
         """
         assert self._draft is not None
         complete = True
-        for number, parcels in numbered:
+        for number, channel in numbered:
             self._draft.begin(worker_file(number))
             try:
-                await parcels.receive(self._draft.add)
+                await channel.receive(self._draft.add)
             except PeerLost:
                 self._draft.drop(worker_file(number))
                 complete = False
             else:
                 self._draft.end()
-        if all_of_them and not complete:
+        if require_all and not complete:
             self._discard()
-            self._epochs, self._at = self._before
-        return complete or not all_of_them
+            self._saved_epochs, self._saved_seconds = self._saved_before
+        return complete or not require_all
 
     def _discard(self) -> None:
         assert self._draft is not None
         self._draft.discard()
         self._draft = None
 
-    def close(self, tree: Tree, leaves: bool) -> None:
+    def commit(self, tree: Tree, preempting: bool) -> None:
         """Add `tree`, rank 0's own state. The record follows once the validation under way, if any, has ended.
 
-        If the job `leaves`, that validation is put off instead where possible, and starts over when training resumes.
+        When `preempting`, that validation is deferred instead where possible, and starts over when training resumes.
         """
-        put_off = self._milestones.put_off() if leaves else None
-        self._at_end &= put_off is None
-        self._add(MASTER, {**tree, "validation": put_off})
-        if not self._milestones.validating:
+        deferred = self._validation.defer() if preempting else None
+        self._at_end &= deferred is None
+        self._add(MASTER, {**tree, "validation": deferred})
+        if self._validation.is_running:
+            self._validation.on_finished = self._finish
+        else:
             self._finish()
 
     def _add(self, name: str, tree: Tree) -> None:
@@ -163,7 +194,8 @@ class Checkpointer:
         best = self._is_best()
         self._add(RECORD, self._record(self._log.write(self._draft, self._history)))
         write = partial(self._write, self._draft, self._about, best)
-        self._draft, self._task = None, self._transport.offload(write, "checkpoint")
+        self._draft = None
+        self._task = self._transport.offload(write, "checkpoint")
 
     def _record(self, history: History) -> Tree:
         """The `history` without its entries, the callbacks and a request to stop.
@@ -173,7 +205,7 @@ class Checkpointer:
         stopping = self._owner.stop_training and not self._owner.stop_at_once
         return {
             "history": history,
-            "callbacks": states_of(self._owner.callbacks),
+            "callbacks": _callback_states(self._owner.callbacks),
             "stop": self._owner.stop_reason if stopping else None,
             "stopping": stopping,
             "best": self.best,
@@ -198,7 +230,7 @@ class Checkpointer:
             if best:
                 self._store.mark_best(name)
             self.last = name
-            self.tell("running")
+            self.write_status("running")
             self._store.clean()
         except DataError as error:
             draft.discard()
@@ -208,18 +240,18 @@ class Checkpointer:
             self.fault = None
             LOG.info("checkpoint %s: epoch %.4g", path, about["epoch"])
 
-    async def written(self) -> None:
+    async def wait_until_written(self) -> None:
         """Wait until the last checkpoint is on disk."""
-        await self._milestones.settle()
-        await self._done()
+        await self._validation.wait()
+        await self._wait_for_write()
 
-    async def _done(self) -> None:
+    async def _wait_for_write(self) -> None:
         if self._task is not None:
             await self._transport.wait([self._task])
             self._task.result()
             self._task = None
 
-    def tell(self, state: str, exit_code: int | None = None) -> None:
+    def write_status(self, state: str, exit_code: int | None = None) -> None:
         """Write how the run is doing to status.json in the checkpoint folder; a failure is only logged."""
         if self._store is None:
             return
@@ -233,7 +265,7 @@ class Checkpointer:
         return {"output": self._owner.files.prefix} if self._owner.files else {}
 
 
-def states_of(callbacks: Sequence[Callback]) -> list[list[Any]]:
+def _callback_states(callbacks: Sequence[Callback]) -> list[list[Any]]:
     """The class name and the state of each callback. Raises TrainingError if a state cannot be saved."""
     states = []
     for callback in callbacks:
@@ -246,35 +278,31 @@ def states_of(callbacks: Sequence[Callback]) -> list[list[Any]]:
     return states
 
 
-def put_back_states(callbacks: Sequence[Callback], states: Sequence[Sequence[Any]]) -> None:
+def load_callback_states(callbacks: Sequence[Callback], states: Sequence[Sequence[Any]]) -> None:
     """Restore each callback from the next saved state of its class."""
-    left = list(states)
+    unused = list(states)
     for callback in callbacks:
-        found = next((one for one in left if one[0] == type(callback).__name__), None)
-        if found is not None:
-            left.remove(found)
-            callback.load_state_dict(found[1])
+        saved = next((entry for entry in unused if entry[0] == type(callback).__name__), None)
+        if saved is not None:
+            unused.remove(saved)
+            callback.load_state_dict(saved[1])
 
 
-def preempted(signal: str, checkpoint: str | None) -> Preempted:
-    """The error with which a job ends after a signal has told it to leave."""
+def preemption_error(signal: str, checkpoint: str | None) -> Preempted:
+    """The error with which a job ends after a signal has preempted it."""
     if checkpoint is None:
         return PreemptedWithoutCheckpoint(f"stopped by {signal}, and no checkpoint could be written")
     return Preempted(f"stopped by {signal} after checkpoint {checkpoint}: --restore auto goes on from there")
 
 
-def best_of(wanted: CheckpointArguments, job: Job, setup: RankContext) -> MetricMonitor | None:
+def keep_best_monitor(job: Job, context: RankContext) -> MetricMonitor | None:
     """The monitor of --keep-best, None without it. Raises OptionsError if its loss or metric is not measured."""
-    if not wanted.keep_best:
+    if not job.checkpoints.keep_best:
         return None
-    return monitor_of(*two(wanted.keep_best), figures(job, setup), FLAG)
+    name, *direction = job.checkpoints.keep_best
+    return monitor_of(name, direction[0] if direction else None, measured_names(job, context), "--keep-best")
 
 
-def figures(job: Job, setup: RankContext) -> list[str]:
+def measured_names(job: Job, context: RankContext) -> list[str]:
     """The names of the losses and metrics that are measured, as in histories."""
-    return [*job.metric_names, *(f"val_{name}" for name in job.metric_names if setup.validation)]
-
-
-def two(asked: Sequence[str]) -> tuple[str, str | None]:
-    """The loss or metric that --keep-best names, and its direction (min or max), None if not given."""
-    return asked[0], asked[1] if len(asked) > 1 else None
+    return [*job.metric_names, *(f"val_{name}" for name in job.metric_names if context.val_data)]

@@ -4,78 +4,99 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
-from typing import NoReturn
 
 from nnlo.comm.base import Transport
 from nnlo.errors import PeerLost, TrainingError
 from nnlo.logs import LOG
+from nnlo.training.config.faults import SurvivalArguments
 from nnlo.training.history import History
-from nnlo.training.job import Job
 
 #: A worker that hangs ends itself after --stall-timeout. In case it cannot, rank 0 waits this many times as long.
-PATIENCE = 2
-#: How often to look for silent workers within that time.
-LOOKS = 4
+_TIMEOUT_FACTOR = 2
+#: How often to check for silent workers within that time.
+_CHECKS_PER_TIMEOUT = 4
 
 
 class FailureDetector:
-    """Records lost workers in the history, under `lost`; `seconds`: the training clock.
+    """Times out silent workers, and records lost ones in the history.
 
-    `next_look`: the time on the transport's clock at which to look for silent workers again.
+    Args:
+        transport: The group of rank 0 and the workers.
+        options: The timeout, and what to do after a worker is lost.
+        sync_every: The number of batches between two messages of a worker.
+        history: The run's history.
+        seconds: Gives the training time.
+
+    Attributes:
+        next_check: The time on the transport's clock at which to call `find_silent` again.
     """
 
-    def __init__(self, transport: Transport, job: Job, history: History, seconds: Callable[[], float]) -> None:
-        self._transport, self._wanted, self._history, self._seconds = transport, job.survival, history, seconds
-        self._patience = PATIENCE * job.survival.stall_timeout * job.algorithm.sync_every
-        self._silent: dict[int, int] = {}
-        self.next_look = self._following()
+    def __init__(
+        self,
+        transport: Transport,
+        options: SurvivalArguments,
+        sync_every: int,
+        history: History,
+        seconds: Callable[[], float],
+    ) -> None:
+        self._transport = transport
+        self._options = options
+        self._history = history
+        self._seconds = seconds
+        self._timeout = _TIMEOUT_FACTOR * options.stall_timeout * sync_every
+        self._silent_checks: dict[int, int] = {}
+        self._schedule_check()
+
+    def _schedule_check(self) -> None:
+        self.next_check = self._transport.clock() + self._timeout / _CHECKS_PER_TIMEOUT if self._timeout else math.inf
 
     def deadline(self) -> float | None:
-        """How long to wait for a message that is due now, as a time on the transport's clock; None for no limit."""
-        return self._transport.clock() + self._patience if self._patience else None
+        """Until when to wait for a message that is due now, on the transport's clock; None for no limit."""
+        return self._transport.clock() + self._timeout if self._timeout else None
 
-    def _following(self) -> float:
-        return self._transport.clock() + self._patience / LOOKS if self._patience else math.inf
+    def on_message(self, peer: int) -> None:
+        self._silent_checks.pop(peer, None)
 
-    def heard(self, peer: int) -> None:
-        """Note that a worker has sent something."""
-        self._silent.pop(peer, None)
+    def find_silent(self, awaited: Iterable[int]) -> list[int]:
+        """Check the workers from which a message is due; returns those that have been silent for too long."""
+        self._silent_checks = {peer: self._silent_checks.get(peer, 0) + 1 for peer in awaited}
+        self._schedule_check()
+        return [peer for peer, checks in self._silent_checks.items() if checks > _CHECKS_PER_TIMEOUT]
 
-    def silent(self, awaited: Iterable[int]) -> list[int]:
-        """Take a look at the workers from which a message is due; returns those that have been silent for too long."""
-        self._silent = {peer: self._silent.get(peer, 0) + 1 for peer in awaited}
-        self.next_look = self._following()
-        return [peer for peer, looks in self._silent.items() if looks > LOOKS]
-
-    def give_up(self, peers: Sequence[int]) -> None:
+    def evict(self, peers: Sequence[int]) -> None:
         """Treat these silent ranks as lost. Raises TrainingError if the transport cannot go on without them."""
         if not all(self._transport.outlive(peer) for peer in peers):
-            self.end(peers)
-        LOG.warning("%s: given up", self._silence(peers))
+            raise self.timeout_error(peers)
+        LOG.warning("%s: given up", self.timeout_error(peers))
 
-    def end(self, awaited: Sequence[int]) -> NoReturn:
-        """Raise a TrainingError about silent ranks, at once: a rank that hangs cannot take part in an orderly end."""
-        raise TrainingError(self._silence(awaited))
+    def timeout_error(self, peers: Sequence[int]) -> TrainingError:
+        """The error about silent ranks. Raise it at once: a rank that hangs cannot take part in an orderly end."""
+        hosts = self._history["hosts"]
+        ranks = ", ".join(f"rank {self._transport.rank_in_job(peer)} on {hosts[peer]}" for peer in peers)
+        return TrainingError(f"nothing was heard of {ranks} for {self._timeout:g} s (twice --stall-timeout a batch)")
 
-    def _silence(self, peers: Sequence[int]) -> str:
-        hosts, known = self._history["hosts"], self._transport.rank_in_job
-        who = ", ".join(f"rank {known(peer)} on {hosts[peer]}" for peer in peers)
-        return f"nothing was heard of {who} for {self._patience:g} s (twice --stall-timeout a batch)"
+    def record_lost(self, workers: Sequence[int], lost: PeerLost, remaining: int, samples_done: int) -> str | None:
+        """Record that workers are lost.
 
-    def note(self, workers: Sequence[int], lost: PeerLost, left: int, samples: int) -> str | None:
-        """Record the loss of `workers` when the master's clock is at `samples`; `left`: how many workers are left.
+        Args:
+            workers: The lost worker, or all workers of a lost aggregator.
+            lost: The error that names the lost rank.
+            remaining: The number of workers that are left.
+            samples_done: How far the run has come.
 
-        Returns the reason why the job has to stop; None if it goes on.
+        Returns:
+            The reason why the job has to stop; None if it goes on.
         """
-        hosts, known = self._history["hosts"], self._transport.rank_in_job
-        when = {"seconds": self._seconds(), "samples": samples}
+        hosts = self._history["hosts"]
+        rank_in_job = self._transport.rank_in_job
+        when = {"seconds": self._seconds(), "samples": samples_done}
         self._history["lost"].extend({"rank": worker, "host": hosts[worker], **when} for worker in workers)
-        others = [str(known(worker)) for worker in workers if worker != lost.peer]
+        others = [str(rank_in_job(worker)) for worker in workers if worker != lost.peer]
         behind = f", and with it what trains behind it: {', '.join(others)}" if others else ""
-        said = PeerLost(known(lost.peer), lost.reason)
-        LOG.warning("%s (on %s)%s; workers left: %d", said, hosts[lost.peer], behind, left)
-        if self._wanted.on_worker_loss == "stop":
-            return f"{said}, and the job stops for it (--on-worker-loss stop)"
-        if 0 < left < self._wanted.min_workers:
-            return f"{said}, and {left} left are fewer than --min-workers {self._wanted.min_workers}"
+        error = PeerLost(rank_in_job(lost.peer), lost.reason)
+        LOG.warning("%s (on %s)%s; workers left: %d", error, hosts[lost.peer], behind, remaining)
+        if self._options.on_worker_loss == "stop":
+            return f"{error}, and the job stops for it (--on-worker-loss stop)"
+        if 0 < remaining < self._options.min_workers:
+            return f"{error}, and {remaining} left are fewer than --min-workers {self._options.min_workers}"
         return None

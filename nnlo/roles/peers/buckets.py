@@ -20,15 +20,24 @@ from nnlo.tensors.ops import weighted
 
 
 class Buckets:
-    """The buckets of `gradient`, shape (layout.numel,), the memory of the module's gradients.
+    """Hooks into the backward pass, and starts the reduction of each bucket as soon as it is complete.
 
-    `reduce` starts to sum a tensor over all workers, in place, and `progress` keeps such sums moving while the backward
-    pass occupies the processor. `buffers` are the module's float buffers. No bucket starts early until one backward
-    pass has shown that no parameter gets its gradient in several steps, as with some kinds of activation checkpointing:
-    a bucket must not be written any more once it has started.
+    No bucket starts early until one backward pass has shown that no parameter gets its gradient in several steps, as
+    with some kinds of activation checkpointing: a bucket must not be written any more once it has started.
 
-    After `finish`, `good` says whether this worker's gradient is finite. If inf or nan are found before the first
-    bucket starts, zeros are summed instead. Those found later spoil the sum, and `spoils` is set.
+    Args:
+        module: The model.
+        layout: Its layout.
+        gradient: The memory of its gradients, shape (layout.numel,).
+        buffers: Its float buffers.
+        reduce: Starts to sum a tensor over all workers, in place.
+        progress: Keeps such sums moving while the backward pass occupies the processor.
+        nbytes: The size of a bucket.
+
+    Attributes:
+        is_finite: After `finish`, whether this worker has a gradient and it is finite. If inf or nan are found before
+            the first bucket starts, zeros are summed instead.
+        poisoned_sum: Whether they were found later, and so have entered the sum.
     """
 
     def __init__(
@@ -41,97 +50,105 @@ class Buckets:
         progress: Callable[[], None],
         nbytes: int,
     ) -> None:
-        self.gradient, self.runs = gradient, runs_of(layout, nbytes)
-        self.good = self.spoils = False
-        self._layout, self._buffers, self._reduce, self._progress = layout, buffers, reduce, progress
-        self._part_of = {k: part for part, run in enumerate(self.runs) for k in run}
-        self._open, self._watched, self._twice = False, False, False
-        self._samples, self._sources = 0, list[Waitable]()
-        self._missing = [set(run) for run in self.runs]
+        self.is_finite = False
+        self.poisoned_sum = False
+        self._layout = layout
+        self._gradient = gradient
+        self._buffers = buffers
+        self._reduce = reduce
+        self._progress = progress
+        self._buckets = assign_buckets(layout, nbytes)
+        self._bucket_of = {index: number for number, bucket in enumerate(self._buckets) for index in bucket}
+        self._in_backward = False
+        self._has_seen_backward = False
+        self._accumulates_twice = False
+        self._samples = 0
+        self._started: list[Waitable] = []
+        self._missing: list[set[int]] = []
         trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self._hooks = [
-            parameter.register_post_accumulate_grad_hook(partial(self._arrived, k))  # type: ignore[no-untyped-call]
+            parameter.register_post_accumulate_grad_hook(partial(self._on_gradient, k))  # type: ignore[no-untyped-call]
             for k, parameter in enumerate(trained)
         ]
+
+    def begin(self, samples: int) -> None:
+        """Prepare for the backward pass of a batch of `samples`; 0 if this worker has no batch."""
+        self._in_backward = True
+        self._samples = samples
+        self._started = []
+        self._missing = [set(bucket) for bucket in self._buckets]
+        self.is_finite = samples > 0
+        self.poisoned_sum = False
+
+    def finish(self) -> list[Waitable]:
+        """Start the remaining buckets; once all that is returned is ready, the gradient is the weighted sum."""
+        self._in_backward = False
+        self._has_seen_backward |= self._samples > 0
+        checked = not self._started
+        if checked:
+            self.is_finite = self.is_finite and finite(self._gradient) and finite(self._buffers)
+            if not self.is_finite:
+                self._gradient.zero_()
+        while len(self._started) < len(self._buckets):
+            self._start_next(checked)
+        return self._started
 
     def close(self) -> None:
         """Remove the hooks from the module."""
         for hook in self._hooks:
             hook.remove()
 
-    def begin(self, samples: int) -> None:
-        """Prepare for the backward pass of a batch of `samples`, b_i on worker i; 0 if this worker has no batch."""
-        self._open, self._samples, self._sources = True, samples, []
-        self._missing = [set(run) for run in self.runs]
-        self.good, self.spoils = samples > 0, False
-
-    def finish(self) -> list[Waitable]:
-        """Start the remaining buckets; once all sources returned are ready, the gradient is the weighted sum."""
-        self._open, self._watched = False, self._watched or self._samples > 0
-        if not self._sources:
-            self.good = self.good and finite(self.gradient) and finite(self._buffers)
-            if not self.good:
-                self.gradient.zero_()
-            while len(self._sources) < len(self.runs):
-                self._start()
-        while len(self._sources) < len(self.runs):
-            self._check()
-            self._start()
-        return self._sources
-
-    def _arrived(self, k: int, parameter: Tensor) -> None:
-        """Called when parameter `k` has its gradient; ignored unless between `begin` and `finish`."""
-        if not self._open:
+    def _on_gradient(self, index: int, parameter: Tensor) -> None:
+        if not self._in_backward:
             return
-        part = self._part_of[k]
-        if k not in self._missing[part]:
-            self._again(k)
-        self._missing[part].discard(k)
-        while self._watched and not self._twice and self._next_is_due():
-            self._check()
-            self._start()
-        if self._sources:
+        number = self._bucket_of[index]
+        if index not in self._missing[number]:
+            self._accumulates_twice = True
+            if number < len(self._started):
+                raise TrainingError(
+                    f"the backward pass adds to the gradient of '{self._layout.parameters[index].name}' in several "
+                    "steps, when it is on its way already: give --bucket-mib 0"
+                )
+        self._missing[number].discard(index)
+        while self._has_seen_backward and not self._accumulates_twice and self._can_start_next():
+            self._start_next(checked=not self._started)
+        if self._started:
             self._progress()
 
-    def _again(self, k: int) -> None:
-        self._twice = True
-        if self._part_of[k] < len(self._sources):
-            name = self._layout.parameters[k].name
-            raise TrainingError(
-                f"the backward pass adds to the gradient of '{name}' in several steps, when it is on its way already: "
-                "give --bucket-mib 0"
-            )
-
-    def _next_is_due(self) -> bool:
-        following = len(self._sources)
-        if following == len(self.runs) or self._missing[following]:
+    def _can_start_next(self) -> bool:
+        number = len(self._started)
+        if number == len(self._buckets) or self._missing[number]:
             return False
-        return following > 0 or (finite(self._next()) and finite(self._buffers))
+        return number > 0 or (finite(self._next_gradient()) and finite(self._buffers))
 
-    def _next(self) -> Tensor:
+    def _next_gradient(self) -> Tensor:
         """The gradient of the bucket that starts next."""
-        run = self.runs[len(self._sources)]
-        first, last = self._layout.parameters[run[0]], self._layout.parameters[run[-1]]
-        return self.gradient[first.offset : last.offset + last.size]
+        bucket = self._buckets[len(self._started)]
+        first = self._layout.parameters[bucket[0]]
+        last = self._layout.parameters[bucket[-1]]
+        return self._gradient[first.offset : last.offset + last.size]
 
-    def _check(self) -> None:
-        """Check that the bucket that starts next is finite; the first has been checked before."""
-        if self.good and self._sources and not finite(self._next()):
-            self.good, self.spoils = False, True
+    def _start_next(self, checked: bool) -> None:
+        """Start the next bucket; `checked` says that it need not be searched for inf and nan."""
+        gradient = self._next_gradient()
+        if self.is_finite and not checked and not finite(gradient):
+            self.is_finite = False
+            self.poisoned_sum = True
+        self._started.append(self._reduce(weighted(gradient, self._samples)))
 
-    def _start(self) -> None:
-        self._sources.append(self._reduce(weighted(self._next(), self._samples)))
 
-
-def runs_of(layout: Layout, nbytes: int) -> list[range]:
-    """The parameters of each bucket by their numbers, from the end of the vector to its start.
+def assign_buckets(layout: Layout, nbytes: int) -> list[range]:
+    """The indices of the parameters in each bucket, from the end of the vector to its start.
 
     A bucket is complete with the parameter that brings it to `nbytes` or more.
     """
-    runs, stop, size = [], len(layout.parameters), 0
-    for k in reversed(range(stop)):
-        size += layout.parameters[k].size * layout.dtype.itemsize
-        if size >= nbytes or k == 0:
-            runs.append(range(k, stop))
-            stop, size = k, 0
-    return runs
+    buckets = []
+    stop = len(layout.parameters)
+    size = 0
+    for index in reversed(range(stop)):
+        size += layout.parameters[index].size * layout.dtype.itemsize
+        if size >= nbytes or index == 0:
+            buckets.append(range(index, stop))
+            stop = index
+            size = 0
+    return buckets

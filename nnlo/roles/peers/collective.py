@@ -2,135 +2,147 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Transport
 from nnlo.comm.messages import Flag
+from nnlo.compress import Compressor, Reduction
 from nnlo.data.scheduler import BatchSpan
 from nnlo.roles.compute.engine import ComputeResult
-from nnlo.roles.context import RankContext
 from nnlo.roles.peers.buckets import Buckets
-from nnlo.roles.peers.reducers import Reducer, mean, reducing
+from nnlo.roles.peers.reducers import (
+    AllGatherReducer,
+    AllReduceMean,
+    BucketedAllReduce,
+    CompressedAllReduce,
+    FusedStatsMean,
+    Reducer,
+    SharedMemoryMean,
+    wait_for,
+)
 from nnlo.roles.peers.stats import RoundStats
 from nnlo.roles.peers.worker import PeerWorker
-from nnlo.roles.release import release
 from nnlo.tensors.flat import finite
-from nnlo.training.job import Job
-
-
-class Peer:
-    """A worker that exchanges with other workers, in the kind of `rounds` that its exchange pattern defines."""
-
-    def __init__(
-        self,
-        rounds: Callable[[Transport, Transport, Job, RankContext], PeerWorker],
-        transport: Transport,
-        job: Job,
-        setup: RankContext,
-    ) -> None:
-        self._rounds, self.transport, self.job, self.setup = rounds, transport, job, setup
-
-    async def run(self) -> None:
-        """Train until all epochs are done or rank 0 says stop."""
-        workers = await self.transport.split(0 if self.transport.rank else None)
-        assert workers is not None
-        rounds = self._rounds(self.transport, workers, self.job, self.setup)
-        await rounds.run()
-        release(rounds)
+from nnlo.tensors.ops import mean_of, weighted
 
 
 class CollectiveWorker(PeerWorker):
-    """All workers have the same weights before a round and after it."""
+    """A peer whose weights are the same as all others', before a round and after it."""
 
-    def exchanging(self) -> Reducer:
-        job, layout = self.job, self.setup.layout
-        return reducing(self.workers, job.collective, layout, self.place(), self.x, self.state, self.buckets())
+    def _make_reducer(self) -> Reducer:
+        workers = self._workers
+        model = self.model
+        layout = self._context.layout
+        algorithm = self._job.collective
+        if self._uses_buckets():
+            buckets = Buckets(
+                self._context.module,
+                layout,
+                model.gradient,
+                model.arena.buffers,
+                workers.allreduce,
+                workers.progress,
+                self._plan.bucket_bytes,
+            )
+            return BucketedAllReduce(workers, layout, buckets)
+        codec = algorithm.wire(layout)
+        compressor = Compressor(codec, self._plan.error_feedback, self._init_context().stream) if codec else None
+        if compressor and isinstance(codec, Reduction):
+            return CompressedAllReduce(workers, compressor)
+        if compressor or self._plan.gathers:
+            return AllGatherReducer(
+                workers, layout, compressor, lambda updates: algorithm.merge(updates, model.x, model.state)
+            )
+        if (averaging := workers.averaging) is None:
+            return AllReduceMean(workers, layout)
+        is_long = averaging.slices(layout.numel * layout.dtype.itemsize)
+        return (SharedMemoryMean if is_long else FusedStatsMean)(workers, layout, averaging)
 
-    def buckets(self) -> Buckets | None:
-        """The buckets in which the gradient is reduced during the backward pass; None if it is reduced after that.
+    def _uses_buckets(self) -> bool:
+        """Whether the gradient is reduced during the backward pass.
 
         In fp16, a gradient may have to be computed twice. That of a team or a GPU arrives here only after the backward
         pass. Ranks that share memory sum it themselves, so that they gain nothing by doing so early.
         """
-        setup, nbytes = self.setup, self.job.collective.bucket_bytes
-        if self.workers.shares and not self.job.collective.asks_for_buckets:
-            return None
-        if not nbytes or self.workers.size == 1 or self.job.amp is torch.float16 or setup.team or setup.replica:
-            return None
-        reduce = self.workers.allreduce
-        progress = self.workers.progress
-        return Buckets(setup.module, setup.layout, self.gradient, self.up.buffers, reduce, progress, nbytes)
-
-    def deal(self, epoch: int) -> None:
-        first, stop = self.shares.own
-        dealt = any(one.epoch == epoch for one in self.computing.prefetch.ranges)
-        if stop > first and epoch < self.job.epochs and not dealt:
-            self.computing.add(BatchSpan(epoch, first, stop - first))
-
-    @property
-    def has_batches(self) -> bool:
-        """Whether this worker has a batch left in this epoch, as far as it knows."""
-        ranges = self.computing.prefetch.ranges
-        return bool(ranges) and ranges[0].epoch == self.epoch
-
-    @property
-    def ranges(self) -> list[BatchSpan]:
-        return [one for one in self.computing.prefetch.ranges if one.epoch == self.epoch]
-
-    async def one_round(self) -> None:
-        self.job.collective.begin(self.epoch, self.state)
-        await super().one_round()
-
-    def made(self, done: ComputeResult) -> bool:
-        if not done.samples:
-            self.reducing.idle(self.update)
+        if not self._plan.bucket_bytes or self._workers.size == 1:
             return False
-        self.computing.flat.gather(self.up.counters)
-        good = False
+        if self._workers.shares and not self._plan.forces_buckets:
+            return False
+        return not (self._job.amp is torch.float16 or self._context.team or self._context.replica)
+
+    # Batches.
+
+    def _assign_batches(self, epoch: int) -> None:
+        first, stop = self._partition.own_share
+        assigned = any(span.epoch == epoch for span in self._engine.prefetcher.spans)
+        if stop > first and epoch < self._job.epochs and not assigned:
+            self._engine.assign(BatchSpan(epoch, first, stop - first))
+
+    @property
+    def _has_batches(self) -> bool:
+        spans = self._engine.prefetcher.spans
+        return bool(spans) and spans[0].epoch == self.progress.epoch
+
+    def _remaining_spans(self) -> list[BatchSpan]:
+        return [span for span in self._engine.prefetcher.spans if span.epoch == self.progress.epoch]
+
+    def _advance_epoch(self, stats: list[RoundStats]) -> None:
+        self._partition.advance([worker.batches for worker in stats])
+        if not any(worker.has_batches for worker in stats):
+            self.progress.epoch += 1
+            self._partition.begin_epoch()
+
+    # One round.
+
+    async def _run_round(self) -> None:
+        self._job.collective.begin(self.progress.epoch, self.model.state)
+        await super()._run_round()
+
+    async def _compute(self) -> ComputeResult:
+        if not self._has_batches:
+            self.model.metric_sums.zero_()
+            self._engine.save_buffers()
+            return ComputeResult(0, 0)
+        batches = self._job.algorithm.batches(self.progress.epoch)
+        return await self._engine.compute(batches, self._before_batch, self._after_batch)
+
+    def _submit_update(self, result: ComputeResult) -> bool:
+        model = self.model
+        if not result.samples:
+            self._reducer.submit_empty(model.update)
+            return False
+        model.gather_int_buffers()
+        is_finite = False
         try:
-            good = self.reducing.counts(self.sent(), self.up.buffers, done.samples)
+            is_finite = self._reducer.submit(model.make_update(), model.arena.buffers, result.samples)
         finally:  # also if another worker turns out to be lost
-            if not good:
-                self.job.collective.dropped(self.x, self.state)
-                self.computing.restore_buffers()
-        return good
+            if not is_finite:
+                self._job.collective.dropped(model.x, model.state)
+                self._engine.restore_buffers()
+        return is_finite
 
-    async def merged(self, told: list[RoundStats]) -> Tensor | None:
-        samples = [one.samples for one in told]
-        if not sum(samples) or any(one.spoils for one in told):
+    async def _reduce(self, stats: list[RoundStats]) -> Tensor | None:
+        samples = [worker.samples for worker in stats]
+        if not sum(samples) or any(worker.poisoned_sum for worker in stats):
             return None
-        await self.share_buffers(samples)
-        return await self.reducing.reduce(self.update, samples, self.version)
+        buffers = self.model.arena.buffers
+        if buffers.numel():  # they become their mean, weighted by samples
+            await wait_for(self._workers, self._workers.allreduce(weighted(buffers, samples[self._workers.rank])))
+            mean_of(buffers, sum(samples))
+        return await self._reducer.reduce(self.model.update, samples, self.progress.version)
 
-    async def share_buffers(self, samples: list[int]) -> None:
-        """Replace the float buffers by their mean over all workers, weighted by samples."""
-        if self.up.buffers.numel():
-            await mean(self.workers, self.up.buffers, samples)
-
-    def take(self, told: list[RoundStats], merged: Tensor | None, bad: int) -> None:
-        if not any(one.samples for one in told):
-            self.refused()
+    def _apply(self, stats: list[RoundStats], merged: Tensor | None, bad_updates: int) -> None:
+        if not any(worker.samples for worker in stats):
+            self._roll_back()
         elif merged is None or not finite(merged):
-            self.drop(bad)
+            self.progress.flags = Flag.NON_FINITE
+            self._count_bad_updates(0 if bad_updates else 1)
+            self._reducer.on_dropped()
+            self._roll_back()
         else:
-            self.job.collective.apply(self.x, merged, self.state)
-            self.version, self.bad_in_a_row = self.version + 1, 0
+            self._job.collective.apply(self.model.x, merged, self.model.state)
+            self.progress.version += 1
+            self.progress.bad_in_a_row = 0
 
-    def drop(self, bad: int) -> None:
-        """Drop this round's updates, as their sum is not finite; that counts as one bad update if `bad` is 0."""
-        self.flags = Flag.NON_FINITE
-        self.count_bad(not bad)
-        self.reducing.dropped()
-        self.refused()
-
-    def refused(self) -> None:
-        self.job.collective.refused(self.x, self.state)
-
-    def turn(self, told: list[RoundStats]) -> None:
-        self.shares.took([one.count for one in told])
-        if not any(one.left for one in told):
-            self.epoch += 1
-            self.shares.begin()
+    def _roll_back(self) -> None:
+        self._job.collective.refused(self.model.x, self.model.state)

@@ -1,362 +1,351 @@
-"""Rank 0 when workers exchange among themselves: it validates, keeps the history and decides when to stop.
-
-Rank 0's part in saving and restoring checkpoints when workers exchange among themselves.
-"""
+"""Rank 0 when workers exchange among themselves: it follows their rounds from the reports of the first worker."""
 
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from typing import Any
 
 from torch import Tensor
 
-from nnlo.algos import Lineage, Pattern
+from nnlo.algos import Pattern, UpdateInfo
+from nnlo.comm import tags
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Flag, Header, Kind
-from nnlo.errors import NnloError, PeerLost, ProtocolError, TrainingError
-from nnlo.roles.blob_channel import BlobChannel
+from nnlo.errors import PeerLost, ProtocolError, TrainingError
 from nnlo.roles.context import RankContext
-from nnlo.roles.coordinator.accounting import StepRecorder, UpdateFilter
-from nnlo.roles.coordinator.checkpointer import Checkpointer, preempted
-from nnlo.roles.coordinator.failures import FailureDetector
-from nnlo.roles.coordinator.validation import StopRequest, ValidationScheduler
-from nnlo.roles.peers.membership import Membership
-from nnlo.roles.peers.recovery import dealt_again
-from nnlo.roles.peers.reporting import REPORT_BYTES, REPORTS, SnapshotRequester, snapshot_bytes
-from nnlo.roles.peers.stats import NOTHING, SIGNALLED, RoundStats, record_size
-from nnlo.roles.server.store import ReceivedUpdate
-from nnlo.roles.sync_points import ENDLESS
+from nnlo.roles.coordinator.accounting import ReceivedUpdate
+from nnlo.roles.coordinator.base import Coordinator
+from nnlo.roles.coordinator.validation import StopRequest
+from nnlo.roles.peers.partition import split_evenly
+from nnlo.roles.peers.recovery import Membership, NewGroup, Position, ReplicaState
+from nnlo.roles.peers.reporting import SnapshotRequester
+from nnlo.roles.peers.restore import send_states
+from nnlo.roles.peers.state import MODEL_PARTS, REPORT_BYTES, snapshot_bytes
+from nnlo.roles.peers.stats import SIGNALLED, RoundStats, row_size
+from nnlo.roles.sync_points import RUNAWAY_MESSAGE
 from nnlo.tensors.flat import Arena
 from nnlo.training.callbacks import Callbacks
-from nnlo.training.checkpoint.contents import Restored, understood, worker_file
-from nnlo.training.checkpoint.serialize import Tree, deserialize, serialize
+from nnlo.training.checkpoint.contents import Restored, worker_file
+from nnlo.training.checkpoint.serialize import Tree, serialize
 from nnlo.training.history import History
 from nnlo.training.job import Job
-from nnlo.training.recorder import Recorder
-from nnlo.training.seeds import random_state, set_random_state
 
 
-class ChairState:
-    """Rank 0 already has the weights (the mean, if each worker has its own); workers send the rest of their state."""
+class PeerCoordinator(Coordinator):
+    """Takes no part in the maths: the first worker reports every round, and sends a snapshot at each sync point.
 
-    def __init__(self, chair: PeerCoordinator, setup: RankContext) -> None:
-        self._chair = chair
-        self._pools = setup.intake.pools
-
-    @property
-    def _parcels(self) -> dict[int, BlobChannel]:
-        """By worker number, from 1."""
-        return {n: self._chair.leaving.parcels[peer] for n, peer in enumerate(self._chair.workers, 1)}
-
-    async def save(self, signal: str | None) -> None:
-        """Save a checkpoint unless a worker is lost; `signal`: what has told the job to end afterwards, if anything."""
-        chair = self._chair
-        showing = [peer for peer in chair.workers if await chair.leaving.shows(peer)]
-        if showing == chair.workers:
-            await self._save(leaves=signal is not None)
-        else:
-            for peer in showing:
-                await chair.leaving.pass_over(peer)
-        if signal:
-            await chair.checkpoints.written()
-            chair.failure = preempted(signal, chair.checkpoints.last)
-
-    async def _save(self, leaves: bool) -> None:
-        chair = self._chair
-        await chair.checkpoints.begin(chair.clock, chair.steps, chair.over and not leaves, leaves)
-        if await chair.checkpoints.collect(list(self._parcels.items()), all_of_them=True):
-            chair.checkpoints.close(state_dict(chair), leaves)
-
-    async def hand_out(self, restored: Restored) -> None:
-        """Send the workers their saved states; those without one get only what is the same on all."""
-        files = {number: restored.worker(number) for number in range(1, restored.master["workers"] + 1)}
-        states = {n: deserialize(data, f"worker {n} of {restored.saved.folder}") for n, data in files.items() if data}
-        epoch, dealt = dealt_again(states, len(self._parcels), self._pools)
-        alike = {**states[1]["alike"], "clock": self._chair.clock}
-        if states[1]["weights"] and len(files) != len(self._parcels):  # their own weights: start from the mean
-            files, dealt = {}, None
-        for number, parcels in self._parcels.items():
-            own = files.get(number)
-            await parcels.send(serialize({"own": own is not None, "alike": alike, "epoch": epoch, "dealt": dealt}))
-            if own is not None:
-                await parcels.send(own)
-
-
-def state_dict(chair: PeerCoordinator) -> Tree:
-    arena = chair.arena
-    return {
-        "vector": arena.vector,
-        "buffers": arena.buffers,
-        "counters": arena.counters,
-        "workers": len(chair.workers),
-        "clock": chair.clock,
-        "batches": chair.batches,
-        "steps": chair.steps,
-        "marks": chair.milestones.marks.state_dict(),
-        "recorder": chair.recorder.state_dict(),
-        "judge": chair.judge.state_dict(),
-        "seconds": chair.seconds(),
-        "random": random_state(),
-    }
-
-
-def load(chair: PeerCoordinator, restored: Restored) -> None:
-    """Restore rank 0's state, before it sends out the weights. Raises KeyError if a worker's file is missing.
-
-    The epoch starts over if each worker has a pool of its own and the number of workers has changed.
-    """
-    tree, arena = restored.master, chair.arena
-    missing = [n for n in range(1, tree["workers"] + 1) if worker_file(n) not in restored.saved.about["files"]]
-    if missing:
-        raise KeyError(worker_file(missing[0]))
-    for name in ("vector", "buffers", "counters"):
-        getattr(arena, name).copy_(tree[name])
-    chair.clock, chair.batches, chair.steps = tree["clock"], tree["batches"], tree["steps"]
-    chair.milestones.marks.load_state_dict(tree["marks"])
-    if chair.apart and tree["workers"] != len(chair.workers) and chair.job.algorithm.pattern is not Pattern.GOSSIP:
-        chair.clock -= chair.clock % chair.milestones.samples
-    else:
-        chair.recorder.load_state_dict(tree["recorder"])
-    chair.judge.load_state_dict(tree["judge"])
-    chair.milestones.snapshot.take(arena)
-    set_random_state(tree["random"])
-
-
-class PeerCoordinator:
-    """Takes no part in the maths: the first worker reports every round, and sends the weights at the run's points.
-
-    A round is counted once all workers are known to have completed it: with the next report, or at a point of the run.
-    `workers`: those that take part in the current rounds, some of them perhaps lost; `rounds`: how many were counted.
+    A round is counted once all workers are known to have completed it: with the next report, or with its snapshot.
     """
 
     def __init__(
         self,
         transport: Transport,
         job: Job,
-        setup: RankContext,
+        context: RankContext,
         callbacks: Callbacks,
-        owner: StopRequest,
+        stop_request: StopRequest,
         history: History,
     ) -> None:
-        self.transport, self.job = transport, job
-        self.workers, self._samples = list(transport.peers[1:]), setup.intake.samples
-        self.apart = len(setup.intake.pools) > 1
-        self._layout, self._nbytes = setup.layout, snapshot_bytes(setup, job, len(self.workers))
-        self._record_size = record_size(len(job.metric_names))
-        self._records = len(self.workers) * self._record_size
-        self.arena = self._listen()
-        self._base = job.base_rate(setup.layout, setup.groups)
-        self._began = transport.clock()
-        self.recorder = Recorder(job.metric_names, self.seconds)
-        self.account = StepRecorder(self.recorder, callbacks, self._samples)
-        self.losses = FailureDetector(transport, job, history, self.seconds)
-        self.judge = UpdateFilter(self.recorder, job.max_bad_updates, job.algorithm.rate_flag)
-        self.milestones = ValidationScheduler(
-            transport, job, setup, self, self.recorder, callbacks, owner, history, self
-        )
-        self.milestones.snapshot.put(self.arena)
-        self.clock = self.batches = self.steps = self.rounds = 0
-        self._held: tuple[list[RoundStats], int] | None = None
-        self.leaving = Membership(self)
-        self.rate = self._base
-        self._figures: dict[str, Any] = {}
-        self.finished = self.over = False
-        self.failure: NnloError | None = None
-        self.checkpoints = Checkpointer(transport, job, setup, self.milestones, owner, history, self.seconds)
-        self.keeping = ChairState(self, setup) if setup.keeps else None
-        self._owner, self._notices = owner, SnapshotRequester(transport)
-        self._notices.open(self.workers[0])
-        self.turns = setup.turns
-        self._signals, self.restored, self._asked = setup.signals, setup.restored, NOTHING
-        if self.restored:
-            with understood(self.restored.saved.folder):
-                self._began -= self.restored.master["seconds"]
-                load(self, self.restored)
+        self._workers = list(transport.peers[1:])  # those of the current rounds, some of them perhaps lost
+        self._layout = context.layout
+        self._pools = context.train_data.pools
+        self._row_size = row_size(len(job.metric_names))
+        self._table_size = len(self._workers) * self._row_size
+        self._snapshot_bytes = snapshot_bytes(job, context, len(self._workers))
+        self._open_reports(transport)
+        self._base_lr = self._learning_rate = job.base_rate(context.layout, context.groups)
+        super().__init__(transport, job, context, callbacks, stop_request, history)
 
-    def seconds(self) -> float:
-        """The training clock, in seconds; it continues that of a restored checkpoint."""
-        return self.transport.clock() - self._began
+        self._membership = Membership(transport, self._workers, self._failure_detector)
+        self._snapshot_requester = SnapshotRequester(transport, self._workers[0])
+        self._rounds = 0
+        self._steps = 0
+        self._held_round: tuple[list[RoundStats], int] | None = None  # its statistics and flags
+        self._algorithm_report: dict[str, Any] = {}
+        self._finished = False
+        self._done = False  # no further round follows: training has finished, was stopped or has failed
+        self._restore()
 
-    def report(self) -> dict[str, Any]:
-        """The algorithm's figures for the epoch that has just ended."""
-        return self._figures
-
-    async def run(self) -> None:
-        """Send out the initial weights, then process messages until every worker has left."""
-        self.checkpoints.tell("running")
-        await self.transport.split(None)
-        await self.leaving.begin()
-        if self.keeping and self.restored:
-            await self.keeping.hand_out(self.restored)
-            self.milestones.take_up(self.restored.master.get("validation"))
-        self.channel.post()
-        while self.leaving.present:
-            await self.arrival()
-            await self.hear()
-            await self.leaving.hear()
-        await self.checkpoints.written()
-        self.milestones.snapshot.take(self.arena)
-        if self.failure is None:
-            self.turns.end(self.arena)
-
-    def _listen(self) -> Arena:
-        """Open the channel for the first worker's reports; returns the arena in which they arrive."""
-        self.channel, self._hears = self.transport.channel(self.workers[0], REPORTS, self._nbytes + REPORT_BYTES), True
-        return Arena(self._layout, self._records, self.channel.incoming)
-
-    async def arrival(self) -> None:
-        """Wait for a message or the end of a validation. Raises TrainingError if workers are silent for too long."""
-        began = self.transport.trace.now()
-        reports = [self.channel] if self._hears else []
-        sources = [*reports, *self.leaving.sources(), *self.milestones.sources()]
-        ready = await self.transport.wait(sources, self.losses.deadline())
-        self.transport.trace.add("idle", began)
-        if not ready:
-            self.losses.end([peer for peer in self.leaving.present if peer not in self.leaving.stopped])
-        self.milestones.collect()
-
-    async def hear(self) -> None:
-        """Process the first worker's report, if one has arrived."""
-        if not (self._hears and self.channel.ready):
-            return
-        try:
-            header = self.channel.take()
-        except PeerLost:  # `leaving` deals with that
-            self._hears = False
-            return
-        told = self.told(header)
-        self._asked = max(one.asks for one in told)
-        self.release()
-        if header.kind is Kind.SNAPSHOT:
-            self.account_for(told, header.flags)
-            await self.point(header)
-        else:
-            self._held = told, header.flags
-            if self._owner.stop_at_once or self.checkpoints.due(False, self._signals.caught is not None):
-                self._notices.send()
-        self._hears = not self.over
-        if self._hears:
-            self.channel.post()
-
-    def told(self, header: Header) -> list[RoundStats]:
-        """The records in a report: what each worker did in the round."""
-        if header.kind not in (Kind.REPORT, Kind.SNAPSHOT):
-            raise ProtocolError(f"rank 0 got {header.kind.name} from rank {self.channel.peer}")
-        return [
-            RoundStats.read(record)
-            for record in self.arena.sums.view(-1, self._record_size)[: len(self.workers)].tolist()
-        ]
-
-    def release(self) -> None:
-        """Count the round that was held back, if there is one."""
-        held, self._held = self._held, None
-        if held is not None:
-            self.account_for(*held)
-
-    def account_for(self, records: list[RoundStats], flags: int) -> None:
-        """Count a round: update the clock and the statistics from the workers' records."""
-        told = dict(zip(self.workers, records, strict=True))
-        self.rounds += 1
-        clock = self.job.scheduled(self.clock, self.steps, self._samples)
-        self.rate = self._base * self.job.factor(clock, self._samples)
-        self.clock += sum(one.samples + one.refused + one.unread for one in told.values())
-        self.batches += sum(one.count for one in told.values())
-        dropped = bool(flags & Flag.NON_FINITE)
-        good = [self.arrived(peer, one) for peer, one in told.items() if one.samples]
-        bad = {peer: one.refused for peer, one in told.items() if one.refused}
-        for peer, samples in bad.items():
-            self.judge.refuse(peer, samples)
-        for peer, one in told.items():
-            if one.unread:
-                self.recorder.skipped(peer, one.unread)
-        if dropped:
-            self.judge.drop({one.peer: one.header.samples for one in good}, counts=not bad)
-        for peer, one in told.items() if good else ():
-            self.recorder.received(peer, one.bytes_up)
-            self.recorder.replied(peer, one.bytes_down)
-        if good and not dropped:
-            self.judge.good()
-            self.account.add(good, self.steps, self.clock)
-            self.steps += 1
-            self.transport.trace.add(
-                "step", self.transport.trace.now(), self.steps, len(good), sum(one.lineage.samples for one in good), 0
-            )
-        why = ENDLESS if self.milestones.marks.endless(self.clock) else self.judge.failure
-        self.failure = TrainingError(why) if why else self.failure
-
-    def arrived(self, peer: int, told: RoundStats) -> ReceivedUpdate:
-        """A worker's part of a round in the form of an update, for the statistics."""
-        busy = round(1e6 * told.busy)
-        header = Header(Kind.UPDATE, samples=told.samples, count=told.count, busy_us=busy)
-        return ReceivedUpdate(Lineage(peer, self.steps, 0, told.samples), header, self.arena, told.sums)
-
-    async def point(self, header: Header) -> None:
-        """Process a report with weights: pass a point of the run if one is due, then tell the workers how to go on."""
-        self._notices.heard()
-        self._figures = json.loads(self.arena.storage[self._nbytes : header.nbytes].numpy().tobytes())
-        stop = await self.stops(bool(header.count))
-        over = stop or self.finished
-        told = self._asked == SIGNALLED or self._signals.caught is not None
-        saves = self.failure is None and self.checkpoints.due(over, told)
-        leaves = saves and told and not over
-        self.over = over or leaves
-        kind, flags = Kind.STOP if stop or leaves else Kind.REPLY, Flag.SAVE if saves else Flag.NONE
-        self.channel.tell(Header(kind, flags))
-        if self.keeping and saves:
-            await self.keeping.save(self._signals.caught or "a signal" if leaves else None)
-
-    async def stops(self, finished: bool) -> bool:
-        """Pass a point of the run if one is due, with the weights in the arena; returns whether training stops here."""
-        self.finished = finished
-        due = self.milestones.due(self.clock, self.batches, finished)
-        stopped = bool(self.failure) or (due and await self.milestones.pass_all(self.clock, self.batches, finished))
-        return stopped or self._owner.stop_at_once
+    def _open_reports(self, transport: Transport) -> None:
+        self._reports = transport.channel(self._workers[0], tags.REPORTS, self._snapshot_bytes + REPORT_BYTES)
+        self._arena = Arena(self._layout, self._table_size, self._reports.incoming)
+        self._expects_reports = True
 
     @property
-    def weights(self) -> dict[str, Tensor]:
+    def arena(self) -> Arena:
+        return self._arena
+
+    @property
+    def finished(self) -> bool:
+        return self._finished
+
+    @property
+    def learning_rate(self) -> float:
+        return self._learning_rate
+
+    def algorithm_report(self) -> dict[str, Any]:
+        return self._algorithm_report
+
+    def _model_parts(self) -> dict[str, Tensor]:
         """The latest weights and buffers that rank 0 has."""
-        return {name: getattr(self.arena, name) for name in ("vector", "buffers", "counters")}
+        return {name: getattr(self._arena, name) for name in MODEL_PARTS}
 
-    # After a loss.
+    # The event loop.
 
-    def knows(self, rounds: int) -> bool:
+    async def _serve(self) -> None:
+        membership = self._membership
+        await self.transport.split(None)  # the workers form a group of their own
+        with suppress(PeerLost):
+            await membership.channels[self._workers[0]].send(serialize(self._model_parts()))
+        if self._restored:
+            channels = [membership.channels[peer] for peer in self._workers]
+            await send_states(self._restored, channels, self._pools, self.samples_done)
+            self.validation.resume(self._restored.master.get("validation"))
+        self._reports.post()
+        while membership.present:
+            await self._wait()
+            await self._receive_report()
+            for peer in membership.running:
+                if membership.channels[peer].listen().ready:
+                    await self._receive_status(peer)
+            if membership.stopped and not membership.running:
+                await self._regroup()
+
+    async def _wait(self) -> None:
+        """Wait for a message or the end of a validation. Raises TrainingError if workers are silent for too long."""
+        began = self.transport.trace.now()
+        reports = [self._reports] if self._expects_reports else []
+        sources = [*reports, *self._membership.sources(), *self.validation.sources()]
+        ready = await self.transport.wait(sources, self._failure_detector.deadline())
+        self.transport.trace.add("idle", began)
+        if not ready:
+            raise self._failure_detector.timeout_error(self._membership.running)
+        self.validation.collect()
+
+    async def _receive_report(self) -> None:
+        """Process the first worker's report or snapshot, if one has arrived."""
+        if not (self._expects_reports and self._reports.ready):
+            return
+        try:
+            header = self._reports.take()
+        except PeerLost:  # `_receive_status` deals with that
+            self._expects_reports = False
+            return
+        if header.kind not in (Kind.REPORT, Kind.SNAPSHOT):
+            raise ProtocolError(f"rank 0 got {header.kind.name} from rank {self._reports.peer}")
+        table = self._arena.sums.view(-1, self._row_size)[: len(self._workers)]
+        stats = [RoundStats.from_row(row) for row in table.tolist()]
+        self._commit_held_round()
+        if header.kind is Kind.SNAPSHOT:
+            self._record_round(stats, header.flags)
+            await self._on_snapshot(header, any(worker.snapshot_reason == SIGNALLED for worker in stats))
+        else:
+            self._held_round = (stats, header.flags)
+            if self._stop_request.stop_at_once or self.checkpointer.is_due(False, self._signals.caught is not None):
+                self._snapshot_requester.request()
+        self._expects_reports = not self._done
+        if self._expects_reports:
+            self._reports.post()
+
+    async def _receive_status(self, peer: int) -> bool:
+        """Like `Membership.receive_status`, but also True if the worker is lost or has sent its notice before."""
+        if peer not in self._membership.running:
+            return True
+        try:
+            return await self._membership.receive_status(peer)
+        except PeerLost as lost:
+            self._on_worker_lost(peer, lost)
+            return True
+
+    # Rounds.
+
+    def _commit_held_round(self) -> None:
+        if held := self._held_round:
+            self._held_round = None
+            self._record_round(*held)
+
+    def _record_round(self, stats: list[RoundStats], flags: int) -> None:
+        by_peer = dict(zip(self._workers, stats, strict=True))
+        lr_samples = self.job.scheduled(self.samples_done, self._steps, self._epoch_samples)
+        self._learning_rate = self._base_lr * self.job.factor(lr_samples, self._epoch_samples)
+        self._rounds += 1
+        self.samples_done += sum(worker.samples + worker.non_finite + worker.unread for worker in stats)
+        self.batches_done += sum(worker.batches for worker in stats)
+
+        for peer, worker in by_peer.items():
+            if worker.non_finite:
+                self._update_filter.record_non_finite(peer, worker.non_finite)
+        for peer, worker in by_peer.items():
+            if worker.unread:
+                self.recorder.skipped(peer, worker.unread)
+        samples = {peer: worker.samples for peer, worker in by_peer.items() if worker.samples}
+        dropped = bool(flags & Flag.NON_FINITE)
+        if dropped:
+            self._update_filter.record_non_finite_sum(samples, counts=not any(worker.non_finite for worker in stats))
+        if samples:
+            for peer, worker in by_peer.items():
+                self.recorder.received(peer, worker.bytes_up)
+                self.recorder.replied(peer, worker.bytes_down)
+        if samples and not dropped:
+            self._update_filter.record_finite()
+            updates = [self._as_update(peer, by_peer[peer]) for peer in samples]
+            self._step_recorder.record(updates, self._steps, self.samples_done)
+            self._steps += 1
+            trace = self.transport.trace
+            trace.add("step", trace.now(), self._steps, len(updates), sum(samples.values()), 0)
+
+        if self._sync_points.is_runaway(self.samples_done):
+            self.failure = TrainingError(RUNAWAY_MESSAGE)
+        elif self._update_filter.failure:
+            self.failure = TrainingError(self._update_filter.failure)
+
+    def _as_update(self, peer: int, stats: RoundStats) -> ReceivedUpdate:
+        header = Header(Kind.UPDATE, samples=stats.samples, count=stats.batches, busy_us=round(1e6 * stats.busy))
+        return ReceivedUpdate(UpdateInfo(peer, self._steps, 0, stats.samples), header, self._arena, stats.sums)
+
+    async def _on_snapshot(self, header: Header, worker_signalled: bool) -> None:
+        """Pass a sync point if one is due, then tell the workers how to go on."""
+        self._snapshot_requester.on_snapshot()
+        self._algorithm_report = json.loads(self._arena.storage[self._snapshot_bytes : header.nbytes].numpy().tobytes())
+        stop_requested = await self._run_sync_point(finished=bool(header.count))
+        training_over = stop_requested or self._finished
+        signalled = worker_signalled or self._signals.caught is not None
+        save = self.failure is None and self.checkpointer.is_due(training_over, signalled)
+        preempting = save and signalled and not training_over
+        self._done = training_over or preempting
+        kind = Kind.STOP if stop_requested or preempting else Kind.CONTINUE
+        self._reports.tell(Header(kind, Flag.SAVE if save else Flag.NONE))
+        if save:
+            await self._save_checkpoint(preempting)
+        if preempting:
+            await self._preempt()
+
+    async def _run_sync_point(self, finished: bool) -> bool:
+        """Pass a sync point if one is due, with the weights in the arena; returns whether training stops here."""
+        self._finished = finished
+        if self.failure:
+            return True
+        due = self._sync_points.is_due(self.samples_done, self.batches_done, finished)
+        return (due and await self.validation.run_sync_point(self)) or self._stop_request.stop_at_once
+
+    # Checkpoints.
+
+    async def _save_checkpoint(self, preempting: bool) -> None:
+        """Receive the workers' states and save them with the snapshot, unless a worker is lost."""
+        channels = self._membership.channels
+        sending = [peer for peer in self._workers if not await self._receive_status(peer)]
+        if sending != self._workers:
+            for peer in sending:
+                await channels[peer].discard()
+            return
+        await self.checkpointer.begin(self.samples_done, self._steps, self._done and not preempting, preempting)
+        numbered = [(number, channels[peer]) for number, peer in enumerate(self._workers, 1)]
+        if await self.checkpointer.collect(numbered, require_all=True):
+            self.checkpointer.commit(self.state_dict(), preempting)
+
+    def state_dict(self) -> Tree:
+        return {**super().state_dict(), **self._model_parts(), "workers": len(self._workers), "steps": self._steps}
+
+    def _load_pattern_state(self, restored: Restored) -> bool:
+        """The epoch starts over if the workers of a collective have data of their own, and their number has changed."""
+        state = restored.master
+        for number in range(1, state["workers"] + 1):
+            if worker_file(number) not in restored.saved.about["files"]:
+                raise KeyError(worker_file(number))
+        for name, memory in self._model_parts().items():
+            memory.copy_(state[name])
+        self._steps = state["steps"]
+        resized = state["workers"] != len(self._workers)
+        if resized and len(self._pools) > 1 and self.plan.pattern is Pattern.COLLECTIVE:
+            self.samples_done -= self.samples_done % self._epoch_samples
+            return False
+        return True
+
+    # After a worker is lost (see `recovery`).
+
+    def _on_worker_lost(self, peer: int, lost: PeerLost) -> None:
+        """Remove a worker. Unless training is over anyway, the loss is recorded and may end the job."""
+        self._membership.remove(peer)
+        if self._done:
+            return
+        remaining = len(self._membership.present)
+        reason = self._failure_detector.record_lost([peer], lost, remaining, self.samples_done)
+        if reason or not remaining:
+            self.failure = TrainingError(reason or "every worker is lost")
+            self._done = True
+
+    async def _regroup(self) -> None:
+        """All workers have stopped: have them continue from where the furthest of them is."""
+        stopped = self._membership.stopped
+        while not self._done:
+            furthest = max(stopped.values(), key=lambda position: position.rounds)
+            reported = (position.reported for position in stopped.values())  # reports may still be on their way
+            await self._drain_reports(max(furthest.rounds - 1, *reported))
+            try:
+                state = await self._fetch_state(furthest.rounds)
+                await self._fast_forward(furthest, state)
+                break
+            except PeerLost as lost:
+                self._on_worker_lost(lost.peer, lost)
+        if self._done:
+            await self._membership.announce(None)
+            return
+        peers = list(self._membership.present)
+        assigned = None if len(self._pools) > 1 else split_evenly(furthest.left, len(peers))
+        await self._membership.announce(NewGroup(peers, self._rounds, furthest.epoch, assigned, state))
+        self._set_workers(peers)
+
+    def _has_round(self, rounds: int) -> bool:
         """Whether at least this many rounds have been reported."""
-        return self.rounds + (self._held is not None) >= rounds
+        return self._rounds + (self._held_round is not None) >= rounds
 
-    async def catch_up(self, rounds: int) -> None:
+    async def _drain_reports(self, rounds: int) -> None:
         """Process reports until this many rounds have been reported, or the first worker turns out to be lost."""
-        while self._hears and not self.knows(rounds):
-            if not await self.transport.wait([self.channel], self.losses.deadline()):
-                self.losses.give_up([self.channel.peer])
-            await self.hear()
+        while self._expects_reports and not self._has_round(rounds):
+            if not await self.transport.wait([self._reports], self._failure_detector.deadline()):
+                self._failure_detector.evict([self._reports.peer])
+            await self._receive_report()
 
-    async def be_at(self, position: dict[str, Any], state: dict[str, Any] | None) -> None:
-        """Catch up with the worker that has completed the most rounds; `position`: how far it has come.
+    async def _fetch_state(self, rounds: int) -> ReplicaState | None:
+        """The state of a worker that has completed this many rounds; None if nobody needs it. Raises PeerLost."""
+        if rounds < self._rounds:  # no worker has its initial weights yet
+            return {**self._model_parts(), "alike": None}
+        stopped = self._membership.stopped
+        furthest = [peer for peer, position in stopped.items() if position.rounds == rounds]
+        if self._has_round(rounds) and len(furthest) == len(stopped):
+            return None
+        return await self._membership.fetch_state(furthest[0])
 
-        If the first worker was lost before it could report the last of them, that is taken from `state`. A report that
-        is held back is dropped if no remaining worker has completed its round.
+    async def _fast_forward(self, position: Position, state: ReplicaState | None) -> None:
+        """Catch up with the worker that has completed the most rounds.
+
+        If the first worker was lost before it could report the last of them, that is taken from `state`. A round that
+        is held back is dropped if no remaining worker has completed it.
         """
-        if self.rounds < position["rounds"]:
-            self.release()
-        self._held = None
-        if self.rounds < position["rounds"] and state is not None:
-            for name, memory in self.weights.items():
-                memory.copy_(state[name])
-            self.account_for([RoundStats.read(record) for record in state["told"]], state["flags"])
-            self.rounds, self.clock, self.batches = (
-                position["rounds"],
-                state["alike"]["clock"],
-                state["alike"]["batches"],
-            )
-            self._figures = state["figures"]
-            finished = position["epoch"] == self.job.epochs or self.job.ends(state["alike"]["version"])
-            self.over = await self.stops(finished) or self.finished
+        if self._rounds < position.rounds:
+            self._commit_held_round()
+        self._held_round = None
+        if self._rounds >= position.rounds or state is None:
+            return
+        for name, memory in self._model_parts().items():
+            memory.copy_(state[name])
+        self._record_round([RoundStats.from_row(row) for row in state["rows"]], state["flags"])
+        counters = state["alike"]
+        self._rounds = position.rounds
+        self.samples_done = counters["clock"]
+        self.batches_done = counters["batches"]
+        self._algorithm_report = state["summary"]
+        finished = position.epoch == self.job.epochs or self.job.ends(counters["version"])
+        self._done = await self._run_sync_point(finished) or finished
 
-    def gather(self, workers: list[int]) -> None:
+    def _set_workers(self, workers: list[int]) -> None:
         """Continue with the workers that are left, and listen to the new first one if the old one is lost."""
-        first, self.workers = self.workers[0], workers
-        if workers[0] != first:
-            before, self.arena = self.arena, self._listen()
-            self.arena.copy_body(before)
-            self.channel.post()
-        self._notices.open(workers[0])
+        first_is_lost = workers[0] != self._workers[0]
+        self._workers = workers
+        if first_is_lost:
+            before = self._arena
+            self._open_reports(self.transport)
+            self._arena.copy_body(before)
+            self._reports.post()
+        self._snapshot_requester.redirect(workers[0])

@@ -1,18 +1,17 @@
-"""Combines the updates of a collective's workers into one vector that each of them gets."""
+"""Ways to combine the updates of all workers into one vector that each of them gets."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from nnlo.algos import CollectiveAlgorithm, Lineage, Place, Update
-from nnlo.algos.base import State
+from nnlo.algos import Update, UpdateInfo
 from nnlo.comm.base import Averaging, Transport, Waitable
-from nnlo.compress import Compressor, Reduction
+from nnlo.compress import Compressor
 from nnlo.roles.peers.buckets import Buckets
 from nnlo.roles.peers.stats import RoundStats, StatsAllGather
 from nnlo.tensors.flat import Layout, finite
@@ -20,70 +19,83 @@ from nnlo.tensors.ops import mean_of, weighted
 
 
 class Reducer(ABC):
-    """A way to combine updates; `bytes_up` and `bytes_down` are what a rank sends and receives in a round."""
+    """Combines updates. A round calls `submit` or `submit_empty`, then `start_stats_exchange`, then `reduce`."""
 
+    #: What a rank sends and receives in a round.
     bytes_up: int
     bytes_down: int
-    #: What `counts` or `idle` has started, so that it takes place together with the exchange of records.
+    #: What `submit` or `submit_empty` has started, so that it overlaps with the exchange of statistics.
     started: Sequence[Waitable] = ()
-    #: Whether this rank has put values into them that are not finite, so that the round is lost for all.
-    spoils = False
+    #: Whether this rank has put values into that which are not finite, so that the round is lost for all.
+    poisoned_sum = False
 
-    def begin(self, samples: int) -> None:  # noqa: B027
+    def before_batch(self, samples: int) -> None:  # noqa: B027
         """Called before the gradient of a batch is computed."""
 
-    def counts(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
-        """Whether this rank's update counts: its vector, which is final now, and its float buffers must be finite.
+    def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
+        """Hand in this rank's update.
 
-        samples: the number behind the update. The vector may be overwritten.
+        Args:
+            vector: The update, which may be overwritten.
+            buffers: The model's float buffers.
+            samples: The number of samples behind them.
+
+        Returns:
+            Whether both are finite; otherwise the update is left out.
         """
         return finite(vector) and finite(buffers)
 
-    def idle(self, vector: Tensor) -> None:  # noqa: B027
-        """Called instead of `counts` if this rank has no update in this round; `vector` may be overwritten."""
+    def submit_empty(self, vector: Tensor) -> None:  # noqa: B027
+        """Take part without an update; `vector` may be overwritten."""
 
-    def tell(self, round: StatsAllGather, told: RoundStats) -> list[Waitable]:
-        """Start to exchange the records; returns all that has to be ready for `reduce`."""
-        return [round.tell(told), *self.started]
+    def start_stats_exchange(self, gather: StatsAllGather, stats: RoundStats) -> list[Waitable]:
+        """Start to exchange the statistics of the round; returns all that has to be ready for `reduce`."""
+        return [gather.start(stats), *self.started]
 
     @abstractmethod
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
-        """Combine the vectors of all ranks into one, shape (n,); `vector`, which `counts` was given, is overwritten.
+        """Combine the updates of all ranks.
 
-        samples: the number behind each rank's vector, not all 0; a vector with none is left out.
+        Args:
+            vector: What was submitted, which is overwritten.
+            samples: The number of samples behind each rank's update, not all 0; an update with none is left out.
+            version: The number of steps so far.
+
+        Returns:
+            The result, shape (n,).
         """
 
-    def dropped(self) -> None:  # noqa: B027
-        """The combined vector was not finite and is not applied."""
+    def on_dropped(self) -> None:  # noqa: B027
+        """Called if the result is not finite, and is not applied."""
 
-    def scale(self, factor: float) -> None:  # noqa: B027
-        """Set the factor of the learning rate that vectors are applied with."""
+    def set_lr_factor(self, factor: float) -> None:  # noqa: B027
+        """Set the factor of the learning rate that results are applied with."""
 
     def close(self) -> None:  # noqa: B027
         """Remove any hooks from the module."""
 
     def state_dict(self) -> tuple[dict[str, Any], dict[str, Any]]:
-        """The state that lasts from one round to the next: this rank's own, and what is the same on all ranks."""
+        """The state that lasts from one round to the next: this rank's own, and what is replicated on all ranks."""
         return {}, {}
 
-    def load_state_dict(self, own: dict[str, Any], alike: dict[str, Any]) -> None:  # noqa: B027
+    def load_state_dict(self, own: dict[str, Any], replicated: dict[str, Any]) -> None:  # noqa: B027
         """Restore that state; `own` is empty on a rank that starts anew."""
 
 
 class AllReduceMean(Reducer):
-    """The mean weighted by samples, computed by an allreduce."""
+    """The mean weighted by samples, computed by an all-reduce."""
 
     def __init__(self, transport: Transport, layout: Layout) -> None:
         self._transport = transport
         share = (transport.size - 1) / transport.size
         self.bytes_up = self.bytes_down = round(2 * share * layout.numel * layout.dtype.itemsize)
 
-    def counts(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
-        good = super().counts(vector, buffers, samples)
-        self._start(vector, samples if good else 0)
-        return good
+    def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
+        is_finite = super().submit(vector, buffers, samples)
+        self._start(vector, samples if is_finite else 0)
+        return is_finite
 
-    def idle(self, vector: Tensor) -> None:
+    def submit_empty(self, vector: Tensor) -> None:
         self._start(vector, 0)
 
     def _start(self, vector: Tensor, samples: int) -> None:
@@ -94,30 +106,31 @@ class AllReduceMean(Reducer):
 
 
 class SharedMemoryMean(AllReduceMean):
-    """The same mean, if the ranks can compute it in one go, each of them a part, once all know the samples."""
+    """The same mean in shared memory: once all ranks know the samples, each computes a slice of it in one pass."""
 
     def __init__(self, transport: Transport, layout: Layout, averaging: Averaging) -> None:
         super().__init__(transport, layout)
         self._averaging = averaging
 
     def _start(self, vector: Tensor, samples: int) -> None:
-        """The exchange of records tells the others that this rank is ready."""
+        """The exchange of statistics tells the others that this rank is ready."""
 
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
-        source = self._averaging.average(vector, samples)
-        if not source.ready:
-            await self._transport.wait([source])
+        await wait_for(self._transport, self._averaging.average(vector, samples))
         return vector
 
 
-class WithRecords(SharedMemoryMean):
-    """The same mean, of a short vector that travels with its rank's record, so that a round takes one collective."""
+class FusedStatsMean(SharedMemoryMean):
+    """The same mean of a short vector, which travels with the statistics, so that a round takes one collective.
+
+    With two workers on the workload "tiny" of the benchmarks, a second collective costs about a sixth of the speed.
+    """
 
     def _start(self, vector: Tensor, samples: int) -> None:
         self._vector = vector
 
-    def tell(self, round: StatsAllGather, told: RoundStats) -> list[Waitable]:
-        return [self._averaging.gather_and_average(told.record, round.records, self._vector)]
+    def start_stats_exchange(self, gather: StatsAllGather, stats: RoundStats) -> list[Waitable]:
+        return [self._averaging.gather_and_average(stats.to_row(), gather.table, self._vector)]
 
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
         return vector
@@ -130,110 +143,116 @@ class BucketedAllReduce(AllReduceMean):
         super().__init__(transport, layout)
         self._buckets = buckets
 
-    def begin(self, samples: int) -> None:
+    def before_batch(self, samples: int) -> None:
         self._buckets.begin(samples)
 
-    def counts(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
+    def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
         self.started = self._buckets.finish()
-        self.spoils = self._buckets.spoils
-        return self._buckets.good
+        self.poisoned_sum = self._buckets.poisoned_sum
+        return self._buckets.is_finite
 
-    def idle(self, vector: Tensor) -> None:
+    def submit_empty(self, vector: Tensor) -> None:
         self._buckets.begin(0)
-        self.started, self.spoils = self._buckets.finish(), False
+        self.started = self._buckets.finish()
+        self.poisoned_sum = False
 
     def close(self) -> None:
         self._buckets.close()
 
 
 class AllGatherReducer(Reducer):
-    """Every rank receives all vectors, compressed if there is a codec, and merges them as the algorithm does."""
+    """Every rank receives all updates, and merges them as the algorithm does.
+
+    Args:
+        transport: The group of workers.
+        layout: The model's layout.
+        compressor: Compresses this rank's updates, if they are compressed.
+        merge: Merges the decoded updates.
+    """
 
     def __init__(
         self,
         transport: Transport,
-        algorithm: CollectiveAlgorithm,
         layout: Layout,
-        place: Place,
-        x: Tensor,
-        state: State,
+        compressor: Compressor | None,
+        merge: Callable[[Sequence[Update]], Tensor],
     ) -> None:
-        self._transport, self._algorithm, self._x, self._state = transport, algorithm, x, state
-        codec = algorithm.wire(layout)
-        self._compressor = Compressor(codec, algorithm.feedback, place.stream) if codec else None
+        self._transport = transport
+        self._compressor = compressor
+        self._merge = merge
+        codec = compressor.codec if compressor else None
         nbytes = codec.nbytes if codec else layout.numel * layout.dtype.itemsize
-        self._mine = transport.storage(nbytes)
-        self._everyone = transport.storage(nbytes * transport.size).view(transport.size, nbytes)
-        room = codec.room if codec else lambda: torch.empty(layout.numel, dtype=layout.dtype)
-        self._vectors = [room() for _ in range(transport.size)]
+        self._encoded = transport.storage(nbytes)
+        self._gathered = transport.storage(nbytes * transport.size).view(transport.size, nbytes)
+        self._decoded = [
+            codec.room() if codec else torch.empty(layout.numel, dtype=layout.dtype) for _ in range(transport.size)
+        ]
         self.bytes_up = self.bytes_down = (transport.size - 1) * nbytes
 
-    def counts(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
-        good = super().counts(vector, buffers, samples) and self._pack(vector)
-        self._start()
-        return good
+    def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
+        is_finite = super().submit(vector, buffers, samples) and self._encode(vector)
+        self.started = [self._transport.gather_all(self._encoded, self._gathered)]
+        return is_finite
 
-    def idle(self, vector: Tensor) -> None:
-        self._start()
-
-    def _start(self) -> None:
-        """Exchange what was packed last; that of a rank without an update is not read."""
-        self.started = [self._transport.gather_all(self._mine, self._everyone)]
+    def submit_empty(self, vector: Tensor) -> None:
+        """Sends what was encoded last, which nobody reads."""
+        self.started = [self._transport.gather_all(self._encoded, self._gathered)]
 
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
         updates = [
-            Update(self._unpack(rank), Lineage(rank + 1, version, 0, count))
+            Update(self._decode(rank), UpdateInfo(rank + 1, version, 0, count))
             for rank, count in enumerate(samples)
             if count
         ]
-        return self._algorithm.merge(updates, self._x, self._state)
+        return self._merge(updates)
 
-    def _pack(self, vector: Tensor) -> bool:
+    def _encode(self, vector: Tensor) -> bool:
         if self._compressor:
-            return self._compressor.encode(vector, self._mine)
-        self._mine.copy_(vector.view(torch.uint8))
+            return self._compressor.encode(vector, self._encoded)
+        self._encoded.copy_(vector.view(torch.uint8))
         return True
 
-    def _unpack(self, rank: int) -> Tensor:
-        out = self._vectors[rank]
+    def _decode(self, rank: int) -> Tensor:
+        out = self._decoded[rank]
         if self._compressor:
-            self._compressor.codec.decode(self._everyone[rank].clone(), out)  # a row may be misaligned
+            self._compressor.codec.decode(self._gathered[rank].clone(), out)  # a row may be misaligned
         else:
-            out.view(torch.uint8).copy_(self._everyone[rank])
+            out.view(torch.uint8).copy_(self._gathered[rank])
         return out
 
-    def scale(self, factor: float) -> None:
+    def set_lr_factor(self, factor: float) -> None:
         if self._compressor:
             self._compressor.scale(factor)
 
     def state_dict(self) -> tuple[dict[str, Any], dict[str, Any]]:
         return dict(self._compressor.state) if self._compressor else {}, {}
 
-    def load_state_dict(self, own: dict[str, Any], alike: dict[str, Any]) -> None:
+    def load_state_dict(self, own: dict[str, Any], replicated: dict[str, Any]) -> None:
         if self._compressor:
             self._compressor.state.update(own)
 
 
 class CompressedAllReduce(Reducer):
-    """The mean weighted by samples, in a compressed form that can be summed in transit."""
+    """The mean weighted by samples, with a compressor whose output can be summed in transit."""
 
-    def __init__(self, transport: Transport, codec: Reduction[Any], feedback: bool, place: Place) -> None:
-        self._transport, self._compressor = transport, Compressor(codec, feedback, place.stream)
+    def __init__(self, transport: Transport, compressor: Compressor) -> None:
+        self._transport = transport
+        self._compressor = compressor
         share = (transport.size - 1) / transport.size
-        self.bytes_up = self.bytes_down = round(2 * share * codec.nbytes)
+        self.bytes_up = self.bytes_down = round(2 * share * compressor.codec.nbytes)
 
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
         share = samples[self._transport.rank] / sum(samples)
         if not share:
             vector.zero_()
         for part in self._compressor.reduce(vector, share):
-            await whole(self._transport, part)
+            await wait_for(self._transport, self._transport.allreduce(part))
         return vector
 
-    def dropped(self) -> None:
+    def on_dropped(self) -> None:
         self._compressor.reset()
 
-    def scale(self, factor: float) -> None:
+    def set_lr_factor(self, factor: float) -> None:
         self._compressor.scale(factor)
 
     def state_dict(self) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -241,41 +260,11 @@ class CompressedAllReduce(Reducer):
         own = dict(self._compressor.state)
         return own, {"codec": own.pop("codec")}
 
-    def load_state_dict(self, own: dict[str, Any], alike: dict[str, Any]) -> None:
-        self._compressor.state.update({**alike, **own})
+    def load_state_dict(self, own: dict[str, Any], replicated: dict[str, Any]) -> None:
+        self._compressor.state.update({**replicated, **own})
 
 
-def reducing(
-    transport: Transport,
-    algorithm: CollectiveAlgorithm,
-    layout: Layout,
-    place: Place,
-    x: Tensor,
-    state: State,
-    buckets: Buckets | None,
-) -> Reducer:
-    """How to combine this algorithm's updates among the ranks of `transport`; `buckets`: those of the gradient."""
-    if buckets:
-        return BucketedAllReduce(transport, layout, buckets)
-    codec = algorithm.wire(layout)
-    if isinstance(codec, Reduction):
-        return CompressedAllReduce(transport, codec, algorithm.feedback, place)
-    if codec is not None or algorithm.gathers:
-        return AllGatherReducer(transport, algorithm, layout, place, x, state)
-    if (averaging := transport.averaging) is None:
-        return AllReduceMean(transport, layout)
-    kind = SharedMemoryMean if averaging.slices(layout.numel * layout.dtype.itemsize) else WithRecords
-    return kind(transport, layout, averaging)
-
-
-async def whole(transport: Transport, memory: Tensor) -> None:
-    """Sum `memory` over all ranks, in place."""
-    source = transport.allreduce(memory)
-    if not source.ready:
-        await transport.wait([source])
-
-
-async def mean(transport: Transport, memory: Tensor, samples: Sequence[int]) -> None:
-    """Replace `memory` by its mean over all ranks, weighted by samples; where there are none, it is left out."""
-    await whole(transport, weighted(memory, samples[transport.rank]))
-    mean_of(memory, sum(samples))
+async def wait_for(transport: Transport, operation: Waitable) -> None:
+    """Wait until a send or a collective is complete, unless it is already."""
+    if not operation.ready:
+        await transport.wait([operation])

@@ -1,168 +1,139 @@
-"""Lets rank 0 ask for the weights after the next round of a collective, to save a checkpoint or to stop the run.
-
-The reports of a collective's first worker to rank 0, and the decisions of rank 0 that all workers get.
-"""
+"""The channels between the first peer and rank 0: reports and snapshots one way, requests and decisions the other."""
 
 from __future__ import annotations
 
 import json
 import math
 from collections import deque
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Channel, SendRequest, Transport, Waitable
+from nnlo.comm import tags
+from nnlo.comm.base import Channel, SendRequest, Transport
 from nnlo.comm.messages import Flag, Header, Kind
-from nnlo.roles.context import RankContext
-from nnlo.roles.peers.stats import NOTHING, NOTICED, record_size
+from nnlo.roles.peers.state import RoundState
 from nnlo.tensors.flat import HEADER_BYTES, Arena
-from nnlo.training.job import Job
 
-if TYPE_CHECKING:
-    from nnlo.roles.peers.worker import PeerWorker
-
-
-MASTER = 0
-REPORTS = 2  # the tag of the channel between the first worker and rank 0
-NOTICES = 4  # the tag of the channel by which rank 0 asks for the weights
-#: Reports to a rank 0 on the same host are held back for this many seconds, or until there are so many: each wakes it,
+#: Reports to a rank 0 on the same host are buffered for this many seconds, or until there are so many: each wakes it,
 #: and it then takes the core of a worker for which all others wait.
-HOLDS, MOST_HELD = 0.3, 64
-#: After this many seconds, they are sent as soon as the first worker has to wait, which leaves its core free.
-RIPE = 0.1
-GO, SHOW = 1, 2  # rank 0's decision, as the first worker passes it on: go on, send your state
-REPORT_BYTES = 1 << 16  # room behind the weights for the algorithm's figures, as JSON
+FLUSH_SECONDS = 0.3
+MAX_BUFFERED = 64
+
+
+class Decision(NamedTuple):
+    """Rank 0's reply to a snapshot."""
+
+    keep_training: bool
+    send_state: bool
 
 
 class StatsReporter:
-    """The first worker's channels to rank 0; the other workers have none. `last`: the round of its last report."""
+    """The first worker's end of these channels.
 
-    def __init__(self, rounds: PeerWorker) -> None:
-        self._rounds, self.last = rounds, 0
-        self._channel: Channel | None = None
-        self._notices: Channel | None = None
-        self._held: list[tuple[Header, Tensor]] = []
-        self._rooms: deque[tuple[Tensor, SendRequest | None]] = deque()  # each with the last send from it
-        self._sent_at = -math.inf
-        self._report = rounds.up.storage[: weights_start(rounds.up)]
-        self._nbytes = len(self._report)
+    Args:
+        transport: The group of rank 0 and the workers.
+        arena: The statistics of all workers, the buffers and the weights, with room for a report behind them.
+        snapshot_bytes: The size of the arena without that room.
 
-    @property
-    def holds(self) -> bool:
-        """Whether reports are held back: nobody needs them if a worker is lost, as that ends the job."""
-        transport = self._rounds.transport
-        return transport.direct and transport.shares and not transport.survives
+    Attributes:
+        last_round: The round of the last report.
+    """
 
-    def open(self) -> None:
-        """Open the channels if this worker is the first one now."""
-        rounds = self._rounds
-        if rounds.workers.rank == 0 and self._channel is None:
-            master = rounds.transport.peers[MASTER]
-            self._channel = rounds.transport.channel(master, REPORTS, HEADER_BYTES)
-            self._notices = rounds.transport.channel(master, NOTICES, HEADER_BYTES)
-            self._notices.post()
-            most = MOST_HELD if self.holds else 1
-            rooms = rounds.transport.storage(most * self._nbytes).view(most, self._nbytes)
-            self._rooms.extend((room, None) for room in rooms)
+    def __init__(self, transport: Transport, arena: Arena, snapshot_bytes: int) -> None:
+        coordinator = transport.peers[tags.MASTER]
+        self._transport = transport
+        self._arena = arena
+        self._snapshot_bytes = snapshot_bytes
+        self._channel = transport.channel(coordinator, tags.REPORTS, HEADER_BYTES)
+        self._requests = transport.channel(coordinator, tags.SNAPSHOT_REQUESTS, HEADER_BYTES)
+        self._requests.post()
+        self._stats = arena.storage[: Arena.sums_end(arena.sums.numel())]
+        # Recovery from a lost worker would need the buffered reports, so there are none unless that ends the job.
+        capacity = MAX_BUFFERED if transport.direct and transport.shares and not transport.survives else 1
+        slots = transport.storage(capacity * len(self._stats)).view(capacity, len(self._stats))
+        self._free_slots: deque[tuple[Tensor, SendRequest | None]] = deque((slot, None) for slot in slots)
+        self._buffered: list[tuple[Header, Tensor]] = []
+        self._flushed_at = -math.inf
+        self.last_round = 0
 
-    def asks(self) -> int:
-        """NOTICED if rank 0 has asked for the weights after this round, else NOTHING."""
-        if self._notices is None or not self._notices.ready:
-            return NOTHING
-        self._notices.take()
-        self._notices.post()
-        return NOTICED
+    def poll_snapshot_request(self) -> bool:
+        """Whether rank 0 has asked for a snapshot after this round."""
+        if not self._requests.ready:
+            return False
+        self._requests.take()
+        self._requests.post()
+        return True
 
-    async def tell(self) -> None:
-        """Report to rank 0 what all workers did in this round, if this is the first one; perhaps a little later."""
-        if self._channel is None:
-            return
-        rounds, (memory, sent) = self._rounds, self._rooms[0]
-        if sent and not sent.ready:
-            await rounds.transport.wait([sent])
-        self._rooms.popleft()
-        memory.copy_(self._report)
-        self.last = rounds.rounds
-        self._held.append((Header(Kind.REPORT, rounds.flags, rounds.version, nbytes=self._nbytes), memory))
-        if not self._rooms or rounds.transport.clock() >= self._sent_at + HOLDS:
-            self.catch_up()
+    async def report(self, progress: RoundState) -> None:
+        """Report what all workers did in the last round, perhaps a little later."""
+        slot, last_send = self._free_slots[0]
+        if last_send and not last_send.ready:
+            await self._transport.wait([last_send])
+        self._free_slots.popleft()
+        slot.copy_(self._stats)
+        self.last_round = progress.rounds
+        self._buffered.append((Header(Kind.REPORT, progress.flags, progress.version, nbytes=len(slot)), slot))
+        if not self._free_slots or self._transport.clock() >= self._flushed_at + FLUSH_SECONDS:
+            self._flush()
 
-    def while_waiting(self, sources: Sequence[Waitable]) -> None:
-        """Send the reports that were held back for long enough, if this worker has to wait for one of `sources`."""
-        if self._held and self._rounds.transport.clock() >= self._sent_at + RIPE:
-            self._rounds.workers.progress()
-            if not all(source.ready for source in sources):
-                self.catch_up()
+    async def send_snapshot(self, progress: RoundState, finished: bool) -> None:
+        """Send the last round's statistics with the weights and the algorithm's report."""
+        self._flush()
+        self._channel.post()
+        text = torch.frombuffer(bytearray(json.dumps(progress.report).encode()), dtype=torch.uint8)
+        nbytes = self._snapshot_bytes + len(text)
+        self._arena.storage[self._snapshot_bytes : nbytes].copy_(text)
+        header = Header(Kind.SNAPSHOT, progress.flags, progress.version, nbytes=nbytes, count=int(finished))
+        send = self._start_send(header, self._arena.storage)
+        if not send.ready:
+            await self._transport.wait([send])
 
-    def catch_up(self) -> None:
-        """Send the reports that were held back."""
-        held, self._held = self._held, []
-        for header, memory in held:
-            self._rooms.append((memory, self._send(header, memory)))
-        self._sent_at = self._rounds.transport.clock()
+    async def receive_decision(self) -> Decision:
+        await self._transport.wait([self._channel])
+        reply = self._channel.take()
+        return Decision(keep_training=reply.kind is not Kind.STOP, send_state=bool(reply.flags & Flag.SAVE))
 
-    def _send(self, header: Header, memory: Tensor) -> SendRequest:
-        """Raises PeerLost if rank 0 is lost."""
-        assert self._channel is not None
+    def _flush(self) -> None:
+        buffered = self._buffered
+        self._buffered = []
+        for header, slot in buffered:
+            self._free_slots.append((slot, self._start_send(header, slot)))
+        self._flushed_at = self._transport.clock()
+
+    def _start_send(self, header: Header, memory: Tensor) -> SendRequest:
         if self._channel.ready:  # no message is due, so rank 0 is lost: this raises PeerLost
             self._channel.take()
         return self._channel.send(header, memory)
 
-    async def ask(self, figures: dict[str, Any]) -> int:
-        """Show rank 0 the weights and the algorithm's figures; returns its decision (GO, SHOW) on all workers."""
-        rounds, word = self._rounds, torch.zeros(1, dtype=torch.uint8)
-        if self._channel is not None:
-            self.catch_up()
-            rounds.computing.flat.gather(rounds.up.counters)
-            self._channel.post()
-            text = torch.frombuffer(bytearray(json.dumps(figures).encode()), dtype=torch.uint8)
-            rounds.up.storage[rounds.nbytes : rounds.nbytes + len(text)].copy_(text)
-            nbytes, count = rounds.nbytes + len(text), int(rounds.finished)
-            header = Header(Kind.SNAPSHOT, rounds.flags, rounds.version, nbytes=nbytes, count=count)
-            sent = self._send(header, rounds.up.storage)
-            if not sent.ready:
-                await rounds.transport.wait([sent])
-        await rounds.show()
-        if self._channel is not None:
-            await rounds.transport.wait([self._channel])
-            told = self._channel.take()
-            word[0] = GO * (told.kind is not Kind.STOP) + SHOW * bool(told.flags & Flag.SAVE)
-        await rounds.workers.wait([rounds.workers.broadcast(word, 0)])
-        return int(word[0])
 
-
-def snapshot_bytes(setup: RankContext, job: Job, workers: int) -> int:
-    """The size in bytes of the records of all workers, the weights and the buffers."""
-    return Arena.nbytes(setup.layout, workers * record_size(len(job.metric_names)))
-
-
-def weights_start(arena: Arena) -> int:
-    """The offset in bytes at which counters, buffers and weights begin."""
-    return Arena.sums_end(arena.sums.numel())
+async def broadcast_decision(workers: Transport, decision: Decision | None) -> Decision:
+    """Pass rank 0's decision from the first worker to the others, which give None."""
+    bits = torch.tensor([decision.keep_training + 2 * decision.send_state if decision else 0], dtype=torch.uint8)
+    await workers.wait([workers.broadcast(bits, 0)])
+    return Decision(keep_training=bool(bits & 1), send_state=bool(bits & 2))
 
 
 class SnapshotRequester:
-    """Sends notices to the first worker, one at a time."""
+    """Lets rank 0 ask the first worker for a snapshot after the next round, to save a checkpoint or to stop."""
 
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, transport: Transport, first_worker: int) -> None:
         self._transport = transport
-        self._channel: Channel | None = None
-        self._sent = False
+        self._channel: Channel = transport.channel(first_worker, tags.SNAPSHOT_REQUESTS, HEADER_BYTES)
+        self._requested = False
 
-    def open(self, first: int) -> None:
-        """Send notices to worker `first` from now on."""
-        self._sent = False
-        if self._channel is None or self._channel.peer != first:
-            self._channel = self._transport.channel(first, NOTICES, HEADER_BYTES)
+    def redirect(self, first_worker: int) -> None:
+        """Ask this worker from now on."""
+        self._requested = False
+        if self._channel.peer != first_worker:
+            self._channel = self._transport.channel(first_worker, tags.SNAPSHOT_REQUESTS, HEADER_BYTES)
 
-    def send(self) -> None:
-        if self._channel is not None and not self._sent:
-            self._channel.tell(Header(Kind.STATE))
-            self._sent = True
+    def request(self) -> None:
+        """Send a request, unless one is still open."""
+        if not self._requested:
+            self._channel.tell(Header(Kind.SNAPSHOT_REQUEST))
+            self._requested = True
 
-    def heard(self) -> None:
-        """Rank 0 has been shown the weights: another notice may be sent."""
-        self._sent = False
+    def on_snapshot(self) -> None:
+        self._requested = False

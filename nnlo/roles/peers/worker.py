@@ -1,9 +1,8 @@
 """The rounds of workers that exchange among themselves: each computes an update, then all updates are combined.
 
-All workers take part in every round, even without a batch. They exchange records of what each has done, so they agree
-on the clock and on the points of the run at which rank 0 validates, saves checkpoints and decides whether to go on. The
-first worker reports to rank 0. If a worker is lost, the others continue from the last round that any of them has
-completed.
+All workers take part in every round, even without a batch. They exchange statistics of what each has done, so they
+agree on the sync points at which rank 0 validates, saves checkpoints and decides whether to go on. The first worker
+reports to rank 0. If a worker is lost, the others continue from the last round that any of them has completed.
 """
 
 from __future__ import annotations
@@ -15,299 +14,387 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from nnlo.algos import Place
+from nnlo.algos import InitContext
+from nnlo.comm import tags
 from nnlo.comm.base import Transport
-from nnlo.comm.messages import Flag
+from nnlo.comm.messages import Flag, Kind
 from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import PeerLost
 from nnlo.roles.blob_channel import BlobChannel
 from nnlo.roles.compute.engine import ComputeResult
-from nnlo.roles.compute.team_engine import computing
 from nnlo.roles.context import RankContext
-from nnlo.roles.peers.recovery import PeerState, Recovery
-from nnlo.roles.peers.reducers import Reducer
-from nnlo.roles.peers.reporting import GO, MASTER, REPORT_BYTES, SHOW, StatsReporter, snapshot_bytes, weights_start
-from nnlo.roles.peers.stats import NOTHING, SIGNALLED, RoundStats, StaticPartition, StatsAllGather, record_size
+from nnlo.roles.peers.partition import StaticPartition
+from nnlo.roles.peers.recovery import NewGroup, Position, ReplicaState, await_new_group
+from nnlo.roles.peers.reducers import Reducer, wait_for
+from nnlo.roles.peers.reporting import StatsReporter, broadcast_decision
+from nnlo.roles.peers.state import MODEL_PARTS, LocalModel, RoundState
+from nnlo.roles.peers.stats import NO_SNAPSHOT, REQUESTED, SIGNALLED, RoundStats, StatsAllGather
 from nnlo.roles.sync_points import SyncPointSchedule
 from nnlo.tensors.flat import Arena
-from nnlo.training.checkpoint.serialize import deserialize
+from nnlo.training.checkpoint.serialize import deserialize, load_algorithm_state, serialize
 from nnlo.training.job import Job
 
-NOT_BEGUN = -1  # `rounds` of a worker that has no weights yet
+
+async def run_peer(worker_class: type[PeerWorker], transport: Transport, job: Job, context: RankContext) -> None:
+    """Form the group of all workers, and train until all epochs are done or rank 0 says stop."""
+    workers = await transport.split(0)
+    assert workers is not None
+    await worker_class(transport, workers, job, context).run()
 
 
 class PeerWorker(ABC):
-    """The part that all exchange patterns share. `transport` connects to rank 0, `workers` to the other workers.
+    """The training loop that the collective and gossip patterns share.
 
-    `epoch` is that of the next round; `under_way`: whether a round is in progress. `close` never awaits, so the outcome
-    of a round is applied as a whole or, after a loss, not at all.
+    Args:
+        transport: The group of rank 0 and the workers.
+        workers: The group of the workers alone.
+        job: The job.
+        context: This rank's model and data.
     """
 
-    def __init__(self, transport: Transport, workers: Transport, job: Job, setup: RankContext) -> None:
-        self.transport, self.workers, self.job, self.setup = transport, workers, job, setup
-        layout, self._sums = setup.layout, len(job.metric_names)
-        self.nbytes = snapshot_bytes(setup, job, workers.size)
-        self.up = Arena(
-            layout, workers.size * record_size(self._sums), transport.storage(self.nbytes + REPORT_BYTES)
-        )  # fmt: skip
-        self.x = self.up.vector
-        self.gradient = self.vector()
-        self.update = self.gradient if job.algorithm.gradient_is_update else self.vector(self.vectors)
-        self.sums = torch.zeros(self._sums, dtype=torch.float64)
-        self.computing = computing(transport, job, setup, self.x, self.gradient, self.up, self.sums)
-        self.state = job.algorithm.init(self.x, self.update, self.place())
-        self.marks = SyncPointSchedule(setup.intake.samples, job.epochs, job.validate_every, job.rounds is not None)
-        self.samples, self.shares = setup.intake.samples, StaticPartition(setup.intake.pools, workers.rank)
-        self.form(workers)
-        self.clock = self.batches = self.version = self.epoch = 0
-        self.rounds = NOT_BEGUN
-        self.factor, self.flags = 1.0, Flag.NONE
-        self.bad_in_a_row, self.hopeless = 0, False
-        self.under_way = False
-        self.told: list[RoundStats] = []
-        self.figures: dict[str, Any] = {}
-        self.lost = False
-        self.reports = StatsReporter(self)
-        self.parcels = BlobChannel(transport, transport.peers[MASTER])
-        self.regrouping, self.keeping = Recovery(self), PeerState(self)
+    def __init__(self, transport: Transport, workers: Transport, job: Job, context: RankContext) -> None:
+        self.transport = transport
+        self._workers = workers
+        self._job = job
+        self._context = context
+        self._plan = context.plan
+        self._epoch_samples = context.train_data.samples
+        self.model = LocalModel(transport, job, context, self._init_context())
+        self._engine = self.model.engine
+        sync_points = SyncPointSchedule(self._epoch_samples, job.epochs, job.validate_every, job.rounds is not None)
+        self.progress = RoundState(sync_points)
+        self._partition = StaticPartition(context.train_data.pools, workers.rank, workers.size)
+        self._set_group(workers)
+        self._blobs = BlobChannel(transport, transport.peers[tags.MASTER])
+        self._reporter: StatsReporter | None = None
 
-    def vector(self, count: int = 1) -> Tensor:
-        """Memory for `count` vectors, allocated by the transport so that it is exchanged without a copy."""
-        return self.transport.storage(count * self.x.nbytes).view(self.x.dtype)
-
-    def place(self) -> Place:
+    def _init_context(self) -> InitContext:
         """This worker's place among the current workers."""
-        return self.job.place(self.workers.rank + 1, self.workers.size, self.setup.layout, self.setup.groups)
+        return self._job.place(self._workers.rank + 1, self._workers.size, self._context.layout, self._context.groups)
 
-    def form(self, workers: Transport) -> None:
+    def _set_group(self, workers: Transport) -> None:
         """Continue with these workers; the state of reductions and codecs is reset."""
-        self.workers = workers
-        self.round = StatsAllGather(workers, self._sums, self.up.sums)
-        self.reducing = self.exchanging()
-        self.shares.among(workers.rank, workers.size)
+        self._workers = workers
+        self._stats_gather = StatsAllGather(workers, len(self._job.metric_names), self.model.arena.sums)
+        self._reducer = self._make_reducer()
+        self._partition.resize(workers.rank, workers.size)
+
+    def _open_reporter(self) -> None:
+        if self._workers.rank == 0 and self._reporter is None:
+            self._reporter = StatsReporter(self.transport, self.model.arena, self.model.snapshot_bytes)
 
     @property
-    def finished(self) -> bool:
-        """Whether all epochs, or rounds, are done."""
-        return self.epoch == self.job.epochs or self.job.ends(self.version)
+    def _finished(self) -> bool:
+        return self.progress.epoch == self._job.epochs or self._job.ends(self.progress.version)
 
     async def run(self) -> None:
-        self.reports.open()
+        """Train, after a loss with the workers that are left.
+
+        Raises:
+            PeerLost: If rank 0 is lost.
+        """
+        self._open_reporter()
+        needs_recovery = False
         try:
-            await self.begin()
+            await self._receive_initial_weights()
         except PeerLost as lost:
-            self.stop(lost)
-        if self.setup.restores:
-            await self.keeping.restored()
+            if lost.peer not in self._workers.peers:
+                raise
+            needs_recovery = True
+        if self._context.resuming:
+            await self._restore()
         else:
-            self.deal(0)
-        while not await self.ends():
-            pass
-        self.reducing.close()
-        await self.regrouping.leave()
-        await self.computing.end()
+            self._assign_batches(0)
+        while True:
+            try:
+                if not needs_recovery or await self._recover():
+                    await self._train()
+                break
+            except PeerLost as lost:
+                if lost.peer not in self._workers.peers:
+                    raise
+                needs_recovery = True
+        self._reducer.close()
+        await self._blobs.send(b"", Kind.BYE)
+        await self._engine.close()
 
-    async def ends(self) -> bool:
-        """Train, after a loss with the workers that are left; returns False if another one is lost."""
-        try:
-            if self.lost and not await self.regrouping.run():
-                return True
-            self.lost = False
-            await self.train()
-        except PeerLost as lost:
-            self.stop(lost)
-        return not self.lost
-
-    def stop(self, lost: PeerLost) -> None:
-        """Note that a worker is lost. Raises PeerLost again if rank 0 is lost."""
-        if lost.peer not in self.workers.peers:
-            raise lost
-        self.lost = True
-
-    async def train(self) -> None:
-        """Run all remaining rounds, unless rank 0 says stop."""
-        going = True
-        while going and not self.finished:
-            epoch = self.epoch
-            self.deal(epoch + 1)
-            while going and self.epoch == epoch:
-                await self.one_round()
-                going = await self.goes_on()
-
-    async def begin(self) -> None:
+    async def _receive_initial_weights(self) -> None:
         """Start from the weights of rank 0, which the first worker receives and broadcasts."""
-        if self.workers.rank == 0:
-            self.hold(deserialize(await self.parcels.receive_all(), "rank 0"))
-        source = self.workers.broadcast(self.up.storage[weights_start(self.up) : self.nbytes], 0)
-        if not source.ready:
-            await self.workers.wait([source])
-        self.start()
+        model = self.model
+        if self._workers.rank == 0:
+            model.load_weights(deserialize(await self._blobs.receive_all(), "rank 0"))
+        weights = model.arena.storage[Arena.sums_end(model.arena.sums.numel()) : model.snapshot_bytes]
+        await wait_for(self._workers, self._workers.broadcast(weights, 0))
+        model.start()
+        self.progress.rounds = 0
 
-    def hold(self, weights: Mapping[str, Tensor]) -> None:
-        """Copy these weights and buffers into the arena."""
-        for name, values in weights.items():
-            getattr(self.up, name).copy_(values)
-
-    def start(self) -> None:
-        """Start from the weights in the arena."""
-        self.job.algorithm.start(self.x, self.x, self.state)
-        self.computing.flat.write_counters(self.up.counters)
-        self.rounds = 0
-
-    def catch_up(self, weights: Mapping[str, Tensor]) -> None:
-        """Adopt these weights, since other workers have completed a round that this one has not."""
-        self.hold(weights)
-        self.start()
+    async def _train(self) -> None:
+        """Run all remaining rounds, unless rank 0 says stop."""
+        keep_training = True
+        while keep_training and not self._finished:
+            epoch = self.progress.epoch
+            self._assign_batches(epoch + 1)
+            while keep_training and self.progress.epoch == epoch:
+                await self._run_round()
+                keep_training = await self._report_round()
 
     # One round.
 
-    async def one_round(self) -> None:
+    async def _run_round(self) -> None:
         """Compute an update, exchange it, and apply the result."""
-        self.under_way = True
-        clock = self.job.scheduled(self.clock, self.version, self.samples)
-        self.scale(self.job.factor(clock, self.samples))
-        done = await self.compute()
-        mine = self.sealed(done)
+        progress = self.progress
+        progress.in_round = True
+        lr_samples = self._job.scheduled(progress.samples_done, progress.version, self._epoch_samples)
+        self._set_lr_factor(self._job.factor(lr_samples, self._epoch_samples))
+        own_stats = self._finalize_update(await self._compute())
         began = self.transport.trace.now()
-        sources = self.reducing.tell(self.round, mine)
-        self.computing.prefetch.prepare()
-        self.reports.while_waiting(sources)
+        sources = self._reducer.start_stats_exchange(self._stats_gather, own_stats)
+        self._engine.prefetcher.prepare()
         while pending := [source for source in sources if not source.ready]:
-            await self.workers.wait(pending)
-        told = self.round.told()
-        self.close(told, await self.merged(told))
-        self.transport.trace.add("exchange", began, self.reducing.bytes_up, self.version, self.version)
+            await self._workers.wait(pending)
+        stats = self._stats_gather.result()
+        self._commit_round(stats, await self._reduce(stats))
+        self.transport.trace.add("exchange", began, self._reducer.bytes_up, progress.version, progress.version)
 
-    async def compute(self) -> ComputeResult:
-        if not self.has_batches:
-            self.sums.zero_()
-            self.computing.keep_buffers()
-            return ComputeResult(0, 0)
-        return await self.computing.work(self.job.algorithm.batches(self.epoch), self.opens, self.local)
+    def _before_batch(self, samples: int) -> None:
+        self._job.algorithm.probe(self.model.x, self.model.state)
+        self._reducer.before_batch(samples)
 
-    def opens(self, samples: int) -> None:
-        """Called before the gradient of a batch is computed."""
-        self.job.algorithm.probe(self.x, self.state)
-        self.reducing.begin(samples)
+    def _after_batch(self, samples: int) -> None:
+        self._job.algorithm.local(self.model.x, self.model.gradient, samples, self.model.state)
 
-    def local(self, samples: int) -> None:
-        """Process the gradient of a batch."""
-        self.job.algorithm.local(self.x, self.gradient, samples, self.state)
+    def _finalize_update(self, result: ComputeResult) -> RoundStats:
+        """Submit the update to the reducer; returns this worker's statistics."""
+        samples = result.samples if self._submit_update(result) else 0
+        if self._context.signals.caught:
+            snapshot_reason = SIGNALLED
+        else:
+            snapshot_reason = REQUESTED if self._reporter and self._reporter.poll_snapshot_request() else NO_SNAPSHOT
+        return RoundStats(
+            samples=samples,
+            non_finite=result.samples - samples,
+            batches=result.count,
+            has_batches=self._has_batches,
+            busy=result.busy,
+            bytes_up=self._reducer.bytes_up,
+            bytes_down=self._reducer.bytes_down,
+            poisoned_sum=self._reducer.poisoned_sum,
+            snapshot_reason=snapshot_reason,
+            unread=result.unread,
+            sums=self.model.metric_sums.tolist(),
+        )
 
-    def sent(self) -> Tensor:
-        """The algorithm's update, in the memory from which it is exchanged; levels are packed from their own."""
-        update = self.job.algorithm.send(self.x, self.state)
-        ready = update.data_ptr() == self.update.data_ptr() or not update.is_floating_point()
-        return update if ready else self.update.copy_(update)
+    def _commit_round(self, stats: list[RoundStats], merged: Tensor | None) -> None:
+        """Apply the outcome of a round. This never awaits, so it happens as a whole or, after a loss, not at all."""
+        progress = self.progress
+        bad_updates = 0
+        for worker in stats:
+            progress.samples_done += worker.samples + worker.non_finite + worker.unread
+            progress.batches_done += worker.batches
+            bad_updates += worker.non_finite > 0
+        progress.flags = Flag.NONE
+        self._count_bad_updates(bad_updates)
+        self._apply(stats, merged, bad_updates)
+        self._advance_epoch(stats)
+        progress.stats = stats
+        progress.in_round = False
+        progress.rounds += 1
 
-    def sealed(self, done: ComputeResult) -> RoundStats:
-        """Prepare the update for the exchange; returns this worker's record."""
-        good = done.samples if self.made(done) else 0
-        up, down = self.reducing.bytes_up, self.reducing.bytes_down
-        spoils, sums = self.reducing.spoils, self.sums.tolist()
-        asks = SIGNALLED if self.setup.signals.caught else self.reports.asks()
-        refused, left = done.samples - good, self.has_batches
-        return RoundStats(good, refused, done.count, left, done.busy, up, down, spoils, asks, done.unread, sums)
+    def _count_bad_updates(self, count: int) -> None:
+        self.progress.bad_in_a_row += count
+        self.progress.too_many_bad_updates |= self.progress.bad_in_a_row >= self._job.max_bad_updates
 
-    def close(self, told: list[RoundStats], merged: Tensor | None) -> None:
-        """End the round: take in the records of all workers and the merged update."""
-        self.clock += sum(one.samples + one.refused + one.unread for one in told)
-        self.batches += sum(one.count for one in told)
-        self.flags = Flag.NONE
-        bad = sum(one.refused > 0 for one in told)
-        self.count_bad(bad)
-        self.take(told, merged, bad)
-        self.turn(told)
-        self.told, self.under_way, self.rounds = told, False, self.rounds + 1
+    def _set_lr_factor(self, factor: float) -> None:
+        if factor != self.progress.lr_factor:
+            if self._plan.sends_gradient:
+                self._reducer.set_lr_factor(factor)
+            self._job.algorithm.scale(factor, self.model.state)
+            self.progress.lr_factor = factor
 
-    def count_bad(self, updates: int) -> None:
-        """Count updates that are not finite, in the same way as rank 0."""
-        self.bad_in_a_row += updates
-        self.hopeless |= self.bad_in_a_row >= self.job.max_bad_updates
-
-    def scale(self, factor: float) -> None:
-        """Set the schedule's factor of the learning rate."""
-        if factor != self.factor:
-            if self.job.algorithm.sends_gradient:
-                self.reducing.scale(factor)
-            self.job.algorithm.scale(factor, self.state)
-            self.factor = factor
-
-    # Between two rounds.
-
-    async def goes_on(self) -> bool:
-        """Report to rank 0; returns whether to go on, which rank 0 decides at the points of the run."""
-        finished = self.finished
-        due = self.marks.due(self.clock, self.batches, finished) or self.failing
-        if not (due or any(one.asks != NOTHING for one in self.told)):
-            await self.reports.tell()
+    async def _report_round(self) -> bool:
+        """Report to rank 0, with a snapshot if it needs one; returns whether to go on, which it then decides."""
+        progress = self.progress
+        finished = self._finished
+        counters = (progress.samples_done, progress.batches_done, finished)
+        failing = progress.too_many_bad_updates or progress.sync_points.is_runaway(progress.samples_done)
+        due = progress.sync_points.is_due(*counters) or failing
+        if not (due or any(worker.snapshot_reason for worker in progress.stats)):
+            if self._reporter:
+                await self._reporter.report(progress)
             return True
-        ended = due and self.marks.pass_all(self.clock, self.batches, finished)
-        self.figures = self.job.algorithm.report(self.state) if ended else {}
-        await self.round.over()
-        word = await self.reports.ask(self.figures)
-        if word & SHOW:
-            await self.keeping.show()
-        return bool(word & GO) and not finished
+        epoch_ended = due and progress.sync_points.advance_all(*counters)
+        progress.report = self._job.algorithm.report(self.model.state) if epoch_ended else {}
+        # A barrier: rank 0 counts the round of a snapshot at once, so all workers must have completed it.
+        await wait_for(self._workers, self._workers.gather_all(torch.zeros(1), torch.zeros(self._workers.size, 1)))
+        if self._reporter:
+            self.model.gather_int_buffers()
+            await self._reporter.send_snapshot(progress, finished)
+        await self._send_own_weights()
+        received = await self._reporter.receive_decision() if self._reporter else None
+        decision = await broadcast_decision(self._workers, received)
+        if decision.send_state:
+            await self._blobs.send(serialize(await self._state_dict()))
+        return decision.keep_training and not finished
 
-    @property
-    def failing(self) -> bool:
-        """Whether rank 0 will end the run as failed."""
-        return self.hopeless or self.marks.endless(self.clock)
+    # Checkpoints.
 
-    # Defined by each exchange pattern.
+    async def _state_dict(self) -> dict[str, Any]:
+        """All that the next round depends on, but for the weights that rank 0 has. The keys are part of the format.
 
-    #: The number of vectors of shape (n,) in an update.
-    vectors = 1
+        What is replicated on all workers is saved only by the first.
+        """
+        self.model.gather_int_buffers()
+        algorithm_own, algorithm_replicated = self.model.split_state()
+        reducer_own, reducer_replicated = self._reducer.state_dict()
+        replicated = {**self.progress.state_dict(), "algorithm": algorithm_replicated, "reducing": reducer_replicated}
+        return {
+            "algorithm": algorithm_own,
+            "reducing": reducer_own,
+            "counters": self.model.arena.counters,
+            "computing": await self._engine.state_dict(),
+            "epoch": self.progress.epoch,
+            "ranges": [[span.epoch, span.first, span.count] for span in self._remaining_spans()],
+            "weights": self._private_weights(),
+            "alike": None if self._workers.rank else replicated,
+        }
+
+    async def _restore(self) -> None:
+        """Receive this worker's part of a checkpoint from rank 0, and load it."""
+        model = self.model
+        preamble = deserialize(await self._blobs.receive_all(), "the checkpoint")
+        assigned = preamble["spans"]
+        replicated = preamble["alike"]
+        self.progress.epoch = preamble["epoch"]
+        self._partition.begin_epoch(assigned)
+        if assigned is None:
+            self._assign_batches(self.progress.epoch)
+        else:
+            for span in assigned[self._workers.rank]:
+                self._engine.assign(BatchSpan(*span))
+        self._load_replicated(replicated)
+        self._reducer.load_state_dict({}, replicated["reducing"])
+        if not preamble["own"]:
+            return
+        saved = deserialize(await self._blobs.receive_all(), "the checkpoint")
+        algorithm = self._job.algorithm
+        if saved["weights"]:
+            model.load_weights(saved["weights"])
+            algorithm.start(model.x, model.x, model.state)  # for what lies in the update's memory, and is not saved
+        load_algorithm_state(model.state, saved["algorithm"])
+        algorithm.scale(self.progress.lr_factor, model.state)  # again, as it may depend on what was restored
+        self._reducer.load_state_dict(saved["reducing"], replicated["reducing"])
+        self._engine.flat.write_counters(saved["counters"])
+        await self._engine.load_state_dict(saved["computing"])
+
+    def _load_replicated(self, state: Mapping[str, Any]) -> None:
+        """Adopt the counters, and the part of the algorithm's state that is the same on all workers."""
+        self._set_lr_factor(state["factor"])
+        self.progress.load_state_dict(state)
+        load_algorithm_state(self.model.state, state["algorithm"])
+
+    # After another worker is lost.
+
+    async def _recover(self) -> bool:
+        """Stop, then continue as rank 0 says; returns False if the run is over. Raises PeerLost after another loss."""
+        progress = self.progress
+        if progress.in_round:
+            self._roll_back()
+        remaining = [] if self._partition.has_private_data else self._partition.remaining(progress.epoch)
+        reported = self._reporter.last_round if self._reporter else 0
+        position = Position(progress.rounds, reported, progress.epoch, remaining)
+        group = await await_new_group(self._blobs, position, self._replica_state)
+        if group is not None:
+            await self._join(group)
+        return group is not None
+
+    def _replica_state(self) -> ReplicaState:
+        progress = self.progress
+        self.model.gather_int_buffers()
+        return {
+            "alike": {**progress.state_dict(), "algorithm": self.model.split_state()[1]},
+            "vector": self._model_weights(),
+            "buffers": self._engine.saved_buffers if progress.in_round else self.model.arena.buffers,
+            "counters": self.model.arena.counters,
+            "rows": [worker.to_row() for worker in progress.stats],
+            "flags": progress.flags,
+            "summary": progress.report,
+        }
+
+    async def _join(self, group: NewGroup) -> None:
+        progress = self.progress
+        self._reducer.close()
+        workers = await self._workers.regroup(tuple(group.peers))
+        if progress.in_round:
+            self._engine.restore_buffers()
+        if group.state is not None:  # another worker has completed a round more, or this one has no weights yet
+            self._adopt_weights({name: group.state[name] for name in MODEL_PARTS})
+            if group.state["alike"]:
+                self._load_replicated(group.state["alike"])
+            progress.too_many_bad_updates = progress.bad_in_a_row >= self._job.max_bad_updates
+            progress.rounds = group.rounds
+            progress.epoch = group.epoch
+        progress.in_round = False
+        self._set_group(workers)
+        if self._plan.sends_gradient:
+            self._reducer.set_lr_factor(progress.lr_factor)
+        self._partition.begin_epoch(group.spans)
+        if group.spans is not None:
+            await self._engine.reassign([BatchSpan(*span) for span in group.spans[workers.rank]])
+        self._open_reporter()
+
+    def _adopt_weights(self, parts: Mapping[str, Tensor]) -> None:
+        self.model.load_weights(parts)
+        self.model.start()
+
+    # What each exchange pattern defines.
 
     @abstractmethod
-    def exchanging(self) -> Reducer:
+    def _make_reducer(self) -> Reducer:
         """How updates are combined among the current workers."""
 
     @abstractmethod
-    def deal(self, epoch: int) -> None:
+    def _assign_batches(self, epoch: int) -> None:
         """Add this worker's batches of an epoch to those that are read ahead, unless they are there already."""
 
     @property
     @abstractmethod
-    def has_batches(self) -> bool:
+    def _has_batches(self) -> bool:
         """Whether this worker has a batch for the next round, as far as it knows."""
 
-    @property
     @abstractmethod
-    def ranges(self) -> list[BatchSpan]:
-        """The batches dealt to this worker that it has not computed yet, for a checkpoint."""
+    def _remaining_spans(self) -> list[BatchSpan]:
+        """The batches assigned to this worker that it has not computed yet, for a checkpoint."""
 
     @abstractmethod
-    def made(self, done: ComputeResult) -> bool:
-        """Let the algorithm make the update; returns whether there is one and it is finite."""
+    async def _compute(self) -> ComputeResult:
+        """Compute the gradients of this round's batches."""
 
     @abstractmethod
-    async def merged(self, told: list[RoundStats]) -> Tensor | None:
-        """Merge the updates, exchanged as far as they are not yet; None if there is no valid result."""
+    def _submit_update(self, result: ComputeResult) -> bool:
+        """Have the algorithm make the update, for the reducer; returns whether there is one and it is finite."""
 
     @abstractmethod
-    def take(self, told: list[RoundStats], merged: Tensor | None, bad: int) -> None:
-        """Take a step with the merged update; `bad`: how many workers' updates were not finite."""
+    async def _reduce(self, stats: list[RoundStats]) -> Tensor | None:
+        """Complete the exchange of updates; returns their merge, or None if there is no valid one."""
 
     @abstractmethod
-    def turn(self, told: list[RoundStats]) -> None:
+    def _apply(self, stats: list[RoundStats], merged: Tensor | None, bad_updates: int) -> None:
+        """Take a step with the merged update; `bad_updates` of the workers' updates were not finite."""
+
+    @abstractmethod
+    def _advance_epoch(self, stats: list[RoundStats]) -> None:
         """Go on to the next epoch if this one is done."""
 
-    def refused(self) -> None:  # noqa: B027
+    def _roll_back(self) -> None:  # noqa: B027
         """Return to the weights before this round, whose updates are dropped."""
 
-    async def show(self) -> None:  # noqa: B027
-        """At a point of the run, send rank 0 what each worker has to send for itself."""
+    async def _send_own_weights(self) -> None:  # noqa: B027
+        """With each snapshot, send rank 0 what it needs of every single worker."""
 
-    @property
-    def shown(self) -> Tensor:
+    def _model_weights(self) -> Tensor:
         """The weights that represent the model between two rounds."""
-        return self.x
+        return self.model.x
 
-    def own(self) -> dict[str, Any]:
+    def _private_weights(self) -> dict[str, Tensor]:
         """Weights and buffers that no other worker has, for a checkpoint."""
         return {}
-
-    def regrouped(self) -> None:  # noqa: B027
-        """Called after a loss, before training continues with the workers that are left."""

@@ -24,58 +24,61 @@ from nnlo.roles.server.send_buffers import SendBufferPool
 from nnlo.roles.server.wire import WireFormat
 from nnlo.tensors.flat import Arena
 
-DOWNWARDS = 1  # sets the random streams of replies apart from those of updates
+_REPLY_STREAM = 1  # sets the random streams of replies apart from those of updates
 
 
 class DeltaEncoder:
-    """Keeps the weights that each worker holds, by its peer id; `storage` allocates memory to send from."""
+    """Tracks the weights that each worker holds, and sends it compressed differences.
 
-    def __init__(self, storage: Callable[[int], Tensor], wires: WireFormat, codec: Codec[Any], seed: int) -> None:
-        self._codec, self._seed = codec, seed
-        self._replies = SendBufferPool(lambda: wires.reply(storage(wires.reply_bytes)))
-        self._move = torch.zeros(codec.layout.numel, dtype=codec.layout.dtype)
-        self._weights: dict[int, Tensor] = {}
-        self._states: dict[int, dict[str, Any]] = {}
+    Args:
+        allocate: Allocates memory to send from.
+        wire: The format of replies, which must have a codec.
+        seed: Seeds the codec.
+    """
+
+    def __init__(self, allocate: Callable[[int], Tensor], wire: WireFormat, seed: int) -> None:
+        assert wire.reply_codec is not None
+        self._codec: Codec[Any] = wire.reply_codec
+        self._seed = seed
+        self._pool = SendBufferPool(lambda: wire.reply_arena(allocate(wire.reply_bytes)))
+        self._delta = torch.zeros(wire.layout.numel, dtype=wire.layout.dtype)
+        self._weights: dict[int, Tensor] = {}  # by peer id
+        self._codec_states: dict[int, dict[str, Any]] = {}
         self._restored: set[int] = set()
 
-    def begin(self, worker: int, weights: Tensor) -> Tensor:
-        """A worker was sent the uncompressed centre weights, shape (n,); returns the weights that it holds now."""
+    def reset(self, worker: int, weights: Tensor) -> Tensor:
+        """Note that a worker was sent the uncompressed centre weights; returns the weights that it holds now."""
         if worker in self._restored:
             self._restored.remove(worker)
             return self._weights[worker]
         if worker in self._weights:
             return self._weights[worker].copy_(weights)
-        stream = np.random.SeedSequence([self._seed, worker, DOWNWARDS]).generate_state(1, np.uint64)[0]
-        self._weights[worker], self._states[worker] = weights.clone(), self._codec.init(int(stream) >> 1, feedback=True)
+        stream = np.random.SeedSequence([self._seed, worker, _REPLY_STREAM]).generate_state(1, np.uint64)[0]
+        self._weights[worker] = weights.clone()
+        self._codec_states[worker] = self._codec.init(int(stream) >> 1, feedback=True)
         return self._weights[worker]
+
+    def send(self, worker: int, channel: Channel, header: Opening, centre: Arena) -> Tensor:
+        """Send a worker its compressed difference and the buffers; returns the weights that it holds now."""
+        self._restored.discard(worker)
+        weights = self._weights[worker]
+        buffer = self._pool.acquire()
+        torch.sub(centre.vector, weights, out=self._delta)
+        self._codec.encode(self._delta, buffer.arena.payload, self._codec_states[worker])
+        self._codec.decode(buffer.arena.payload, self._delta)
+        weights.add_(self._delta)
+        buffer.arena.copy_buffers(centre)
+        self._pool.release(buffer)
+        self._pool.send(channel, header, buffer)
+        return weights
 
     def state_dict(self, numbers: Mapping[int, int]) -> dict[int, Any]:
         """The weights and the codec's state of each worker, by its number; `numbers` are by peer id."""
-        return {numbers[worker]: [self._weights[worker], self._states[worker]] for worker in self._weights}
+        return {numbers[worker]: [weights, self._codec_states[worker]] for worker, weights in self._weights.items()}
 
-    def load_state_dict(self, state: dict[int, Any], workers: Mapping[int, int]) -> None:
-        """Restore these workers' weights; the centre weights that they are sent again at the start are then ignored.
-
-        workers: peer ids by number.
-        """
-        for number in workers.keys() & state.keys():
-            self._weights[workers[number]], self._states[workers[number]] = state[number]
-            self._restored.add(workers[number])
-
-    def send(self, worker: int, channel: Channel, header: Opening, centre: Arena) -> Tensor:
-        """Send a worker its compressed difference and the buffers; returns the weights it now holds, shape (n,)."""
-        self._restored.discard(worker)
-        had, move, pinned = self._weights[worker], self._move, self._replies.fresh()
-        torch.sub(centre.vector, had, out=move)
-        self._codec.encode(move, pinned.arena.payload, self._states[worker])
-        self._codec.decode(pinned.arena.payload, move)
-        had.add_(move)
-        pinned.arena.copy_buffers(centre)
-        self._replies.back(pinned)
-        self._replies.send(channel, header, pinned)
-        return had
-
-
-def moves_of(storage: Callable[[int], Tensor], wires: WireFormat, seed: int) -> DeltaEncoder | None:
-    """The `DeltaEncoder` for these wires; None if their replies are not compressed differences."""
-    return DeltaEncoder(storage, wires, wires.down, seed) if wires.down and wires.replies_move else None
+    def load_state_dict(self, state: dict[int, Any], peers: Mapping[int, int]) -> None:
+        """Restore the workers in `peers`, by number. The centre weights that they get at the start are then ignored."""
+        for number in peers.keys() & state.keys():
+            worker = peers[number]
+            self._weights[worker], self._codec_states[worker] = state[number]
+            self._restored.add(worker)

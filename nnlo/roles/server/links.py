@@ -1,4 +1,4 @@
-"""The master's links to its workers: direct ones, and those through a master in between."""
+"""The master's links to its workers: direct ones, and those through an aggregator."""
 
 from __future__ import annotations
 
@@ -6,51 +6,53 @@ from collections.abc import Mapping, Sequence
 
 from torch import Tensor
 
+from nnlo.comm import tags
 from nnlo.comm.base import Channel, Transport
 from nnlo.comm.messages import BatchedHeader, BatchedHeaderLayout, Header, Kind, Opening
 from nnlo.roles.server.wire import WireFormat
-from nnlo.roles.server.worker import EXCHANGE
 from nnlo.tensors.flat import HEADER_BYTES, Arena
 from nnlo.topology import Role, Topology
 
 
 class WorkerLink:
-    """A channel to the rank that speaks for `workers` (peer ids), at least one.
+    """The channel to one worker. It holds one message at a time; the next can arrive once that is released.
 
-    It holds one message at a time; the next can come once each worker's part of it is settled or put aside. `updates`:
-    the memory where these lie, if messages do not bring them.
+    Args:
+        channel: The channel.
+        wire: The layout of its messages.
+        workers: The peer ids of the workers behind it.
+        slot: The shared memory where the worker's updates lie, if messages do not bring them.
     """
 
-    def __init__(
-        self, channel: Channel, wires: WireFormat, workers: Sequence[int], updates: Tensor | None = None
-    ) -> None:
-        self.channel, self.workers = channel, list(workers)
-        self._arena = wires.update(channel.incoming if updates is None else updates)
-        self._unsettled: set[int] = set()
+    def __init__(self, channel: Channel, wire: WireFormat, workers: Sequence[int], slot: Tensor | None = None) -> None:
+        self.channel = channel
+        self.workers = list(workers)
+        self._arena = wire.update_arena(channel.incoming if slot is None else slot)
+        self._in_use: set[int] = set()  # the workers whose part of the message is still needed
 
-    def take(self, header: Header) -> dict[int, Header]:
-        """The headers, by worker, in the message that has arrived and opens with `header`."""
-        headers = self.read(header)
-        self._unsettled = set(headers)
-        return headers
+    def unpack(self, header: Header) -> dict[int, Header]:
+        """The header of each worker in the message that has arrived and opens with `header`."""
+        worker = self.workers[0]
+        self._in_use.add(worker)
+        return {worker: header}
 
-    def read(self, header: Header) -> dict[int, Header]:
-        return {self.workers[0]: header}
+    def pack(self, headers: Mapping[int, Header], flags: int) -> Opening:
+        """What a message opens with that brings these headers to their workers; `flags` are for an aggregator."""
+        return headers[self.workers[0]]
 
-    def settle(self, worker: int) -> None:
-        """The worker's part of the message is no longer needed."""
-        if worker in self._unsettled:
-            self._unsettled.remove(worker)
-            if not self._unsettled and self.workers:
+    def release(self, worker: int) -> None:
+        """Note that a worker's part of the message is no longer needed; the last one posts the next receive."""
+        if worker in self._in_use:
+            self._in_use.remove(worker)
+            if not self._in_use and self.workers:
                 self.channel.post()
 
-    def put_aside(self) -> None:
+    def stash(self) -> None:
         """Make room for messages of other workers behind this link, if the current one has to wait for them."""
 
-    def leave(self, worker: int) -> None:
-        """Remove a worker that is gone."""
+    def remove_worker(self, worker: int) -> None:
         self.workers.remove(worker)
-        self.settle(worker)
+        self.release(worker)
 
     def arena(self, worker: int) -> Arena:
         """The arena that holds the worker's update, perhaps combined with those of others."""
@@ -60,67 +62,73 @@ class WorkerLink:
         """The sums of loss and metrics over the samples behind the worker's update."""
         return list(self._arena.totals)
 
-    def opening(self, headers: Mapping[int, Header], flags: int) -> Opening:
-        """The opening of a message that brings these headers to their workers; `flags` are for a master in between."""
-        return headers[self.workers[0]]
-
 
 class AggregatorLink(WorkerLink):
-    """A link to a master in between. `_aside`: copies of messages that wait for other workers behind it, by worker."""
+    """The channel to an aggregator, whose messages have a row for each of its workers."""
 
-    def __init__(self, channel: Channel, wires: WireFormat, workers: Sequence[int], rows: BatchedHeaderLayout) -> None:
-        super().__init__(channel, wires, workers)
-        self._places, self._rows, self._wires = {worker: place for place, worker in enumerate(workers)}, rows, wires
-        self._aside: dict[int, Arena] = {}
+    def __init__(self, channel: Channel, wire: WireFormat, workers: Sequence[int], rows: BatchedHeaderLayout) -> None:
+        super().__init__(channel, wire, workers)
+        self._wire = wire
+        self._rows = rows
+        self._row_of = {worker: row for row, worker in enumerate(workers)}
+        self._stashed: dict[int, Arena] = {}  # copies of messages that wait for other workers, by worker
 
-    def read(self, header: Header) -> dict[int, Header]:
-        found = zip(self._places, self._rows.read(self._arena), strict=True)
-        return {worker: one for worker, one in found if one is not None and worker in self.workers}
+    def unpack(self, header: Header) -> dict[int, Header]:
+        rows = zip(self._row_of, self._rows.read(self._arena), strict=True)
+        headers = {worker: row for worker, row in rows if row is not None and worker in self.workers}
+        self._in_use = set(headers)
+        return headers
 
-    def settle(self, worker: int) -> None:
-        if worker in self._unsettled:
-            super().settle(worker)
+    def pack(self, headers: Mapping[int, Header], flags: int) -> Opening:
+        longest = max(header.nbytes for header in headers.values())
+        nbytes = longest if longest > HEADER_BYTES else self._rows.end
+        rows = tuple(headers.get(worker) for worker in self._row_of)
+        return BatchedHeader(Header(Kind.REPLY, flags, nbytes=nbytes), rows, self._rows)
+
+    def release(self, worker: int) -> None:
+        if worker in self._in_use:
+            super().release(worker)
         else:
-            self._aside.pop(worker, None)
+            self._stashed.pop(worker, None)
 
-    def put_aside(self) -> None:
-        silent = self._unsettled | self._aside.keys()
-        if self._unsettled and silent != set(self.workers):
-            copy = self._wires.update(self._arena.storage.clone())
-            self._aside |= dict.fromkeys(self._unsettled, copy)
-            self._unsettled = set()
+    def stash(self) -> None:
+        blocked = self._in_use | self._stashed.keys()
+        if self._in_use and blocked != set(self.workers):
+            copy = self._wire.update_arena(self._arena.storage.clone())
+            self._stashed |= dict.fromkeys(self._in_use, copy)
+            self._in_use = set()
             self.channel.post()
 
     def arena(self, worker: int) -> Arena:
-        return self._aside.get(worker, self._arena)
+        return self._stashed.get(worker, self._arena)
 
     def sums(self, worker: int) -> list[float]:
-        found: list[float] = self._rows.sums_of(self.arena(worker), self._places[worker]).tolist()
-        return found
-
-    def opening(self, headers: Mapping[int, Header], flags: int) -> Opening:
-        body = max(header.nbytes for header in headers.values())
-        nbytes = body if body > HEADER_BYTES else self._rows.end
-        rows = tuple(headers.get(worker) for worker in self._places)
-        return BatchedHeader(Header(Kind.REPLY, flags, nbytes=nbytes), rows, self._rows)
+        sums: list[float] = self._rows.sums_of(self.arena(worker), self._row_of[worker]).tolist()
+        return sums
 
 
-def links_of(
-    transport: Transport, tree: Topology, wires: WireFormat, slots: Mapping[int, Tensor]
+def open_links(
+    transport: Transport, tree: Topology, wire: WireFormat, slots: Mapping[int, Tensor]
 ) -> dict[int, WorkerLink]:
-    """Each worker's link by its peer id, in the order of the workers' numbers; `wires` lays out the messages.
+    """Open the master's channels.
 
-    slots: where the updates of workers lie that share memory with the master.
+    Args:
+        transport: The ranks that exchange updates.
+        tree: Their roles.
+        wire: The layout of messages.
+        slots: Where the updates of workers lie, if that is in shared memory.
+
+    Returns:
+        Each worker's link by its peer id, in the order of the workers' numbers.
     """
     links: dict[int, WorkerLink] = {}
     for child in tree.nodes[0].children:
         node = tree.nodes[child]
-        room = HEADER_BYTES if transport.peers[child] in slots else wires.update_bytes
-        channel = transport.channel(transport.peers[child], EXCHANGE, room)
-        if node.role is Role.WORKER or wires.rows is None:
-            peer = transport.peers[child]
-            links[peer] = WorkerLink(channel, wires, [peer], slots.get(peer))
-            continue
-        workers = [transport.peers[worker] for worker in node.children]
-        links |= dict.fromkeys(workers, AggregatorLink(channel, wires, workers, wires.rows))
+        peer = transport.peers[child]
+        channel = transport.channel(peer, tags.EXCHANGE, HEADER_BYTES if peer in slots else wire.update_bytes)
+        if node.role is Role.WORKER or wire.rows is None:
+            links[peer] = WorkerLink(channel, wire, [peer], slots.get(peer))
+        else:
+            workers = [transport.peers[worker] for worker in node.children]
+            links |= dict.fromkeys(workers, AggregatorLink(channel, wire, workers, wire.rows))
     return links

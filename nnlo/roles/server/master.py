@@ -1,372 +1,429 @@
-"""The master: deals batches to workers, applies their updates to the centre weights, and replies with these.
-
-Decides whose updates make up the next step of the centre.
-"""
+"""The parameter server: it assigns batches to workers, applies their updates to the centre weights, and replies."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
 
-from nnlo.algos import ServerAlgorithm
 from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.data.scheduler import BatchScheduler, BatchSpan
-from nnlo.errors import NnloError, PeerLost, Preempted, ProtocolError, TrainingError
+from nnlo.errors import PeerLost, Preempted, ProtocolError, TrainingError
 from nnlo.logs import LOG
 from nnlo.roles.context import RankContext
-from nnlo.roles.coordinator.accounting import StepRecorder, UpdateFilter
-from nnlo.roles.coordinator.checkpointer import Checkpointer, preempted
-from nnlo.roles.coordinator.failures import FailureDetector
-from nnlo.roles.coordinator.validation import StopRequest, ValidationScheduler
-from nnlo.roles.express import Express, suits
-from nnlo.roles.server.links import WorkerLink, links_of
-from nnlo.roles.server.replies import QUESTIONS, Reply, ReplyQueue
+from nnlo.roles.coordinator.accounting import ReceivedUpdate
+from nnlo.roles.coordinator.base import Coordinator
+from nnlo.roles.coordinator.validation import StopRequest
+from nnlo.roles.plan import ExchangePlan
+from nnlo.roles.server.links import WorkerLink, open_links
+from nnlo.roles.server.replies import Reply, ReplyQueue
 from nnlo.roles.server.snapshot import SnapshotBarrier
-from nnlo.roles.server.store import ParameterStore, ReceivedUpdate
+from nnlo.roles.server.store import MasterStore
 from nnlo.roles.server.wire import WireFormat
-from nnlo.roles.sync_points import ENDLESS, NEVER
-from nnlo.tensors.flat import HEADER_BYTES
+from nnlo.roles.sync_points import NEVER, RUNAWAY_MESSAGE
+from nnlo.tensors.flat import Arena
 from nnlo.training.callbacks import Callbacks
-from nnlo.training.checkpoint.contents import understood
+from nnlo.training.checkpoint.contents import Restored
+from nnlo.training.checkpoint.serialize import Tree
 from nnlo.training.history import History
 from nnlo.training.job import Job
-from nnlo.training.recorder import Recorder
 
 
-class Quorum:
-    """The rule of one algorithm. `busy(peer)`: how many batches a worker still has to compute."""
+def select_updates(
+    plan: ExchangePlan, pending: Collection[int], workers: Collection[int], outstanding: Callable[[int], int]
+) -> list[int]:
+    """Choose the updates of the next step.
 
-    def __init__(self, algorithm: ServerAlgorithm, busy: Callable[[int], int]) -> None:
-        self._algorithm, self._busy = algorithm, busy
+    An asynchronous step takes the oldest update. A synchronous one waits for all workers that have batches (in
+    lockstep, for all workers), except for as many as there are backup workers.
 
-    def next(self, pending: Collection[int], present: Collection[int], strangers: Collection[int]) -> list[int]:
-        """The workers whose updates, out of those `pending`, make up the next step; empty if it has to wait.
+    Args:
+        plan: The protocol.
+        pending: The workers whose update has arrived, in the order of arrival; at least one.
+        workers: All workers that are present.
+        outstanding: Gives the number of batches that a worker still has to compute.
 
-        An asynchronous step takes the first update. A synchronous one waits for `strangers`, which have not said hello
-        yet, and for all workers that have batches (in lockstep, for all workers), except for as many as there are
-        backup workers.
-        """
-        if not self._algorithm.synchronous:
-            return list(pending)[:1]
-        awaited = [peer for peer in present if peer not in pending and (self._algorithm.lockstep or self._busy(peer))]
-        return [] if len(awaited) > self._algorithm.backup_workers or strangers else sorted(pending)
+    Returns:
+        The senders of these updates; empty if the step has to wait.
+    """
+    if not plan.is_synchronous:
+        return [next(iter(pending))]
+    awaited = [peer for peer in workers if peer not in pending and (plan.is_lockstep or outstanding(peer))]
+    return [] if len(awaited) > plan.backup_workers else sorted(pending)
 
 
-class Master:
-    """The loop of the master of a server algorithm.
+class Master(Coordinator):
+    """The event loop of the parameter server.
 
-    It holds at most one update of each worker, in `pending`. Once a step has applied it, the worker waits for its
-    answer, in `answers`. A worker that goes on without a reply may send its next message before that: this is kept in
-    `afterwards` until the update is applied. An asynchronous step takes one update; a synchronous one takes those of
-    all workers that still have batches in the epoch. `strangers` are workers that have not said hello yet.
+    It holds at most one update of each worker. Once a step has applied it, the worker's reply is queued, and is sent as
+    soon as the worker has batches to compute. A worker that expects no reply may send its next message before its
+    update is applied; that message is deferred until then.
     """
 
-    #: The shortest range of batches to deal, other than at the end.
-    least_range = 1
+    #: The fewest batches to assign at a time, other than at the end of an epoch.
+    _min_span = 1
 
     def __init__(
         self,
         transport: Transport,
         job: Job,
-        setup: RankContext,
+        context: RankContext,
         callbacks: Callbacks,
-        owner: StopRequest,
+        stop_request: StopRequest,
         history: History,
     ) -> None:
-        self.transport, self.algorithm, self.job = transport, job.server, job
-        self.owner = owner
-        tree, samples = job.topology.crew, setup.intake.samples
-        shares = setup.common is not None
-        wires = WireFormat(job.server, setup.layout, len(job.metric_names), tree.behind, shares)
-        self.links = links_of(transport, tree, wires, setup.slots)
-        self._link_to, self._heard = dict(self.links), dict.fromkeys(link.channel for link in self.links.values())
-        self._link_of: dict[Waitable, WorkerLink] = {link.channel: link for link in self.links.values()}
-        workers = list(self.links)
-        place = job.place(0, len(workers), setup.layout, setup.groups)
-        self.stepper = ParameterStore(transport.storage, wires, job.server, place, setup.common)
-        self._began, self._samples = transport.clock(), samples
-        self.recorder = Recorder(job.metric_names, self.seconds)
-        self.account = StepRecorder(self.recorder, callbacks, samples)
-        self.losses = FailureDetector(transport, job, history, self.seconds)
-        self.judge = UpdateFilter(self.recorder, job.max_bad_updates, job.algorithm.rate_flag)
-        centre = self.stepper.centre
-        self.milestones = ValidationScheduler(
-            transport, job, setup, centre, self.recorder, callbacks, owner, history, self.stepper
-        )
-        self.milestones.snapshot.put(centre.arena)
-        unit, grain = job.algorithm.sync_every, setup.intake.grain
-        epochs = job.epochs if job.rounds is None else NEVER  # updates that are refused do not count as rounds
-        self.dealer = BatchScheduler(
-            setup.intake.pools, workers, epochs, grain=grain, unit=unit, synchronous=job.algorithm.synchronous,
-            evenly=not job.server.backup_workers, most_ahead=setup.intake.ahead, least=self.least_range,
-        )  # fmt: skip
-        self.quorum = Quorum(job.server, self.dealer.outstanding)
-        self.answers = ReplyQueue(job.server, self.dealer, self.stepper, self.recorder, self.links, wires)
-        self.clock = self.batches = 0
-        self.checkpoints = Checkpointer(transport, job, setup, self.milestones, owner, history, self.seconds)
-        self.restored, self.saving, self.turns = setup.restored, SnapshotBarrier(self, setup), setup.turns
-        if self.restored:
-            with understood(self.restored.saved.folder):
-                self._began -= self.restored.master["seconds"]
-                self.saving.load_state_dict(self.restored)
-        self.express = Express(self) if suits(job, setup) else None
-        self.pending: dict[int, Header] = {}
-        self.afterwards: dict[int, Header] = {}
-        self.strangers = set(workers)
-        self.stopping = False
-        self.failure: NnloError | None = None
+        plan = context.plan
+        tree = job.topology.crew
+        if tree.behind:
+            wire = WireFormat.for_aggregator(job, plan, context.layout, tree.behind)
+        else:
+            wire = WireFormat.for_worker(job, plan, context.layout)
+        self._links = open_links(transport, tree, wire, context.barrier.slots if context.barrier else {})
+        self._all_links = dict(self._links)  # the update of a worker that is gone may still be pending
+        self._link_of: dict[Waitable, WorkerLink] = {link.channel: link for link in self._links.values()}
+        self._channels = list(dict.fromkeys(link.channel for link in self._links.values()))
+        workers = list(self._links)
+        init = job.place(0, len(workers), context.layout, context.groups)
+        shared_weights = context.shared.weights if context.shared else None
+        self._store = MasterStore(job.server, plan, wire, init, transport.storage, shared_weights)
+        super().__init__(transport, job, context, callbacks, stop_request, history)
 
-    def seconds(self) -> float:
-        """The training clock, in seconds; it continues that of a restored checkpoint."""
-        return self.transport.clock() - self._began
+        self._scheduler = BatchScheduler(
+            context.train_data.pools,
+            workers,
+            job.epochs if job.rounds is None else NEVER,  # rejected updates do not count towards --rounds
+            grain=context.train_data.grain,
+            unit=plan.sync_every,
+            synchronous=plan.is_synchronous,
+            evenly=not plan.backup_workers,
+            most_ahead=context.train_data.ahead,
+            least=self._min_span,
+        )
+        self._replies = ReplyQueue(plan, wire, self._scheduler, self._store, self.recorder, self._links)
+        self._snapshots = SnapshotBarrier(transport, workers, self._failure_detector, context.checkpointing)
+        self._pending: dict[int, Header] = {}
+        self._deferred: dict[int, Header] = {}
+        self._unregistered = set(workers)  # those that have not said hello yet
+        self._needs_weights: set[int] = set()  # those that were idle when the restored checkpoint was saved
+        self._signalled = False
+        self._stopping = False
+        self._restore()
 
     @property
-    def scheduled(self) -> int:
-        """The clock by which schedules go."""
-        return self.job.scheduled(self.clock, self.stepper.version, self._samples)
+    def arena(self) -> Arena:
+        return self._store.arena
 
     @property
     def finished(self) -> bool:
-        """Whether all epochs, or rounds, are done."""
-        return self.dealer.finished or self.job.ends(self.stepper.version)
-
-    async def run(self) -> None:
-        """Serve until every worker has left."""
-        self.checkpoints.tell("running")
-        if self.restored:
-            await self.saving.hand_out(self.restored)
-            self.milestones.take_up(self.restored.master.get("validation"))
-            await self.pass_point()
-        for link in self._link_of.values():
-            link.channel.post()
-        while self.links:
-            began = self.transport.trace.now()
-            listens = self.turns.of(self._heard, self.answers.parked)
-            ready = await self.transport.wait([*listens, *self.milestones.sources()], self.next_look)
-            self.transport.trace.add("idle", began)
-            await self.catch_up()
-            for source in ready:
-                await self.handle(source)
-            if self.transport.clock() >= self.losses.next_look:
-                self.look(listens)
-        if not (self.finished or self.stopping):
-            self.failure = TrainingError("every worker is lost")
-        elif not isinstance(self.failure, Preempted):
-            await self.pass_point()
-        await self.checkpoints.written()
-        self.milestones.snapshot.take(self.stepper.centre.arena)
-        if self.failure is None:
-            self.turns.end(self.stepper.centre.arena)
+        return self._scheduler.finished or self.job.ends(self._store.version)
 
     @property
-    def next_look(self) -> float:
-        """The time on the transport's clock at which to wake up even if no message has arrived."""
-        return self.losses.next_look
+    def learning_rate(self) -> float:
+        return self._store.learning_rate
 
-    async def catch_up(self) -> None:
-        """Called before messages are processed: account for what workers did without any."""
+    def algorithm_report(self) -> dict[str, Any]:
+        return self.job.algorithm.report(self._store.state)
 
-    async def pass_point(self) -> None:
-        """Pass a point of the run if one is due, perhaps left over from a checkpoint; training may stop there."""
-        if self.milestones.due(self.clock, self.batches, self.finished):
-            self.stopping |= await self.milestones.pass_all(self.clock, self.batches, self.finished) or self.finished
+    def _lr_samples(self) -> int:
+        """The position of the learning-rate schedule, in samples."""
+        return self.job.scheduled(self.samples_done, self._store.version, self._epoch_samples)
 
-    def look(self, listens: Collection[Waitable]) -> None:
-        """Give up workers that hang, together with all others behind the same master in between."""
-        waiting = self.waiting()
-        heard = [peer for peer, link in self.links.items() if link.channel in listens and peer not in waiting]
-        for link in dict.fromkeys(self.links[peer] for peer in self.losses.silent(heard)):
-            self.losses.give_up(list(dict.fromkeys([link.channel.peer, *link.workers])))
+    # The event loop.
 
-    def waiting(self) -> set[int]:
-        """The workers that cannot go on by themselves."""
-        return self.answers.parked.keys() | self.pending.keys() | self.saving.quiet
+    async def _serve(self) -> None:
+        transport = self.transport
+        if self._restored:
+            await self._resume(self._restored)
+        for channel in self._channels:
+            channel.post()
+        while self._links:
+            began = transport.trace.now()
+            channels = self._message_order.select(self._channels, self._replies.awaiting_reply)
+            ready = await self._wait([*channels, *self.validation.sources()], began)
+            for source in ready:
+                if link := self._link_of.get(source):
+                    await self._serve_link(link)
+                else:
+                    self.validation.collect()
+            if transport.clock() >= self._failure_detector.next_check:
+                self._check_timeouts(channels)
+        if not (self.finished or self._stopping):
+            self.failure = TrainingError("every worker is lost")
+        elif not isinstance(self.failure, Preempted):
+            await self._run_sync_point()
 
-    async def handle(self, source: Waitable) -> None:
-        """Process a message or the result of a validation, then take the steps and send the answers that it allows."""
-        link = self._link_of.get(source)
-        if link is None:
-            self.milestones.collect()
-            return
-        if not self.take(link):
-            return
-        while self.pending and (step := self.next_step()):
-            await self.apply(step)
-            if self.afterwards:
-                for peer in self.afterwards.keys() - self.pending.keys():
-                    self.hear(peer, self.afterwards.pop(peer))
-        await self.saving.complete()
-        self.serve()
-        link.put_aside()
+    async def _wait(self, sources: Sequence[Waitable], began: float) -> list[Waitable]:
+        """Wait for a message, the end of a validation or the next check of timeouts."""
+        ready = await self.transport.wait(sources, self._failure_detector.next_check)
+        self.transport.trace.add("idle", began)
+        return ready
 
-    def take(self, link: WorkerLink) -> bool:
-        """Process the message that has arrived on a link, or the loss of its peer; False if nothing follows from it."""
+    async def _serve_link(self, link: WorkerLink) -> None:
+        """Receive a message, then take the steps and send the replies that it allows."""
+        self._receive(link)
+        while self._pending and (senders := self._next_step()):
+            await self._take_step(senders)
+            if self._deferred:
+                for peer in self._deferred.keys() - self._pending.keys():
+                    self._on_message(peer, self._deferred.pop(peer))
+        if self._replies.requests_state:
+            await self._complete_checkpoint()
+        self._flush_replies()
+        link.stash()
+
+    def _receive(self, link: WorkerLink) -> None:
         try:
-            opening = link.channel.take()
+            message = link.channel.take()
         except PeerLost as lost:
-            self.turns.lost(link.channel)
-            self.lose(list(link.workers), lost)
-            return True
-        self.turns.takes(link.channel)
-        if self.express and self.express.serves(link, opening):
-            return False
-        headers = link.take(opening)
-        speaking = [peer for peer, header in headers.items() if header.kind is not Kind.BYE]
-        if speaking:
-            self.recorder.received(speaking[0], opening.nbytes)
+            self._message_order.on_peer_lost(link.channel)
+            self._on_workers_lost(list(link.workers), lost)
+            return
+        self._message_order.on_message(link.channel)
+        headers = link.unpack(message)
         for peer, header in headers.items():
-            self.hear(peer, header)
-        return True
+            if header.kind is not Kind.BYE:  # the bytes of a combined message count for its first worker
+                self.recorder.received(peer, message.nbytes)
+                break
+        for peer, header in headers.items():
+            self._on_message(peer, header)
 
-    def hear(self, peer: int, header: Header) -> None:
-        """Process what one worker has sent."""
-        self.losses.heard(peer)
+    def _on_message(self, peer: int, header: Header) -> None:
+        self._failure_detector.on_message(peer)
         if header.flags & Flag.SIGNALLED:
-            self.saving.signalled = True
-        if peer in self.pending:
-            self.links[peer].settle(peer)
-            self.afterwards[peer] = header
+            self._signalled = True
+        if peer in self._pending:
+            self._links[peer].release(peer)
+            self._deferred[peer] = header
         elif header.kind is Kind.UPDATE:
-            self.take_update(peer, header)
+            self._on_update(peer, header)
         elif header.kind is Kind.STATE:
-            self.links[peer].settle(peer)
-            self.saving.quiet.add(peer)
+            self._links[peer].release(peer)
+            self._snapshots.paused.add(peer)
         elif header.kind is Kind.BYE:
             LOG.debug("worker %d leaves", peer)
             if header.flags & Flag.LOST:
-                self.lose([peer], PeerLost(peer))
+                self._on_workers_lost([peer], PeerLost(peer))
             else:
-                self.leave(peer)
-        elif header.kind in QUESTIONS:
-            self.strangers.discard(peer)
-            self.links[peer].settle(peer)
-            moves = header.kind is Kind.HELLO and self.stepper.moves and peer in self.saving.owed
-            self.answers.parked[peer] = self.answers.move if moves else self.answers.answer(QUESTIONS[header.kind])
+                self._remove_worker(peer)
+        elif reply := self._replies.for_request.get(header.kind):
+            self._unregistered.discard(peer)
+            self._links[peer].release(peer)
+            if header.kind is Kind.HELLO and self._store.deltas and peer in self._needs_weights:
+                reply = self._replies.after_step
+            self._replies.awaiting_reply[peer] = reply
         else:
             raise ProtocolError(f"the master got {header.kind.name} from rank {peer}")
 
-    def take_update(self, peer: int, header: Header) -> None:
+    def _on_update(self, peer: int, header: Header) -> None:
         if header.count:
-            self.dealer.done(peer, BatchSpan(header.epoch, header.first, header.count))
+            self._scheduler.done(peer, BatchSpan(header.epoch, header.first, header.count))
         if header.flags & Flag.EXHAUSTED:
-            self.dealer.exhaust(peer, header.epoch)
-        self.pending[peer] = header
-        if header.nbytes > HEADER_BYTES:
-            self.stepper.arrives(peer, self.links[peer].arena(peer))
-        if self.milestones.marks.endless(self.clock):
-            self.fail(ENDLESS)
+            self._scheduler.exhaust(peer, header.epoch)
+        self._pending[peer] = header
+        if self.plan.is_synchronous and header.has_payload:
+            self._store.decode_ahead(peer, self._links[peer].arena(peer))
+        if self._sync_points.is_runaway(self.samples_done):
+            self._fail(RUNAWAY_MESSAGE)
 
-    def lose(self, workers: Sequence[int], lost: PeerLost) -> None:
-        """Remove workers that are lost; the run fails if --on-worker-loss or --min-workers demands it."""
-        for peer in workers:
-            self.leave(peer)
-        if reason := self.losses.note(workers, lost, len(self.links), self.clock):
-            self.fail(reason)
+    # Steps.
 
-    def leave(self, peer: int) -> None:
-        """Remove a worker that is done or lost; its unfinished batches are dealt to others."""
-        self.links.pop(peer).leave(peer)
-        self._heard = dict.fromkeys(link.channel for link in self.links.values())
-        self.strangers.discard(peer)
-        self.afterwards.pop(peer, None)
-        self.answers.drop(peer)
-        self.saving.quiet.discard(peer)
-        self.dealer.lose(peer)
+    def _next_step(self) -> list[int]:
+        """The senders of the next step's updates; empty if it has to wait."""
+        senders: list[int] = []
+        if self.plan.backup_workers:  # stale updates come first: they are rejected without waiting for others
+            infos = [self._store.describe(peer, header) for peer, header in self._pending.items()]
+            senders = [info.sender for info in infos if not self._store.is_fresh(info)]
+        if not senders and not (self._unregistered and self.plan.is_synchronous):
+            senders = select_updates(self.plan, self._pending, self._links, self._scheduler.outstanding)
+        if not senders or len(senders) == len(self._pending):
+            return senders
+        # Updates that an aggregator has combined can only be applied together.
+        arenas = {id(self._all_links[peer].arena(peer)) for peer in senders}
+        others = (peer for peer in self._pending if peer not in senders)
+        return senders + [peer for peer in others if id(self._all_links[peer].arena(peer)) in arenas]
 
-    def next_step(self) -> list[int]:
-        """The workers whose updates to take next, in one step; empty if it has to wait.
+    async def _take_step(self, senders: Sequence[int]) -> None:
+        """Apply the pending updates of these workers, as far as they are admitted, and reply."""
+        if self._stopping:
+            self._queue_replies({peer: self._replies.reply_for_rejected(self._pending.pop(peer)) for peer in senders})
+            return
+        updates = []
+        for peer in senders:
+            header = self._pending.pop(peer)
+            link = self._all_links[peer]
+            updates.append(
+                ReceivedUpdate(self._store.describe(peer, header), header, link.arena(peer), link.sums(peer))
+            )
+        lr_samples = self._lr_samples()
+        admitted = self._admit(updates)
+        await self._finish_step(admitted, self._apply(updates, admitted, lr_samples))
 
-        With backup workers, updates that are too late come first: they are refused without waiting for others.
-        """
-        if self.algorithm.backup_workers:
-            coming = [self.stepper.lineage(peer, header) for peer, header in self.pending.items()]
-            late = [one.sender for one in coming if not self.stepper.accepts(one)]
-            if late:
-                return self.together(late)
-        return self.together(self.quorum.next(self.pending, self.links, self.strangers))
+    def _admit(self, updates: Sequence[ReceivedUpdate]) -> list[ReceivedUpdate]:
+        """Count the samples of all updates, and return those that are finite and fresh."""
+        admitted = []
+        for update in updates:
+            self.samples_done += update.header.samples
+            self.batches_done += update.header.count
+            if self._update_filter.admit(update, self._store.is_fresh):
+                admitted.append(update)
+        if self._update_filter.failure:
+            self._fail(self._update_filter.failure)
+        return admitted
 
-    def together(self, step: list[int]) -> list[int]:
-        """These workers, and those whose updates a master in between has combined with theirs."""
-        if len(step) == len(self.pending):
-            return step
-        arenas = {id(self._link_to[peer].arena(peer)) for peer in step}
-        others = (peer for peer in self.pending if peer not in step)
-        return step + [peer for peer in others if id(self._link_to[peer].arena(peer)) in arenas]
+    def _apply(
+        self, updates: Sequence[ReceivedUpdate], admitted: Sequence[ReceivedUpdate], lr_samples: int
+    ) -> dict[int, Reply | None]:
+        """Step the store with the admitted updates; returns the replies to the senders of all."""
+        replies: dict[int, Reply | None] = {}
+        if admitted:
+            began = self.transport.trace.now()
+            self._store.set_lr_factor(self.job.factor(lr_samples, self._epoch_samples))
+            receivers = [update.info.sender for update in (updates if self.plan.is_lockstep else admitted)]
+            buffer = self._store.apply(admitted, len(self._links), len(self._links.keys() & receivers))
+            self._trace_step(admitted, began)
+            replies = dict.fromkeys(receivers, self._replies.reply_for_applied(buffer, lr_samples))
+        if len(replies) == len(updates):
+            return replies
+        rejected = self._replies.reply_for_rejected
+        return {info.sender: replies.get(info.sender, rejected(header)) for info, header, _, _ in updates}
 
-    async def apply(self, step: Sequence[int]) -> None:
-        """Take a step with these workers' updates; they are answered before it is recorded, unless a point is due."""
-        headers = {peer: self.pending.pop(peer) for peer in step}
-        if self.stopping:
-            self.release({peer: self.answers.unmoved(header) for peer, header in headers.items()})
-        else:
-            await self.take_step([self.arrived(peer, header) for peer, header in headers.items()])
+    async def _finish_step(self, applied: Sequence[ReceivedUpdate], replies: Mapping[int, Reply | None]) -> None:
+        """Record a step. Its replies are sent before that, unless it reaches a sync point, which may stop training."""
+        at_sync_point = self._sync_points.is_due(self.samples_done, self.batches_done, self.finished)
+        if not at_sync_point:
+            self._begin_checkpoint_if_due()
+            self._stopping |= self._stop_request.stop_at_once and not self._replies.requests_state
+            self._queue_replies(replies)
+        self._store.finish_step()
+        if applied:
+            self._step_recorder.record(applied, self._store.version - 1, self.samples_done)
+        if at_sync_point:
+            await self._run_sync_point()
+            self._begin_checkpoint_if_due()
+            self._queue_replies(replies)
 
-    async def take_step(self, arrived: Sequence[ReceivedUpdate]) -> None:
-        """Take a step with these updates, as far as they are good, and pass the point of the run that it reaches."""
-        headers, before = {one.peer: one.header for one in arrived}, self.scheduled
-        for header in headers.values():
-            self.clock, self.batches = self.clock + header.samples, self.batches + header.count
-        good = [one for one in arrived if self.judge.accepts(one, self.stepper)]
-        if self.judge.failure:
-            self.fail(self.judge.failure)
-        answers = self.step(good, headers, before)
-        number, due = self.stepper.version - 1, self.milestones.due(self.clock, self.batches, self.finished)
-        if not due:
-            self.saving.consider()
-            self.stopping |= self.owner.stop_at_once and not self.saving.under_way
-            self.release(answers)
-        self.stepper.finish()
-        if good:
-            self.account.add(good, number, self.clock)
-        if due:
-            await self.pass_point()
-            self.saving.consider()
-            self.release(answers)
-
-    def arrived(self, peer: int, header: Header) -> ReceivedUpdate:
-        link = self._link_to[peer]
-        return ReceivedUpdate(self.stepper.lineage(peer, header), header, link.arena(peer), link.sums(peer))
-
-    def step(self, good: Sequence[ReceivedUpdate], headers: dict[int, Header], clock: int) -> dict[int, Reply | None]:
-        """Apply the `good` updates at the learning rate scheduled for `clock`; returns the answers to all senders."""
-        if not good:
-            return {peer: self.answers.unmoved(header) for peer, header in headers.items()}
-        began = self.transport.trace.now()
-        self.schedule(clock)
-        taking = headers if len(good) == len(headers) or self.algorithm.lockstep else {one.peer for one in good}
-        pinned = self.stepper.step(good, len(self.links), len(self.links.keys() & taking))
-        self.trace(good, began)
-        moved, unmoved = self.answers.moved(pinned, clock), self.answers.unmoved
-        return {peer: moved if peer in taking else unmoved(header) for peer, header in headers.items()}
-
-    def schedule(self, clock: int) -> None:
-        """Set the learning rate that is scheduled for `clock`."""
-        self.stepper.scale(self.job.factor(clock, self._samples))
-
-    def trace(self, good: Sequence[ReceivedUpdate], began: float) -> None:
-        """Add a step with these updates to the timeline."""
+    def _trace_step(self, applied: Sequence[ReceivedUpdate], began: float) -> None:
         if self.transport.trace.on:
-            samples, staleness = sum(one.lineage.samples for one in good), max(one.lineage.delay for one in good)
-            self.transport.trace.add("step", began, self.stepper.version, len(good), samples, staleness)
+            samples = sum(update.info.samples for update in applied)
+            staleness = max(update.info.delay for update in applied)
+            self.transport.trace.add("step", began, self._store.version, len(applied), samples, staleness)
 
-    def fail(self, reason: str) -> None:
+    async def _run_sync_point(self) -> None:
+        """Pass a sync point if one is due, perhaps left over from a checkpoint; training may stop there."""
+        if self._sync_points.is_due(self.samples_done, self.batches_done, self.finished):
+            can_preempt = self.job.checkpoints.checkpoint and self.job.replay.replay is None
+            stop = await self.validation.run_sync_point(self, self._preemption_requested if can_preempt else None)
+            self._stopping |= stop or self.finished
+
+    def _queue_replies(self, replies: Mapping[int, Reply | None]) -> None:
+        """Accept the next messages of these workers, and reply to those that expect it."""
+        for peer, reply in replies.items():
+            if link := self._links.get(peer):
+                link.release(peer)
+                if reply:
+                    self._replies.awaiting_reply[peer] = reply
+        if replies:
+            self._flush_replies()
+
+    def _flush_replies(self) -> None:
+        """Send the replies that need not wait longer; in a synchronous mode, none before all have registered."""
+        if self._replies.awaiting_reply and not (self._unregistered and self.plan.is_synchronous):
+            self._replies.flush(self._lr_samples(), self._stopping, self._pending)
+
+    # Failures.
+
+    def _fail(self, reason: str) -> None:
         """Stop training; every rank raises a TrainingError with this reason."""
-        self.failure, self.stopping = TrainingError(reason), True
+        self.failure = TrainingError(reason)
+        self._stopping = True
 
-    def preempt(self, signal: str, checkpoint: str | None) -> None:
-        """Stop training because a signal has told the job to leave."""
-        self.failure, self.stopping = preempted(signal, checkpoint), True
+    def _check_timeouts(self, channels: Collection[Waitable]) -> None:
+        """Evict workers that hang, together with all others behind the same aggregator."""
+        blocked = self._blocked_workers()
+        awaited = [peer for peer, link in self._links.items() if link.channel in channels and peer not in blocked]
+        for link in dict.fromkeys(self._links[peer] for peer in self._failure_detector.find_silent(awaited)):
+            self._failure_detector.evict(list(dict.fromkeys([link.channel.peer, *link.workers])))
 
-    def release(self, answers: dict[int, Reply | None]) -> None:
-        """Accept the next messages of these workers, and answer those that expect a reply."""
-        for peer, answer in answers.items():
-            if peer in self.links:
-                self.links[peer].settle(peer)
-                if answer:
-                    self.answers.parked[peer] = answer
-        self.serve()
+    def _blocked_workers(self) -> set[int]:
+        """The workers that cannot go on by themselves, so that their silence is no fault."""
+        return self._replies.awaiting_reply.keys() | self._pending.keys() | self._snapshots.paused
 
-    def serve(self) -> None:
-        """Answer the workers that need not wait longer; in a synchronous mode, none before all have said hello."""
-        if not (self.algorithm.synchronous and self.strangers):
-            self.answers.serve(self.scheduled, self.stopping, self.pending)
+    def _on_workers_lost(self, workers: Sequence[int], lost: PeerLost) -> None:
+        for peer in workers:
+            self._remove_worker(peer)
+        if reason := self._failure_detector.record_lost(workers, lost, len(self._links), self.samples_done):
+            self._fail(reason)
+
+    def _remove_worker(self, peer: int) -> None:
+        """Remove a worker that is done or lost; its unfinished batches are assigned to others."""
+        self._links.pop(peer).remove_worker(peer)
+        self._channels = list(dict.fromkeys(link.channel for link in self._links.values()))
+        self._unregistered.discard(peer)
+        self._deferred.pop(peer, None)
+        self._replies.remove_worker(peer)
+        self._snapshots.paused.discard(peer)
+        self._scheduler.lose(peer)
+
+    # Checkpoints.
+
+    def _preemption_requested(self) -> bool:
+        return self._signalled or self._signals.caught is not None
+
+    def _is_training_over(self) -> bool:
+        return self._stopping or self.finished or self._stop_request.stop_at_once
+
+    def _begin_checkpoint_if_due(self) -> None:
+        """If a checkpoint is due, have the replies ask all workers for their states."""
+        if self._replies.requests_state or self.failure or not self.checkpointer.is_enabled:
+            return
+        preempted = self._preemption_requested()
+        if self._message_order.decide_checkpoint(self.checkpointer.is_due(self._is_training_over(), preempted)):
+            self._signalled = preempted
+            self._replies.requests_state = True
+
+    async def _complete_checkpoint(self) -> None:
+        """Once all workers have paused, save the checkpoint and let them go on."""
+        if not self._links or self._pending or self._snapshots.paused != self._links.keys():
+            return
+        if self.failure:
+            await self._snapshots.discard_states(self._links)
+        else:
+            over = self._is_training_over()
+            preempting = self._signalled and not over
+            await self.checkpointer.begin(self.samples_done, self._store.version, over, preempting)
+            await self._snapshots.collect_states(self._links, self.checkpointer)
+            self.checkpointer.commit(self.state_dict(), preempting)
+            if preempting:
+                await self._preempt()
+            self._stopping |= preempting or self._stop_request.stop_at_once
+        self._replies.requests_state = False
+        for peer in self._snapshots.paused:
+            self._replies.on_state_received(peer)
+        self._snapshots.paused.clear()
+
+    def state_dict(self) -> Tree:
+        numbers = self._snapshots.numbers
+        return {
+            **super().state_dict(),
+            "stepper": self._store.state_dict(numbers),
+            "dealer": self._scheduler.state_dict(),
+            "owed": [numbers[peer] for peer in self._replies.pending_weights],
+        }
+
+    def _load_pattern_state(self, restored: Restored) -> bool:
+        state = restored.master
+        peers = self._snapshots.resuming_workers(restored)
+        self._needs_weights = {peers[number] for number in state["owed"] if number in peers}
+        self._store.load_state_dict(state["stepper"], peers)
+        epoch_restarts = self._scheduler.load_state_dict(state["dealer"], peers, self._sync_points.epochs_closed)
+        if epoch_restarts:
+            self.samples_done = self._scheduler.epoch * self._epoch_samples
+        return not epoch_restarts
+
+    async def _resume(self, restored: Restored) -> None:
+        """Send the workers their saved states, and catch up on what was left open when the checkpoint was saved."""
+        state = restored.master["stepper"]["algorithm"]
+        replicated = {name: state[name] for name in self.job.algorithm.alike if name in state}
+        await self._snapshots.send_states(restored, self._scheduler.granted, replicated, self._store.deltas is not None)
+        self.validation.resume(restored.master.get("validation"))
+        await self._run_sync_point()

@@ -8,61 +8,61 @@ from nnlo.comm.base import SendRequest, Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.roles.context import RankContext
 from nnlo.roles.server.worker import PendingRequest, Worker
-from nnlo.tensors.flat import HEADER_BYTES
 from nnlo.training.job import Job
 
 
 class PipelinedWorker(Worker):
-    """One message is in flight at a time; its reply is processed once the next update has been sent.
+    """One message is in flight at a time; its reply is applied once the next update has been sent.
 
     Since the exchange goes on during the computation, the update is copied before it is sent, and the model computes
     with a copy of the weights.
     """
 
-    def __init__(self, transport: Transport, job: Job, setup: RankContext) -> None:
-        super().__init__(transport, job, setup)
-        self.out = self.wires.update(self.channel.slot(self.wires.update_bytes))
+    def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
+        super().__init__(transport, job, context)
+        self._in_flight = self._wire.update_arena(self._channel.slot(self._wire.update_bytes))
 
-    async def step(self) -> Header:
+    async def _train_step(self) -> Header:
         """Compute and send updates as long as there are batches; returns the reply to the last."""
-        message = None if self.held else self.push(await self.work())
-        while self.computing.prefetch.ranges:
-            header = await self.work()
-            reply = await self.answered(message)
+        request = None if self._held_reply else self._push(await self._compute_update())
+        while self._engine.has_batches:
+            header = await self._compute_update()
+            reply = await self._next_reply(request)
             if reply.kind is Kind.STOP:
                 return reply
-            message = self.push(header, reply)
+            request = self._push(header, reply)
             if reply.flags & Flag.SAVE:
-                reply = await self.answer(message)
-                if reply.kind is Kind.STOP or not self.computing.prefetch.ranges:
+                reply = await self._await_reply(request)
+                if reply.kind is Kind.STOP or not self._engine.has_batches:
                     return reply
-                self.held = replace(reply, flags=Flag.NONE)
-                told = await self.show()
-                while told.flags & Flag.SAVE:
-                    told = await self.show()
-                if told.kind is Kind.STOP:
-                    return told
-                self.take_range(told)
-        return await self.answered(message)
+                self._held_reply = replace(reply, flags=Flag.NONE)
+                reply = await self._send_checkpoint_state()
+                while reply.flags & Flag.SAVE:
+                    reply = await self._send_checkpoint_state()
+                if reply.kind is Kind.STOP:
+                    return reply
+                self._accept_batches(reply)
+        return await self._next_reply(request)
 
-    async def answered(self, message: PendingRequest | None) -> Header:
-        """The reply to a message; one that arrived before a checkpoint has been held back until now."""
-        held, self.held = self.held, None
-        if held is not None:
-            return held
-        assert message is not None
-        return await self.answer(message)
+    async def _next_reply(self, request: PendingRequest | None) -> Header:
+        """The reply to the request in flight, or the one that was held back during a checkpoint."""
+        if reply := self._held_reply:
+            self._held_reply = None
+            return reply
+        assert request is not None
+        return await self._await_reply(request)
 
-    def push(self, header: Header, reply: Header | None = None) -> PendingRequest:
-        """Send an update, then process the reply to the one before, whose buffers replace those just sent."""
-        began, sent = self.transport.trace.now(), self.leave(header)
-        if reply is not None:
-            self.take_in(reply)
-        self.channel.post()
-        return PendingRequest(header, sent, began)
+    def _push(self, header: Header, last_reply: Header | None = None) -> PendingRequest:
+        """Send an update, then apply the reply to the one before, whose buffers replace those just sent."""
+        began = self.transport.trace.now()
+        send = self._start_send(header)
+        if last_reply is not None:
+            self._apply_reply(last_reply)
+        self._channel.post()
+        return PendingRequest(header, send, began)
 
-    def leave(self, header: Header) -> SendRequest:
-        if header.nbytes > HEADER_BYTES:
-            self.out.storage.copy_(self.up.storage)
-        self.signed(header).write(self.out.memory)
-        return self.channel.send_written(self.out.storage, header.nbytes)
+    def _start_send(self, header: Header) -> SendRequest:
+        if header.has_payload:
+            self._in_flight.storage.copy_(self._send_arena.storage)
+        self._with_signal_flag(header).write(self._in_flight.memory)
+        return self._channel.send_written(self._in_flight.storage, header.nbytes)

@@ -1,7 +1,7 @@
-"""The centre weights, sent straight from the memory that they lie in.
+"""Memory that replies are sent from, which must not change while they are in flight.
 
-That memory must not change while a reply is in flight. A step that has to write in the meantime gets a copy in a spare
-arena: copy-on-write.
+The centre weights are sent straight from where they lie. A step that has to write in the meantime gets a copy in a
+spare buffer: copy-on-write.
 """
 
 from __future__ import annotations
@@ -14,105 +14,104 @@ from nnlo.comm.base import Channel, SendRequest
 from nnlo.comm.messages import Opening
 from nnlo.tensors.flat import Arena
 
-#: The number of idle arenas to keep for reuse.
+#: The number of idle buffers to keep for reuse.
 KEPT_SPARES = 2
-#: The number of arenas to look at for one that is idle, in turn: with a thousand workers, as many may be in flight.
-LOOKS = 8
+#: The most buffers to probe for an idle one: with a thousand workers, as many may be in flight.
+MAX_PROBES = 8
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, slots=True)
 class SendBuffer:
-    """An arena, the header in it, the messages being sent from it, and how many more are `owed`."""
+    """An arena, the header written to it, the sends in flight from it, and how many more it is `reserved` for."""
 
     arena: Arena
     header: Opening | None = None
     sends: list[SendRequest] = field(default_factory=list)
-    owed: int = 0
+    reserved: int = 0
 
-    def leaving(self) -> bool:
+    def is_in_flight(self) -> bool:
         self.sends = [send for send in self.sends if not send.ready]
         return bool(self.sends)
 
-    def free(self) -> bool:
-        return not self.owed and not self.leaving()
+    def is_idle(self) -> bool:
+        return not self.reserved and not self.is_in_flight()
 
-    def says_other_than(self, header: Opening) -> bool:
-        return self.header is not None and self.header != header
+    def can_send(self, header: Opening) -> bool:
+        """Whether this header may be written: it must not replace another one that is in flight."""
+        return self.header is None or self.header == header or not self.is_in_flight()
+
+    def start_send(self, channel: Channel, header: Opening) -> None:
+        if self.header is None or self.header != header:
+            header.write(self.arena.memory)
+            self.header = header
+        self.sends.append(channel.send_written(self.arena.storage, header.nbytes))
 
 
 class SendBufferPool:
-    """A pool of arenas to send messages from; `make` allocates one in the transport's memory."""
+    """Reuses send buffers; `allocate` makes an arena in the transport's memory."""
 
-    def __init__(self, make: Callable[[], Arena]) -> None:
-        self._make = make
+    def __init__(self, allocate: Callable[[], Arena]) -> None:
+        self._allocate = allocate
         self._spare: deque[SendBuffer] = deque()
 
-    def fresh(self) -> SendBuffer:
-        """An arena that is not being sent. It belongs to the caller until it is given `back`."""
-        free: list[SendBuffer] = []
-        for _ in range(min(LOOKS, len(self._spare))):
+    def acquire(self) -> SendBuffer:
+        """An idle buffer, which belongs to the caller until `release`."""
+        idle: list[SendBuffer] = []
+        for _ in range(min(MAX_PROBES, len(self._spare))):
             spare = self._spare.popleft()
-            (free if spare.free() else self._spare).append(spare)
-        self._spare.extendleft(free[1 : KEPT_SPARES + 1])
-        found = free[0] if free else SendBuffer(self._make())
-        found.header = None
-        return found
+            (idle if spare.is_idle() else self._spare).append(spare)
+        self._spare.extendleft(idle[1 : KEPT_SPARES + 1])
+        buffer = idle[0] if idle else SendBuffer(self._allocate())
+        buffer.header = None
+        return buffer
 
-    def back(self, pinned: SendBuffer) -> None:
-        """Return an arena to the pool, for reuse once all messages from it have been sent."""
-        self._spare.append(pinned)
+    def release(self, buffer: SendBuffer) -> None:
+        """Return a buffer to the pool, which reuses it once it is idle."""
+        self._spare.append(buffer)
 
-    def send(self, channel: Channel, header: Opening, pinned: SendBuffer) -> None:
-        """Send an arena that was given `back`, with this header; a copy if it is in flight with a different one."""
-        pinned.owed = max(0, pinned.owed - 1)
-        if pinned.says_other_than(header) and pinned.leaving():
-            copy = self.fresh()
-            copy.arena.copy_body(pinned.arena)
-            self.back(copy)
-            pinned = copy
-        leave(channel, header, pinned)
+    def send(self, channel: Channel, header: Opening, buffer: SendBuffer) -> None:
+        """Send a released buffer, or a copy if it is in flight with another header. That uses up one reservation."""
+        buffer.reserved = max(0, buffer.reserved - 1)
+        if not buffer.can_send(header):
+            copy = self.acquire()
+            copy.arena.copy_body(buffer.arena)
+            self.release(copy)
+            buffer = copy
+        buffer.start_send(channel, header)
 
 
 class CopyOnWriteWeights(SendBufferPool):
     """The current weights and buffers, and earlier ones that replies are still being sent from."""
 
-    def __init__(self, make: Callable[[], Arena]) -> None:
-        super().__init__(make)
-        self._current = SendBuffer(make())
+    def __init__(self, allocate: Callable[[], Arena]) -> None:
+        super().__init__(allocate)
+        self._current = SendBuffer(allocate())
 
     @property
     def arena(self) -> Arena:
         """The current weights and buffers, for reading only."""
         return self._current.arena
 
-    def writable(self) -> Arena:
-        """The current weights and buffers, moved to other memory if messages are still being sent from theirs."""
-        if not self._current.free():
-            self._move()
+    def make_writable(self) -> Arena:
+        """The current weights and buffers, moved to other memory if theirs is still needed for replies."""
+        if not self._current.is_idle():
+            self._copy_to_spare()
         self._current.header = None
         return self._current.arena
 
-    def freeze(self, owed: int) -> SendBuffer:
-        """Keep the current weights for this many answers, whatever later steps do to the centre."""
-        kept = self._current
-        kept.owed += owed
-        return kept
-
-    def _move(self) -> None:
-        fresh = self.fresh()
-        fresh.arena.copy_body(self._current.arena)
-        self.back(self._current)
-        self._current = fresh
+    def reserve(self, replies: int) -> SendBuffer:
+        """Keep the current weights for this many replies, whatever later steps do to the centre."""
+        self._current.reserved += replies
+        return self._current
 
     def send_current(self, channel: Channel, header: Opening) -> None:
-        """Send the current weights; they are copied first only if they are in flight with a different header."""
-        if self._current.says_other_than(header) and self._current.leaving():
-            self._move()
-        leave(channel, header, self._current)
+        """Send the current weights; they are copied first only if they are in flight with another header."""
+        if not self._current.can_send(header):
+            self._copy_to_spare()
+        self._current.start_send(channel, header)
 
-
-def leave(channel: Channel, header: Opening, pinned: SendBuffer) -> None:
-    if pinned.header is None or pinned.header != header:
-        header.write(pinned.arena.memory)
-        pinned.header = header
-    pinned.sends.append(channel.send_written(pinned.arena.storage, header.nbytes))
+    def _copy_to_spare(self) -> None:
+        spare = self.acquire()
+        spare.arena.copy_body(self._current.arena)
+        self.release(self._current)
+        self._current = spare

@@ -1,21 +1,27 @@
-"""A master whose workers apply their updates to the centre weights themselves, in memory that all of them share."""
+"""A parameter server whose workers apply their updates themselves, in shared memory (see `roles.shared_store`)."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from nnlo.algos import Lineage
-from nnlo.comm.base import Transport
-from nnlo.comm.messages import Header
+from nnlo.algos import UpdateInfo
+from nnlo.comm.base import Transport, Waitable
 from nnlo.data.scheduler import BatchSpan
 from nnlo.roles.compute.prefetch import DEPTH
 from nnlo.roles.context import RankContext
+from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.coordinator.validation import StopRequest
 from nnlo.roles.server.master import Master
 from nnlo.roles.server.replies import Reply
-from nnlo.roles.server.store import ReceivedUpdate
 from nnlo.roles.server.wire import WireFormat
-from nnlo.roles.shared_store import HOLDER, READS, WRITTEN, JournalEntry, SharedParameterStore, StepBarrier
+from nnlo.roles.shared_store import (
+    ENTRIES_WRITTEN,
+    JOURNAL_POLL_SECONDS,
+    LOCK_HOLDER,
+    JournalEntry,
+    SharedStoreMemory,
+    StepBarrier,
+)
 from nnlo.roles.sync_points import NEVER
 from nnlo.tensors.flat import HEADER_BYTES
 from nnlo.training.callbacks import Callbacks
@@ -24,120 +30,121 @@ from nnlo.training.job import Job
 
 
 class SharedMemoryMaster(Master):
-    """Reads in the journal of the shared centre which updates were applied, and accounts for them like for its own.
+    """Reads in the journal which steps the workers have taken, and records them like its own.
 
-    Workers send messages to get batches, when the centre is closed, and while a checkpoint is under way. In synchronous
-    modes, they then bring updates, for steps that the master takes itself.
+    Workers send messages to get batches, when the store is closed, and while a checkpoint is under way. In synchronous
+    modes, these messages announce updates, for steps that the master takes itself.
     """
 
     #: Batches are the only thing that workers have to ask for, so they get several at a time.
-    least_range = 2 * DEPTH
+    _min_span = 2 * DEPTH
 
     def __init__(
         self,
         transport: Transport,
         job: Job,
-        setup: RankContext,
+        context: RankContext,
         callbacks: Callbacks,
-        owner: StopRequest,
+        stop_request: StopRequest,
         history: History,
     ) -> None:
-        super().__init__(transport, job, setup, callbacks, owner, history)
-        assert setup.centre is not None
-        self.shared: SharedParameterStore = setup.centre
-        self.shared.take_over(self.stepper.state, keeps=True)
-        self.shared.count_from(self.stepper.version, self.clock, self.batches)
-        self._read: list[JournalEntry] = []  # and not accounted for yet
-        self._applied = False  # whether the updates of the current step have been applied
-        self.bell = transport.bell(lambda: True)
-        self._held = -1, 0  # at the last look: who held the lock, and how many updates there had been
-        self._last = NEVER if job.rounds is None else job.rounds
-        wires = WireFormat(job.server, setup.layout, len(job.metric_names), shares=job.server.in_place)
-        self._reply_bytes = wires.told_bytes[1]
+        super().__init__(transport, job, context, callbacks, stop_request, history)
+        assert context.shared is not None
+        self._shared: SharedStoreMemory = context.shared
+        self._barrier = context.barrier
+        self._shared.share_optimizer(self._store.state, copy_values=True)
+        self._shared.set_counters(self._store.version, self.samples_done, self.batches_done)
+        self._unrecorded: list[JournalEntry] = []
+        self._doorbell = transport.bell(lambda: True)
+        self._lock_at_last_check = (-1, 0)  # its holder, and the number of entries in the journal
+        # The history counts the bytes of the replies that messages would have needed.
+        wire = WireFormat.for_messages(job, context.layout)
+        self._reply_bytes = HEADER_BYTES if self.plan.is_in_place else wire.reply_bytes
 
-    @property
-    def next_look(self) -> float:
-        return min(self.losses.next_look, self.transport.clock() + READS)
+    async def _wait(self, sources: Sequence[Waitable], began: float) -> list[Waitable]:
+        deadline = min(self._failure_detector.next_check, self.transport.clock() + JOURNAL_POLL_SECONDS)
+        ready = await self.transport.wait(sources, deadline)
+        self.transport.trace.add("idle", began)
+        await self._drain_journal()
+        return ready
 
-    async def catch_up(self) -> None:
-        self._read += self.shared.read()
-        while step := self._next_read():
-            self._applied = True
-            await self.take_step([self._noted(entry) for entry in step])
-            self._applied = False
-        self.serve()
+    async def _drain_journal(self) -> None:
+        """Record the steps that workers have taken."""
+        self._unrecorded += self._shared.read_journal()
+        while entries := self._pop_step():
+            updates = [self._on_journal_entry(entry) for entry in entries]
+            lr_samples = self._lr_samples()
+            applied = self._admit(updates)
+            if applied:
+                self._store.set_lr_factor(self.job.factor(lr_samples, self._epoch_samples))
+                self._store.version += 1
+                self._trace_step(applied, self.transport.trace.now())
+            for update in applied:
+                self.recorder.replied(update.info.sender, self._reply_bytes)
+            await self._finish_step(applied, replies={})
+        self._flush_replies()
 
-    def _next_read(self) -> list[JournalEntry]:
-        """The journal's next entries that belong to one step; empty if there are none, or not all of them yet."""
-        ends = (k for k, entry in enumerate(self._read, 1) if entry.moves or not self.algorithm.synchronous)
-        count = next(ends, 0)
-        step, self._read = self._read[:count], self._read[count:]
-        return step
+    def _pop_step(self) -> list[JournalEntry]:
+        """The next entries that belong to one step; empty if there are none, or not all of them yet."""
+        for count, entry in enumerate(self._unrecorded, 1):
+            if entry.ends_step or not self.plan.is_synchronous:
+                entries = self._unrecorded[:count]
+                del self._unrecorded[:count]
+                return entries
+        return []
 
-    def _noted(self, entry: JournalEntry) -> ReceivedUpdate:
-        """An update that has been applied."""
-        peer, header = entry.peer, entry.header
-        if peer in self.links:  # it may have been given up while it was still applying an update
-            self.hear(peer, header)
-            del self.pending[peer]
+    def _on_journal_entry(self, entry: JournalEntry) -> ReceivedUpdate:
+        peer, version, _, header, sums = entry
+        if peer in self._links:  # it may have been evicted while it was still applying an update
+            self._on_message(peer, header)
+            del self._pending[peer]
         self.recorder.received(peer, header.nbytes)
-        lineage = Lineage(peer, header.version, entry.version - header.version, header.samples)
-        return ReceivedUpdate(lineage, header, self.stepper.centre.arena, entry.sums)
+        info = UpdateInfo(peer, header.version, version - header.version, header.samples)
+        return ReceivedUpdate(info, header, self.arena, sums)
 
-    def release(self, answers: dict[int, Reply | None]) -> None:
-        """Nobody waits for an answer to an update that has been applied; `catch_up` serves once for all of them."""
-        if not self._applied:
-            super().release(answers)
+    def _apply(
+        self, updates: Sequence[ReceivedUpdate], admitted: Sequence[ReceivedUpdate], lr_samples: int
+    ) -> dict[int, Reply | None]:
+        replies = super()._apply(updates, admitted, lr_samples)
+        self._store.finish_step()  # workers read the centre weights as soon as they get their replies
+        self._shared.set_counters(self._store.version, self.samples_done, self.batches_done)
+        for update in updates:
+            self.recorder.replied(update.info.sender, self._reply_bytes - HEADER_BYTES)
+        return replies
 
-    def step(self, good: Sequence[ReceivedUpdate], headers: dict[int, Header], clock: int) -> dict[int, Reply | None]:
-        if not self._applied:
-            answers = super().step(good, headers, clock)
-            self.stepper.finish()  # the workers read the centre weights once they are answered
-            self.shared.count_from(self.stepper.version, self.clock, self.batches)
-            for peer in headers:
-                self.recorder.replied(peer, self._reply_bytes - HEADER_BYTES)
-            return answers
-        if good:
-            self.schedule(clock)
-            self.stepper.version += 1
-            self.trace(good, self.transport.trace.now())
-        for one in good:
-            self.recorder.replied(one.peer, self._reply_bytes)
-        return {}
+    def _flush_replies(self) -> None:
+        # If a sync point is still due, the job is being preempted: workers go on until the checkpoint, and the sync
+        # point is passed once the job is resumed.
+        overdue = self._sync_points.is_due(self.samples_done, self.batches_done, self.finished)
+        samples, batches = (NEVER, NEVER) if overdue else self._sync_points.next_due()
+        version = NEVER if self.job.rounds is None else self.job.rounds
+        due = (version, samples, batches)
+        self._shared.set_control(self._stopping, self._replies.requests_state, len(self._links), due)
+        super()._flush_replies()
 
-    def leave(self, peer: int) -> None:
-        if self.shared.gathering:
-            self._settle(peer, self.shared.gathering)
-        super().leave(peer)
-        if self.shared.gathering:
-            self.bell.ring(self.links)
+    def _remove_worker(self, peer: int) -> None:
+        if self._barrier:
+            self._remove_from_barrier(peer, self._barrier)
+        super()._remove_worker(peer)
+        if self._barrier:
+            self._doorbell.ring(self._links)
 
-    def _settle(self, peer: int, gathering: StepBarrier) -> None:
-        """Before a worker's batches are dealt to others: leave out those behind a step that has been taken for it."""
-        with self.shared:
-            self._read += self.shared.read()
-            gathering.lose(peer)
-        while self._read and not self._read[-1].moves:  # the worker that took this step has died
-            self._read.pop()
-        for entry in self._read:
+    def _remove_from_barrier(self, peer: int, barrier: StepBarrier) -> None:
+        """Also mark as done those batches of the worker for which another one has already taken the step."""
+        with self._shared:
+            self._unrecorded += self._shared.read_journal()
+            barrier.remove_worker(peer)
+        while self._unrecorded and not self._unrecorded[-1].ends_step:  # the worker that took this step has died
+            self._unrecorded.pop()
+        for entry in self._unrecorded:
             if entry.peer == peer:
-                self.dealer.done(peer, BatchSpan(entry.header.epoch, entry.header.first, entry.header.count))
+                self._scheduler.done(peer, BatchSpan(entry.header.epoch, entry.header.first, entry.header.count))
 
-    def serve(self) -> None:
-        # If a point is still due, the job has been told to leave: workers go on until the checkpoint, and the point is
-        # passed once the job is resumed.
-        left = self.milestones.due(self.clock, self.batches, self.finished)
-        due = (NEVER, NEVER) if left else self.milestones.marks.next()
-        self.shared.rule(self.stopping, self.answers.saving, len(self.links), (self._last, *due))
-        super().serve()
-
-    def waiting(self) -> set[int]:
-        """If a worker has held the centre's lock since the last look, all others may be waiting for that.
-
-        In synchronous modes, those that have arrived wait for the others.
-        """
-        before, self._held = self._held, (self.shared.word(HOLDER) - 1, self.shared.word(WRITTEN))
-        holder = self._held[0]
-        if holder in self.links and self._held == before:
-            return self.links.keys() - {holder}
-        return super().waiting().union(self.shared.gathering.here() if self.shared.gathering else ())
+    def _blocked_workers(self) -> set[int]:
+        """Also those that wait at the barrier, or all others if one has held the lock since the last check."""
+        before = self._lock_at_last_check
+        holder = self._shared.read_field(LOCK_HOLDER) - 1
+        self._lock_at_last_check = (holder, self._shared.read_field(ENTRIES_WRITTEN))
+        if holder in self._links and self._lock_at_last_check == before:
+            return self._links.keys() - {holder}
+        return super()._blocked_workers().union(self._barrier.arrived_workers() if self._barrier else ())

@@ -1,345 +1,316 @@
-"""A worker that applies its updates to the centre weights itself, in memory that all ranks share.
-
-What workers have in common that take the centre's steps themselves, in memory that all ranks share.
-
-A worker of a synchronous mode, in memory that all ranks share: the last to come with its update takes the step.
-"""
+"""Workers that apply their updates to the centre weights themselves, in shared memory (see `roles.shared_store`)."""
 
 from __future__ import annotations
-
-from collections.abc import Sequence
-from functools import partial
 
 import torch
 from torch import Tensor
 
-from nnlo.algos import Lineage, Update
+from nnlo.algos import UpdateInfo
 from nnlo.comm.base import SendRequest, Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.data.loader import as_batch
 from nnlo.model.checks import changes_itself
 from nnlo.optim.schedules import Constant
 from nnlo.roles.context import RankContext
-from nnlo.roles.server.replies import low_water, starts_again
-from nnlo.roles.server.store import ReceivedUpdate, merge_buffers
+from nnlo.roles.coordinator.accounting import ReceivedUpdate
+from nnlo.roles.server.replies import low_water_mark, restarts_after_rejection
+from nnlo.roles.server.store import SharedParameterStore
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.server.worker import PendingRequest, Worker
-from nnlo.roles.shared_store import CALLS, CLOCK, OVER, READS, SharedParameterStore, StepBarrier
+from nnlo.roles.shared_store import (
+    JOURNAL_POLL_SECONDS,
+    MASTER_WAITING,
+    SAMPLES,
+    STOPPING,
+    SharedStoreMemory,
+    StepBarrier,
+)
 from nnlo.tensors.flat import HEADER_BYTES
 from nnlo.training.job import Job
 
 
 class SharedMemoryWorker(Worker):
-    """Has the state of the master's algorithm, whose optimizer all ranks share."""
+    """A worker with a `SharedParameterStore`.
 
-    def __init__(self, transport: Transport, job: Job, setup: RankContext) -> None:
-        super().__init__(transport, job, setup)
-        assert setup.centre is not None
-        self.shared: SharedParameterStore = setup.centre
-        tree = job.topology.crew
-        place = job.place(tree.nodes[transport.rank].worker, tree.workers, setup.layout, setup.groups)
-        self.master_state, self.master_factor = self.algorithm.init_master(self.weights.vector, place), 1.0
-        self.shared.take_over(self.master_state, keeps=False)
-        self._scheduled = partial(job.scheduled, samples=setup.intake.samples)
+    Reading the centre weights needs the lock, unless this worker's update is still missing for the next step.
+    """
+
+    def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
+        super().__init__(transport, job, context)
+        assert context.shared is not None
+        self._shared: SharedStoreMemory = context.shared
+        slots = context.barrier.slots if context.barrier else {}
+        self._slots = {peer: self._wire.update_arena(slot) for peer, slot in slots.items()}
+        vectors = {peer: self._wire.plain_vector(arena) for peer, arena in self._slots.items()}
+        self._store = SharedParameterStore(
+            self._algorithm, self._plan, self._centre, self._init, vectors or {transport.id: self._update}
+        )
+        self._shared.share_optimizer(self._store.state, copy_values=False)
         # A checkpoint may bring the factor of another schedule.
-        self._varies = setup.restores or job.schedule != Constant()
+        self._lr_varies = context.resuming or job.schedule != Constant()
 
-    def take_in(self, reply: Header) -> None:
+    def _apply_reply(self, reply: Header) -> None:
         if reply.kind is Kind.WEIGHTS:
-            with self.shared:
-                self.start_again()
-                self.catch_up()
-        self.take_range(reply)
+            with self._shared:
+                self._restart_from_centre()
+                self._adopt_shared_version()
+        self._accept_batches(reply)
 
-    def wake(self, told: Header) -> None:
+    def _resume(self, reply: Header) -> None:
         """After a pause, continue from the centre weights as they are now, if that is what the algorithm does."""
-        if told.kind is not Kind.STOP and not self.algorithm.pull_first:
-            with self.shared:
-                if self.algorithm.catches_up:
-                    self.receive(self.weights.vector)
-                self.catch_up()
+        if reply.kind is not Kind.STOP and not self._plan.pulls_first:
+            with self._shared:
+                if self._plan.refreshes_idle_workers:
+                    self._receive_weights(self._centre.vector)
+                self._adopt_shared_version()
 
-    # What needs the lock of the shared centre, unless this worker's update is still missing for the next step.
+    def _step_store(self, updates: list[ReceivedUpdate]) -> None:
+        if self._lr_varies:
+            self._store.set_lr_factor(self._job.factor(self._lr_samples(), self._epoch_samples))
+        self._store.step(updates, self._shared.workers)
 
-    def move_centre(self, updates: Sequence[Update], lineages: Sequence[Lineage]) -> None:
-        """Take the centre's step with these updates, which have these lineages."""
-        algorithm, state, w = self.algorithm, self.master_state, self.weights.vector
-        if self._varies and (factor := self._factor_now()) != self.master_factor:
-            algorithm.scale(factor, state)
-            self.master_factor = factor
-        algorithm.step(w, algorithm.merge(updates, w, state), lineages, state)
+    def _adopt_shared_version(self) -> None:
+        if self._lr_varies:
+            self._adopt_version(self._shared.version, self._lr_samples())
+        else:
+            self._version = self._shared.version
 
-    def receive(self, w: Tensor) -> None:
-        """Take in the centre's weights, as a reply to an update."""
-        self.algorithm.receive(self.x, w, self.state)
-        self.take_buffers(Kind.REPLY)
-
-    def start_again(self) -> None:
-        self.algorithm.start(self.x, self.weights.vector, self.state)
-        self.take_buffers(Kind.WEIGHTS)
-
-    def catch_up(self) -> None:
-        """Take over the centre's version, and the learning rate at its clock."""
-        self.version = self.shared.version
-        if self._varies:
-            self.scale(self._factor_now())
-
-    def _factor_now(self) -> float:
-        """The schedule's factor after the centre's last step."""
-        return self._factor(self._scheduled(self.shared.word(CLOCK), self.shared.version))
+    def _lr_samples(self) -> int:
+        """The position of the learning-rate schedule after the centre's last step."""
+        return self._job.scheduled(self._shared.read_field(SAMPLES), self._shared.version, self._epoch_samples)
 
 
 class AsyncSharedMemoryWorker(SharedMemoryWorker):
-    """Does with each update what a master would, and asks the master for batches before it runs out of them.
+    """Does with each update what a master would, and asks the master for batches before it runs out of them."""
 
-    `asked`: the question that the master has not answered yet.
-    """
+    def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
+        super().__init__(transport, job, context)
+        # If `receive` overwrites the update, which the step needs first, it gets a copy of the weights from before.
+        self._weights_before = torch.zeros_like(self.x) if self._plan.keeps_update else None
+        self._low_water_mark = low_water_mark(self._plan) + context.train_data.ahead
+        self._request: PendingRequest | None = None
+        self._next_poll = 0.0
 
-    def __init__(self, transport: Transport, job: Job, setup: RankContext) -> None:
-        super().__init__(transport, job, setup)
-        # What `receive` needs along with the update that was sent, which the step needs first.
-        self.before = torch.zeros_like(self.x) if self.algorithm.recalls else None
-        self.low_water = low_water(self.algorithm) + setup.intake.ahead
-        self.asked: PendingRequest | None = None
-        self.next_look = 0.0
+    def _reply_aliases_weights(self, context: RankContext) -> bool:
+        return self._plan.is_in_place
 
-    # Messages.
-
-    async def step(self) -> Header:
-        """Compute and apply updates until the master says more than which batches come next; returns that."""
+    async def _train_step(self) -> Header:
+        """Compute and apply updates until the master says more than which batches come next; returns that reply."""
         while True:
-            if self.computing.prefetch.ranges:
-                header = self.signed(await self.work())
-                while not self.apply(header):
-                    reply = await self.told(Kind.REQUEST)
-                    if reply.kind is Kind.STOP or self.shared.word(OVER):
-                        self.drop(header)
+            if self._engine.has_batches:
+                header = await self._compute_update()
+                if self._plan.has_fused_exchange and self._plan.pulls_first and header.has_payload:
+                    header = self._finalize_update(header)  # the fused exchange pulls the weights itself
+                header = self._with_signal_flag(header)
+                while not self._try_apply(header):
+                    reply = await self._await_request(Kind.REQUEST)
+                    if reply.kind is Kind.STOP or self._shared.read_field(STOPPING):
+                        self._drop_update(header)
                         return reply
-                    self.take_range(reply)
-            news = await self.news()
-            if news is not None:
+                    self._accept_batches(reply)
+            if news := await self._poll_master():
                 if news.kind is Kind.STOP or news.flags & Flag.SAVE:
                     return news
-                self.take_range(news)
+                self._accept_batches(news)
 
-    async def news(self) -> Header | None:
-        """The master's answer, if one has come or this worker cannot go on without; asks for batches in time."""
-        ranges = self.computing.prefetch.ranges
-        if not ranges or self.shared.word(CALLS) or self.shared.closed:
-            earlier = self.asked is not None
-            reply = await self.told(Kind.IDLE)
-            if not ranges:
-                self.wake(reply)
-            elif earlier and reply.kind is not Kind.STOP and not reply.flags & Flag.SAVE:
-                self.take_range(reply)  # the master had not seen yet that this worker has to wait
-                return await self.news()
+    # Updates.
+
+    def _after_batch(self, samples: int) -> None:
+        if self._plan.is_in_place:
+            self._store.step_in_place(self._gradient, samples, self._state)
+        else:
+            self._algorithm.local(self.x, self._gradient, samples, self._state)
+
+    def _make_update(self) -> Tensor:
+        if self._plan.has_fused_exchange:
+            return self._algorithm.brings(self.x, self._state)
+        return self._algorithm.send(self.x, self._state)
+
+    def _encode_update(self, update: Tensor) -> bool:
+        return self._plan.has_fused_exchange or super()._encode_update(update)
+
+    def _try_apply(self, header: Header) -> bool:
+        """Apply an update to the centre weights, and receive the result; False if the store is closed."""
+        began = self.transport.trace.now()
+        with self._shared:
+            if self._shared.is_closed:
+                return False
+            self._apply_locked(header)
+        self.transport.trace.add("exchange", began, header.nbytes, header.version, self._version)
+        return True
+
+    def _apply_locked(self, header: Header) -> None:
+        plan = self._plan
+        if plan.pulls_first and header.has_payload:
+            self._adopt_shared_version()
+            if not plan.has_fused_exchange:
+                self._receive_weights(self._centre.vector)
+                header = self._finalize_update(header)
+        info = UpdateInfo(self.transport.id, header.version, self._shared.version - header.version, header.samples)
+        sums = list(self._send_arena.totals)
+        applied = header.has_payload and self._store.is_fresh(info)
+        restarts = not applied and restarts_after_rejection(plan, header)
+        if applied:
+            self._exchange_with_store(ReceivedUpdate(info, header, self._send_arena, sums))
+        elif restarts:
+            self._restart_from_centre()
+        self._shared.append_journal(info.sender, header, sums, ends_step=applied)
+        if restarts or (applied and not plan.pulls_first):
+            self._adopt_shared_version()
+
+    def _exchange_with_store(self, update: ReceivedUpdate) -> None:
+        """Take the step, and receive the weights that the master would send: from before the step or from after."""
+        plan = self._plan
+        weights = self._centre.vector
+        if plan.has_fused_exchange:
+            self._store.step_fused(update, self._shared.workers, self.x, self._state)
+        elif self._weights_before is not None:
+            self._weights_before.copy_(weights)
+            self._step_store([update])
+            self._receive_weights(self._weights_before)
+        elif plan.replies_before_step:
+            self._receive_weights(weights)
+            self._step_store([update])
+        else:
+            self._step_store([update])
+            if not plan.pulls_first:
+                self._receive_weights(weights)
+
+    def _drop_update(self, header: Header) -> None:
+        """Give up an update, since training ends before it could be applied."""
+        if restarts_after_rejection(self._plan, header):
+            with self._shared:
+                self._restart_from_centre()
+
+    # Requests to the master.
+
+    async def _poll_master(self) -> Header | None:
+        """The master's reply, if one has come or this worker cannot go on without; asks for batches in time."""
+        spans = self._engine.prefetcher.spans
+        if not spans or self._shared.read_field(MASTER_WAITING) or self._shared.is_closed:
+            asked_earlier = self._request is not None
+            reply = await self._await_request(Kind.IDLE)
+            if not spans:
+                self._resume(reply)
+            elif asked_earlier and reply.kind is not Kind.STOP and not reply.flags & Flag.SAVE:
+                self._accept_batches(reply)  # the master had not seen yet that this worker has to wait
+                return await self._poll_master()
             return reply
-        if self.asked is None and sum(dealt.count for dealt in ranges) < self.low_water:
-            self.ask(Kind.IDLE)
-        if self.asked is None and self.transport.clock() < self.next_look:
+        if self._request is None and sum(span.count for span in spans) < self._low_water_mark:
+            self._send_request(Kind.IDLE)
+        if self._request is None and self.transport.clock() < self._next_poll:
             return None
-        self.next_look = self.transport.clock() + READS
+        self._next_poll = self.transport.clock() + JOURNAL_POLL_SECONDS
         self.transport.progress()
         self.transport.look()
-        return await self.told(Kind.IDLE) if self.channel.ready else None
+        return await self._await_request(Kind.IDLE) if self._channel.ready else None
 
-    def ask(self, kind: Kind) -> None:
+    def _send_request(self, kind: Kind) -> PendingRequest:
         began = self.transport.trace.now()
-        self.channel.post()
-        header = Header(kind, version=self.version)
-        self.asked = PendingRequest(header, self.leave(header), began)
+        self._channel.post()
+        header = Header(kind, version=self._version)
+        self._request = PendingRequest(header, self._start_send(header), began)
+        return self._request
 
-    async def told(self, kind: Kind) -> Header:
-        """The master's answer to the question under way, or else to one of this kind."""
-        if self.asked is None:
-            self.ask(kind)
-        assert self.asked is not None
-        reply = await self.answer(self.asked)
-        self.asked = None
+    async def _await_request(self, kind: Kind) -> Header:
+        """The reply to the request in flight, or else to a new one of this kind."""
+        reply = await self._await_reply(self._request or self._send_request(kind))
+        self._request = None
         return reply
-
-    def apply(self, header: Header) -> bool:
-        """Apply an update to the centre weights, and take in the result; False if the centre is closed."""
-        began = self.transport.trace.now()
-        with self.shared:
-            if self.shared.closed:
-                return False
-            self._apply(header)
-        self.transport.trace.add("exchange", began, header.nbytes, header.version, self.version)
-        return True
-
-    def drop(self, header: Header) -> None:
-        """Training ends before this update could be applied."""
-        if starts_again(self.algorithm, header):
-            with self.shared:
-                self.start_again()
-
-    # What holds the lock of the shared centre.
-
-    def _apply(self, header: Header) -> None:
-        algorithm = self.algorithm
-        if algorithm.pull_first and header.nbytes > HEADER_BYTES:
-            self.catch_up()
-            header = self.pulled(header)
-        delay = self.shared.version - header.version
-        lineage = Lineage(self.transport.id, header.version, delay, header.samples)
-        applied = header.nbytes > HEADER_BYTES and algorithm.accepts(lineage, self.master_state)
-        again = not applied and starts_again(algorithm, header)
-        if applied:
-            self._step(lineage, header)
-        elif again:
-            self.start_again()
-        self.shared.note(header, self.up.totals.tolist(), applied)
-        if again or (applied and not algorithm.pull_first):
-            self.catch_up()
-
-    def pulled(self, header: Header) -> Header:
-        """Take in the centre weights, and make the update that depends on them."""
-        self.receive(self.weights.vector)
-        return self.sealed(header)
-
-    def _step(self, lineage: Lineage, header: Header) -> None:
-        """Apply an update, and take in the weights that the master would send: from before the step or from after."""
-        algorithm, w = self.algorithm, self.weights.vector
-        if self.before is not None:
-            self.before.copy_(w)
-        elif algorithm.answers_before:
-            self.receive(w)
-        self.move_centre([Update(self.update, lineage)], [lineage])
-        self._merge_buffers(lineage, header)
-        if self.before is not None:
-            self.receive(self.before)
-        elif not (algorithm.answers_before or algorithm.pull_first):
-            self.receive(w)
-
-    def _merge_buffers(self, lineage: Lineage, header: Header) -> None:
-        if self.up.has_buffers:
-            merge_buffers(self.weights, [[ReceivedUpdate(lineage, header, self.up, [])]], 1 / self.shared.workers)
-
-
-class MeetingWorker(AsyncSharedMemoryWorker):
-    """Has the algorithm change its weights and the centre's at once, so that neither are copied."""
-
-    async def work(self) -> Header:
-        header = await super().work()
-        return self.sealed(header) if self.algorithm.pull_first and header.nbytes > HEADER_BYTES else header
-
-    def made(self) -> Tensor:
-        return self.algorithm.brings(self.x, self.state)
-
-    def pack(self, update: Tensor) -> bool:
-        """The update stays where it is."""
-        return True
-
-    def pulled(self, header: Header) -> Header:
-        """The algorithm does that when it meets the centre."""
-        return header
-
-    def _step(self, lineage: Lineage, header: Header) -> None:
-        self.algorithm.meet(self.x, self.weights.vector, self.state)
-        self._merge_buffers(lineage, header)
 
 
 class SyncSharedMemoryWorker(SharedMemoryWorker):
-    """Every update lies in the slot of its worker, where the others and the master can read it.
+    """Leaves each update in its slot of the `StepBarrier`; the last worker to arrive takes the step for all."""
 
-    `round`: the centre's version when this worker last arrived.
-    """
+    def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
+        super().__init__(transport, job, context)
+        assert context.barrier is not None
+        self._barrier: StepBarrier = context.barrier
+        self._doorbell = transport.bell(self._barrier.is_released)
+        # The history counts the bytes that a message would have needed.
+        self._update_bytes = WireFormat.for_messages(job, context.layout).update_bytes
 
-    def __init__(self, transport: Transport, job: Job, setup: RankContext) -> None:
-        super().__init__(transport, job, setup)
-        assert self.shared.gathering is not None
-        self.gathering: StepBarrier = self.shared.gathering
-        self.arenas = {peer: self.wires.update(slot) for peer, slot in self.gathering.slots.items()}
-        self.update_bytes = WireFormat(job.server, setup.layout, len(job.metric_names)).update_bytes  # if it were sent
-        self.round = 0
-        self.bell = transport.bell(lambda: self.gathering.over(self.round))
-
-    def lies_there(self, setup: RankContext) -> bool:
-        """If the model leaves its weights alone, as the centre's stay the same while any worker computes."""
-        sample = setup.intake.sample
-        if not self.algorithm.keeps_x or sample is None:
+    def _reply_aliases_weights(self, context: RankContext) -> bool:
+        """The centre weights stay the same while any worker computes, so a model that only reads them needs no copy."""
+        sample = context.train_data.sample
+        if not self._plan.weights_stay_fixed or sample is None:
             return False
-        return not changes_itself(setup.module, as_batch(sample.x, sample.y, setup.layout.dtype).x)
+        return not changes_itself(context.module, as_batch(sample.x, sample.y, context.layout.dtype).x)
 
-    def leave(self, header: Header) -> SendRequest:
-        """Tell the master what lies in the slot."""
-        self.signed(header).write(self.up.memory)
-        return self.channel.send_written(self.up.header, HEADER_BYTES)
-
-    def take_in(self, reply: Header) -> None:
-        if reply.kind is Kind.REPLY and reply.version > self.version:
-            self._take_up()
-        super().take_in(reply)
-
-    async def step(self) -> Header:
-        """Compute updates for joint steps until one goes to the master; returns the reply to that."""
+    async def _train_step(self) -> Header:
+        """Compute updates until a step falls back to the master; returns the reply to that."""
         while True:
-            header = self.signed(await self.work())
-            if not await self.meet(header):
-                return await self.exchange(header)
+            header = self._with_signal_flag(await self._compute_update())
+            if not await self._join_step(header):
+                return await self._exchange(header)
 
-    async def meet(self, header: Header) -> bool:
-        """Wait until the step with this update has been taken; False if the master takes it."""
+    async def _join_step(self, header: Header) -> bool:
+        """Wait until a worker has taken the step with this update; False if it falls back to the master."""
         began = self.transport.trace.now()
-        header.write(self.up.memory)
-        others, waits = self._arrive(header)
-        if waits:
-            self.computing.prefetch.prepare()
-            while not self.bell.ready:
-                await self.transport.wait([self.bell, self.channel])
-                if self.channel.ready:
-                    self.channel.take()  # no message is due, so the master is lost: this raises PeerLost
+        barrier = self._barrier
+        header.write(self._send_arena.memory)
+        is_routine = header.has_payload and header.flags == Flag.NONE
+        updates_left = sum(-(-span.count // self._plan.sync_every) for span in self._engine.prefetcher.spans)
+        with self._shared:
+            waiting = barrier.arrived_workers()
+            joined = barrier.try_join(self.transport.id, updates_left, is_routine)
+            stepped = joined and barrier.is_complete
+            if stepped:
+                self._step_for_all()
+        if joined and not stepped:
+            stepped = await self._wait_at_barrier()
         else:
-            self.bell.ring(others)
-        if self.shared.version == self.round:
-            return False
-        self._take_up()
-        self.transport.trace.add("exchange", began, header.nbytes, header.version, self.version)
-        return True
+            self._doorbell.ring(waiting)
+        if stepped:
+            self._adopt_centre()
+            self.transport.trace.add("exchange", began, header.nbytes, header.version, self._version)
+        return stepped
 
-    def _arrive(self, header: Header) -> tuple[list[int], bool]:
-        """Join the others, and take the step if this is the last worker.
+    async def _wait_at_barrier(self) -> bool:
+        """Wait for the other workers; returns whether one of them has taken the step."""
+        self._engine.prefetcher.prepare()
+        while not self._doorbell.ready:
+            await self.transport.wait([self._doorbell, self._channel])
+            if self._channel.ready:
+                self._channel.take()  # no message is due, so the master is lost: this raises PeerLost
+        # On a weakly ordered processor, the new version may show before the weights and counters do. Taking the lock
+        # makes visible all that the step has written under it.
+        with self._shared:
+            return self._shared.version > self._barrier.joined_version
 
-        Returns those that have arrived before, and whether this worker has to wait, too.
-        """
-        plain = header.nbytes > HEADER_BYTES and header.flags == Flag.NONE
-        unit = self.algorithm.sync_every
-        left = sum(-(-dealt.count // unit) for dealt in self.computing.prefetch.ranges)
-        with self.shared:
-            self.round, others = self.shared.version, list(self.gathering.here())
-            waits = self.gathering.arrives(self.transport.id, left, plain)
-            if waits and self.gathering.complete:
-                self._step_together()
-                waits = False
-        return others, waits
+    def _step_for_all(self) -> None:
+        updates = []
+        for peer in self._barrier.arrived_workers():
+            arena = self._slots[peer]
+            header = Header.read(arena.memory)
+            info = UpdateInfo(peer, header.version, 0, header.samples)
+            updates.append(ReceivedUpdate(info, header, arena, list(arena.totals)))
+        self._step_store(updates)
+        self._barrier.reset()
+        for update in updates:
+            self._shared.append_journal(update.info.sender, update.header, update.sums, update is updates[-1])
 
-    def _step_together(self) -> None:
-        """Take the step with all updates, as the master would."""
-        arrived = [self._arrived(peer) for peer in self.gathering.here()]
-        updates = [Update(self.wires.vector(one.arena), one.lineage) for one in arrived]
-        self.move_centre(updates, [one.lineage for one in arrived])
-        if self.up.has_buffers:
-            merge_buffers(self.weights, [[one] for one in arrived], 1.0)
-        self.gathering.end()
-        for one in arrived:
-            self.shared.note(one.header, one.sums, one is arrived[-1], one.peer)
+    def _start_send(self, header: Header) -> SendRequest:
+        """Send the header alone: the master reads the update in its slot."""
+        self._with_signal_flag(header).write(self._send_arena.memory)
+        return self._channel.send_written(self._send_arena.header, HEADER_BYTES)
 
-    def receive(self, w: Tensor) -> None:
-        """Take in the centre's weights, even if the algorithm has workers take the same step themselves."""
-        if self.algorithm.follows:
-            super().receive(w)
+    def _apply_reply(self, reply: Header) -> None:
+        if reply.kind is Kind.REPLY and reply.version > self._version:
+            self._adopt_centre()
+        super()._apply_reply(reply)
+
+    def _adopt_centre(self) -> None:
+        """Take over the centre weights, which do not change before this worker has made another update."""
+        self._receive_weights(self._centre.vector)
+        self._adopt_shared_version()
+
+    def _receive_weights(self, vector: Tensor) -> None:
+        """Copy the centre weights, even if the algorithm has workers with messages repeat the master's step."""
+        if self._plan.mirrors_centre:
+            super()._receive_weights(vector)
             return
-        if self.x.data_ptr() != w.data_ptr():
-            self.x.copy_(w)
-        self.take_buffers(Kind.REPLY)
-
-    def _arrived(self, peer: int) -> ReceivedUpdate:
-        arena = self.arenas[peer]
-        header = Header.read(arena.memory)
-        return ReceivedUpdate(Lineage(peer, header.version, 0, header.samples), header, arena, list(arena.totals))
-
-    def _take_up(self) -> None:
-        """Take over the centre's weights, which do not change before this worker has sent another update."""
-        self.receive(self.weights.vector)
-        self.catch_up()
+        if self.x.data_ptr() != vector.data_ptr():
+            self.x.copy_(vector)
+        if not self._plan.keeps_own_buffers:
+            self._load_buffers(self._reply_arena)

@@ -1,218 +1,312 @@
-"""Steps of the centre: workers' updates are applied to its weights and buffers."""
+"""The parameter store: the only place where the centre weights change.
+
+`MasterStore` is that of a master, which applies the updates that it receives. `SharedParameterStore` is that of a
+worker which applies updates itself, in memory that all ranks share.
+"""
 
 from __future__ import annotations
 
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from nnlo.algos import Lineage, Place, ServerAlgorithm, Update
+from nnlo.algos import InitContext, ServerAlgorithm, Update, UpdateInfo
+from nnlo.algos.base import State
 from nnlo.comm.base import Channel
-from nnlo.comm.messages import Flag, Header, Opening
+from nnlo.comm.messages import Header, Opening
 from nnlo.compress import Codec
-from nnlo.roles.server.delta_encoder import moves_of
+from nnlo.roles.coordinator.accounting import ReceivedUpdate
+from nnlo.roles.plan import ExchangePlan, Order, ReplyContent
+from nnlo.roles.server.delta_encoder import DeltaEncoder
 from nnlo.roles.server.send_buffers import CopyOnWriteWeights, SendBuffer, SendBufferPool
 from nnlo.roles.server.wire import WireFormat
 from nnlo.tensors.flat import Arena
 from nnlo.training.checkpoint.serialize import algorithm_state_dict, load_algorithm_state
 
 
-class ReceivedUpdate(NamedTuple):
-    """An update that a worker has sent, and the sums of loss and metrics over its samples."""
+class ParameterStore(ABC):
+    """The centre weights, and the algorithm's master side that steps them.
 
-    lineage: Lineage
-    header: Header
-    arena: Arena
-    sums: list[float]
+    Attributes:
+        state: The algorithm's state on the master, with the optimizer.
+        lr_factor: The schedule's factor of the learning rate.
+    """
 
-    @property
-    def peer(self) -> int:
-        return self.lineage.sender
+    def __init__(self, algorithm: ServerAlgorithm, plan: ExchangePlan, weights: Tensor, init: InitContext) -> None:
+        self._algorithm = algorithm
+        self._plan = plan
+        self._deferred_step: Callable[[], object] | None = None
+        self._defers_steps = False
+        self.state = algorithm.init_master(weights, init)
+        self.lr_factor = 1.0
 
-    @property
-    def finite(self) -> bool:
-        return not self.header.flags & Flag.NON_FINITE
+    def set_lr_factor(self, factor: float) -> None:
+        if factor != self.lr_factor:
+            self.lr_factor = factor
+            self._algorithm.scale(factor, self.state)
+
+    def is_fresh(self, info: UpdateInfo) -> bool:
+        """Whether the algorithm accepts an update of this staleness."""
+        return self._algorithm.accepts(info, self.state)
+
+    def step(self, updates: Sequence[ReceivedUpdate], workers: int) -> Tensor:
+        """Merge updates, and step the centre weights and buffers with them.
+
+        Args:
+            updates: The updates of one step.
+            workers: The number of workers in the job.
+
+        Returns:
+            The algorithm's reply, shape (n,).
+        """
+        arena = self._make_writable()
+        if len(updates) == 1:
+            messages: Sequence[Sequence[ReceivedUpdate]] = (updates,)
+            infos = [updates[0].info]
+            vectors = [Update(self._vector(updates[0]), infos[0])]
+        else:
+            messages = _group_by_message(updates)
+            infos = [update.info for update in updates]
+            vectors = [Update(self._vector(message[0]), _combined_info(message), len(message)) for message in messages]
+        reply = merged = self._algorithm.merge(vectors, arena.vector, self.state)
+        if self._defers_steps:
+            self._deferred_step = partial(self._algorithm.step, arena.vector, merged, infos, self.state)
+        else:
+            reply = self._algorithm.step(arena.vector, merged, infos, self.state)
+        if arena.has_buffers:
+            merge_buffers(arena, messages, 1.0 if self._plan.is_synchronous else len(updates) / workers)
+        return reply
+
+    @abstractmethod
+    def _make_writable(self) -> Arena:
+        """The centre weights and buffers, in memory that may be written."""
+
+    @abstractmethod
+    def _vector(self, update: ReceivedUpdate) -> Tensor:
+        """The vector of an update, shape (n,)."""
 
 
-class ParameterStore:
-    """Applies updates to the centre weights; `version` counts the steps. `storage` allocates memory to send from.
+class SharedParameterStore(ParameterStore):
+    """A worker's access to centre weights in shared memory. Steps need the lock, except for `step_in_place`.
 
-    `common`: the memory of the centre weights if workers share it, else None.
+    Args:
+        algorithm: The algorithm.
+        plan: Its protocol.
+        arena: The shared weights and buffers.
+        init: What the algorithm builds its master's state from.
+        vectors: Where the update of each worker lies that this one may have to apply, by peer id.
     """
 
     def __init__(
-        self, storage: Callable[[int], Tensor], wires: WireFormat, algorithm: ServerAlgorithm, place: Place,
-        common: Tensor | None = None,
-    ) -> None:  # fmt: skip
-        made = storage if common is None else lambda nbytes: common
-        self.centre, self.version = CopyOnWriteWeights(lambda: wires.weights(made(wires.weights_bytes))), 0
-        self.replies = SendBufferPool(lambda: wires.reply(storage(wires.reply_bytes)))
-        self._wires, self._algorithm = wires, algorithm
+        self,
+        algorithm: ServerAlgorithm,
+        plan: ExchangePlan,
+        arena: Arena,
+        init: InitContext,
+        vectors: Mapping[int, Tensor],
+    ) -> None:
+        super().__init__(algorithm, plan, arena.vector, init)
+        self._arena = arena
+        self._vectors = vectors
+
+    def step_fused(self, update: ReceivedUpdate, workers: int, x: Tensor, worker_state: State) -> None:
+        """Instead of `step`, change the centre weights and a worker's own, `x`, in one pass."""
+        self._algorithm.meet(x, self._arena.vector, worker_state)
+        if self._arena.has_buffers:
+            merge_buffers(self._arena, [[update]], 1 / workers)
+
+    def step_in_place(self, gradient: Tensor, samples: int, worker_state: State) -> None:
+        """Step the centre weights with the gradient of one batch and a worker's own optimizer, as in Hogwild!."""
+        self._algorithm.local(self._arena.vector, gradient, samples, worker_state)
+
+    def _make_writable(self) -> Arena:
+        return self._arena
+
+    def _vector(self, update: ReceivedUpdate) -> Tensor:
+        return self._vectors[update.info.sender]
+
+
+class MasterStore(ParameterStore):
+    """The master's store: it also decodes updates, encodes and sends replies, and is saved in checkpoints.
+
+    Args:
+        algorithm: The algorithm.
+        plan: Its protocol.
+        wire: The layout of updates and replies.
+        init: What the algorithm builds its state from.
+        allocate: Allocates memory to send from.
+        shared_weights: The memory of the centre weights, if workers share it.
+
+    Attributes:
+        version: The number of steps.
+        deltas: Encodes the replies, if they are compressed differences.
+    """
+
+    def __init__(
+        self,
+        algorithm: ServerAlgorithm,
+        plan: ExchangePlan,
+        wire: WireFormat,
+        init: InitContext,
+        allocate: Callable[[int], Tensor],
+        shared_weights: Tensor | None = None,
+    ) -> None:
+        self._wire = wire
+        self._centre = CopyOnWriteWeights(
+            lambda: wire.weights_arena(allocate(wire.weights_bytes) if shared_weights is None else shared_weights)
+        )
+        self._encoded_replies = SendBufferPool(lambda: wire.reply_arena(allocate(wire.reply_bytes)))
+        self._decoder = None if wire.levels else wire.update_codec
         self._decoded: dict[int, Tensor] = {}
-        self.moves = moves_of(storage, wires, place.seed)
-        self._joint_reply = wires.down if wires.down and not wires.replies_move else None
-        self._reply_state = self._joint_reply.init(place.seed) if self._joint_reply else None
-        self.state = algorithm.init_master(self.centre.arena.vector, place)
-        self.factor = 1.0
-        self._rest: Callable[[], object] | None = None
+        self._reply_codec = None if plan.replies_delta else wire.reply_codec
+        self._reply_codec_state = self._reply_codec.init(init.seed) if self._reply_codec else None
+        self.deltas = DeltaEncoder(allocate, wire, init.seed) if wire.reply_codec and plan.replies_delta else None
+        self.version = 0
+        super().__init__(algorithm, plan, self.arena.vector, init)
+        self._defers_steps = plan.reply is ReplyContent.MERGED_UPDATE
 
     @property
-    def rate(self) -> float:
+    def arena(self) -> Arena:
+        """The centre weights and buffers, for reading only."""
+        return self._centre.arena
+
+    @property
+    def learning_rate(self) -> float:
         """The learning rate of the last step; if workers take steps of their own, theirs."""
         if not math.isnan(self._algorithm.rate):
-            return self._algorithm.rate * self.factor
+            return self._algorithm.rate * self.lr_factor
         optimizer = self.state.get("optimizer")
         return optimizer.lr if optimizer else math.nan
 
-    def scale(self, factor: float) -> None:
-        """Set the schedule's factor of the learning rate."""
-        if factor != self.factor:
-            self.factor = factor
-            self._algorithm.scale(factor, self.state)
+    def describe(self, peer: int, header: Header) -> UpdateInfo:
+        """Where an update comes from, and its staleness if it is applied now."""
+        return UpdateInfo(peer, header.version, self.version - header.version, header.samples)
 
-    def lineage(self, peer: int, header: Header) -> Lineage:
-        """The lineage of an update, with its staleness if it is applied now."""
-        return Lineage(peer, header.version, self.version - header.version, header.samples)
+    def decode_ahead(self, peer: int, arena: Arena) -> None:
+        """Decode an update of a synchronous step on arrival, while other workers are still computing."""
+        if self._decoder:
+            self._decode(self._decoder, arena, peer)
 
-    def accepts(self, lineage: Lineage) -> bool:
-        """Whether the algorithm allows this update to be applied now."""
-        return self._algorithm.accepts(lineage, self.state)
+    def apply(self, updates: Sequence[ReceivedUpdate], workers: int, replies: int) -> SendBuffer | None:
+        """Take a `step`, and prepare its reply. Call `finish_step` before the centre weights are read.
 
-    def step(self, arrived: Sequence[ReceivedUpdate], workers: int, owed: int) -> SendBuffer | None:
-        """Take one step with these updates; `workers`: the number of workers in all.
+        Args:
+            updates: The updates of the step.
+            workers: The number of workers in the job.
+            replies: The number of workers that get the reply.
 
-        Returns what to send to the `owed` senders that are to be answered; None for the centre weights. Call `finish`
-        before the centre weights are read.
+        Returns:
+            The reply, for `send_buffer`; None if that is the centre weights.
         """
-        kept = self.centre.freeze(owed) if self._algorithm.answers_before else None
-        arena = self.centre.writable()
-        lineages = [one.lineage for one in arrived]
-        parts = messages_of(arrived)
-        updates = [Update(self._vector(one[0]), joint(one), len(one)) for one in parts]
-        merged = self._algorithm.merge(updates, arena.vector, self.state)
-        apply = partial(self._algorithm.step, arena.vector, merged, lineages, self.state)
-        if self._algorithm.answers_merged:
-            self._rest, reply = apply, merged
-        else:
-            reply = apply()
-        merge_buffers(arena, parts, 1.0 if self._algorithm.synchronous else len(arrived) / workers)
+        before = self._centre.reserve(replies) if self._plan.replies_before_step else None
+        reply = self.step(updates, workers)
         self.version += 1
-        return self._encoded(reply, arena, owed) if self._joint_reply else kept
+        if self._reply_codec is None:
+            return before
+        assert self._reply_codec_state is not None
+        buffer = self._encoded_replies.acquire()
+        buffer.reserved = replies
+        self._reply_codec.encode(reply, buffer.arena.payload, self._reply_codec_state)
+        buffer.arena.copy_buffers(self.arena)
+        self._encoded_replies.release(buffer)
+        return buffer
 
-    def step_alone(self, one: ReceivedUpdate, workers: int) -> None:
-        """The same for one asynchronous update, whose sender is to get the centre weights."""
-        arena, algorithm = self.centre.writable(), self._algorithm
-        merged = algorithm.merge([Update(self._vector(one), one.lineage)], arena.vector, self.state)
-        algorithm.step(arena.vector, merged, [one.lineage], self.state)
-        if arena.has_buffers:
-            merge_buffers(arena, [[one]], 1 / workers)
-        self.version += 1
+    def finish_step(self) -> None:
+        """Complete the last step, if it was deferred so that its reply could be sent first."""
+        if self._deferred_step:
+            self._deferred_step()
+            self._deferred_step = None
 
-    def finish(self) -> None:
-        """Apply the last step to the centre weights, if that is still to be done."""
-        if self._rest:
-            self._rest()
-            self._rest = None
+    def send_buffer(self, channel: Channel, header: Opening, buffer: SendBuffer) -> None:
+        """Send what `apply` has returned."""
+        (self._encoded_replies if self._reply_codec else self._centre).send(channel, header, buffer)
 
-    def arrives(self, peer: int, arena: Arena) -> None:
-        """Decode a worker's update if a step has to wait for others, which are still computing."""
-        if self._algorithm.synchronous and self._wires.decoder:
-            self._decode(self._wires.decoder, arena, peer)
-
-    def _vector(self, one: ReceivedUpdate) -> Tensor:
-        """The vector of an update, decoded if it is compressed."""
-        decoder = self._wires.decoder
-        if decoder is None:
-            return self._wires.vector(one.arena)
-        return self._decoded[one.peer] if self._algorithm.synchronous else self._decode(decoder, one.arena)
-
-    def _decode(self, codec: Codec[Any], arena: Arena, place: int = 0) -> Tensor:
-        """Decode an update into memory number `place`."""
-        if place not in self._decoded:
-            self._decoded[place] = codec.room()
-        codec.decode(arena.payload, self._decoded[place])
-        return self._decoded[place]
-
-    def _encoded(self, reply: Tensor, arena: Arena, owed: int) -> SendBuffer:
-        pinned = self.replies.fresh()
-        pinned.owed = owed
-        assert self._joint_reply is not None and self._reply_state is not None
-        self._joint_reply.encode(reply, pinned.arena.payload, self._reply_state)
-        pinned.arena.copy_buffers(arena)
-        self.replies.back(pinned)
-        return pinned
-
-    def send(self, channel: Channel, header: Opening, pinned: SendBuffer) -> None:
-        """Send what a step has kept for the senders of its updates."""
-        (self.replies if self._joint_reply else self.centre).send(channel, header, pinned)
-
-    def send_centre(self, channel: Channel, header: Opening, peers: Collection[int], whole: bool) -> None:
-        """Send the centre weights to these workers: `whole` to start from, or as a reply, which may be compressed."""
-        self.finish()
-        if whole or not self.moves:
-            self.centre.send_current(channel, header)
-        arena, moves = self.centre.arena, self.moves
+    def send_weights(self, channel: Channel, header: Opening, peers: Collection[int], restart: bool) -> None:
+        """Send the centre weights to these workers: in full for a `restart`, else as a reply, which may be a delta."""
+        self.finish_step()
+        deltas = self.deltas
+        if restart or not deltas:
+            self._centre.send_current(channel, header)
+        arena = self._centre.arena
         for peer in peers:
             weights = arena.vector
-            if moves:
-                weights = moves.begin(peer, weights) if whole else moves.send(peer, channel, header, arena)
+            if deltas:
+                weights = deltas.reset(peer, weights) if restart else deltas.send(peer, channel, header, arena)
             self._algorithm.answered(peer, weights, self.state)
 
+    def _make_writable(self) -> Arena:
+        return self._centre.make_writable()
+
+    def _vector(self, update: ReceivedUpdate) -> Tensor:
+        if self._decoder is None:
+            return self._wire.plain_vector(update.arena)
+        if self._plan.is_synchronous:
+            return self._decoded[update.info.sender]
+        return self._decode(self._decoder, update.arena, 0)
+
+    def _decode(self, codec: Codec[Any], arena: Arena, slot: int) -> Tensor:
+        if slot not in self._decoded:
+            self._decoded[slot] = codec.room()
+        codec.decode(arena.payload, self._decoded[slot])
+        return self._decoded[slot]
+
     def state_dict(self, numbers: Mapping[int, int]) -> dict[str, Any]:
-        """numbers: the workers' numbers, by peer id."""
-        arena = self.centre.arena
+        """The store's part of a checkpoint; `numbers` are those of the workers, by peer id."""
+        saves_deltas = self._plan.order is not Order.PIPELINED
         return {
-            "vector": arena.vector, "buffers": arena.buffers, "counters": arena.counters, "version": self.version,
-            "factor": self.factor, "algorithm": algorithm_state_dict(self._algorithm, self.state), "replies": self._reply_state,
-            "moves": self.moves.state_dict(numbers) if self.moves and not self._algorithm.pipelined else {},
-        }  # fmt: skip
+            "vector": self.arena.vector,
+            "buffers": self.arena.buffers,
+            "counters": self.arena.counters,
+            "version": self.version,
+            "factor": self.lr_factor,
+            "algorithm": algorithm_state_dict(self._algorithm, self.state),
+            "replies": self._reply_codec_state,
+            "moves": self.deltas.state_dict(numbers) if self.deltas and saves_deltas else {},
+        }
 
-    def load_state_dict(self, state: dict[str, Any], workers: Mapping[int, int]) -> None:
-        """Restore that state before any message is sent; `workers`: peer ids by number, of those restored as well."""
-        arena = self.centre.arena
+    def load_state_dict(self, state: dict[str, Any], peers: Mapping[int, int]) -> None:
+        """Restore that state before any message is sent; `peers` are the workers that are restored too, by number."""
         for name in ("vector", "buffers", "counters"):
-            getattr(arena, name).copy_(state[name])
-        self.version, self.factor = state["version"], state["factor"]
+            getattr(self.arena, name).copy_(state[name])
+        self.version = state["version"]
+        self.lr_factor = state["factor"]
         if state["replies"] is not None:  # workers that shared the centre got no replies
-            self._reply_state = state["replies"]
+            self._reply_codec_state = state["replies"]
         load_algorithm_state(self.state, state["algorithm"])
-        if self.moves:
-            self.moves.load_state_dict(state["moves"], workers)
-
-    def report(self) -> dict[str, Any]:
-        """The algorithm's figures for the epoch that has just ended."""
-        return self._algorithm.report(self.state)
+        if self.deltas:
+            self.deltas.load_state_dict(state["moves"], peers)
 
 
-def messages_of(arrived: Sequence[ReceivedUpdate]) -> list[list[ReceivedUpdate]]:
-    """The updates grouped by message: one each, or several that a master in between has combined."""
-    if len(arrived) == 1:
-        return [list(arrived)]
-    found: dict[int, list[ReceivedUpdate]] = {}
-    for one in arrived:
-        found.setdefault(one.arena.storage.data_ptr(), []).append(one)
-    return list(found.values())
-
-
-def joint(together: Sequence[ReceivedUpdate]) -> Lineage:
-    """The lineage of a combined update: that of the first, with the samples of all."""
-    first = together[0].lineage
-    return first if len(together) == 1 else first._replace(samples=sum(one.lineage.samples for one in together))
-
-
-def merge_buffers(arena: Arena, parts: Sequence[Sequence[ReceivedUpdate]], weight: float) -> None:
-    """Move the float buffers by `weight` towards the mean of the senders', weighted by samples.
+def merge_buffers(arena: Arena, messages: Sequence[Sequence[ReceivedUpdate]], weight: float) -> None:
+    """Move the float buffers of `arena` by `weight` towards the mean of those in the messages, weighted by samples.
 
     A synchronous step thus takes that mean, and an asynchronous one gives each sender a weight of 1 / M with M workers.
     Integer buffers (BatchNorm's batch counter) become the largest.
     """
     if arena.buffers.numel():
-        counts = [sum(one.header.samples for one in part) for part in parts]
-        means = [part[0].arena.buffers * (count / sum(counts)) for part, count in zip(parts, counts, strict=True)]
-        arena.buffers.lerp_(torch.stack(means).sum(0) if len(means) > 1 else means[0], weight)
-    for part in parts if arena.counters.numel() else ():
-        arena.counters.copy_(arena.counters.maximum(part[0].arena.counters))
+        counts = [sum(update.header.samples for update in message) for message in messages]
+        total = sum(counts)
+        parts = [message[0].arena.buffers * (count / total) for message, count in zip(messages, counts, strict=True)]
+        arena.buffers.lerp_(torch.stack(parts).sum(0) if len(parts) > 1 else parts[0], weight)
+    if arena.counters.numel():
+        for message in messages:
+            arena.counters.copy_(arena.counters.maximum(message[0].arena.counters))
+
+
+def _group_by_message(updates: Sequence[ReceivedUpdate]) -> list[list[ReceivedUpdate]]:
+    """One list for each message, which holds several updates if an aggregator has combined them."""
+    messages: dict[int, list[ReceivedUpdate]] = {}
+    for update in updates:
+        messages.setdefault(update.arena.storage.data_ptr(), []).append(update)
+    return list(messages.values())
+
+
+def _combined_info(message: Sequence[ReceivedUpdate]) -> UpdateInfo:
+    """The description of a combined update: that of the first, with the samples of all."""
+    first = message[0].info
+    return first if len(message) == 1 else first._replace(samples=sum(update.info.samples for update in message))

@@ -2,80 +2,100 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any
 
 from torch import Tensor
 
-from nnlo.algos import ServerAlgorithm
 from nnlo.comm.messages import BatchedHeaderLayout
 from nnlo.compress import Codec
+from nnlo.compress.levels import WholeLevels
+from nnlo.roles.plan import Backend, ExchangePlan
 from nnlo.tensors.flat import HEADER_BYTES, Arena, Layout
+from nnlo.training.job import Job
 
 
+@dataclass(frozen=True)
 class WireFormat:
-    """`up` and `down` are the codecs of updates and replies; None if these are sent uncompressed.
+    """Lays out updates, replies, and the weights to start from, which are never compressed.
 
-    Arenas have `sums` (of loss and metrics) beside the vector. Weights to start from are never compressed. With
-    `workers`, the messages are those between the head and a master with that many workers: arenas have a row for each
-    worker in place of the sums, and neither combined updates nor weights are compressed, as both concern several
-    workers. `replies_move`: replies are differences to the weights that a worker holds. `shares`: the ranks share the
-    centre weights, so no reply carries them.
+    Attributes:
+        layout: The model's layout.
+        sums: The number of float64 numbers beside the vector: the sums of loss and metrics, or `rows`.
+        update_codec: The codec of updates, if they are compressed.
+        reply_codec: The codec of replies, if they are compressed.
+        levels: The integer type of updates that lie in shared memory, if they have one.
+        rows: The header and sums of each worker, in messages of an aggregator.
+        shares_weights: The centre weights are in shared memory, so no reply carries them.
     """
 
-    def __init__(
-        self, algorithm: ServerAlgorithm, layout: Layout, sums: int, workers: int = 0, shares: bool = False
-    ) -> None:
-        self.rows = BatchedHeaderLayout(workers, sums) if workers else None
-        self._layout, self._sums = layout, self.rows.numbers if self.rows else sums
-        stays = shares and not algorithm.in_place  # updates are read where their workers leave them
-        self._whole = algorithm.shared_wire(layout) if stays else None
-        self.up: Codec[Any] | None = self._whole if stays else None if workers else algorithm.wire(layout)
-        self.replies_move = algorithm.reply_is_move and not workers
-        self._shares = shares
-        own = stays or (workers and algorithm.reply_is_move)
-        self.down: Codec[Any] | None = None if own else algorithm.reply_wire(layout)
+    layout: Layout
+    sums: int
+    update_codec: Codec[Any] | None = None
+    reply_codec: Codec[Any] | None = None
+    levels: WholeLevels | None = None
+    rows: BatchedHeaderLayout | None = None
+    shares_weights: bool = False
+
+    @classmethod
+    def for_messages(cls, job: Job, layout: Layout) -> WireFormat:
+        """The format between a worker and its master or aggregator, if they share no memory."""
+        return cls(layout, len(job.metric_names), job.server.wire(layout), job.server.reply_wire(layout))
+
+    @classmethod
+    def for_worker(cls, job: Job, plan: ExchangePlan, layout: Layout) -> WireFormat:
+        """The format between a worker and its master or aggregator, with the plan's backend."""
+        algorithm = job.server
+        sums = len(job.metric_names)
+        if plan.backend is Backend.SHARED_MEMORY:  # updates are read where their workers leave them
+            levels = algorithm.shared_wire(layout)
+            return cls(layout, sums, update_codec=levels, levels=levels, shares_weights=True)
+        return cls(layout, sums, algorithm.wire(layout), algorithm.reply_wire(layout), shares_weights=plan.is_in_place)
+
+    @classmethod
+    def for_aggregator(cls, job: Job, plan: ExchangePlan, layout: Layout, workers: int) -> WireFormat:
+        """The format between the master and an aggregator of that many workers.
+
+        Combined updates are never compressed, and the aggregator computes the delta of each of its workers itself.
+        """
+        rows = BatchedHeaderLayout(workers, len(job.metric_names))
+        reply_codec = None if plan.replies_delta else job.server.reply_wire(layout)
+        return cls(layout, rows.numbers, reply_codec=reply_codec, rows=rows)
 
     @property
     def weights_bytes(self) -> int:
-        return Arena.nbytes(self._layout, self._sums)
+        return self._nbytes(None)
 
     @property
     def update_bytes(self) -> int:
-        return Arena.nbytes(self._layout, self._sums, encoded(self.up))
+        return self._nbytes(self.update_codec)
 
     @property
     def reply_bytes(self) -> int:
-        return Arena.nbytes(self._layout, self._sums, encoded(self.down))
+        return self._nbytes(self.reply_codec)
 
     @property
-    def told_bytes(self) -> tuple[int, int]:
-        """The sizes of messages with the centre weights, to start from and as a reply; a header if they are shared."""
-        return (HEADER_BYTES, HEADER_BYTES) if self._shares else (self.weights_bytes, self.reply_bytes)
+    def weights_message_bytes(self) -> int:
+        """What is sent of the weights to start from."""
+        return HEADER_BYTES if self.shares_weights else self.weights_bytes
 
     @property
-    def answer_bytes(self) -> int:
-        """The larger of the two: a codec's output may be larger than its input."""
-        return max(self.told_bytes)
+    def reply_message_bytes(self) -> int:
+        """What is sent of a reply."""
+        return HEADER_BYTES if self.shares_weights else self.reply_bytes
 
-    def weights(self, storage: Tensor) -> Arena:
-        return Arena(self._layout, self._sums, storage)
+    def weights_arena(self, storage: Tensor) -> Arena:
+        return Arena(self.layout, self.sums, storage)
 
-    def update(self, storage: Tensor) -> Arena:
-        return Arena(self._layout, self._sums, storage, encoded(self.up))
+    def update_arena(self, storage: Tensor) -> Arena:
+        return Arena(self.layout, self.sums, storage, self.update_codec.nbytes if self.update_codec else None)
 
-    @property
-    def decoder(self) -> Codec[Any] | None:
-        """What decodes updates; None if `vector` gives theirs."""
-        return None if self._whole else self.up
+    def reply_arena(self, storage: Tensor) -> Arena:
+        return Arena(self.layout, self.sums, storage, self.reply_codec.nbytes if self.reply_codec else None)
 
-    def vector(self, update: Arena) -> Tensor:
-        """The vector of an update that is not compressed."""
-        return self._whole.levels(update.payload) if self._whole else update.vector
+    def plain_vector(self, update: Arena) -> Tensor:
+        """The vector of an update that needs no decoding."""
+        return self.levels.levels(update.payload) if self.levels else update.vector
 
-    def reply(self, storage: Tensor) -> Arena:
-        return Arena(self._layout, self._sums, storage, encoded(self.down))
-
-
-def encoded(codec: Codec[Any] | None) -> int | None:
-    """The size in bytes of a compressed vector; None without a codec."""
-    return codec.nbytes if codec else None
+    def _nbytes(self, codec: Codec[Any] | None) -> int:
+        return Arena.nbytes(self.layout, self.sums, codec.nbytes if codec else None)

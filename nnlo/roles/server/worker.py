@@ -1,17 +1,14 @@
-"""A worker: reads batches, computes gradients, exchanges updates for weights.
-
-Saves the state of a worker of a server algorithm for a checkpoint, and restores it.
-"""
+"""A worker of a parameter server: it computes updates from its batches, pushes them, and pulls weights."""
 
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from nnlo.comm import tags
 from nnlo.comm.base import SendRequest, Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.compress import Compressor
@@ -19,11 +16,11 @@ from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import PeerLost, ProtocolError
 from nnlo.logs import LOG
 from nnlo.roles.blob_channel import BlobChannel
-from nnlo.roles.compute.engine import ComputeResult
-from nnlo.roles.compute.team_engine import computing
+from nnlo.roles.compute.team_engine import engine_class
 from nnlo.roles.context import RankContext
+from nnlo.roles.plan import Order
 from nnlo.roles.server.wire import WireFormat
-from nnlo.tensors.flat import HEADER_BYTES, finite
+from nnlo.tensors.flat import HEADER_BYTES, Arena, finite
 from nnlo.training.checkpoint.serialize import (
     algorithm_state_dict,
     deserialize,
@@ -34,315 +31,340 @@ from nnlo.training.checkpoint.serialize import (
 from nnlo.training.job import Job
 
 
-class WorkerState:
-    """Everything that the next update of `worker` depends on, except for what rank 0 or the first reply tells it."""
-
-    def __init__(self, worker: Worker, parcels: BlobChannel) -> None:
-        self._worker, self._parcels, self._forgets = worker, parcels, False
-
-    async def show(self, owed: bool) -> None:
-        """Send the state to rank 0."""
-        await self._parcels.send(serialize(await self.state_dict(owed)))
-
-    async def state_dict(self, owed: bool) -> dict[str, Any]:
-        worker = self._worker
-        worker.computing.flat.gather(worker.up.counters)
-        return {
-            "algorithm": split_replicated(
-                algorithm_state_dict(worker.algorithm, worker.state, worker.update), worker.algorithm.alike
-            )[0],
-            "x": None if worker.algorithm.follows else worker.x,
-            "compressor": worker.compressor and worker.compressor.state,
-            "buffers": worker.up.buffers,
-            "counters": worker.up.counters,
-            "computing": await worker.computing.state_dict(),
-            "version": worker.version,
-            "factor": worker.factor,
-            "held": worker.held is not None,
-            "owed": owed,
-            "waits": worker.waits,
-        }
-
-    async def received(self) -> dict[str, Any] | None:
-        """This worker's state from a checkpoint, sent by rank 0; None if the worker starts anew.
-
-        Before that come the ranges of batches that it has to compute and the state that all workers share: they are
-        restored here.
-        """
-        told = deserialize(await self._parcels.receive_all(), "the checkpoint")
-        for dealt in told["ranges"]:
-            self._worker.computing.add(BatchSpan(*dealt))
-        load_algorithm_state(self._worker.state, told["alike"])
-        self._forgets = self._worker.algorithm.reply_is_move and not told["moves"]
-        return deserialize(await self._parcels.receive_all(), "the checkpoint") if told["own"] else None
-
-    async def load_state_dict(self, saved: dict[str, Any], reply: Header) -> None:
-        """Restore the state after the first reply, which may stand in for one that was held at the checkpoint."""
-        worker = self._worker
-        if saved["x"] is not None:
-            worker.x.copy_(saved["x"])
-        load_algorithm_state(worker.state, saved["algorithm"])
-        if worker.compressor:
-            worker.compressor.state = saved["compressor"]
-        worker.up.buffers.copy_(saved["buffers"])
-        worker.computing.flat.write_counters(saved["counters"])
-        await worker.computing.load_state_dict(saved["computing"])
-        worker.version, worker.factor = saved["version"], saved["factor"]
-        kind = reply.kind if worker.algorithm.reply_is_move else Kind.REPLY
-        worker.held = replace(reply, kind=kind, flags=Flag.NONE, count=0) if saved["held"] else None
-        worker.waits = saved["waits"]
-        if self._forgets:
-            worker.algorithm.start(worker.x, worker.weights.vector, worker.state)
-
-
-MASTER = 0
-EXCHANGE = 1  # the tag of the channel between a worker and its master
-
-
 class PendingRequest(NamedTuple):
     """A message that awaits its reply, and when the exchange began."""
 
     header: Header
-    sent: SendRequest
+    send: SendRequest
     began: float
 
 
 class Worker:
-    """The loop of one worker of a server algorithm.
+    """The training loop of a worker that exchanges messages with its master.
 
-    If the algorithm allows it, the backward pass writes the gradient straight into the memory that is sent, and the
-    reply arrives in the memory that the model computes with.
+    If the plan allows it, the backward pass writes the gradient straight into the memory that is sent, and the reply
+    arrives in the memory that the model computes with.
+
+    Args:
+        transport: The ranks that exchange updates.
+        job: The job.
+        context: This rank's model and data.
+
+    Attributes:
+        x: The worker's weights, shape (n,).
     """
 
-    def __init__(self, transport: Transport, job: Job, setup: RankContext) -> None:
-        self.transport, self.algorithm = transport, job.server
-        shares = setup.common is not None
-        self.wires = wires = WireFormat(job.server, setup.layout, len(job.metric_names), shares=shares)
+    def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
+        plan = context.plan
+        self.transport = transport
+        self._job = job
+        self._plan = plan
+        self._algorithm = job.server
+        self._signals = context.signals
+        self._resuming = context.resuming
+        self._epoch_samples = context.train_data.samples
+        self._root = transport.peers[tags.MASTER]
+
         tree = job.topology.crew
         node = tree.nodes[transport.rank]
-        self.channel = transport.channel(transport.peers[node.parent or MASTER], EXCHANGE, wires.answer_bytes)
-        answers = self.channel.incoming if setup.common is None else setup.common
-        self.weights, self.reply = wires.weights(answers), wires.reply(answers)
-        memory = transport.storage if job.server.recalls or job.server.pipelined else self.channel.slot
-        slot = setup.slots.get(transport.id)
-        self.up = wires.update(memory(wires.update_bytes) if slot is None else slot)
-        place = job.place(node.worker, tree.workers, setup.layout, setup.groups)
-        self.update_bytes = len(self.up.storage)
-        self.update = torch.zeros_like(self.weights.vector) if wires.up else self.up.vector
-        self.x = self.weights.vector if self.lies_there(setup) else torch.zeros_like(self.update)
-        self.gradient = self.update if self.algorithm.gradient_is_update else torch.zeros_like(self.x)
-        feedback, hears = self.algorithm.feedback, self.algorithm.hears_sent
-        self.compressor = Compressor(wires.up, feedback, place.stream, tells=hears) if wires.up else None
-        self.decoded = wires.down and (wires.down, torch.zeros_like(self.x))
-        self.computing = computing(transport, job, setup, self.x, self.gradient, self.up, self.up.sums)
-        self.keeping = WorkerState(self, BlobChannel(transport, transport.peers[MASTER])) if setup.keeps else None
-        self._restores, self._signals = setup.restores, setup.signals
-        self.held: Header | None = None  # a reply that has arrived but is processed later
-        self.waits = False
-        self.state = self.algorithm.init(self.x, self.update, place)
-        self._factor = partial(job.factor, samples=setup.intake.samples)
-        self.version, self.factor = 0, 1.0
+        self._wire = wire = WireFormat.for_worker(job, plan, context.layout)
+        longest_reply = max(wire.weights_message_bytes, wire.reply_message_bytes)  # a codec may enlarge a vector
+        self._channel = transport.channel(transport.peers[node.parent or tags.MASTER], tags.EXCHANGE, longest_reply)
+        incoming = context.shared.weights if context.shared else self._channel.incoming
+        self._centre = wire.weights_arena(incoming)
+        self._reply_arena = wire.reply_arena(incoming)
+        if context.barrier:
+            outgoing = context.barrier.slots[transport.id]
+        elif plan.keeps_update or plan.order is Order.PIPELINED:
+            outgoing = transport.storage(wire.update_bytes)
+        else:
+            outgoing = self._channel.slot(wire.update_bytes)
+        self._send_arena = arena = wire.update_arena(outgoing)
+        self._update_bytes = len(outgoing)
 
-    def lies_there(self, setup: RankContext) -> bool:
-        """Whether replies arrive in the memory of x."""
-        return self.algorithm.reply_is_weights and (setup.centre is None or self.algorithm.in_place)
+        self._update = torch.zeros_like(self._centre.vector) if wire.update_codec else arena.vector
+        self.x = self._centre.vector if self._reply_aliases_weights(context) else torch.zeros_like(self._update)
+        self._gradient = self._update if plan.gradient_is_update else torch.zeros_like(self.x)
+        self._decoded_reply = torch.zeros_like(self.x) if wire.reply_codec else self._centre.vector
+        self._init = job.place(node.worker, tree.workers, context.layout, context.groups)
+        self._compressor = None
+        if codec := wire.update_codec:
+            self._compressor = Compressor(codec, plan.error_feedback, self._init.stream, tells=plan.reports_decoded)
+        self._engine = engine_class(context)(transport, job, context, self.x, self._gradient, arena, arena.sums)
+        self._blobs = BlobChannel(transport, self._root) if context.checkpointing else None
+        self._state = self._algorithm.init(self.x, self._update, self._init)
+
+        self._version = 0  # that of the centre weights that this worker has seen last
+        self._lr_factor = 1.0
+        self._held_reply: Header | None = None  # one that a pipelined worker processes only after a checkpoint
+        self._needs_version = False
+
+    def _reply_aliases_weights(self, context: RankContext) -> bool:
+        """Whether the model computes with the memory in which the centre weights appear."""
+        return self._plan.reply_into_weights
 
     async def run(self) -> None:
-        """Train until the master says stop or, if it is not rank 0, is lost. Raises PeerLost if rank 0 is lost."""
+        """Train until the master says stop, or this worker's aggregator is lost.
+
+        Raises:
+            PeerLost: If rank 0 is lost.
+        """
         try:
-            reply = await self.begin()
+            reply = await self._register()
             while reply.kind is not Kind.STOP:
-                self.take_in(reply)
-                reply = await self.go_on(reply)
-            await self.send(Header(Kind.BYE))
+                self._apply_reply(reply)
+                reply = await (self._pause(reply) if reply.flags & Flag.SAVE else self._train_step())
+            await self._send(Header(Kind.BYE))
         except PeerLost as lost:
-            if lost.peer == self.transport.peers[MASTER]:
+            if lost.peer == self._root:
                 raise
             LOG.warning("%s: worker %d has nobody to train for", lost, self.transport.id)
-        await self.computing.end()
+        await self._engine.close()
 
-    async def begin(self) -> Header:
-        """Say hello and restore the state from a checkpoint, if there is one; returns the reply to process next."""
-        saved = await self.keeping.received() if self.keeping and self._restores else None
-        reply = await self.exchange(Header(Kind.HELLO))
-        if saved is None or self.keeping is None or reply.kind is Kind.STOP:
-            return reply
-        if saved["owed"]:
-            await self.keeping.load_state_dict(saved, reply)
-            return reply
-        self.take_in(reply)
-        await self.keeping.load_state_dict(saved, reply)
-        self.wake(reply)
-        return await self.go_on(reply)
-
-    async def go_on(self, reply: Header) -> Header:
-        """Do what this reply asks for: an update, or the worker's state for a checkpoint; returns the next reply."""
-        if not reply.flags & Flag.SAVE:
-            return await self.step()
-        waits, empty = not self.computing.prefetch.ranges, reply.nbytes == HEADER_BYTES
-        self.waits = waits and not empty and not self.algorithm.lockstep
-        told = await self.show(owed=waits and empty and self.algorithm.catches_up)
-        self.wake(told)
-        return told
-
-    def wake(self, told: Header) -> None:
-        """A worker that was out of batches takes version and learning rate from the reply that deals it new ones."""
-        if self.waits and told.kind is not Kind.STOP:
-            self.version = told.version
-            self.scale(self._factor(told.samples))
-        self.waits = False
-
-    async def step(self) -> Header:
+    async def _train_step(self) -> Header:
         """Compute an update and send it; returns the next reply."""
-        header = await self.work()
-        asks = self.algorithm.pull_first and header.nbytes > HEADER_BYTES
-        return await (self.pull_then_push(header) if asks else self.exchange(header))
+        header = await self._compute_update()
+        if self._plan.pulls_first and header.has_payload:
+            return await self._pull_then_push(header)
+        return await self._exchange(header)
 
-    async def exchange(self, header: Header) -> Header:
-        """Send a message; returns its reply."""
-        began = self.transport.trace.now()
-        message = PendingRequest(header, self.leave(header), began)
-        self.channel.post()
-        self.computing.prefetch.prepare()
-        return await self.answer(message)
-
-    async def answer(self, message: PendingRequest) -> Header:
-        """Wait for the reply to a message, and until the memory that it was sent from may be written again."""
-        trace, sent = self.transport.trace, message.sent
-        waited = trace.now()
-        await self.transport.wait([self.channel])
-        trace.add("reply wait", waited)
-        if not sent.ready:
-            waited = trace.now()
-            await self.transport.wait([sent])
-            trace.add("send wait", waited)
-        reply = self.channel.take()
-        trace.add("exchange", message.began, message.header.nbytes, message.header.version, reply.version)
-        return reply
-
-    async def send(self, header: Header) -> None:
-        """Send a message that gets no reply."""
-        sent = self.leave(header)
-        if not sent.ready:
-            await self.transport.wait([sent])
-
-    def leave(self, header: Header) -> SendRequest:
-        self.signed(header).write(self.up.memory)
-        return self.channel.send_written(self.up.storage, header.nbytes)
-
-    def signed(self, header: Header) -> Header:
-        """The header, with a flag if a signal has told this rank to leave."""
-        return replace(header, flags=header.flags | Flag.SIGNALLED) if self._signals.caught else header
-
-    async def pull_then_push(self, header: Header) -> Header:
-        """Request the centre weights, process them, and send the update that results; returns the next reply."""
-        reply = await self.exchange(Header(Kind.REQUEST, version=self.version))
+    async def _pull_then_push(self, header: Header) -> Header:
+        """Request the centre weights, and send the update that results from them; returns the next reply."""
+        reply = await self._exchange(Header(Kind.REQUEST, version=self._version))
         if reply.kind is Kind.STOP:
             return reply
-        self.take_in(reply)
-        update = self.sealed(header)
-        if update.nbytes == HEADER_BYTES:
-            return await self.exchange(update)
-        await self.send(update)
+        self._apply_reply(reply)
+        header = self._finalize_update(header)
+        if not header.has_payload:
+            return await self._exchange(header)
+        await self._send(header)
         if reply.flags & Flag.SAVE:
-            return await self.show()
-        if self.computing.prefetch.ranges:
+            return await self._send_checkpoint_state()
+        if self._engine.has_batches:
             return Header(Kind.REPLY)
-        return await self.exchange(Header(Kind.IDLE, version=self.version))
+        return await self._exchange(Header(Kind.IDLE, version=self._version))
+
+    # Updates.
+
+    async def _compute_update(self) -> Header:
+        """Compute an update from at most `sync_every` batches of one span; returns its header.
+
+        If the update depends on weights that have to be pulled first, the caller finalizes it.
+        """
+        if not self._engine.has_batches:  # in lockstep, workers without a batch take part too
+            return Header(Kind.UPDATE, version=self._version)
+        result = await self._engine.compute(self._plan.sync_every, self._before_batch, self._after_batch)
+        header = Header(
+            Kind.UPDATE,
+            flags=Flag.EXHAUSTED if result.exhausted else Flag.UNREAD if result.unread else Flag.NONE,
+            version=self._version,
+            samples=result.samples + result.unread,
+            nbytes=self._update_bytes if result.samples else HEADER_BYTES,
+            epoch=result.epoch,
+            first=result.first,
+            count=result.count,
+            busy_us=round(1e6 * result.busy),
+        )
+        return self._finalize_update(header) if result.samples and not self._plan.pulls_first else header
+
+    def _before_batch(self, samples: int) -> None:
+        self._algorithm.probe(self.x, self._state)
+
+    def _after_batch(self, samples: int) -> None:
+        self._algorithm.local(self.x, self._gradient, samples, self._state)
+
+    def _finalize_update(self, header: Header) -> Header:
+        """Put the update into the memory that is sent. If it is not finite, the header says so and is sent alone."""
+        arena = self._send_arena
+        update = self._make_update()
+        if arena.has_buffers:
+            self._engine.flat.gather(arena.counters)
+        if not (finite(update) and (not arena.has_buffers or finite(arena.buffers)) and self._encode_update(update)):
+            self._algorithm.dropped(self.x, self._state)
+            self._engine.restore_buffers()
+            return replace(header, flags=header.flags | Flag.NON_FINITE, nbytes=HEADER_BYTES)
+        if self._compressor and self._plan.reports_decoded:
+            self._algorithm.sent(self.x, self._compressor.sent, self._state)
+        return header
+
+    def _make_update(self) -> Tensor:
+        return self._algorithm.send(self.x, self._state)
+
+    def _encode_update(self, update: Tensor) -> bool:
+        """Write a finite update to the memory that is sent; returns whether it is still finite there."""
+        if self._compressor:
+            return self._compressor.encode(update, self._send_arena.payload)
+        if update.data_ptr() != self._send_arena.vector.data_ptr():
+            self._send_arena.vector.copy_(update)
+        return True
+
+    # Messages.
+
+    async def _exchange(self, header: Header) -> Header:
+        """Send a message; returns its reply."""
+        began = self.transport.trace.now()
+        request = PendingRequest(header, self._start_send(header), began)
+        self._channel.post()
+        self._engine.prefetcher.prepare()
+        return await self._await_reply(request)
+
+    async def _send(self, header: Header) -> None:
+        """Send a message that gets no reply."""
+        send = self._start_send(header)
+        if not send.ready:
+            await self.transport.wait([send])
+
+    def _start_send(self, header: Header) -> SendRequest:
+        self._with_signal_flag(header).write(self._send_arena.memory)
+        return self._channel.send_written(self._send_arena.storage, header.nbytes)
+
+    def _with_signal_flag(self, header: Header) -> Header:
+        """The header, flagged if this rank has caught a signal that preempts the job."""
+        return replace(header, flags=header.flags | Flag.SIGNALLED) if self._signals.caught else header
+
+    async def _await_reply(self, request: PendingRequest) -> Header:
+        """Wait for the reply to a message, and until the memory that it was sent from may be written again."""
+        trace = self.transport.trace
+        began = trace.now()
+        await self.transport.wait([self._channel])
+        trace.add("reply wait", began)
+        if not request.send.ready:
+            began = trace.now()
+            await self.transport.wait([request.send])
+            trace.add("send wait", began)
+        reply = self._channel.take()
+        trace.add("exchange", request.began, request.header.nbytes, request.header.version, reply.version)
+        return reply
+
+    # Replies.
+
+    def _apply_reply(self, reply: Header) -> None:
+        """Take over the weights and the batches that a reply brings."""
+        if reply.kind not in (Kind.REPLY, Kind.WEIGHTS):
+            raise ProtocolError(f"rank {self.transport.id} expected a reply, not {reply.kind.name}")
+        if reply.has_payload:
+            self._adopt_version(reply.version, reply.samples)
+            if reply.kind is Kind.WEIGHTS:
+                self._restart_from_centre()
+            else:
+                if self._wire.reply_codec:
+                    self._wire.reply_codec.decode(self._reply_arena.payload, self._decoded_reply)
+                self._receive_weights(self._decoded_reply)
+        self._accept_batches(reply)
+
+    def _accept_batches(self, reply: Header) -> None:
+        if reply.count:
+            self._engine.assign(BatchSpan(reply.epoch, reply.first, reply.count))
+
+    def _receive_weights(self, vector: Tensor) -> None:
+        """Pass the vector of a reply to the algorithm, and take over its buffers."""
+        self._algorithm.receive(self.x, vector, self._state)
+        if not self._plan.keeps_own_buffers:
+            self._load_buffers(self._reply_arena)
+
+    def _restart_from_centre(self) -> None:
+        self._algorithm.start(self.x, self._centre.vector, self._state)
+        self._load_buffers(self._centre)
+
+    def _load_buffers(self, source: Arena) -> None:
+        if source.has_buffers:
+            self._send_arena.buffers.copy_(source.buffers)
+            self._engine.flat.write_counters(source.counters)
+
+    def _adopt_version(self, version: int, lr_samples: int) -> None:
+        """Take over the centre's version, and the learning rate at that position of the schedule."""
+        self._version = version
+        factor = self._job.factor(lr_samples, self._epoch_samples)
+        if factor != self._lr_factor:
+            if self._compressor and self._plan.sends_gradient:
+                self._compressor.scale(factor)  # so that the residual of error feedback keeps its effect
+            self._algorithm.scale(factor, self._state)
+            self._lr_factor = factor
 
     # Checkpoints.
 
-    async def show(self, owed: bool = False) -> Header:
-        """Send this worker's state for a checkpoint; returns the reply. owed: weights come with its next batches."""
-        assert self.keeping is not None
+    async def _register(self) -> Header:
+        """Say hello, and restore the state from a checkpoint if there is one; returns the reply to process next."""
+        saved = None
+        has_delta_base = True
+        if self._blobs and self._resuming:
+            preamble = deserialize(await self._blobs.receive_all(), "the checkpoint")
+            for span in preamble["ranges"]:
+                self._engine.assign(BatchSpan(*span))
+            load_algorithm_state(self._state, preamble["alike"])
+            has_delta_base = preamble["delta"]
+            if preamble["own"]:
+                saved = deserialize(await self._blobs.receive_all(), "the checkpoint")
+        reply = await self._exchange(Header(Kind.HELLO))
+        if saved is None or reply.kind is Kind.STOP:
+            return reply
+        if not saved["owed"]:  # otherwise, this reply brings the weights that the saved state was still to get
+            self._apply_reply(reply)
+        await self._load_state_dict(saved, reply)
+        if self._plan.replies_delta and not has_delta_base:
+            self._algorithm.start(self.x, self._centre.vector, self._state)
+        if saved["owed"]:
+            return reply
+        self._resume(reply)
+        return await (self._pause(reply) if reply.flags & Flag.SAVE else self._train_step())
+
+    async def _pause(self, reply: Header) -> Header:
+        """Send this worker's state, for which `reply` has asked, and wait; returns the next reply."""
+        idle = not self._engine.has_batches
+        # An idle worker gets its weights or its version only with its next batches; a restart has to know which.
+        self._needs_version = idle and reply.has_payload and not self._plan.is_lockstep
+        needs_weights = idle and not reply.has_payload and self._plan.refreshes_idle_workers
+        next_reply = await self._send_checkpoint_state(needs_weights)
+        self._resume(next_reply)
+        return next_reply
+
+    def _resume(self, reply: Header) -> None:
+        """Go on after a pause. An idle worker takes version and learning rate from the reply with its new batches."""
+        if self._needs_version and reply.kind is not Kind.STOP:
+            self._adopt_version(reply.version, reply.samples)
+        self._needs_version = False
+
+    async def _send_checkpoint_state(self, needs_weights: bool = False) -> Header:
+        """Announce and send this worker's state; returns the reply, which comes once the checkpoint is complete."""
+        assert self._blobs is not None
         began = self.transport.trace.now()
-        self.channel.post()
-        message = PendingRequest(Header(Kind.STATE), self.leave(Header(Kind.STATE)), began)
-        await self.keeping.show(owed)
-        return await self.answer(message)
+        self._channel.post()
+        header = Header(Kind.STATE)
+        request = PendingRequest(header, self._start_send(header), began)
+        await self._blobs.send(serialize(await self._state_dict(needs_weights)))
+        return await self._await_reply(request)
 
-    def take_in(self, reply: Header) -> None:
-        if reply.kind not in (Kind.REPLY, Kind.WEIGHTS):
-            raise ProtocolError(f"rank {self.transport.id} expected a reply, not {reply.kind.name}")
-        if reply.nbytes > HEADER_BYTES:
-            self.version = reply.version
-            self.scale(self._factor(reply.samples))
-            if reply.kind is Kind.WEIGHTS:
-                self.algorithm.start(self.x, self.weights.vector, self.state)
-            else:
-                self.algorithm.receive(self.x, self.vector(), self.state)
-            self.take_buffers(reply.kind)
-        self.take_range(reply)
+    async def _state_dict(self, needs_weights: bool) -> dict[str, Any]:
+        """All that the next update depends on, but for what comes from the master. The keys are part of the format."""
+        self._engine.flat.gather(self._send_arena.counters)
+        algorithm_state = algorithm_state_dict(self._algorithm, self._state, self._update)
+        return {
+            "algorithm": split_replicated(algorithm_state, self._algorithm.alike)[0],
+            "x": None if self._plan.mirrors_centre else self.x,
+            "compressor": self._compressor and self._compressor.state,
+            "buffers": self._send_arena.buffers,
+            "counters": self._send_arena.counters,
+            "computing": await self._engine.state_dict(),
+            "version": self._version,
+            "factor": self._lr_factor,
+            "held": self._held_reply is not None,
+            "owed": needs_weights,
+            "waits": self._needs_version,
+        }
 
-    def take_range(self, reply: Header) -> None:
-        if reply.count:
-            self.computing.add(BatchSpan(reply.epoch, reply.first, reply.count))
-
-    def take_buffers(self, kind: Kind) -> None:
-        """Take over the centre's buffers, except from a reply to a worker that has weights or buffers of its own."""
-        algorithm = self.algorithm
-        if not self.up.has_buffers:
-            return
-        if kind is Kind.WEIGHTS or not (algorithm.pull_first or algorithm.answers_before or algorithm.in_place):
-            body = self.weights if kind is Kind.WEIGHTS else self.reply
-            self.up.buffers.copy_(body.buffers)
-            self.computing.flat.write_counters(body.counters)
-
-    def vector(self) -> Tensor:
-        """The vector of the reply, decoded if it is compressed."""
-        if not self.decoded:
-            return self.weights.vector
-        codec, out = self.decoded
-        codec.decode(self.reply.payload, out)
-        return out
-
-    def scale(self, factor: float) -> None:
-        """Set the schedule's factor of the learning rate; the residual of error feedback keeps its effect."""
-        if factor != self.factor:
-            if self.compressor and self.algorithm.sends_gradient:
-                self.compressor.scale(factor)
-            self.algorithm.scale(factor, self.state)
-            self.factor = factor
-
-    async def work(self) -> Header:
-        """Compute one update from at most `sync_every` batches of one range; returns its header."""
-        if not self.computing.prefetch.ranges:  # in lockstep, workers without a batch take part too
-            return Header(Kind.UPDATE, version=self.version)
-        algorithm, x, state = self.algorithm, self.x, self.state
-        done = await self.computing.work(
-            algorithm.sync_every,
-            lambda samples: algorithm.probe(x, state),
-            lambda samples: algorithm.local(x, self.gradient, samples, state),
-        )
-        header = self.header_of(done)
-        return self.sealed(header) if done.samples and not algorithm.pull_first else header
-
-    def header_of(self, done: ComputeResult) -> Header:
-        flags = Flag.EXHAUSTED if done.ended else Flag.UNREAD if done.unread else Flag.NONE
-        nbytes = self.update_bytes if done.samples else HEADER_BYTES
-        samples, covers = done.samples + done.unread, (done.epoch, done.first, done.count)
-        return Header(Kind.UPDATE, flags, self.version, samples, nbytes, *covers, done.busy_us)
-
-    def sealed(self, header: Header) -> Header:
-        """Put the update into the arena; if it is not finite, the header says so and is sent alone."""
-        update = self.made()
-        self.computing.flat.gather(self.up.counters)
-        if not (finite(update) and finite(self.up.buffers) and self.pack(update)):
-            self.algorithm.dropped(self.x, self.state)
-            self.computing.restore_buffers()
-            return replace(header, flags=header.flags | Flag.NON_FINITE, nbytes=HEADER_BYTES)
-        if self.compressor and self.algorithm.hears_sent:
-            self.algorithm.sent(self.x, self.compressor.sent, self.state)
-        return header
-
-    def made(self) -> Tensor:
-        """The algorithm's update."""
-        return self.algorithm.send(self.x, self.state)
-
-    def pack(self, update: Tensor) -> bool:
-        """Write a finite update to the memory that is sent; returns whether it can be sent."""
-        if self.compressor:
-            return self.compressor.encode(update, self.up.payload)
-        if update.data_ptr() != self.up.vector.data_ptr():
-            self.up.vector.copy_(update)
-        return True
+    async def _load_state_dict(self, saved: dict[str, Any], reply: Header) -> None:
+        """Restore that state after the first reply, which stands in for one that was held at the checkpoint."""
+        if saved["x"] is not None:
+            self.x.copy_(saved["x"])
+        load_algorithm_state(self._state, saved["algorithm"])
+        if self._compressor:
+            self._compressor.state = saved["compressor"]
+        self._send_arena.buffers.copy_(saved["buffers"])
+        self._engine.flat.write_counters(saved["counters"])
+        await self._engine.load_state_dict(saved["computing"])
+        self._version = saved["version"]
+        self._lr_factor = saved["factor"]
+        self._needs_version = saved["waits"]
+        if saved["held"]:
+            kind = reply.kind if self._plan.replies_delta else Kind.REPLY
+            self._held_reply = replace(reply, kind=kind, flags=Flag.NONE, count=0)

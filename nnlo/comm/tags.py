@@ -1,0 +1,17 @@
+"""The tags of the channels between ranks. Both ends of a channel open it with the same tag."""
+
+#: The position of the master, or of the coordinator of peers, in its group.
+MASTER = 0
+
+#: Updates and replies, between a worker or an aggregator and its master.
+EXCHANGE = 1
+#: Statistics of rounds and snapshots of the weights, from the first peer to rank 0.
+REPORTS = 2
+#: Messages of any length, such as a worker's state for a checkpoint.
+BLOBS = 3
+#: Requests for a snapshot, from rank 0 to the first peer.
+SNAPSHOT_REQUESTS = 4
+#: The weights of each node of a graph, to rank 0.
+NODE_WEIGHTS = 5
+#: The messages of the fault-tolerant all-gather; channels use lower tags.
+GATHERED = 1 << 14

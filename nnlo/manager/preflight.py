@@ -1,0 +1,209 @@
+"""Prepares all ranks for training: they inspect the data, build the model, and agree that they can start."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+
+import torch
+from torch import nn
+
+from nnlo.algos import Pattern
+from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
+from nnlo.comm.base import Transport
+from nnlo.data.loader import Batch, as_batch
+from nnlo.errors import OptionsError
+from nnlo.logs import LOG
+from nnlo.manager.data_probe import ProbeBatch, add_data_hint
+from nnlo.manager.data_setup import training_intake, validation_intake
+from nnlo.model import GradientStep, Replica, check_amp, check_fit, check_gradient, replica_of, user_code
+from nnlo.model.checks import unused_parameters
+from nnlo.model.step import enter_training
+from nnlo.optim import Group, OptimizerSpec, groups_of
+from nnlo.optim.groups import without_decay
+from nnlo.optim.shared_state import can_share, state_bytes
+from nnlo.roles.context import RankContext
+from nnlo.roles.plan import Backend, ExchangePlan
+from nnlo.roles.server.wire import WireFormat
+from nnlo.roles.shared_store import SharedStoreMemory, StepBarrier
+from nnlo.roles.team import form_exchange_group, form_team
+from nnlo.tensors.flat import Arena, Layout
+from nnlo.training.config.devices import CPU
+from nnlo.training.job import Job
+from nnlo.training.seeds import Purpose, derived, seed_everything
+
+
+async def prepare(transport: Transport, job: Job, device: str = CPU) -> RankContext:
+    """Set up this rank, which computes on `device`. Raises the same NnloError on every rank if one cannot start."""
+    plan = await run_on_all(transport, partial(_plan_exchange, job))
+    intake = await training_intake(transport, job)
+    validation = await validation_intake(transport, job, intake.held_out, intake.sample)
+    module = await run_on_all(transport, partial(build_model, job))
+    layout, groups = await run_on_all(transport, partial(make_layout, job, module, intake.sample))
+    await same_model(transport, layout)
+    if job.torch_optimizer is not None and decays(job.torch_optimizer, groups):
+        groups = await exclude_unused_from_decay(transport, job, module, layout, groups, intake.sample)
+    if validation and validation.sample:
+        await run_on_all(transport, partial(try_validation, job, module, layout, validation.sample, intake.sample))
+    replica = await run_on_all(transport, partial(replica_on, device, job, module, layout, intake.sample))
+    node = job.topology.nodes[transport.rank]
+    lead = transport.peers[node.team[0]] if node.team else transport.id
+    seed_everything(*(derived(job.seed, Purpose.RANK, peer) for peer in (transport.id, lead)))
+    group = await form_exchange_group(transport, job, node)
+    team = await form_team(transport, job, node)
+    if plan.is_in_place:
+        await run_on_all(transport, partial(_require_shared_memory, group, job))
+    context = RankContext(plan, module, layout, groups, intake, validation, group, team, replica=replica)
+    return await _with_shared_store(context, job)
+
+
+def _plan_exchange(job: Job) -> ExchangePlan:
+    job.algorithm.check(job.topology.workers, job.epochs)
+    return ExchangePlan.of(job.algorithm, job.topology.workers)
+
+
+def _require_shared_memory(group: Transport | None, job: Job) -> None:
+    if job.topology.masters > 1:
+        raise OptionsError("--hogwild knows one master: drop --n-masters, or --hogwild")
+    if group is not None and not group.shares:
+        raise OptionsError("--hogwild needs all ranks on one host, in shared memory: start it so, or drop --hogwild")
+
+
+def _can_use_shared_store(group: Transport, job: Job, plan: ExchangePlan) -> bool:
+    """Whether workers may apply their updates themselves; aggregators, records and replays need messages."""
+    is_ordered = job.replay.record is not None or job.replay.replay is not None
+    return plan.allows_shared_store and group.direct and group.shares and job.topology.masters == 1 and not is_ordered
+
+
+async def _with_shared_store(context: RankContext, job: Job) -> RankContext:
+    """The context with the centre weights in shared memory, if the job needs that or gains by it."""
+    group = context.exchange_group
+    plan = context.plan
+    layout = context.layout
+    if group is None or not (plan.is_in_place or _can_use_shared_store(group, job, plan)):
+        return context
+    optimizer_bytes = 0
+    if not plan.is_in_place:
+        plan = replace(plan, backend=Backend.SHARED_MEMORY)
+        if job.optimizer is not None:
+            optimizer = job.optimizer.build(torch.zeros(layout.numel, dtype=layout.dtype), context.groups)
+            if not can_share(optimizer):
+                return context
+            optimizer.begin()
+            optimizer_bytes = state_bytes(optimizer)
+    sums = len(job.metric_names)
+    workers = group.peers[1:]
+    store_bytes = SharedStoreMemory.header_bytes(sums) + optimizer_bytes + Arena.nbytes(layout, sums)
+    slot_bytes = WireFormat.for_worker(job, plan, layout).update_bytes if plan.is_synchronous else 0
+    memory = await group.common(store_bytes + (StepBarrier.nbytes(len(workers), slot_bytes) if slot_bytes else 0))
+    shared = SharedStoreMemory(memory[:store_bytes], sums, optimizer_bytes, group.mutex(memory), group.id)
+    barrier = StepBarrier(shared, memory[store_bytes:], workers, slot_bytes) if slot_bytes else None
+    return replace(context, plan=plan, shared=shared, barrier=barrier)
+
+
+def replica_on(device: str, job: Job, module: nn.Module, layout: Layout, sample: ProbeBatch | None) -> Replica | None:
+    """The model's copy on a GPU, tried on a few samples; None on the CPU. Raises OptionsError."""
+    batch = as_batch(sample.x, sample.y, layout.dtype) if sample else None
+    return replica_of(module, device, (batch.x, batch.y) if batch else None, job.loss, job.metrics)
+
+
+def build_model(job: Job) -> nn.Module:
+    """The model with its initial weights, which no other rank of this process has."""
+    seed_everything(derived(job.seed, Purpose.MODEL))
+    module = job.builder.build_model()
+    if not isinstance(module, nn.Module):
+        raise OptionsError(f"build_model() must return a torch module, not {type(module).__name__}")
+    if module in job.built:
+        with user_code("build_model() returns the same module each time, and it cannot be copied"):
+            module = copy.deepcopy(module)
+    job.built.add(module)
+    enter_training(module)
+    return module
+
+
+def make_layout(job: Job, module: nn.Module, sample: ProbeBatch | None) -> tuple[Layout, tuple[Group, ...]]:
+    """The layout of the model and its parameter groups, after it was tried on a few samples."""
+    layout = Layout.of(module)
+    job.algorithm.wire(layout)
+    check_sums(job, layout)
+    if sample is not None:
+        with add_data_hint(sample.schema):
+            try_on(job, module, as_batch(sample.x, sample.y, layout.dtype))
+    return layout, checked_groups(job, module, layout)
+
+
+def check_sums(job: Job, layout: Layout) -> None:
+    """Raises OptionsError if MPI would have to sum numbers of a type that it does not know."""
+    among_workers = job.algorithm.pattern is Pattern.COLLECTIVE
+    in_teams = job.topology.processes > 1 and job.team_backend == "mpi"
+    if (among_workers or in_teams) and layout.dtype is torch.bfloat16:
+        raise OptionsError("MPI cannot add up bfloat16: build the model in float32, and compute with --amp bf16")
+
+
+def try_on(job: Job, module: nn.Module, batch: Batch) -> None:
+    """Try the model, the loss and the metrics on a small batch. Raises OptionsError."""
+    check_fit(module, batch.x, batch.y, job.loss, job.metrics)
+    check_gradient(module, batch.x, batch.y, job.loss)
+    if job.amp is not None:
+        check_amp(GradientStep(module, job.loss, amp=job.amp), batch.x, batch.y)
+
+
+def try_validation(job: Job, module: nn.Module, layout: Layout, sample: ProbeBatch, trained: ProbeBatch | None) -> None:
+    """Try the model on validation samples that are not of the same types as those it is trained on."""
+    if trained is None or sample.form != trained.form:
+        batch = as_batch(sample.x, sample.y, layout.dtype)
+        try:
+            check_fit(module, batch.x, batch.y, job.loss, job.metrics)
+        except OptionsError as error:
+            raise OptionsError(f"--val-data: {error}") from error
+
+
+def checked_groups(job: Job, module: nn.Module, layout: Layout) -> tuple[Group, ...]:
+    """The model's parameter groups. Raises OptionsError if the optimizer lacks their settings, or if there is none."""
+    with user_code("param_groups()"):
+        groups = groups_of(module, layout, job.builder.param_groups(module))
+    if groups and job.torch_optimizer is None:
+        raise OptionsError("the model has param_groups(), and this --mode has no optimizer of torch's to heed them")
+    if groups and job.torch_optimizer is not None:
+        job.torch_optimizer.build(torch.empty(layout.numel), groups)
+    return groups
+
+
+def decays(optimizer: OptimizerSpec, groups: Sequence[Group]) -> bool:
+    """Whether the optimizer shrinks any weights."""
+    general = optimizer.build(torch.zeros(1)).optimizer.param_groups[0].get("weight_decay", 0.0)
+    return any(group.settings.get("weight_decay", general) for group in groups or [Group({}, ())])
+
+
+async def exclude_unused_from_decay(
+    transport: Transport,
+    job: Job,
+    module: nn.Module,
+    layout: Layout,
+    groups: tuple[Group, ...],
+    sample: ProbeBatch | None,
+) -> tuple[Group, ...]:
+    """The groups without weight decay for parameters that get no gradient, as torch's optimizers leave those alone."""
+
+    def unused() -> list[str] | None:
+        batch = as_batch(sample.x, sample.y, layout.dtype) if sample else None
+        return unused_parameters(module, batch.x, batch.y, job.loss) if batch else None
+
+    told = await all_gather_object(transport, await run_on_all(transport, unused))
+    found = [set(names) for names in told if names is not None]
+    names = set.intersection(*found) if found else set[str]()
+    if not names:
+        return groups
+    if transport.rank == 0:
+        LOG.info("no gradient, and so no weight decay, for %s", ", ".join(sorted(names)))
+    return without_decay(groups, layout, names)
+
+
+async def same_model(transport: Transport, layout: Layout) -> None:
+    """Raises OptionsError on every rank if two of them have built different models."""
+    digests = await all_gather_object(transport, layout.digest)
+    odd = [peer for peer, other in zip(transport.peers, digests, strict=True) if other != digests[0]]
+    fault = f"rank {odd[0]} built another model than rank 0: build_model() must do the same everywhere" if odd else ""
+    await raise_on_all(transport, OptionsError(fault) if fault else None)

@@ -1,0 +1,162 @@
+"""The base of rank 0's roles: what it builds, counts and saves in every exchange pattern."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import Any
+
+from nnlo.comm.base import Transport
+from nnlo.errors import NnloError
+from nnlo.roles.context import RankContext
+from nnlo.roles.coordinator.accounting import StepRecorder, UpdateFilter
+from nnlo.roles.coordinator.checkpointer import Checkpointer, preemption_error
+from nnlo.roles.coordinator.failures import FailureDetector
+from nnlo.roles.coordinator.validation import StopRequest, ValidationScheduler
+from nnlo.tensors.flat import Arena
+from nnlo.training.callbacks import Callbacks
+from nnlo.training.checkpoint.contents import Restored, understood
+from nnlo.training.checkpoint.serialize import Tree
+from nnlo.training.history import History
+from nnlo.training.job import Job
+from nnlo.training.recorder import Recorder
+from nnlo.training.seeds import random_state, set_random_state
+
+
+class Stopwatch:
+    """The training time on a transport's clock, which is real or virtual."""
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+        self._began = transport.clock()
+
+    def add(self, seconds: float) -> None:
+        self._began -= seconds
+
+    def seconds(self) -> float:
+        return self._transport.clock() - self._began
+
+
+class Coordinator(ABC):
+    """Rank 0: it keeps the history, validates, saves checkpoints, detects lost workers and decides when to stop.
+
+    A subclass provides `arena` before it calls this constructor, which writes the initial weights there. It calls
+    `_restore` at the end of its own.
+
+    Args:
+        transport: The group of ranks that exchange updates.
+        job: The job.
+        context: Rank 0's model and data.
+        callbacks: The callbacks of the run.
+        stop_request: Where they request a stop.
+        history: The history to add to.
+
+    Attributes:
+        samples_done: The samples that workers have processed, including those of rejected updates.
+        batches_done: The same in batches.
+        failure: The error that all ranks are to raise once the run has ended in order.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        job: Job,
+        context: RankContext,
+        callbacks: Callbacks,
+        stop_request: StopRequest,
+        history: History,
+    ) -> None:
+        self.transport = transport
+        self.job = job
+        self.plan = context.plan
+        self.samples_done = 0
+        self.batches_done = 0
+        self.failure: NnloError | None = None
+        self._stop_request = stop_request
+        self._signals = context.signals
+        self._restored = context.restored
+        self._message_order = context.message_order
+        self._epoch_samples = context.train_data.samples
+
+        self._stopwatch = Stopwatch(transport)
+        seconds = self._stopwatch.seconds
+        self.recorder = Recorder(job.metric_names, seconds)
+        self._step_recorder = StepRecorder(self.recorder, callbacks, self._epoch_samples)
+        self._failure_detector = FailureDetector(transport, job.survival, self.plan.sync_every, history, seconds)
+        self._update_filter = UpdateFilter(self.recorder, job.max_bad_updates, job.algorithm.rate_flag)
+        self.validation = ValidationScheduler(transport, job, context, self.recorder, callbacks, stop_request, history)
+        self._sync_points = self.validation.sync_points
+        self.checkpointer = Checkpointer(transport, job, context, self.validation, stop_request, history, seconds)
+        self.validation.snapshot.copy_to(self.arena)
+
+    @property
+    @abstractmethod
+    def arena(self) -> Arena:
+        """The weights and buffers to validate, to save and to return."""
+
+    @property
+    @abstractmethod
+    def finished(self) -> bool:
+        """Whether all epochs, or all steps of --rounds, are done."""
+
+    @property
+    @abstractmethod
+    def learning_rate(self) -> float:
+        """The learning rate of the last step."""
+
+    @abstractmethod
+    def algorithm_report(self) -> dict[str, Any]:
+        """What the algorithm adds to the history for the epoch that has just ended."""
+
+    @abstractmethod
+    async def _serve(self) -> None:
+        """Process the workers' messages until all of them have left."""
+
+    @abstractmethod
+    def _load_pattern_state(self, restored: Restored) -> bool:
+        """Restore what a subclass adds to `state_dict`; returns False if the current epoch has to start over."""
+
+    def seconds(self) -> float:
+        """The training time; it continues that of a restored checkpoint."""
+        return self._stopwatch.seconds()
+
+    async def run(self) -> None:
+        """Train. Afterwards, the snapshot holds the final weights, and `failure` says whether the run has failed."""
+        self.checkpointer.write_status("running")
+        await self._serve()
+        await self.checkpointer.wait_until_written()
+        self.validation.snapshot.copy_from(self.arena)
+        if self.failure is None:
+            self._message_order.finish(self.arena)
+
+    async def _preempt(self) -> None:
+        """End the run because of a signal, once the checkpoint under way is on disk."""
+        await self.checkpointer.wait_until_written()
+        self.failure = preemption_error(self._signals.caught or "a signal", self.checkpointer.last)
+
+    def state_dict(self) -> Tree:
+        """Rank 0's part of a checkpoint. The keys are part of the file format."""
+        return {
+            "clock": self.samples_done,
+            "batches": self.batches_done,
+            "marks": self._sync_points.state_dict(),
+            "recorder": self.recorder.state_dict(),
+            "judge": self._update_filter.state_dict(),
+            "seconds": self.seconds(),
+            "random": random_state(),
+        }
+
+    def _restore(self) -> None:
+        """Load rank 0's part of the checkpoint that the run resumes from, if there is one."""
+        if self._restored is None:
+            return
+        state = self._restored.master
+        with understood(self._restored.saved.folder):
+            self._stopwatch.add(state["seconds"])
+            self.samples_done = state["clock"]
+            self.batches_done = state["batches"]
+            self._sync_points.load_state_dict(state["marks"])
+            if self._load_pattern_state(self._restored):
+                self.recorder.load_state_dict(state["recorder"])
+            self._update_filter.load_state_dict(state["judge"])
+            self.validation.snapshot.copy_from(self.arena)
+            set_random_state(state["random"])

@@ -1,0 +1,77 @@
+"""Assigns the batches of an epoch to peers: in equal shares, or what is left of them after a restart or a failure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TypeAlias
+
+from nnlo.data.scheduler import UNBOUNDED, even_share
+
+#: Spans of batches in order, each as [epoch, first, count].
+Spans: TypeAlias = list[list[int]]
+
+
+class StaticPartition:
+    """One worker's share of the batches, and how far all workers have come in theirs.
+
+    Args:
+        pools: The batches per epoch: one number for all workers, or one for each.
+        index: This worker, from 0.
+        workers: The number of workers.
+
+    Attributes:
+        has_private_data: Whether each worker has a pool of its own.
+    """
+
+    def __init__(self, pools: Sequence[int], index: int, workers: int) -> None:
+        self.has_private_data = len(pools) > 1
+        self._batches = pools[index if self.has_private_data else 0]
+        self.resize(index, workers)
+
+    def resize(self, index: int, workers: int) -> None:
+        """Share among this many workers from now on, of which this is number `index`."""
+        self._index = index
+        self._workers = workers
+        self.begin_epoch()
+
+    @property
+    def own_share(self) -> tuple[int, int]:
+        """This worker's batches [first, stop) of a whole epoch."""
+        return (0, self._batches) if self.has_private_data else even_share(self._batches, self._index, self._workers)
+
+    def begin_epoch(self, assigned: Sequence[Spans] | None = None) -> None:
+        """Start or resume an epoch with the spans of each worker; None for equal shares of the whole epoch."""
+        self._assigned = assigned
+        self._done = [0] * self._workers
+
+    def advance(self, counts: Sequence[int]) -> None:
+        """Note how many more batches each worker has done."""
+        self._done = [done + count for done, count in zip(self._done, counts, strict=True)]
+
+    def remaining(self, epoch: int) -> Spans:
+        """The batches of this epoch that nobody has done yet; only for a common pool."""
+        spans: Spans = []
+        for index, done in enumerate(self._done):
+            first, stop = even_share(self._batches, index, self._workers)
+            assigned = self._assigned[index] if self._assigned else [[epoch, first, stop - first]]
+            spans += _slice_spans(assigned, done, UNBOUNDED)
+        return sorted(spans)
+
+
+def split_evenly(spans: Sequence[Sequence[int]], workers: int) -> list[Spans]:
+    """Divide the batches in these spans into equal shares, one for each worker."""
+    total = sum(count for _, _, count in spans)
+    return [_slice_spans(spans, *even_share(total, index, workers)) for index in range(workers)]
+
+
+def _slice_spans(spans: Sequence[Sequence[int]], start: int, stop: int) -> Spans:
+    """The batches [start, stop) of these spans, numbered from 0 through all of them."""
+    sliced = []
+    before = 0
+    for epoch, first, count in spans:
+        low = max(start, before)
+        high = min(stop, before + count)
+        if low < high:
+            sliced.append([epoch, first + low - before, high - low])
+        before += count
+    return sliced

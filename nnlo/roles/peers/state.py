@@ -1,0 +1,137 @@
+"""What a peer carries from one round to the next: its copy of the model, and the counters that all peers agree on."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from nnlo.algos import InitContext
+from nnlo.comm.base import Transport
+from nnlo.comm.messages import Flag
+from nnlo.roles.compute.team_engine import engine_class
+from nnlo.roles.context import RankContext
+from nnlo.roles.peers.stats import RoundStats, row_size
+from nnlo.roles.sync_points import SyncPointSchedule
+from nnlo.tensors.flat import Arena
+from nnlo.training.checkpoint.serialize import algorithm_state_dict, split_replicated
+from nnlo.training.job import Job
+
+#: The rounds of a worker that has no weights yet.
+NOT_BEGUN = -1
+#: The parts of an arena that make up the model.
+MODEL_PARTS = ("vector", "buffers", "counters")
+#: Room behind the weights of a snapshot for the algorithm's report, as JSON.
+REPORT_BYTES = 1 << 16
+
+
+def snapshot_bytes(job: Job, context: RankContext, workers: int) -> int:
+    """The size of an arena with the statistics of all workers, the weights and the buffers."""
+    return Arena.nbytes(context.layout, workers * row_size(len(job.metric_names)))
+
+
+@dataclass
+class RoundState:
+    """How far the run has come. Between two rounds, this is the same on all workers.
+
+    Attributes:
+        sync_points: When rank 0 needs a snapshot.
+        rounds: The number of completed rounds.
+        version: The number of those whose updates were applied.
+        epoch: The epoch of the next round.
+        samples_done: The samples that all workers have processed.
+        batches_done: The same in batches.
+        lr_factor: The schedule's factor of the learning rate.
+        bad_in_a_row: The number of non-finite updates since the last step, counted as rank 0 does.
+        too_many_bad_updates: Whether rank 0 will end the run because of them.
+        in_round: Whether a round is in progress.
+        stats: What each worker did in the last round.
+        flags: `Flag.NON_FINITE` if the sum of its updates was dropped.
+        report: The algorithm's report, if an epoch has ended at the last snapshot.
+    """
+
+    sync_points: SyncPointSchedule
+    rounds: int = NOT_BEGUN
+    version: int = 0
+    epoch: int = 0
+    samples_done: int = 0
+    batches_done: int = 0
+    lr_factor: float = 1.0
+    bad_in_a_row: int = 0
+    too_many_bad_updates: bool = False
+    in_round: bool = False
+    stats: list[RoundStats] = field(default_factory=list)
+    flags: int = Flag.NONE
+    report: dict[str, Any] = field(default_factory=dict)
+
+    def state_dict(self) -> dict[str, Any]:
+        """The counters for a checkpoint. The keys are part of the file format."""
+        return {
+            "clock": self.samples_done,
+            "batches": self.batches_done,
+            "version": self.version,
+            "bad_in_a_row": self.bad_in_a_row,
+            "factor": self.lr_factor,
+            "marks": self.sync_points.state_dict(),
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self.samples_done = state["clock"]
+        self.batches_done = state["batches"]
+        self.version = state["version"]
+        self.bad_in_a_row = state["bad_in_a_row"]
+        self.lr_factor = state["factor"]
+        self.sync_points.load_state_dict(state["marks"])
+
+
+class LocalModel:
+    """A peer's weights, gradient and update, the engine that computes them, and the algorithm's state.
+
+    Vectors are allocated by the transport, so that they are exchanged without a copy.
+
+    Attributes:
+        arena: A snapshot for rank 0, ready to be sent: the statistics of all workers, the buffers and the weights.
+        x: The weights, shape (n,).
+    """
+
+    def __init__(self, transport: Transport, job: Job, context: RankContext, init: InitContext) -> None:
+        plan = context.plan
+        sums = len(job.metric_names)
+        self._algorithm = job.algorithm
+        self.snapshot_bytes = snapshot_bytes(job, context, init.workers)
+        memory = transport.storage(self.snapshot_bytes + REPORT_BYTES)
+        self.arena = Arena(context.layout, init.workers * row_size(sums), memory)
+        self.x = x = self.arena.vector
+        self.gradient = self.update = transport.storage(x.nbytes).view(x.dtype)
+        if not plan.gradient_is_update:
+            self.update = transport.storage(plan.vectors * x.nbytes).view(x.dtype)
+        self.metric_sums = torch.zeros(sums, dtype=torch.float64)
+        self.engine = engine_class(context)(transport, job, context, x, self.gradient, self.arena, self.metric_sums)
+        self.state = job.algorithm.init(x, self.update, init)
+
+    def gather_int_buffers(self) -> None:
+        """Copy the module's integer buffers into the arena; its weights and float buffers lie there anyway."""
+        self.engine.flat.gather(self.arena.counters)
+
+    def make_update(self) -> Tensor:
+        """The algorithm's update, in the memory from which it is exchanged; integers are packed from their own."""
+        update = self._algorithm.send(self.x, self.state)
+        in_place = update.data_ptr() == self.update.data_ptr() or not update.is_floating_point()
+        return update if in_place else self.update.copy_(update)
+
+    def load_weights(self, parts: Mapping[str, Tensor]) -> None:
+        """Copy some of `MODEL_PARTS` into the arena."""
+        for name, values in parts.items():
+            getattr(self.arena, name).copy_(values)
+
+    def start(self) -> None:
+        """Start from the weights and buffers in the arena."""
+        self._algorithm.start(self.x, self.x, self.state)
+        self.engine.flat.write_counters(self.arena.counters)
+
+    def split_state(self) -> tuple[dict[str, Any], dict[str, Any]]:
+        """The algorithm's state: what is this worker's own, and what is replicated on all."""
+        return split_replicated(algorithm_state_dict(self._algorithm, self.state, self.update), self._algorithm.alike)

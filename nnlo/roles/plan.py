@@ -1,0 +1,248 @@
+"""The exchange protocol of a job, derived once from the attributes that its algorithm declares."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from enum import Enum
+from functools import cached_property
+
+from nnlo.algos import Algorithm, CollectiveAlgorithm, GossipAlgorithm, Pattern, ServerAlgorithm
+from nnlo.errors import OptionsError
+
+
+class Participation(Enum):
+    """Whose updates make up a step."""
+
+    #: Each update is a step of its own.
+    ASYNCHRONOUS = "asynchronous"
+    #: A step waits for all workers that have batches.
+    SYNCHRONOUS = "synchronous"
+    #: A step waits for all workers, even those without a batch.
+    LOCKSTEP = "lockstep"
+
+
+class Order(Enum):
+    """When a worker pushes its update to the parameter server, and when it pulls the reply."""
+
+    PUSH_PULL = "push-pull"
+    #: The update depends on the centre weights, and gets no reply.
+    PULL_PUSH = "pull-push"
+    #: The next update is computed while the last one is in flight.
+    PIPELINED = "pipelined"
+
+
+class ReplyContent(Enum):
+    """What the parameter server sends back."""
+
+    WEIGHTS = "weights"
+    WEIGHTS_BEFORE_STEP = "weights before the step"
+    #: The compressed difference between the centre weights and those that the worker holds.
+    DELTA = "delta"
+    #: The result of `merge`, which is sent before the step is taken.
+    MERGED_UPDATE = "merged update"
+
+
+class Backend(Enum):
+    """How an update reaches the centre weights."""
+
+    MESSAGES = "messages"
+    #: Workers apply their updates themselves, under a lock.
+    SHARED_MEMORY = "shared memory"
+    #: Workers compute with the centre weights and change them without a lock, as in Hogwild!.
+    IN_PLACE = "shared memory without a lock"
+
+
+@dataclass(frozen=True, kw_only=True)
+class ExchangePlan:
+    """All that the roles know of an algorithm's protocol. `ExchangePlan.of` builds and checks it.
+
+    Attributes:
+        pattern: Who exchanges with whom.
+        participation: Whose updates make up a step.
+        sync_every: The most batches behind one update.
+        gradient_is_update: The backward pass writes straight into the memory that is sent.
+        sends_gradient: The learning rate is applied after the exchange.
+        error_feedback: What a codec drops is added to the next update.
+        reports_decoded: `Algorithm.sent` is called with each compressed update as its receiver decodes it.
+        order: The order of push and pull. This and the following are for the parameter server.
+        reply: What a reply holds.
+        backend: How an update reaches the centre weights.
+        backup_workers: The number of updates that a synchronous step does not wait for.
+        reply_into_weights: A reply may arrive in the memory that the model computes with.
+        weights_stay_fixed: A worker leaves its weights as the last reply has set them.
+        keeps_update: `receive` needs the update that was sent, which must stay unchanged until the reply.
+        allows_shared_store: The backend may be `Backend.SHARED_MEMORY`.
+        has_fused_exchange: `meet` changes a worker's weights and the centre's at once, in shared memory.
+        gathers: Every peer receives all updates and merges them. This and the following are for peers.
+        bucket_bytes: The size of the buckets that are reduced during the backward pass; 0 for none.
+        forces_buckets: Buckets are used even between ranks that share memory.
+        vectors: The number of vectors of the model's size in an update.
+    """
+
+    pattern: Pattern
+    participation: Participation
+    sync_every: int
+    gradient_is_update: bool
+    sends_gradient: bool
+    error_feedback: bool
+    reports_decoded: bool
+
+    order: Order = Order.PUSH_PULL
+    reply: ReplyContent = ReplyContent.WEIGHTS
+    backend: Backend = Backend.MESSAGES
+    backup_workers: int = 0
+    reply_into_weights: bool = False
+    weights_stay_fixed: bool = False
+    keeps_update: bool = False
+    allows_shared_store: bool = False
+    has_fused_exchange: bool = False
+
+    gathers: bool = False
+    bucket_bytes: int = 0
+    forces_buckets: bool = False
+    vectors: int = 1
+
+    @classmethod
+    def of(cls, algorithm: Algorithm, workers: int) -> ExchangePlan:
+        """Derive the plan of an algorithm. It uses shared memory only if the algorithm cannot do without.
+
+        Args:
+            algorithm: The algorithm, whose attributes declare its protocol.
+            workers: The number of workers.
+
+        Raises:
+            OptionsError: If the attributes contradict each other.
+        """
+        if conflict := _find_conflict(algorithm, workers):
+            raise OptionsError(f"algorithm {type(algorithm).__name__} {conflict}")
+        plan = cls(
+            pattern=algorithm.pattern,
+            participation=Participation.LOCKSTEP,
+            sync_every=algorithm.sync_every,
+            gradient_is_update=algorithm.gradient_is_update,
+            sends_gradient=algorithm.sends_gradient,
+            error_feedback=algorithm.feedback,
+            reports_decoded=algorithm.hears_sent,
+        )
+        if isinstance(algorithm, ServerAlgorithm):
+            return _with_server_protocol(plan, algorithm)
+        if isinstance(algorithm, GossipAlgorithm):
+            return replace(plan, vectors=algorithm.vectors)
+        assert isinstance(algorithm, CollectiveAlgorithm)
+        return replace(
+            plan,
+            gathers=algorithm.gathers,
+            bucket_bytes=algorithm.bucket_bytes,
+            forces_buckets=algorithm.asks_for_buckets,
+        )
+
+    # The predicates are cached, since roles ask them for every update.
+
+    @cached_property
+    def is_synchronous(self) -> bool:
+        return self.participation is not Participation.ASYNCHRONOUS
+
+    @cached_property
+    def is_lockstep(self) -> bool:
+        return self.participation is Participation.LOCKSTEP
+
+    @cached_property
+    def pulls_first(self) -> bool:
+        return self.order is Order.PULL_PUSH
+
+    @cached_property
+    def replies_before_step(self) -> bool:
+        return self.reply is ReplyContent.WEIGHTS_BEFORE_STEP
+
+    @cached_property
+    def replies_delta(self) -> bool:
+        return self.reply is ReplyContent.DELTA
+
+    @cached_property
+    def is_in_place(self) -> bool:
+        return self.backend is Backend.IN_PLACE
+
+    @cached_property
+    def mirrors_centre(self) -> bool:
+        """Whether a worker's weights are those of the last reply, whatever it had before."""
+        return self.reply_into_weights and not self.pulls_first
+
+    @cached_property
+    def refreshes_idle_workers(self) -> bool:
+        """Whether a worker that had to wait for batches gets the centre weights as they are by then."""
+        return not self.pulls_first and (self.reply_into_weights or self.replies_delta or self.order is Order.PIPELINED)
+
+    @cached_property
+    def keeps_own_buffers(self) -> bool:
+        """Whether a worker ignores the buffers (BatchNorm statistics) that come with a reply."""
+        return self.pulls_first or self.replies_before_step or self.is_in_place
+
+    def __str__(self) -> str:
+        if self.pattern is Pattern.GOSSIP:
+            return "gossip, lockstep, with neighbours on a graph"
+        if self.pattern is Pattern.COLLECTIVE:
+            return "collective, lockstep, among all workers"
+        protocol = f"{self.participation.value}, {self.order.value}, reply: {self.reply.value}"
+        return f"parameter server, {protocol}, through {self.backend.value}"
+
+
+def _with_server_protocol(plan: ExchangePlan, algorithm: ServerAlgorithm) -> ExchangePlan:
+    participation = Participation.ASYNCHRONOUS
+    if algorithm.lockstep:
+        participation = Participation.LOCKSTEP
+    elif algorithm.synchronous:
+        participation = Participation.SYNCHRONOUS
+
+    order = Order.PUSH_PULL
+    if algorithm.pull_first:
+        order = Order.PULL_PUSH
+    elif algorithm.pipelined:
+        order = Order.PIPELINED
+
+    reply = ReplyContent.WEIGHTS
+    if algorithm.reply_is_move:
+        reply = ReplyContent.DELTA
+    elif algorithm.answers_before:
+        reply = ReplyContent.WEIGHTS_BEFORE_STEP
+    elif algorithm.answers_merged:
+        reply = ReplyContent.MERGED_UPDATE
+
+    # After a synchronous step in shared memory, all workers continue from the centre weights.
+    fits_shared_store = algorithm.follows or algorithm.lockstep or not algorithm.synchronous
+    return replace(
+        plan,
+        participation=participation,
+        order=order,
+        reply=reply,
+        backend=Backend.IN_PLACE if algorithm.in_place else Backend.MESSAGES,
+        backup_workers=algorithm.backup_workers,
+        reply_into_weights=algorithm.reply_is_weights,
+        weights_stay_fixed=algorithm.keeps_x,
+        keeps_update=algorithm.recalls,
+        allows_shared_store=algorithm.workers_may_step and fits_shared_store,
+        has_fused_exchange=algorithm.meets,
+    )
+
+
+def _find_conflict(algorithm: Algorithm, workers: int) -> str | None:
+    """What is wrong with the attributes of an algorithm, and the fix; None if they fit together."""
+    if algorithm.sync_every < 1:
+        return f"has sync_every = {algorithm.sync_every}: set it to 1 or more"
+    if not isinstance(algorithm, ServerAlgorithm):
+        return None
+    exclusive = (
+        ("pull_first", "pipelined"),
+        ("reply_is_move", "reply_is_weights"),
+        ("reply_is_move", "answers_before"),
+    )
+    for first, second in exclusive:
+        if getattr(algorithm, first) and getattr(algorithm, second):
+            return f"sets both {first} and {second}, which exclude each other: unset one"
+    if algorithm.in_place and not algorithm.reply_is_weights:
+        return "sets in_place without reply_is_weights, so its steps would not reach the centre weights: set both"
+    if algorithm.lockstep and not algorithm.synchronous and workers > 1:
+        return "sets lockstep without synchronous, so its workers would miss steps: set both"
+    calls_meet = algorithm.meets and algorithm.workers_may_step and not algorithm.synchronous
+    if calls_meet and getattr(algorithm.meet, "__func__", None) is ServerAlgorithm.meet:
+        return "sets meets, but has no method meet: define it, or unset meets"
+    return None
