@@ -68,8 +68,10 @@ class Allreduce(MeanGradient, CollectiveAlgorithm):
 
     def __init__(self, options: AllreduceOptions) -> None:
         super().__init__(options.sync_every)
-        self.codec, self.feedback = options.codec, options.feedback
-        self.bucket_bytes, self.asks_for_buckets = options.bucket_bytes, options.bucket_mib is not None
+        self.codec = options.codec
+        self.feedback = options.feedback
+        self.bucket_bytes = options.bucket_bytes
+        self.asks_for_buckets = options.bucket_mib is not None
 
     def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
         return {**self.summing(update), "optimizer": place.build_optimizer(x)}

@@ -1,8 +1,9 @@
 """The interface of algorithms: pure steps on flat tensors with explicit state.
 
 An algorithm knows nothing of MPI, files or clocks. Its class attributes declare how it exchanges updates (`pattern`,
-`synchronous`, `sync_every`, ...) and which memory its vectors may share; roles read these and never branch on its name.
-State is a dictionary of tensors, numbers and optimizers, so that it can be saved.
+`synchronous`, `sync_every`, ...) and which memory its vectors may share. `nnlo.roles.plan.ExchangePlan` checks these
+before training, and is all that roles read of them. State is a dictionary of tensors, numbers and optimizers, so that
+it can be saved.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ State: TypeAlias = "dict[str, Any]"
 class Pattern(Enum):
     """Who exchanges with whom."""
 
-    SERVER = "server"  # workers with a master that holds the centre weights
+    SERVER = "server"  # workers with a parameter server, the master, which holds the centre weights
     COLLECTIVE = "collective"  # workers among themselves, each with the same weights
     GOSSIP = "gossip"  # workers with their neighbours on a graph, each with weights of its own
 
@@ -46,11 +47,12 @@ class UpdateInfo(NamedTuple):
     samples: int
 
 
+#: An alias of `UpdateInfo`.
 Lineage = UpdateInfo
 
 
 class Update(NamedTuple):
-    """An update of shape (n,) and its lineage; `workers`: how many workers' updates `combine` has merged into it."""
+    """An update of shape (n,), where it comes from, and how many workers' updates `combine` has merged into it."""
 
     vector: Tensor
     lineage: UpdateInfo
@@ -84,6 +86,7 @@ class InitContext:
         return self.optimizer.build(vector, self.groups) if self.optimizer else None
 
 
+#: An alias of `InitContext`.
 Place = InitContext
 
 
@@ -188,12 +191,12 @@ class Algorithm(ABC):
         return mean(updates)
 
     def report(self, state: State) -> dict[str, Any]:
-        """Figures by name for the history's entry of the epoch that has just ended; resets them."""
+        """Values by name for the history's entry of the epoch that has just ended; resets them."""
         return {}
 
 
 class ServerAlgorithm(Algorithm):
-    """Workers exchange with a master that holds the centre weights `w`: an update up, a reply down."""
+    """Workers push updates to a parameter server, the master, which holds the centre weights `w` and replies."""
 
     pattern = Pattern.SERVER
     #: Replies are the centre weights, and may arrive in the memory that the model computes with.
@@ -207,7 +210,7 @@ class ServerAlgorithm(Algorithm):
     #: The reply to the senders is what `merge` returns, so that it can be sent before `step`. It must not lie in the
     #: memory of the updates, which then receives the next ones.
     answers_merged = False
-    #: A worker requests the centre weights, takes them in with `receive`, and then sends its update, which gets no
+    #: A worker requests the centre weights, passes them to `receive`, and then sends its update, which gets no
     #: reply.
     pull_first = False
     #: `receive` still needs the update that was sent, so its memory must stay unchanged until the reply.
@@ -250,9 +253,9 @@ class ServerAlgorithm(Algorithm):
 
     @abstractmethod
     def receive(self, x: Tensor, reply: Tensor, state: State) -> None:
-        """Take in the master's reply, shape (n,); with `pull_first`, this comes before `send`."""
+        """Process the master's reply, shape (n,); with `pull_first`, this comes before `send`."""
 
-    # On a master between the workers and the head.
+    # On an aggregator, between the workers and the master.
 
     def combine(self, updates: Sequence[Update]) -> Tensor:
         """Combine updates, which may be overwritten, into one of shape (n,) that has the same effect in `merge`."""
@@ -313,7 +316,8 @@ class CollectiveAlgorithm(Algorithm):
 
 def mean(updates: Sequence[Update]) -> Tensor:
     """The mean of the updates, weighted by samples, in the memory of the first."""
-    merged, first = updates[0].vector, updates[0].lineage.samples
+    merged = updates[0].vector
+    first = updates[0].lineage.samples
     if len(updates) > 1:
         for update in updates[1:]:
             merged.add_(update.vector, alpha=update.lineage.samples / first)

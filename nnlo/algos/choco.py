@@ -54,7 +54,8 @@ class Choco(GossipAlgorithm):
 
     def __init__(self, options: ChocoOptions) -> None:
         super().__init__(options, options.sync_every)
-        self.codec, self.gamma = options.codec, options.choco_gamma
+        self.codec = options.codec
+        self.gamma = options.choco_gamma
 
     def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
         return {
@@ -81,7 +82,8 @@ class Choco(GossipAlgorithm):
         return torch.sub(x, state["known"], out=state["sent"])
 
     def mix(self, x: Tensor, values: Sequence[Value], own: int, state: State) -> None:
-        gamma, weights = self.gamma, [value.weight for value in values]
+        gamma = self.gamma
+        weights = [value.weight for value in values]
         vectors = blocks(x, state["known"], state["around"], *(value.vectors[0] for value in values))
         for mine, known, around, *parts in vectors:
             known.add_(parts[own])

@@ -21,8 +21,6 @@ Options for an update a with staleness d, where w_i are the weights that worker 
 Pipelined, a worker computes at the weights of the last reply but one: with one worker, w_{t+1} = Opt(w_t, g(w_{t-1})).
 
 With compressed replies, worker i holds weights v_i close to w: the master sends C(w - v_i), which both ends add to v_i.
-
-The options of Downpour SGD, and which of them can be combined.
 """
 
 from __future__ import annotations
@@ -106,11 +104,11 @@ class DownpourOptions(ServerOptions, CompressOptions):
             raise OptionsError("--local-lr has no effect with --sync-every 1: give --sync-every 2 or more, or drop it")
         if self.backup_workers and not self.synchronous:
             raise OptionsError("--backup-workers has no effect without --synchronous: add that, or drop it")
-        if self.pipeline and self.at_known_weights:
-            raise OptionsError(f"--pipeline does not go with {self.at_known_weights}: drop one")
-        if self.hogwild and self.with_updates:
-            raise OptionsError(f"--hogwild does not go with {self.with_updates}: drop one")
-        if self.synchronous and (late := self.about_late_updates):
+        if self.pipeline and self._flag_needing_sent_weights:
+            raise OptionsError(f"--pipeline does not go with {self._flag_needing_sent_weights}: drop one")
+        if self.hogwild and self._flag_needing_master_steps:
+            raise OptionsError(f"--hogwild does not go with {self._flag_needing_master_steps}: drop one")
+        if self.synchronous and (late := self._staleness_flags):
             raise OptionsError(f"{late[0]} has no effect with --synchronous, which applies no late update: drop one")
 
     @property
@@ -118,13 +116,13 @@ class DownpourOptions(ServerOptions, CompressOptions):
         return CodecSpec.of(self.compress_down, "--compress-down")
 
     @property
-    def at_known_weights(self) -> str:
+    def _flag_needing_sent_weights(self) -> str:
         """The flag in use, if any, that needs gradients computed at the weights that the worker was sent last."""
         flags = {"--delay-compensation": self.delay_compensation > 0, "--backup-workers": self.backup_workers > 0}
         return next((flag for flag, used in flags.items() if used), "")
 
     @property
-    def with_updates(self) -> str:
+    def _flag_needing_master_steps(self) -> str:
         """The flag in use, if any, that needs the master to apply updates."""
         flags = {
             "--synchronous": self.synchronous,
@@ -132,12 +130,12 @@ class DownpourOptions(ServerOptions, CompressOptions):
             "--compress": self.codec is not None,
             "--compress-down": self.down is not None,
             "--pipeline": self.pipeline,
-            **dict.fromkeys(self.about_late_updates, True),
+            **dict.fromkeys(self._staleness_flags, True),
         }
         return next((flag for flag, used in flags.items() if used), "")
 
     @property
-    def about_late_updates(self) -> list[str]:
+    def _staleness_flags(self) -> list[str]:
         """The flags in use that set how stale updates are applied."""
         given = {
             "--staleness": self.staleness != "none",
@@ -155,12 +153,17 @@ class Downpour(MeanGradient, ServerAlgorithm):
 
     def __init__(self, options: DownpourOptions) -> None:
         super().__init__(options.sync_every)
-        self.options, self.synchronous = options, options.synchronous
-        self.codec, self.feedback, self.down = options.codec, options.feedback, options.down
-        self.reply_is_move, self.pipelined = self.down is not None, options.pipeline
+        self.options = options
+        self.synchronous = options.synchronous
+        self.codec = options.codec
+        self.feedback = options.feedback
+        self.down = options.down
+        self.reply_is_move = self.down is not None
+        self.pipelined = options.pipeline
         self.reply_is_weights = not (self.reply_is_move or self.pipelined)
-        self.backup_workers, self.keeps_x = options.backup_workers, not options.local_lr
-        self.most_late = 0 if options.backup_workers else options.max_staleness
+        self.backup_workers = options.backup_workers
+        self.keeps_x = not options.local_lr
+        self._max_staleness = 0 if options.backup_workers else options.max_staleness
         self.divisor = DIVISORS[options.staleness]
         self.workers_may_step = self.reply_is_weights and not (
             options.backup_workers or self.codec or options.delay_compensation
@@ -204,19 +207,21 @@ class Downpour(MeanGradient, ServerAlgorithm):
         return {"optimizer": place.build_optimizer(w), "known": {}}
 
     def accepts(self, lineage: UpdateInfo, state: State) -> bool:
-        return self.most_late is None or lineage.delay <= self.most_late
+        return self._max_staleness is None or lineage.delay <= self._max_staleness
 
     def merge(self, updates: Sequence[Update], w: Tensor, state: State) -> Tensor:
-        merged, lineage = mean(updates), updates[0].lineage
+        merged = mean(updates)
+        lineage = updates[0].lineage
         if self.options.delay_compensation and lineage.delay:
             moved = w - state["known"][lineage.sender]
             merged.addcmul_(moved.mul_(merged), merged, value=self.options.delay_compensation)
         return merged
 
     def step(self, w: Tensor, merged: Tensor, lineages: Sequence[UpdateInfo], state: State) -> Tensor:
-        """Updates that a master in between has combined count as that many steps, taken at the same weights."""
+        """Updates that an aggregator has combined count as that many steps, taken at the same weights."""
         optimizer: FlatOptimizer = state["optimizer"]
-        factor, steps = optimizer.factor, 1 if self.synchronous else len(lineages)
+        factor = optimizer.factor
+        steps = 1 if self.synchronous else len(lineages)
         late = self.divisor(lineages[0].delay if len(lineages) == 1 else max(one.delay for one in lineages))
         if late == steps:
             optimizer.step(w, merged)

@@ -26,7 +26,9 @@ from nnlo.algos.gossip import GossipAlgorithm, Value, mixed
 from nnlo.options import option
 from nnlo.topology.graphs import GraphOptions
 
-ADAPT, COMBINE, TOGETHER = "adapt-then-combine", "combine-then-adapt", "together"
+ADAPT = "adapt-then-combine"
+COMBINE = "combine-then-adapt"
+TOGETHER = "together"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,7 +55,8 @@ class Dsgd(GossipAlgorithm):
 
     def __init__(self, options: DsgdOptions) -> None:
         super().__init__(options, options.sync_every)
-        self.order, self.mu = options.dsgd_order, options.dsgd_mu
+        self.order = options.dsgd_order
+        self.mu = options.dsgd_mu
 
     def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
         return {"sent": update, "optimizer": place.build_optimizer(x), "factor": 1.0, "fall": 1.0, "rate": math.nan}

@@ -8,23 +8,12 @@ and alpha = beta / M, an exchange is
 or w += sum e_i when synchronous, with every e_i computed from the same w. An exchange goes with every tau-th step of a
 worker's own optimizer: after the step (order "after"), or before it but with the gradient from before the exchange
 (order "before", as in the paper): x_i <- x_i - eta g(x_i) - e_i. With momentum delta, the step is EAMSGD's, see
-`look_ahead`.
+`LookAheadSGD`.
 
 A worker sends x_i and receives w as it was before the step, so that both ends can apply the same e_i after one round
 trip and in one pass each: w + alpha (x_i - w) and x_i + alpha (w - x_i), which are rounded independently. With a codec,
 the worker requests w first and then sends e_i, and both ends apply it as decoded. Either way w + sum x_i is preserved.
 What the codec drops remains in x_i - w until the next exchange; error feedback would count it twice.
-
-The options of elastic averaging, and what follows from them for a number of workers.
-
-SGD with Nesterov momentum as in EAMSGD, where gradients are computed ahead of the weights.
-
-Zhang, Choromanska, LeCun 2015 (arXiv 1412.6651), algorithm 2. With weights x, velocity v, learning rate eta and
-momentum delta:
-
-    v = delta v - eta g(x + delta v);  x += v
-
-torch's version stores only x + delta v, but workers have to exchange x.
 """
 
 from __future__ import annotations
@@ -99,7 +88,7 @@ class EasgdOptions(ServerOptions, WorkerOptimizerOptions, CompressOptions):
                     f"{name} is for --worker-optimizer sgd, not {self.worker_optimizer}: "
                     "give --worker-optimizer-params, or drop it"
                 )
-        self._check_twice()
+        self._check_duplicate_settings()
         super().check()
         if self.error_feedback:
             raise OptionsError(
@@ -107,7 +96,7 @@ class EasgdOptions(ServerOptions, WorkerOptimizerOptions, CompressOptions):
                 "again what compression left out: drop it"
             )
 
-    def _check_twice(self) -> None:
+    def _check_duplicate_settings(self) -> None:
         """Raises OptionsError for a setting of the workers' SGD that is also given by its own flag."""
         flags = {"lr": "--elastic-lr", "learning_rate": "--elastic-lr"} if self.elastic_lr is not None else {}
         if self.elastic_momentum is not None:
@@ -135,9 +124,12 @@ class EasgdOptions(ServerOptions, WorkerOptimizerOptions, CompressOptions):
         limit = 2 / (workers + 1) if self.synchronous else 1.0
         if alpha < limit:
             return ""
-        how, given, most = "synchronous " * self.synchronous, f"alpha {alpha:g}", f"{limit:g}"
+        how = "synchronous " * self.synchronous
+        given = f"alpha {alpha:g}"
+        most = f"{limit:g}"
         if self.elastic_alpha is None:
-            given, most = f"--elastic-force {self.elastic_force:g} ({given})", f"{limit * workers:g}"
+            given = f"--elastic-force {self.elastic_force:g} ({given})"
+            most = f"{limit * workers:g}"
         return (
             f"{given} with {workers} {how}worker{'s' * (workers != 1)}: the weights do not settle at {most} or more: "
             "give less"
@@ -150,12 +142,22 @@ class EasgdOptions(ServerOptions, WorkerOptimizerOptions, CompressOptions):
 
 
 class LookAheadSGD:
-    """Call `probe` and `step` in turn. Weight decay is that of the point ahead, as in torch."""
+    """SGD with Nesterov momentum as in EAMSGD (algorithm 2 of the paper): gradients are computed ahead of the weights.
+
+    With weights x, velocity v, learning rate eta and momentum delta:
+
+        v = delta v - eta g(x + delta v);  x += v
+
+    torch's version stores only x + delta v, but workers have to exchange x. Call `probe` and `step` in turn. Weight
+    decay is that of the point ahead, as in torch.
+    """
 
     def __init__(self, vector: Tensor, rate: float, momentum: float, weight_decay: float = 0.0) -> None:
         self.velocity = torch.zeros_like(vector)
-        self._rate, self._factor = rate, 1.0
-        self._momentum, self._decay = momentum, weight_decay
+        self._rate = rate
+        self._factor = 1.0
+        self._momentum = momentum
+        self._decay = weight_decay
 
     def probe(self, x: Tensor) -> None:
         """Move x, shape (n,), to the point ahead, in place."""
@@ -196,11 +198,13 @@ class Easgd(ServerAlgorithm):
     fixed = frozenset(("alpha",))
 
     def __init__(self, options: EasgdOptions) -> None:
-        self.options, self.rate = options, options.worker_rate
+        self.options = options
+        self.rate = options.worker_rate
         if options.worker_optimizer != "sgd":
             self.rate_flag = "--worker-optimizer-params lr=..."
         self.worker_optimizer = None if options.elastic_momentum else options.worker_spec
-        self.synchronous, self.sync_every = options.synchronous, options.sync_every
+        self.synchronous = options.synchronous
+        self.sync_every = options.sync_every
         self.codec = options.codec
         self.pull_first = self.codec is not None
         self.hears_sent = self.pull_first
@@ -226,21 +230,21 @@ class Easgd(ServerAlgorithm):
         state["optimizer"].reset()
 
     def probe(self, x: Tensor, state: State) -> None:
-        self._note(x, state, "before")
+        self._store_weights(x, state, "before")
         if isinstance(state["optimizer"], LookAheadSGD):
             state["optimizer"].probe(x)
 
     def local(self, x: Tensor, gradient: Tensor, samples: int, state: State) -> None:
         state["optimizer"].step(x, gradient)
 
-    def _note(self, x: Tensor, state: State, order: str) -> None:
+    def _store_weights(self, x: Tensor, state: State, order: str) -> None:
         """Store the weights to exchange, if `order` is the one in use."""
         if order == self.options.elastic_order:
             state["exchanged"].copy_(x)
 
     def send(self, x: Tensor, state: State) -> Tensor:
         if not self.pull_first:
-            self._note(x, state, "after")
+            self._store_weights(x, state, "after")
         exchanged: Tensor = state["exchanged"]
         return exchanged
 
@@ -249,8 +253,8 @@ class Easgd(ServerAlgorithm):
             x.lerp_(reply, state["alpha"])
             return
         if self.pull_first:
-            self._note(x, state, "after")
-        stretch(state["exchanged"], reply, state["alpha"])
+            self._store_weights(x, state, "after")
+        _elastic_difference(state["exchanged"], reply, state["alpha"])
         if not self.pull_first:
             x.sub_(state["exchanged"])
 
@@ -278,7 +282,7 @@ class Easgd(ServerAlgorithm):
         if self.pull_first or (len(updates) == 1 and updates[0].workers == 1):
             return total(updates)
         for update in updates:
-            stretch(update.vector, w, state["alpha"], update.workers)
+            _elastic_difference(update.vector, w, state["alpha"], update.workers)
         return total(updates)
 
     def step(self, w: Tensor, merged: Tensor, lineages: Sequence[UpdateInfo], state: State) -> Tensor:
@@ -287,6 +291,6 @@ class Easgd(ServerAlgorithm):
         return w.lerp_(merged, state["alpha"])
 
 
-def stretch(x: Tensor, w: Tensor, alpha: float, workers: int = 1) -> None:
+def _elastic_difference(x: Tensor, w: Tensor, alpha: float, workers: int = 1) -> None:
     """x <- alpha (x - workers w), where x may be the sum of that many workers' weights."""
     x.sub_(w, alpha=workers).mul_(alpha)

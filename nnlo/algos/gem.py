@@ -69,11 +69,13 @@ class Gem(ServerAlgorithm):
 
     def __init__(self, options: GemOptions) -> None:
         self.options = options
-        self.sync_every, self.rate = options.sync_every, options.gem_lr
+        self.sync_every = options.sync_every
+        self.rate = options.gem_lr
         self.gradient_is_update = options.sync_every == 1
 
     def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
-        stale, momentum = x.clone(), torch.zeros_like(x)
+        stale = x.clone()
+        momentum = torch.zeros_like(x)
         return {"update": update, "stale": stale, "momentum": momentum, "batches": 0, "factor": 1.0}
 
     def start(self, x: Tensor, weights: Tensor, state: State) -> None:
@@ -93,20 +95,22 @@ class Gem(ServerAlgorithm):
         x.sub_(gradient, alpha=self.rate * state["factor"])
 
     def receive(self, x: Tensor, reply: Tensor, state: State) -> None:
-        self._match(x, reply, state, moves=False)
+        self._match(x, reply, state, steps_centre=False)
 
     def brings(self, x: Tensor, state: State) -> Tensor:
         return self.send(x, state)
 
     def meet(self, x: Tensor, w: Tensor, state: State) -> None:
-        self._match(x, w, state, moves=True)
+        self._match(x, w, state, steps_centre=True)
 
-    def _match(self, x: Tensor, w: Tensor, state: State, moves: bool) -> None:
-        """Pull w, and find the update q: add it to w if the worker `moves` that, or else leave it in its memory."""
+    def _match(self, x: Tensor, w: Tensor, state: State, steps_centre: bool) -> None:
+        """Pull w, and find the update q: add it to w if this worker `steps_centre`, or else leave it in its memory."""
         state["batches"] = 0
-        options, adds = self.options, self.options.gem_variant == "code"
-        vectors, rate = (x, state["update"], state["momentum"], state["stale"], w), self.rate * state["factor"]
-        numbers = rate, options.gem_momentum, options.gem_kappa, options.gem_clip, adds, moves
+        options = self.options
+        adds = self.options.gem_variant == "code"
+        vectors = (x, state["update"], state["momentum"], state["stale"], w)
+        rate = self.rate * state["factor"]
+        numbers = rate, options.gem_momentum, options.gem_kappa, options.gem_clip, adds, steps_centre
         if options.gem_clip and fused("gem", vectors, *numbers):
             return
         for own, update, momentum, stale, centre in blocks(*vectors):
@@ -117,7 +121,7 @@ class Gem(ServerAlgorithm):
             own.copy_(stale)
             if adds:
                 own.add_(update)
-            if moves:
+            if steps_centre:
                 centre.add_(update)
 
     def _limit(self, u: Tensor, momentum: Tensor, moved: Tensor) -> None:
@@ -126,7 +130,8 @@ class Gem(ServerAlgorithm):
         With a limit C, that is C u clamped to +-E with E = kappa |m| - |c|, or 0 if that is negative: eps only matters
         where |u| is no larger. Otherwise it is (pi (|u| + eps)) (u / (|u| + eps)), whose factors stay finite at 0.
         """
-        kappa, clip = self.options.gem_kappa, self.options.gem_clip
+        kappa = self.options.gem_kappa
+        clip = self.options.gem_clip
         lowest = moved.sub_(momentum.abs(), alpha=kappa)  # -E
         if clip:
             torch.maximum(u.mul_(clip), lowest.clamp_(max=0), out=u)

@@ -35,7 +35,8 @@ class GossipAlgorithm(Algorithm):
     one_graph = False
 
     def __init__(self, graph: GraphOptions, batches: int = 1) -> None:
-        self.graph, self.sync_every = graph, batches
+        self.graph = graph
+        self.sync_every = batches
         self._mixings: dict[int, tuple[Mixing, ...]] = {}
 
     def check(self, workers: int, epochs: int) -> None:

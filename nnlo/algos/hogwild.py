@@ -7,7 +7,7 @@ worker i takes steps with an optimizer state of its own:
     w <- Opt_i(w, g(w))
 
 A gradient may be computed from weights that others are writing, and of two simultaneous writes one may be lost. The
-master deals batches, counts samples and validates; messages carry no vector in either direction, and workers do not
+master assigns batches, counts samples and validates; messages carry no vector in either direction, and workers do not
 wait for a reply before the next batch.
 """
 
@@ -63,9 +63,9 @@ class Hogwild(ServerAlgorithm):
 
     def send(self, x: Tensor, state: State) -> Tensor:
         """A single number: nan if a gradient was not finite and has been skipped, else 0."""
-        said: Tensor = state["said"].clone()
+        status: Tensor = state["said"].clone()
         state["said"].zero_()
-        return said
+        return status
 
     def receive(self, x: Tensor, reply: Tensor, state: State) -> None:
         """Nothing to do: x is up to date."""

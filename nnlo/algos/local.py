@@ -70,9 +70,11 @@ class Local(CollectiveAlgorithm):
 
     def __init__(self, options: LocalOptions) -> None:
         self.options = options
-        self.sync_every, self.rate = options.sync_every, options.worker_rate
+        self.sync_every = options.sync_every
+        self.rate = options.worker_rate
         self.worker_optimizer = options.worker_spec
-        self.codec, self.feedback = options.codec, options.feedback
+        self.codec = options.codec
+        self.feedback = options.feedback
         self.averaged_until = options.post_local_from or 0
 
     def check(self, workers: int, epochs: int) -> None:
@@ -115,7 +117,8 @@ class Local(CollectiveAlgorithm):
 
         At a learning rate of 0 the workers do not move, and u does not change.
         """
-        beta, factor = self.options.outer_momentum, state["factor"]
+        beta = self.options.outer_momentum
+        factor = state["factor"]
         if not beta or not factor:
             return delta
         u: Tensor = state["u"].mul_(beta * (factor / state["u_factor"])).add_(delta)

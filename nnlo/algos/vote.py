@@ -93,7 +93,8 @@ class BinnedVote(Voting):
         return {"upper": torch.zeros_like(x), "lower": torch.zeros_like(x)}
 
     def vote(self, gradient: Tensor, levels: Tensor, state: State) -> None:
-        options, bounds = self.options, (state["upper"], state["lower"])
+        options = self.options
+        bounds = (state["upper"], state["lower"])
         numbers = options.decay_max, options.decay_min, self.levels.most
         if options.binning == "lin" and fused("bin", (levels, gradient, *bounds), *numbers):
             return

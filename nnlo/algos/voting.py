@@ -73,7 +73,9 @@ class Voting(MeanGradient, ServerAlgorithm, CollectiveAlgorithm):
     def __init__(self, options: VoteOptions, most: int, zero: str, count: bool = False) -> None:
         super().__init__(options.sync_every)
         self.pattern = Pattern(options.exchange)
-        self.levels, self.zero, self.count = LevelSettings(most=most, zeros=zero == "zero"), zero, count
+        self.levels = LevelSettings(most=most, zeros=zero == "zero")
+        self.zero = zero
+        self.count = count
         self.workers_may_step = zero != "random" and not count  # coins and counts depend on all steps before
 
     def wire(self, layout: Layout) -> Levels:
@@ -165,7 +167,8 @@ class Voting(MeanGradient, ServerAlgorithm, CollectiveAlgorithm):
         """How often each level was the outcome of a vote, by level, if that is counted."""
         if state["usages"] is None:
             return {}
-        most, counts = self.levels.most, state["usages"].tolist()
+        most = self.levels.most
+        counts = state["usages"].tolist()
         state["usages"].zero_()
         used = [level for level in range(-most, most + 1) if level or self.levels.zeros]
         return {"usages": {str(level): counts[level + most] for level in used}}
@@ -205,4 +208,5 @@ def fill_zeros(levels: Tensor, zero: str, stream: tuple[int, int, int]) -> None:
     for (part,) in blocks(levels):
         numbers = part.numpy()
         places = np.flatnonzero(numbers == 0)
-        numbers[places], signs = signs[: len(places)], signs[len(places) :]
+        numbers[places] = signs[: len(places)]
+        signs = signs[len(places) :]

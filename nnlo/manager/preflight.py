@@ -42,15 +42,15 @@ async def prepare(transport: Transport, job: Job, device: str = CPU) -> RankCont
     validation = await validation_intake(transport, job, intake.held_out, intake.sample)
     module = await run_on_all(transport, partial(build_model, job))
     layout, groups = await run_on_all(transport, partial(make_layout, job, module, intake.sample))
-    await same_model(transport, layout)
-    if job.torch_optimizer is not None and decays(job.torch_optimizer, groups):
-        groups = await exclude_unused_from_decay(transport, job, module, layout, groups, intake.sample)
+    await _require_same_model(transport, layout)
+    if job.torch_optimizer is not None and _has_weight_decay(job.torch_optimizer, groups):
+        groups = await _exclude_unused_from_decay(transport, job, module, layout, groups, intake.sample)
     if validation and validation.sample:
-        await run_on_all(transport, partial(try_validation, job, module, layout, validation.sample, intake.sample))
-    replica = await run_on_all(transport, partial(replica_on, device, job, module, layout, intake.sample))
+        await run_on_all(transport, partial(_try_validation, job, module, layout, validation.sample, intake.sample))
+    replica = await run_on_all(transport, partial(_make_replica, device, job, module, layout, intake.sample))
     node = job.topology.nodes[transport.rank]
-    lead = transport.peers[node.team[0]] if node.team else transport.id
-    seed_everything(*(derived(job.seed, Purpose.RANK, peer) for peer in (transport.id, lead)))
+    leader = transport.peers[node.team[0]] if node.team else transport.id
+    seed_everything(*(derived(job.seed, Purpose.RANK, peer) for peer in (transport.id, leader)))
     group = await form_exchange_group(transport, job, node)
     team = await form_team(transport, job, node)
     if plan.is_in_place:
@@ -103,7 +103,9 @@ async def _with_shared_store(context: RankContext, job: Job) -> RankContext:
     return replace(context, plan=plan, shared=shared, barrier=barrier)
 
 
-def replica_on(device: str, job: Job, module: nn.Module, layout: Layout, sample: ProbeBatch | None) -> Replica | None:
+def _make_replica(
+    device: str, job: Job, module: nn.Module, layout: Layout, sample: ProbeBatch | None
+) -> Replica | None:
     """The model's copy on a GPU, tried on a few samples; None on the CPU. Raises OptionsError."""
     batch = as_batch(sample.x, sample.y, layout.dtype) if sample else None
     return replica_of(module, device, (batch.x, batch.y) if batch else None, job.loss, job.metrics)
@@ -127,14 +129,14 @@ def make_layout(job: Job, module: nn.Module, sample: ProbeBatch | None) -> tuple
     """The layout of the model and its parameter groups, after it was tried on a few samples."""
     layout = Layout.of(module)
     job.algorithm.wire(layout)
-    check_sums(job, layout)
+    _check_summable(job, layout)
     if sample is not None:
         with add_data_hint(sample.schema):
             try_on(job, module, as_batch(sample.x, sample.y, layout.dtype))
-    return layout, checked_groups(job, module, layout)
+    return layout, _make_groups(job, module, layout)
 
 
-def check_sums(job: Job, layout: Layout) -> None:
+def _check_summable(job: Job, layout: Layout) -> None:
     """Raises OptionsError if MPI would have to sum numbers of a type that it does not know."""
     among_workers = job.algorithm.pattern is Pattern.COLLECTIVE
     in_teams = job.topology.processes > 1 and job.team_backend == "mpi"
@@ -150,7 +152,9 @@ def try_on(job: Job, module: nn.Module, batch: Batch) -> None:
         check_amp(GradientStep(module, job.loss, amp=job.amp), batch.x, batch.y)
 
 
-def try_validation(job: Job, module: nn.Module, layout: Layout, sample: ProbeBatch, trained: ProbeBatch | None) -> None:
+def _try_validation(
+    job: Job, module: nn.Module, layout: Layout, sample: ProbeBatch, trained: ProbeBatch | None
+) -> None:
     """Try the model on validation samples that are not of the same types as those it is trained on."""
     if trained is None or sample.form != trained.form:
         batch = as_batch(sample.x, sample.y, layout.dtype)
@@ -160,7 +164,7 @@ def try_validation(job: Job, module: nn.Module, layout: Layout, sample: ProbeBat
             raise OptionsError(f"--val-data: {error}") from error
 
 
-def checked_groups(job: Job, module: nn.Module, layout: Layout) -> tuple[Group, ...]:
+def _make_groups(job: Job, module: nn.Module, layout: Layout) -> tuple[Group, ...]:
     """The model's parameter groups. Raises OptionsError if the optimizer lacks their settings, or if there is none."""
     with user_code("param_groups()"):
         groups = groups_of(module, layout, job.builder.param_groups(module))
@@ -171,13 +175,13 @@ def checked_groups(job: Job, module: nn.Module, layout: Layout) -> tuple[Group, 
     return groups
 
 
-def decays(optimizer: OptimizerSpec, groups: Sequence[Group]) -> bool:
+def _has_weight_decay(optimizer: OptimizerSpec, groups: Sequence[Group]) -> bool:
     """Whether the optimizer shrinks any weights."""
     general = optimizer.build(torch.zeros(1)).optimizer.param_groups[0].get("weight_decay", 0.0)
     return any(group.settings.get("weight_decay", general) for group in groups or [Group({}, ())])
 
 
-async def exclude_unused_from_decay(
+async def _exclude_unused_from_decay(
     transport: Transport,
     job: Job,
     module: nn.Module,
@@ -191,9 +195,9 @@ async def exclude_unused_from_decay(
         batch = as_batch(sample.x, sample.y, layout.dtype) if sample else None
         return unused_parameters(module, batch.x, batch.y, job.loss) if batch else None
 
-    told = await all_gather_object(transport, await run_on_all(transport, unused))
-    found = [set(names) for names in told if names is not None]
-    names = set.intersection(*found) if found else set[str]()
+    gathered = await all_gather_object(transport, await run_on_all(transport, unused))
+    by_rank = [set(names) for names in gathered if names is not None]
+    names = set.intersection(*by_rank) if by_rank else set[str]()
     if not names:
         return groups
     if transport.rank == 0:
@@ -201,7 +205,7 @@ async def exclude_unused_from_decay(
     return without_decay(groups, layout, names)
 
 
-async def same_model(transport: Transport, layout: Layout) -> None:
+async def _require_same_model(transport: Transport, layout: Layout) -> None:
     """Raises OptionsError on every rank if two of them have built different models."""
     digests = await all_gather_object(transport, layout.digest)
     odd = [peer for peer, other in zip(transport.peers, digests, strict=True) if other != digests[0]]

@@ -110,7 +110,7 @@ def test_what_it_costs_on_the_virtual_clock() -> None:
     assert seconds(ten, model_accuracy=True) - seconds(None) == pytest.approx(2 * 10 + 2 * 110, abs=0.01)
 
 
-def test_of_a_worker_that_was_lost_nothing_is_told() -> None:
+def test_of_a_worker_that_was_lost_nothing_is_reported() -> None:
     world = VirtualWorld(4, costs=Costs(compute=1e-3), faults=[Fault(2, 5, FaultKind.DIE)])
     run = train_here(world, Rows(X, Y, 8), ALGO, linear, epochs=3, worker_accuracy=True)
     assert list(run.history["workers"]) == ["1", "3"]

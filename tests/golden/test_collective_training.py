@@ -113,7 +113,7 @@ def single() -> nn.Module:
     return nn.Linear(4, 2)
 
 
-def test_parts_are_the_same_bits_as_the_whole() -> None:
+def test_buckets_give_the_same_bits_as_the_whole() -> None:
     def run(options: dict[str, Any]) -> Run:
         x, y = integers(100)
         return train_here(world(3), Rows(x, y, 8), allreduce(**options), deep, epochs=3)

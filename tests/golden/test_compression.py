@@ -159,7 +159,7 @@ def test_one_worker_is_a_plain_loop(feedback: bool | None, make: Callable[..., A
 
 
 @pytest.mark.parametrize("make", [downpour, allreduce])
-def test_what_is_left_keeps_its_worth_when_the_rate_changes(make: Callable[..., Algo]) -> None:
+def test_the_residual_keeps_its_effect_when_the_rate_changes(make: Callable[..., Algo]) -> None:
     run = trained(1, make("topk:ratio=0.1"), data(), schedule=Schedule.of("step", {"every": 1, "by": 0.5}))
     close(run.state, plain_loop(largest, True, [LR, LR / 2, LR / 4]).state_dict())
 
@@ -176,7 +176,7 @@ def falling(rates: Sequence[float]) -> nn.Module:
     return module
 
 
-def test_what_is_left_of_differences_keeps_its_length() -> None:
+def test_the_residual_of_differences_keeps_its_length() -> None:
     algo = Algo(None, mode="local", worker_optimizer_params={"lr": LR}, compress="topk:ratio=0.1", fused=False)
     run = trained(1, algo, data(), schedule=Schedule.of("step", {"every": 1, "by": 0.5}))
     close(run.state, falling([LR, LR / 2, LR / 4]).state_dict())
@@ -268,7 +268,7 @@ def several(workers: int, sizes: Sequence[int], codec: Reference) -> nn.Module:
 
 @pytest.mark.parametrize("text", ["sign", "bins:bits=4", "topk:ratio=0.1"])
 @pytest.mark.parametrize("make", [lambda text: downpour(text, synchronous=True), allreduce], ids=["server", "peers"])
-def test_several_workers_keep_what_each_left(make: Callable[..., Algo], text: str) -> None:
+def test_each_worker_keeps_its_own_residual(make: Callable[..., Algo], text: str) -> None:
     """The last round has one batch for three workers."""
     sizes = (16, 8, 8) * 3 + (5,)
     run = trained(3, make(text), data(sizes))

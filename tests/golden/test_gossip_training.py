@@ -291,7 +291,7 @@ def test_a_rate_that_falls_with_the_rounds_is_in_the_history() -> None:
 
 
 @pytest.mark.parametrize("seed", range(0, 130, 5))
-def test_the_first_node_may_die_as_it_reaches_a_point(seed: int) -> None:
+def test_the_first_node_may_die_as_it_reaches_a_sync_point(seed: int) -> None:
     """Rank 0 looks at what the others have then, and does not take that for what they have at the next point."""
     fault = Fault(1, 3, FaultKind.DIE, 0.008 + seed * 1.2e-5)
     costs = Costs(compute=1e-3, notice=1e-5, latency=1e-4, spread=3e-4)
@@ -303,7 +303,7 @@ def test_the_first_node_may_die_as_it_reaches_a_point(seed: int) -> None:
     assert all(first["nodes"][node]["val_loss"] != last["nodes"][node]["val_loss"] for node in ("2", "3"))
 
 
-def test_a_node_that_stops_before_it_shows_its_weights_shows_those_of_the_next_point(
+def test_a_node_that_stops_before_it_sends_its_weights_sends_those_of_the_next_sync_point(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """At the first point, node 2 dies and node 3 notices that."""

@@ -107,7 +107,7 @@ def test_it_takes_one_host_and_one_master() -> None:
         train_here(together(5), data, algo, linear, num_masters=2)
 
 
-def test_nobody_waits_for_an_answer() -> None:
+def test_nobody_waits_for_a_reply() -> None:
     """A batch takes 1 s, a message a quarter: so long are the question for batches and its answer, and four batches.
     The master reads of the last one soon after."""
     costs = Costs(compute=0.25, latency=0.25, local_latency=0.25, local_bandwidth=float("inf"))

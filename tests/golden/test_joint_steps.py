@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
@@ -13,7 +14,9 @@ from nnlo import Algo
 from nnlo.comm.costs import Costs, Fault, FaultKind, Host
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.roles.server.shm_master import SharedMemoryMaster
+from nnlo.roles.server.shm_worker import SyncSharedMemoryWorker
 from nnlo.roles.server.store import MasterStore
+from nnlo.roles.shared_store import SharedStoreMemory, StepBarrier
 from tests.golden.test_asynchronous import OneHot
 from tests.jobs import Rows, Run, labelled, on_one_host, same_bits, train_here
 
@@ -138,3 +141,28 @@ def test_a_model_that_changes_its_weights_leaves_those_of_others_alone() -> None
         algo = Algo("sgd", lr=0.1, synchronous=True)
         runs.append(train_here(world, Rows(X, Y, 10), algo, lambda: Shrinks(8, 4), epochs=2))
     assert same_bits(runs[0].state, runs[1].state)
+
+
+def test_a_worker_that_has_waited_reads_the_step_only_after_taking_the_lock(monkeypatch):
+    """Only the lock orders the version against the weights on a weakly ordered processor."""
+    events = {peer: [] for peer in (1, 2)}
+
+    def watch(owner, method, peer_of):
+        original = getattr(owner, method)
+
+        def watched(self):
+            events[peer_of(self)].append(method)
+            return original(self)
+
+        monkeypatch.setattr(owner, method, watched)
+
+    watch(StepBarrier, "is_released", lambda barrier: barrier._shared._peer)
+    watch(SyncSharedMemoryWorker, "_adopt_centre", lambda worker: worker.transport.id)
+    enter = SharedStoreMemory.__enter__
+    monkeypatch.setattr(
+        SharedStoreMemory, "__enter__", lambda self: events.get(self._peer, []).append("lock") or enter(self)
+    )
+    train_here(on_one_host(3), Rows(X[:200], Y[:200], 10), Algo("sgd", synchronous=True), Faulty)
+    pairs = {pair for seen in events.values() for pair in pairwise(seen)}
+    assert ("is_released", "lock") in pairs
+    assert ("is_released", "_adopt_centre") not in pairs

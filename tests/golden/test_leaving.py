@@ -85,7 +85,7 @@ def test_the_history_tells_who_was_lost_and_when() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 2])
-def test_one_lost_behind_a_master_between_is_told_of_too(size: int) -> None:
+def test_a_worker_lost_behind_an_aggregator_is_reported_too(size: int) -> None:
     world = dying(*((worker, 2) for worker in (3, 2)[:size]), size=7)
     x = np.arange(SAMPLES, dtype="float64")[:, None]
     algo = Algo("sgd", lr=BATCH, loss="mae", metrics=())
@@ -199,7 +199,7 @@ def test_one_that_hangs_behind_a_master_between_costs_what_is_behind_it() -> Non
     assert {one["rank"] for one in run.history["lost"]} == {2, 3} and run.state["w"].tolist() == [-3.0] * SAMPLES
 
 
-def test_one_that_hangs_while_a_checkpoint_is_shown_is_lost(tmp_path: Path) -> None:
+def test_a_worker_that_hangs_while_it_sends_its_state_is_lost(tmp_path: Path) -> None:
     """What it had is not in the checkpoint, and the others make it."""
     costs = Costs(compute=1e-3, notice=0.01)
     world = VirtualWorld(4, costs=costs, faults=[Fault(2, 3, FaultKind.STALL, seconds=100.0)])

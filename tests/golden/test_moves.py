@@ -133,7 +133,7 @@ def test_what_loses_nothing_changes_nothing(options: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize("down", ["fp16", "topk:ratio=0.5"])
 @pytest.mark.parametrize("masters", [2, 3])
-def test_a_head_of_masters_is_one_master(masters: int, down: str) -> None:
+def test_a_master_with_aggregators_equals_one_master(masters: int, down: str) -> None:
     x, y = integers(48)
     tree, flat = (
         train_here(
@@ -165,7 +165,7 @@ def test_the_history_counts_the_bytes_that_the_codec_states(down: str) -> None:
     assert run.history["epochs"][1]["bytes_down"] == 12 * answer + ended
 
 
-def test_buffers_travel_beside_the_moves() -> None:
+def test_buffers_travel_beside_the_deltas() -> None:
     sent, plain = (trained(1, algo(down), data(), make=normalised) for down in ("topk:ratio=1", "none"))
     assert sent.state["1.num_batches_tracked"] == plain.state["1.num_batches_tracked"] > 0
     close(sent.state, plain.state)

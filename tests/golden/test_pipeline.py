@@ -96,7 +96,7 @@ def batch_norm() -> nn.Module:
     return nn.Sequential(nn.Linear(8, 6), nn.BatchNorm1d(6), nn.Tanh(), nn.Linear(6, 4))
 
 
-def test_statistics_go_on_from_the_answer() -> None:
+def test_statistics_go_on_from_the_reply() -> None:
     """The centre has those that its one worker sent last, which hears of them a step later."""
     data = cut(*labelled(STEPS * ROWS), [ROWS] * STEPS)
     run = train_here(VirtualWorld(2, costs=FREE), Batches(data), Algo("sgd", lr=0.0, pipeline=True), batch_norm)

@@ -39,7 +39,7 @@ class Told(Callback):
 @pytest.mark.parametrize("samples", [1, 60])
 @pytest.mark.parametrize("what", ["one worker", "one worker, pipeline", "one worker, gem", "synchronous",
                                   "synchronous, easgd, compressed", "vote", "allreduce", "local"])  # fmt: skip
-def test_it_leaves_at_the_next_step_and_goes_on_bit_for_bit(what: str, samples: int, tmp_path: Path) -> None:
+def test_it_is_preempted_at_the_next_step_and_resumes_bit_for_bit(what: str, samples: int, tmp_path: Path) -> None:
     size, options = EXACT[what]
     plain = learn(size, algo_of(options))
     with pytest.raises(Preempted, match="stopped by SIGUSR1 after checkpoint 000001: --restore auto goes on"):
@@ -75,7 +75,7 @@ def test_without_a_checkpoint_there_is_nothing_to_go_on_from(
     assert "no space left; there is no checkpoint yet" in caplog.text
 
 
-def test_a_job_that_leaves_has_not_failed_if_its_last_checkpoint_finds_no_room(
+def test_a_preempted_job_has_not_failed_if_its_last_checkpoint_finds_no_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It goes on from the one before, also if nothing else holds the weights."""
@@ -121,7 +121,7 @@ class ToldAgain(Callback):
 
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("mode", ["downpour", "easgd", "gem"])
-def test_it_can_leave_again_while_a_point_is_still_due(
+def test_it_can_be_preempted_again_while_a_sync_point_is_still_due(
     mode: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """That point was left due the first time, as the validation before it was under way."""
@@ -145,7 +145,7 @@ def test_it_can_leave_again_while_a_point_is_still_due(
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("samples", [16, 64, 112])
 @pytest.mark.parametrize("mode", ["downpour", "easgd"])
-def test_it_leaves_if_only_rank_0_is_told(
+def test_it_is_preempted_if_only_rank_0_gets_the_signal(
     mode: str, samples: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """While a checkpoint is under way, and a validation holds up the next point."""
@@ -194,7 +194,7 @@ class SlowlyValidated(nn.Linear):
         return super().forward(x)
 
 
-def test_a_validation_that_is_given_up_keeps_no_process(tmp_path: Path) -> None:
+def test_a_cancelled_validation_keeps_no_process(tmp_path: Path) -> None:
     """All 80 batches of it would take 40 s."""
     data, val = Rows(*labelled(SAMPLES), 8), Rows(*labelled(80 * 256, seed=1), 256)
     with pytest.raises(Preempted):
@@ -209,7 +209,7 @@ def test_a_validation_that_is_given_up_keeps_no_process(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("what", ["one worker", "synchronous", "allreduce"])
-def test_one_that_is_told_at_its_end_is_done(what: str, tmp_path: Path) -> None:
+def test_a_job_that_is_signalled_at_its_end_is_done(what: str, tmp_path: Path) -> None:
     size, options = EXACT[what]
     run = learn(size, algo_of(options), checkpoint=tmp_path, callbacks=[Told(EPOCHS * SAMPLES)])
     assert run.history["outcome"] == "done"

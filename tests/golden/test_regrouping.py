@@ -208,7 +208,7 @@ def test_whoever_dies_when_every_sample_is_done_once(seed: int) -> None:
     assert sum(run.state["w"].tolist()) == pytest.approx(-run.last["updates"])
 
 
-@pytest.mark.parametrize("piece", [256, parcels.PIECE_BYTES])
+@pytest.mark.parametrize("piece", [256, blob_channel.CHUNK_BYTES])
 def test_a_checkpoint_that_a_loss_breaks_off_is_made_later(
     piece: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

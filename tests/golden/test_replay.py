@@ -93,7 +93,7 @@ def test_a_loss_cannot_be_repeated(tmp_path: Path) -> None:
         learn(2, sgd(), replay=tmp_path / "r")
 
 
-def test_a_run_that_goes_astray_is_told_of(tmp_path: Path) -> None:
+def test_a_run_that_deviates_is_reported(tmp_path: Path) -> None:
     file = tmp_path / "r"
     learn(1, sgd(), record=file)
     whole = bytearray(file.read_bytes())
@@ -141,7 +141,7 @@ def test_what_cannot_be_recorded(more: dict[str, Any], said: str, tmp_path: Path
         learn(1, options, record=tmp_path / "r", **more)
 
 
-def test_a_job_that_leaves_has_recorded_until_then(tmp_path: Path) -> None:
+def test_a_preempted_job_has_recorded_until_then(tmp_path: Path) -> None:
     with pytest.raises(Exception, match="stopped by SIGUSR1"):
         learn(1, sgd(), record=tmp_path / "r", checkpoint=tmp_path / "cp", callbacks=[Told(100)])
     assert read_record(tmp_path / "r").digest is None and len(read_record(tmp_path / "r").codes) > 10

@@ -37,16 +37,12 @@ def heard() -> tuple[list[float], list[float]]:
     return times, losses
 
 
-@pytest.mark.parametrize(("ripe", "seconds"), [(reports.RIPE, 0.1), (np.inf, 0.3)])
-def test_they_are_sent_while_it_waits_or_else_later(
-    ripe: float, seconds: float, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(reports, "RIPE", ripe)
+def test_reports_are_flushed_at_intervals() -> None:
     gaps = [gap for gap in np.diff(heard()[0]) if gap > STEP / 2][:-1]  # the end of the run cuts the last short
-    assert len(gaps) > 1 and seconds <= min(gaps) <= max(gaps) < seconds + STEP
+    assert len(gaps) > 1 and 0.3 <= min(gaps) <= max(gaps) < 0.3 + STEP
 
 
-def test_none_is_lost_or_overwritten_while_it_is_held_back(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_none_is_lost_or_overwritten_while_it_is_buffered(monkeypatch: pytest.MonkeyPatch) -> None:
     _, held = heard()
-    monkeypatch.setattr(reports, "HOLDS", 0)
+    monkeypatch.setattr(reports, "FLUSH_SECONDS", 0)
     assert len(held) >= STEPS and held == heard()[1]

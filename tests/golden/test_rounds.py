@@ -108,7 +108,7 @@ def test_rates_fall_over_the_rounds_also_if_updates_are_late(late: dict[str, int
 
 @pytest.mark.parametrize("ranks", [{"num_masters": 3}, {"num_processes": 2}])
 @pytest.mark.parametrize("options", [sgd(), sgd(synchronous=True), {"mode": "easgd", "sync_every": 2}])
-def test_with_masters_in_between_and_with_teams(options: dict[str, Any], ranks: dict[str, int]) -> None:
+def test_with_aggregators_and_with_teams(options: dict[str, Any], ranks: dict[str, int]) -> None:
     """They are those of the head."""
     assert updates(learn(7, algo_of(options), rounds=9, **ranks)) == 9
 

@@ -49,7 +49,7 @@ def once(workers: int, costs: Costs = JITTER, faults: Any = (), seed: int = 0, *
 
 
 @pytest.mark.parametrize("workers", [1, 2, 7])
-def test_each_point_of_the_run_sees_exactly_the_updates_before_it(workers: int) -> None:
+def test_each_sync_point_sees_exactly_the_updates_before_it(workers: int) -> None:
     sums = Sums()
     run = once(workers, callbacks=[sums], algo={"validate_every": 5})
     assert run.state["w"].tolist() == [-EPOCHS] * SAMPLES

@@ -38,7 +38,7 @@ def train(
 
 
 @pytest.mark.parametrize("workers", [1, 2, 4])
-def test_a_target_stops_at_the_point_after_it_was_reached(workers: int) -> None:
+def test_a_target_stops_at_the_sync_point_after_it_was_reached(workers: int) -> None:
     losses = [entry["val_loss"] for entry in train(workers=workers, synchronous=True).history["epochs"]]
     run = train(workers=workers, synchronous=True, target_metric=f"val_loss,<,{(losses[3] + losses[4]) / 2}")
     assert [entry["val_loss"] for entry in run.history["epochs"]] == losses[:6]

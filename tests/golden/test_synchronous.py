@@ -127,7 +127,7 @@ def test_several_batches_an_update_weigh_by_their_samples() -> None:
         torch.testing.assert_close(run.state[name], value, rtol=1e-14, atol=1e-15)
 
 
-def test_files_dealt_to_workers_reach_every_step() -> None:
+def test_files_assigned_to_workers_reach_every_step() -> None:
     x, y = integers(8 * 16)
     algo = Algo("sgd", lr=LR, loss="mse", synchronous=True)
     run = train_here(VirtualWorld(5), Rows(x, y, 4), algo, linear, epochs=2)

@@ -80,7 +80,7 @@ def test_a_team_is_one_worker_to_rounding_where_a_mode_divides() -> None:
 
 
 @pytest.mark.parametrize("mode", ["downpour", "allreduce"])
-def test_ranges_of_a_file_reach_all_ranks_of_a_team(mode: str) -> None:
+def test_spans_of_a_file_reach_all_ranks_of_a_team(mode: str) -> None:
     x, y = integers(16)
     runs = [trained(p, Rows(x, y, 4), mode=mode, workers=1, epochs=1, sync_every=3) for p in (2, 1)]
     check_equal(*runs, 2)

@@ -99,7 +99,7 @@ def test_synchronously_a_tree_is_one_master(mode: str, options: dict[str, Any], 
 
 
 @pytest.mark.parametrize(("mode", "options"), [SYNCHRONOUS[0], SYNCHRONOUS[4], SYNCHRONOUS[7], *ASYNCHRONOUS[:4]])
-def test_nothing_is_left_to_be_received_or_answered(
+def test_nothing_is_left_to_be_received_or_replied_to(
     mode: str, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pools: list[SendBufferPool] = []
@@ -138,7 +138,7 @@ def test_synchronously_sums_do_not_depend_on_who_is_quick(mode: str, options: di
     assert same_bits(quick.state, slow.state)
 
 
-def test_ranges_of_files_are_dealt_through_masters() -> None:
+def test_spans_of_files_are_assigned_through_aggregators() -> None:
     x, y = integers(64)
     algo = algo_of("downpour", {"synchronous": True})
     tree, flat = (trained(one, Rows(x, y, 4), algo, epochs=1) for one in ((3, 2, 1), (1, 4, 1)))
@@ -163,7 +163,7 @@ def test_a_master_of_one_worker_passes_on(mode: str, options: dict[str, Any]) ->
 
 @pytest.mark.parametrize("shape", [(3, 2, 1), (3, 3, 1), (3, 2, 2)])
 @pytest.mark.parametrize(("mode", "options"), ASYNCHRONOUS)
-def test_asynchronously_every_update_reaches_the_head(
+def test_asynchronously_every_update_reaches_the_master(
     mode: str, options: dict[str, Any], shape: tuple[int, ...]
 ) -> None:
     x, y = labelled(205)
@@ -195,7 +195,7 @@ def test_updates_that_wait_together_become_one_step() -> None:
     assert run.last["bytes_up"] < alone.last["bytes_up"] + 8 * 4 * 72
 
 
-def test_updates_that_a_busy_head_has_no_room_for_become_one_step() -> None:
+def test_updates_that_a_busy_master_has_no_room_for_become_one_step() -> None:
     """Messages travel at once, and the head takes twice as long for one as a worker for a batch."""
     x, y = integers(8 * 8 * 4)
     costs = Costs(compute=1e-3, handling=lambda peer, message: 0.0 if peer else 4e-3, latency=1e-5, bandwidth=1e12)
@@ -203,7 +203,7 @@ def test_updates_that_a_busy_head_has_no_room_for_become_one_step() -> None:
     assert sum(run.last["staleness"]["histogram"]) == 64 and run.last["updates"] <= 32
 
 
-def test_the_bytes_of_the_heads_link_are_counted() -> None:
+def test_the_bytes_of_the_masters_link_are_counted() -> None:
     """One message of two workers a step, of the size of its arena: two rows of a header and two sums more or less.
 
     Before the first step and after the last every worker sends a word alone, or a master two rows of words.
@@ -224,7 +224,7 @@ def told(kind: Kind, version: int, nbytes: int) -> Header:
 @pytest.mark.parametrize(
     ("synchronous", "backups", "chosen"), [(False, 0, [3, 4]), (True, 2, [3, 4]), (True, 0, [2, 3, 4])]
 )
-def test_a_message_tells_of_one_version_where_that_matters(synchronous: bool, backups: int, chosen: list[int]) -> None:
+def test_a_message_combines_one_version_where_that_matters(synchronous: bool, backups: int, chosen: list[int]) -> None:
     """What came first decides; the order is that of the workers."""
     plan = SimpleNamespace(is_synchronous=synchronous, backup_workers=backups)
     pending = {4: told(Kind.HELLO, 0, 64), 3: told(Kind.UPDATE, 5, 256), 2: told(Kind.UPDATE, 4, 256)}
@@ -332,7 +332,7 @@ def test_every_epoch_has_its_entry_though_a_step_may_end_two(shape: tuple[int, i
 
 
 @pytest.mark.parametrize(("mode", "options"), [SYNCHRONOUS[4], SYNCHRONOUS[7], ASYNCHRONOUS[2]])
-def test_nothing_is_owed_to_a_worker_that_was_lost(
+def test_no_buffer_stays_reserved_for_a_worker_that_was_lost(
     mode: str, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pools: list[SendBufferPool] = []

@@ -56,7 +56,7 @@ def workers_have(name: str, mode: str, **settings: float) -> Algo:
 @pytest.mark.parametrize("mode", ["downpour", "allreduce", "easgd", "local"])
 @pytest.mark.parametrize("builder", [Built, Grouped])
 @pytest.mark.parametrize("name", ["sgd", "adam", "adamw", "rmsprop"])
-def test_an_idle_head_does_not_decay(name: str, builder: type[Built], mode: str) -> None:
+def test_an_idle_output_head_does_not_decay(name: str, builder: type[Built], mode: str) -> None:
     made = workers_have if mode in ("easgd", "local") else Algo
     assert unchanged(made(name, mode=mode, lr=0.01, weight_decay=0.1), builder) == {"idle.weight", "idle.bias"}
 

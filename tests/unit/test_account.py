@@ -31,11 +31,9 @@ def arrived(peer: int, delay: int, samples: int, sums: list[float]) -> ReceivedU
 
 def test_means_are_over_all_updates_of_a_step() -> None:
     told, recorder = Told(), Recorder(["loss", "acc"], lambda: 0.0)
-    account = StepRecorder(recorder, Callbacks([told]), 100)
-    account.record(
-        [arrived(1, 3, 10, [5.0, 4.0]), arrived(2, 7, 30, [1.0, 8.0]), arrived(3, 0, 10, [4.0, 3.0])], 6, 150
-    )
-    account.record([arrived(1, 1, 4, [2.0, 1.0])], 7, 154)
+    steps = StepRecorder(recorder, Callbacks([told]), 100)
+    steps.record([arrived(1, 3, 10, [5.0, 4.0]), arrived(2, 7, 30, [1.0, 8.0]), arrived(3, 0, 10, [4.0, 3.0])], 6, 150)
+    steps.record([arrived(1, 1, 4, [2.0, 1.0])], 7, 154)
     assert told.logs == [
         (6, {"samples": 150, "epoch": 1.5, "staleness": 7, "loss": 0.2, "acc": 0.3}),
         (7, {"samples": 154, "epoch": 1.54, "staleness": 1, "loss": 0.5, "acc": 0.25}),

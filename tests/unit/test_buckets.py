@@ -74,14 +74,14 @@ X = torch.arange(6.0).view(2, 3)
 LAST_FIRST = ["2.bias", "2.weight", "1.bias", "1.weight", "0.bias", "0.weight"]
 
 
-def test_the_first_round_is_watched_and_then_parts_start_during_the_backward_pass() -> None:
+def test_the_first_round_is_watched_and_then_buckets_start_during_the_backward_pass() -> None:
     rank = Rank(chain())
     assert rank.round(X) == ["|", *LAST_FIRST]
     for _ in range(2):
         assert rank.round(X) == [*LAST_FIRST, "|"]
 
 
-def test_parts_are_whole_when_they_start_and_weighed_by_the_samples() -> None:
+def test_buckets_are_whole_when_they_start_and_weighed_by_the_samples() -> None:
     rank, module = Rank(chain()), chain()
     rank.round(X)
     with torch.no_grad():
@@ -166,7 +166,7 @@ class Backwards(nn.Module):
         return self.a(self.b(x))  # type: ignore[no-any-return]
 
 
-def test_the_order_of_the_parts_does_not_depend_on_that_of_the_gradients() -> None:
+def test_the_order_of_the_buckets_does_not_depend_on_that_of_the_gradients() -> None:
     rank = Rank(Backwards())
     rank.round(X)
     assert rank.round(X) == ["b.weight", "a.weight", "|"]
@@ -255,14 +255,14 @@ def test_a_gradient_that_ceases_to_be_finite_spoils_the_sum() -> None:
     assert not rank.buckets.poisoned_sum
 
 
-def test_a_gradient_that_is_left_out_spoils_nothing() -> None:
+def test_a_gradient_that_is_left_out_does_not_poison_the_sum() -> None:
     rank = Rank(chain())
     rank.round(X)
     rank.round(X, lambda output: output.sum() * torch.nan)
     assert not rank.buckets.poisoned_sum
 
 
-def test_what_is_under_way_moves_on_with_every_gradient() -> None:
+def test_pending_reductions_progress_with_every_gradient() -> None:
     rank = Rank(chain())
     rank.round(X)
     assert rank.moves == 0
@@ -300,12 +300,12 @@ def test_other_backward_passes_start_nothing() -> None:
         (10**9, [[0, 1, 2, 3, 4, 5]]),
     ],
 )
-def test_parts_are_assign_buckets_whole_parameters(nbytes: int, runs: list[list[int]]) -> None:
+def test_buckets_hold_whole_parameters(nbytes: int, runs: list[list[int]]) -> None:
     """Of 12, 4, 8, 2, 2 and 1 elements."""
     assert [list(run) for run in assign_buckets(Layout.of(chain()), nbytes)] == runs
 
 
-def test_one_huge_parameter_is_a_part_of_its_own() -> None:
+def test_one_huge_parameter_is_a_bucket_of_its_own() -> None:
     module = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1000), nn.Linear(1000, 1))
     assert [list(run) for run in assign_buckets(Layout.of(module), 1000 * FLOAT)] == [[4, 5], [3], [2], [0, 1]]
     assert [list(run) for run in assign_buckets(Layout.of(module.double()), 2000 * FLOAT)] == [[4, 5], [3], [2], [0, 1]]

@@ -33,5 +33,5 @@ def test_after_a_loss_the_last_epoch_has_the_last_samples(last: int) -> None:
 
 
 def test_a_number_of_steps_may_end_anywhere() -> None:
-    assert closed([5, 10, 15], epochs=1, ends_by_steps=True) == [1, 2]
-    assert closed([5, 10, 15, 20], epochs=1, ends_by_steps=True) == [1, 2]
+    assert closed([5, 10, 15], epochs=1, cut=True) == [1, 2]
+    assert closed([5, 10, 15, 20], epochs=1, cut=True) == [1, 2]
