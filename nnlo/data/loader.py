@@ -98,8 +98,7 @@ class IndexedLoader(BatchLoader):
     """Any batch by its number, read block by block; floats are cast to `dtype`, integers keep their type.
 
     Only blocks are read in the background. Batches are assembled from them on the caller's thread: a background thread
-    would need half as much CPU time again (`python benchmarks/batches.py`), and ranks have time for it while they wait
-    for a reply.
+    would need half as much CPU time again, and ranks have time for it while they wait for a reply.
     """
 
     def __init__(
