@@ -57,6 +57,7 @@ nav:
       - The virtual clock: howto/virtual-clock.md
       - Reproducible runs: howto/reproducibility.md
       - Troubleshooting: howto/troubleshooting.md
+  - Coming from NNLO: coming-from-nnlo.md
   - Scaling: scaling.md
   - How it works: design.md
   - Reference:

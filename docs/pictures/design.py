@@ -1,4 +1,4 @@
-"""Draws the pictures of docs/design.md: python -m docs.pictures.design (from the checkout, in .venv)."""
+"""Draws the diagrams of docs/design.md: python -m docs.pictures.design (from the checkout, in .venv)."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ COLORS = ("first", "second", "third")
 
 
 def roles() -> Picture:
-    picture = Picture("A master and three workers", 300)
+    picture = Picture("A parameter server and three workers", 300)
     picture.named(190, 24, 180, 58, "", "master")
-    picture.text(280, 48, "master (rank 0)", "middle on strong")
-    picture.text(280, 68, "weights, optimizer, clock", "middle on")
+    picture.text(280, 48, "parameter server", "middle on strong")
+    picture.text(280, 68, "centre weights, optimizer", "middle on")
     picture.named(420, 24, 120, 34, "validation")
     picture.named(420, 68, 120, 34, "history, weights")
     picture.arrow(370, 42, 418, 42)
@@ -37,7 +37,7 @@ def roles() -> Picture:
 
 
 def exchange() -> Picture:
-    picture = Picture("One message is one piece of memory", 250)
+    picture = Picture("One message is one contiguous buffer", 250)
     parts = (("header", 74, "aside"), ("sums", 62, "box"), ("counters", 74, "box"), ("buffers", 70, "box"))
     left = 20.0
     for name, width, kind in parts:
@@ -89,11 +89,11 @@ def draw_times(picture: Picture, top: float, updates: list[Update], scale: float
 
 
 def times() -> Picture:
-    picture = Picture("Time lines of an asynchronous and a synchronous training", 396)
+    picture = Picture("Timelines of an asynchronous and a synchronous training", 396)
     seconds, until, master = (1.0, 1.3, 2.2), 8.4, 0.14
     scale = 440 / (until + 0.3)
     draw_times(picture, 44, asynchronous(seconds, until, master), scale, "asynchronous: updates on arrival", True)
-    picture.text(20, 192, "Numbers show staleness: steps of the weights since the update was started.", "left small")
+    picture.text(20, 192, "Numbers show staleness: updates applied since the worker got its weights.", "left small")
     draw_times(
         picture,
         238,
@@ -108,35 +108,37 @@ def times() -> Picture:
     return picture
 
 
-def ranges(batches: int) -> list[tuple[int, BatchSpan]]:
-    """What the workers 0 to 2, of which the second is the slowest, are dealt in an epoch, in order."""
-    dealer = BatchScheduler([batches], range(3), epochs=2, grain=batches, unit=1, synchronous=False)
-    busy, seconds, found = [0.0, 0.0, 0.0], (1.0, 1.7, 1.2), []
+def ranges(count: int) -> list[tuple[int, BatchSpan]]:
+    """The batches assigned to workers 0 to 2 in an epoch, in order; worker 1 is the slowest."""
+    scheduler = BatchScheduler([count], range(3), epochs=2, grain=count, unit=1, synchronous=False)
+    busy = [0.0, 0.0, 0.0]
+    seconds = (1.0, 1.7, 1.2)
+    assigned = []
     while True:
         worker = busy.index(min(busy))
-        dealt = dealer.grant(worker)
-        if dealt is None or dealt.epoch:
-            return found
-        found.append((worker, dealt))
-        busy[worker] += dealt.count * seconds[worker]
+        span = scheduler.grant(worker)
+        if span is None or span.epoch:
+            return assigned
+        assigned.append((worker, span))
+        busy[worker] += span.count * seconds[worker]
 
 
-def dealing() -> Picture:
-    picture = Picture("An epoch's batches, dealt in ranges", 262)
+def batches() -> Picture:
+    picture = Picture("An epoch's batches, assigned in ranges", 262)
     picture.text(20, 30, "blocks, each of stretches from all over the files", "left strong")
     for i in range(4):
         picture.named(20 + 130 * i, 40, 126, 26, f"block {i}")
     picture.text(20, 96, "shuffled: blocks in random order, samples in random order in each", "left strong")
     for i, block in enumerate((2, 0, 3, 1)):
         picture.named(20 + 130 * i, 106, 126, 26, f"block {block}")
-    picture.text(20, 162, "26 batches, handed out in ranges on request", "left strong")
+    picture.text(20, 162, "26 batches, assigned in ranges on request", "left strong")
     left, width = 20.0, 516 / 25.5
-    for worker, dealt in ranges(26):
-        for batch in range(dealt.first, dealt.stop):
+    for worker, span in ranges(26):
+        for batch in range(span.first, span.stop):
             short = 0.5 if batch == 25 else 1.0
             picture.box(left, 172, width * short - 2, 26, COLORS[worker], 2)
             left += width * short
-        picture.line(20 + width * dealt.first, 204, left - 4, 204)
+        picture.line(20 + width * span.first, 204, left - 4, 204)
     picture.text(538, 220, "the last is shorter", "right small")
     for i, kind in enumerate(COLORS):
         picture.box(20 + 100 * i, 230, 14, 14, kind)
@@ -145,9 +147,9 @@ def dealing() -> Picture:
 
 
 def clock() -> Picture:
-    picture = Picture("The master's clock counts samples; validation runs aside", 240)
+    picture = Picture("Epochs are counted in samples; validation runs in the background", 240)
     left, epoch = 92.0, 140.0
-    picture.text(20, 32, "the clock: samples applied to the weights", "left strong")
+    picture.text(20, 32, "samples applied to the centre weights", "left strong")
     picture.arrow(left, 78, 540, 78)
     for i in range(4):
         x = left + epoch * i
@@ -198,7 +200,7 @@ def virtual() -> Picture:
 
 
 def main(folder: Path = PICTURES) -> None:
-    for draw in (roles, exchange, times, dealing, clock, virtual):
+    for draw in (roles, exchange, times, batches, clock, virtual):
         (folder / f"{draw.__name__}.svg").write_text(draw().svg(), encoding="utf-8")
 
 

@@ -1,4 +1,4 @@
-"""Time lines of workers that exchange with a master: when each computes, waits, and is answered."""
+"""Timelines of workers and a parameter server: when each worker computes, waits, and gets its reply."""
 
 from __future__ import annotations
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import dataclasses
+import importlib
 import re
 from pathlib import Path
 
 import pytest
 
 from nnlo.algos import MODES, SHARED
+from nnlo.comm.costs import Costs
 from nnlo.options import Options
 from nnlo.training.io.files import draw
 from tests.driving import prepare_folder, run_driver
@@ -39,6 +42,21 @@ def test_the_settings_of_the_table_of_modes_train(flags: str, tmp_path: Path, mo
 def test_every_mode_has_settings_and_a_row() -> None:
     assert set(MODES) == {"downpour", *re.findall(r"--mode (\w+)", str(settings_of_modes()))}
     assert set(MODES) == set(re.findall(r"^\| `(\w+)[ `]", MODES_PAGE, re.MULTILINE))
+
+
+def test_the_public_names_can_be_imported() -> None:
+    page = (DOCS / "reference" / "python.md").read_text()
+    rows = dict(re.findall(r"^\| `(nnlo[\w.]*)` \|([^|]+)\|", page, re.MULTILINE))
+    assert "nnlo" in rows
+    for path, cell in rows.items():
+        module = importlib.import_module(path)
+        assert [name for name in re.findall(r"`(\w+)`", cell) if not hasattr(module, name)] == [], path
+
+
+def test_the_table_of_costs_has_every_argument() -> None:
+    page = (DOCS / "howto" / "virtual-clock.md").read_text()
+    cells = "".join(re.findall(r"^\| (`[^|]+)\|", page, re.MULTILINE))
+    assert set(re.findall(r"`(\w+)`", cells)) == {field.name for field in dataclasses.fields(Costs)}
 
 
 def test_what_a_run_leaves(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
