@@ -103,7 +103,7 @@ def test_a_run_that_deviates_is_reported(tmp_path: Path) -> None:
         learn(2, sgd(), replay=file)
     head = bytes(whole).partition(b"\n")[0] + b"\n"
     file.write_bytes(head + bytes([1, 0] * 500))
-    with pytest.raises(TrainingError, match="rank 1 was heard there, and"):
+    with pytest.raises(TrainingError, match="rank 1 sent a message there, and"):
         learn(2, sgd(), replay=file)
 
 
