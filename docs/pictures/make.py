@@ -7,7 +7,7 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from tests.pages import Reader
+from tests.support.pages import Reader
 
 PICTURES = Path(__file__).parent
 PAGE = PICTURES.parent / "tutorial.md"

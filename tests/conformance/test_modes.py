@@ -24,7 +24,7 @@ from nnlo.options import fields_of
 from nnlo.topology.graphs import GraphOptions
 from tests.conformance.ranks import Ranks
 from tests.conformance.table import TABLE, Row
-from tests.jobs import Batch, Rows, Run, on_one_host, same_bits, train_here
+from tests.support.jobs import Batch, Rows, Run, on_one_host, same_bits, train_here
 
 each_row = pytest.mark.parametrize("row", TABLE, ids=lambda row: row.id)
 
@@ -46,7 +46,7 @@ def test_every_codec_of_a_mode_has_a_row() -> None:
 
 
 def test_every_option_of_a_mode_is_in_a_row() -> None:
-    """Those of graphs are for tests/unit/test_graphs.py."""
+    """Those of graphs are for tests/unit/topology/test_graphs.py."""
     graphs = {field.name for field in fields_of(GraphOptions)}
     for mode in MODES:
         options = {name for row in TABLE if row.mode == mode for name in row.options}

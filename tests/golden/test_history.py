@@ -20,7 +20,7 @@ from torch import nn
 from nnlo import Algo
 from nnlo.comm.costs import Costs, Host
 from nnlo.comm.virtual import VirtualWorld
-from tests.jobs import Rows, train_here
+from tests.support.jobs import Rows, train_here
 
 KEPT = Path(__file__).parent / "history.json"
 JOBS: dict[str, dict[str, Any]] = {

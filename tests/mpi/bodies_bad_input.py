@@ -16,7 +16,7 @@ from torch import nn
 
 from nnlo import Algo, Data, H5Data, MPIManager
 from nnlo.errors import DataError, NnloError, OptionsError, TrainingError
-from tests.jobs import Batches, Built, Rows, cut, labelled
+from tests.support.jobs import Batches, Built, Rows, cut, labelled
 
 Make = Callable[[], nn.Module]
 

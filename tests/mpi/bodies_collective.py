@@ -11,9 +11,9 @@ from torch import nn
 
 from nnlo import Algo
 from nnlo.comm.shm import group as shared_group
-from tests.golden.test_collective_training import PARTS, SAME, allreduce, local
-from tests.golden.test_synchronous import integers, linear, one_process
-from tests.jobs import Batches, Rows, cut, same_bits, train
+from tests.integration.peers.test_collective_training import PARTS, SAME, allreduce, local
+from tests.integration.server.test_synchronous import integers, linear, one_process
+from tests.support.jobs import Batches, Rows, cut, same_bits, train
 
 
 def body_m_workers_are_one_process(comm: MPI.Intracomm) -> None:

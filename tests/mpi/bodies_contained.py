@@ -15,7 +15,7 @@ from nnlo import Algo, Callback, ModelBuilder, MPIManager
 from nnlo.comm import liveness as watch
 from nnlo.comm.mpi.trial_world import TrialWorld
 from nnlo.errors import DataError, TrialFailed
-from tests.jobs import Built, Rows, labelled
+from tests.support.jobs import Built, Rows, labelled
 
 MODES: list[dict[str, Any]] = [{"mode": "downpour"}, {"mode": "downpour", "synchronous": True}, {"mode": "allreduce"}]
 

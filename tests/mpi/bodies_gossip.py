@@ -10,7 +10,7 @@ from torch import nn
 
 from nnlo import Algo
 from nnlo.comm.virtual import VirtualWorld
-from tests.jobs import Rows, Run, labelled, same_bits, train
+from tests.support.jobs import Rows, Run, labelled, same_bits, train
 
 X, Y = labelled(112)
 MODES: tuple[dict[str, Any], ...] = (

@@ -18,7 +18,7 @@ from nnlo.comm.mpi.trial_world import TrialWorld
 from nnlo.comm.mpi.world import MpiWorld
 from nnlo.comm.torch_group import meet
 from nnlo.errors import OptionsError, TrialFailed
-from tests import transport_bodies as bodies
+from tests.support import transport_bodies as bodies
 
 LIMIT = 1000
 

@@ -16,7 +16,7 @@ from torch import nn
 from nnlo.algos import Pattern
 from nnlo.comm.virtual import VirtualWorld
 from tests.conformance.table import TABLE, Row
-from tests.jobs import Rows, Run, labelled, same_bits, train
+from tests.support.jobs import Rows, Run, labelled, same_bits, train
 
 X, Y = labelled(90)
 EPOCHS = 2

@@ -12,8 +12,8 @@ from mpi4py import MPI
 from nnlo import Algo
 from nnlo.algos import MODES
 from nnlo.errors import OptionsError
-from tests.jobs import Rows, Run, labelled, on_one_host, same_bits, train
 from tests.mpi.bodies_training import check_equal, network
+from tests.support.jobs import Rows, Run, labelled, on_one_host, same_bits, train
 
 X, Y = labelled(105)
 VX, VY = labelled(30, seed=1)

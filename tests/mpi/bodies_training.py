@@ -19,7 +19,7 @@ from torch import nn
 from nnlo import Algo, Data, H5Data
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.training.io.strict_json import dumps
-from tests.jobs import Batch, Batches, Rows, Run, cut, labelled, same_bits, train, train_here
+from tests.support.jobs import Batch, Batches, Rows, Run, cut, labelled, same_bits, train, train_here
 
 X, Y = labelled(205)
 VX, VY = labelled(70, seed=1)

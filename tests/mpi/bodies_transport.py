@@ -6,7 +6,7 @@ from mpi4py import MPI
 
 from nnlo.comm.base import Transport
 from nnlo.comm.mpi.world import MpiWorld
-from tests import transport_bodies as bodies
+from tests.support import transport_bodies as bodies
 
 
 def run(comm: MPI.Intracomm, body: bodies.Body) -> None:

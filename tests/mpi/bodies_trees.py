@@ -7,9 +7,9 @@ from torch import nn
 
 from nnlo import Algo
 from nnlo.topology import Topology
-from tests.jobs import Rows, labelled, train
 from tests.mpi.bodies_teams import algo, equals_virtual
 from tests.mpi.bodies_training import Uneven
+from tests.support.jobs import Rows, labelled, train
 
 X, Y = labelled(105)
 TREE, TREE_OF_TEAMS = (3, 1), (3, 2)

@@ -9,7 +9,7 @@ from sklearn.datasets import load_digits
 from torch import nn
 
 from nnlo import Algo
-from tests.jobs import Rows, Run, same_bits, train
+from tests.support.jobs import Rows, Run, same_bits, train
 
 SETTINGS: tuple[dict[str, Any], ...] = (
     {"mode": "sign", "vote_momentum": 0.9, "rand_zero": True, "lr": 0.01},

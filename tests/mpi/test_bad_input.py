@@ -9,9 +9,9 @@ from pathlib import Path
 import h5py
 import pytest
 
-from tests.jobs import labelled
 from tests.mpi.bodies import START, bodies_test
 from tests.mpi.launch import Job, Result
+from tests.support.jobs import labelled
 
 SOON = 5.0
 """Seconds from the moment that a fault is told until every process is gone."""

@@ -10,10 +10,10 @@ from typing import Any
 import torch
 
 from nnlo.comm.virtual import VirtualWorld
-from tests.golden.test_replay import repeatable
-from tests.golden.test_restoring import SAMPLES, sgd
-from tests.jobs import same_bits, train_here
+from tests.integration.checkpoint.test_replay import repeatable
+from tests.integration.checkpoint.test_resume import SAMPLES, sgd
 from tests.mpi.launch import Result, launch
+from tests.support.jobs import same_bits, train_here
 
 SCRIPT = Path(__file__).parent / "scripts" / "stopping.py"
 EPOCHS = 4

@@ -9,7 +9,7 @@ import pytest
 
 from nnlo.data.prepare import prepare
 from tests.mpi.launch import MARKER, forking_prefix
-from tests.pages import Reader, blocks_of
+from tests.support.pages import Reader, blocks_of
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGES = sorted(

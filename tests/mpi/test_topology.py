@@ -7,9 +7,9 @@ from pathlib import Path
 
 import h5py
 
-from tests.jobs import labelled
 from tests.mpi.bodies import bodies_test
 from tests.mpi.launch import launch
+from tests.support.jobs import labelled
 
 test_teams = bodies_test("bodies_teams.py", ranks=(5,), seconds=60.0)
 test_trees = bodies_test("bodies_trees.py", ranks=(7,), seconds=60.0, others=())

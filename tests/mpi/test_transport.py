@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.mpi.bodies import HERE, bodies_test, body_names
-from tests.transport_bodies import BODIES, WALL_TIME_BODIES
+from tests.support.transport_bodies import BODIES, WALL_TIME_BODIES
 
 test_transport = bodies_test("bodies_transport.py", ranks=(2, 3, 5), others=(3,))
 

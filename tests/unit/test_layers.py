@@ -1,29 +1,29 @@
-"""Imports run one way, `comm`, `data` and `model` never meet, and mpi4py is behind one module."""
+"""Imports run one way and form no circle, `comm`, `data` and `model` never meet, and one module imports mpi4py."""
 
 from __future__ import annotations
 
 import ast
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
+import networkx as nx
 import pytest
 
 ROOT = Path(__file__).parents[2]
 LAYERS = (
-    ("collector", "errors", "text_files", "options", "registry", "version", "logs", "launcher", "mpi_library"),
-    ("yaml_files",),
-    ("blocks", "flat", "fused", "weighing", "products", "gradients", "staging", "optim", "compress", "topology"),
+    ("errors", "options", "registry", "version", "logs", "runtime", "text"),
+    ("tensors", "optim", "compress", "topology"),
     ("algos",),
     ("comm", "data", "model"),
     ("training",),
-    ("threads", "devices", "allocation", "roles", "callbacks"),
+    ("roles", "callbacks"),
     ("manager",),
     ("optimize", "experiments"),
-    ("console",),
-    ("released_flags", "cli", "doctor"),
-    ("main", "__main__", "manual", "excepthook", "drivers", "models"),
+    ("cli", "doctor"),
+    ("main", "__main__", "drivers", "models"),
 )
 """The parts of nnlo, lowest first: a part imports from its own layer and from those before it."""
 
@@ -79,9 +79,59 @@ def allowed(part: str, target: str) -> bool:
     return LEVEL.get(target, LEVEL["manager"]) <= LEVEL[part] and not {part, target} <= STRANGERS
 
 
-@pytest.mark.parametrize("module", modules())
-def test_imports_run_one_way(module: str) -> None:
-    assert faults(module, modules()[module].read_text()) == []
+def circles(sources: dict[str, str]) -> list[list[str]]:
+    """The groups of modules that import each other, also for types alone or within functions."""
+    homes = {module.removesuffix(".__init__"): module for module in sources}
+    graph = nx.DiGraph()
+    for module, source in sources.items():
+        for name in imports(module, source):
+            if target := homes.get(name) or homes.get(name.rpartition(".")[0]):
+                graph.add_edge(module, target)
+    return [sorted(group) for group in nx.strongly_connected_components(graph) if len(group) > 1]
+
+
+@pytest.fixture(scope="module")
+def sources() -> dict[str, str]:
+    return {module: path.read_text() for module, path in modules().items()}
+
+
+def test_imports_run_one_way(sources: dict[str, str]) -> None:
+    assert [fault for module, source in sources.items() for fault in faults(module, source)] == []
+
+
+def test_no_file_is_in_an_import_circle(sources: dict[str, str]) -> None:
+    assert circles(sources) == []
+
+
+@pytest.mark.parametrize(
+    "line", ["import nnlo.a", "if TYPE_CHECKING:\n    from nnlo.a import A", "def late():\n    from nnlo import a"]
+)
+def test_a_circle_is_noticed(line: str) -> None:
+    assert circles({"nnlo.a": "from nnlo.b import B", "nnlo.b": line}) == [["nnlo.a", "nnlo.b"]]
+
+
+@pytest.mark.parametrize(
+    ("package", "forbidden"),
+    [
+        ("nnlo.drivers", ["nnlo.drivers"]),
+        ("nnlo.roles.compute", ["nnlo.roles.coordinator", "nnlo.roles.server", "nnlo.roles.peers"]),
+        ("nnlo.roles.coordinator", ["nnlo.roles.compute", "nnlo.roles.server", "nnlo.roles.peers"]),
+        ("nnlo.roles.server", ["nnlo.roles.peers"]),
+        ("nnlo.roles.peers", ["nnlo.roles.server"]),
+        ("nnlo.comm.shm", ["nnlo.comm.mpi", "nnlo.comm.virtual"]),
+        ("nnlo.comm.virtual", ["nnlo.comm.mpi", "nnlo.comm.shm"]),
+    ],
+)
+def test_subpackages_keep_apart(sources: dict[str, str], package: str, forbidden: list[str]) -> None:
+    inside = [module for module in sources if module.startswith(f"{package}.")]
+    imported = {name for module in inside for name in imports(module, sources[module])}
+    assert inside
+    assert [name for name in imported if name.startswith(tuple(f"{other}." for other in forbidden))] == []
+
+
+def test_no_folder_has_more_than_22_modules() -> None:
+    sizes = Counter(path.parent for path in modules().values())
+    assert {folder: size for folder, size in sizes.items() if size > 22} == {}
 
 
 @pytest.mark.parametrize(
@@ -108,7 +158,7 @@ def test_wrong_import_is_noticed(module: str, line: str) -> None:
     ("module", "line"),
     [
         ("nnlo.comm.mpi.lifecycle", "from mpi4py import MPI"),
-        ("nnlo.comm.mpi.lifecycle", "from . import messages"),
+        ("nnlo.comm.mpi.lifecycle", "from .. import messages"),
         ("nnlo.comm.mpi.lifecycle", "from nnlo.comm.base import Transport"),
         ("nnlo.optim.build", "from nnlo import errors"),
         ("nnlo.optim.build", "from nnlo.tensors.flat import Flat"),

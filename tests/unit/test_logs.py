@@ -22,7 +22,7 @@ from nnlo.errors import OptionsError, TrainingError
 from nnlo.logs import DETAIL, LOG, OFF_SCREEN, note_error, set_up
 from nnlo.training.config.core import OutputArguments
 from nnlo.training.loggers.progress import Bar
-from tests.jobs import Rows, labelled, train_here
+from tests.support.jobs import Rows, labelled, train_here
 
 LINE = re.compile(r" *\d+\.\d{3} s  (master 0|worker [1-9]\d*)  \S")
 X, Y = labelled(96)

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.compiler import has_compiler
+from tests.support.compiler import has_compiler
 
 ROOT = Path(__file__).parents[2]
 FOLDERS = {"nnlo": "nnlo", "drivers": "nnlo/drivers", "models": "nnlo/models"}

@@ -1,0 +1,48 @@
+"""When the first worker of a collective sends its reports to a rank 0 on the same host."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from torch import nn
+
+from nnlo import Algo, Callback
+from nnlo.comm.costs import Costs
+from nnlo.comm.virtual.transport import VirtualTransport
+from nnlo.roles.peers import reporting as reports
+from tests.support.jobs import Rows, labelled, on_one_host, train_here
+
+STEP, STEPS = 0.007, 150
+
+
+@pytest.fixture(autouse=True)
+def fragile(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ranks that survive a loss hold nothing back."""
+    monkeypatch.setattr(VirtualTransport, "survives", False)
+
+
+def heard() -> tuple[list[float], list[float]]:
+    """When rank 0 learns of each update, and its loss, if the second worker takes twice as long as the first."""
+    world = on_one_host(3, costs=Costs(compute=lambda peer, samples: peer * STEP / 2))
+    times: list[float] = []
+    losses: list[float] = []
+
+    class Listening(Callback):
+        def on_train_batch_end(self, batch: int, logs: dict[str, float]) -> None:
+            times.append(world.now())
+            losses.append(logs["loss"])
+
+    data, algo = Rows(*labelled(2 * STEPS), 1), Algo("sgd", mode="allreduce", lr=0.1)
+    train_here(world, data, algo, lambda: nn.Linear(8, 4), callbacks=[Listening()])
+    return times, losses
+
+
+def test_reports_are_flushed_at_intervals() -> None:
+    gaps = [gap for gap in np.diff(heard()[0]) if gap > STEP / 2][:-1]  # the end of the run cuts the last short
+    assert len(gaps) > 1 and 0.3 <= min(gaps) <= max(gaps) < 0.3 + STEP
+
+
+def test_none_is_lost_or_overwritten_while_it_is_buffered(monkeypatch: pytest.MonkeyPatch) -> None:
+    _, held = heard()
+    monkeypatch.setattr(reports, "FLUSH_SECONDS", 0)
+    assert len(held) >= STEPS and held == heard()[1]

@@ -1,0 +1,43 @@
+"""Texts of many ranks as one."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+
+from nnlo.comm.liveness import LivenessMonitor
+from nnlo.comm.mpi.ft_allgather import FaultTolerantAllGather, framed, unframed
+from nnlo.comm.shm.channel import SENT
+from tests.unit.comm.test_liveness import Failed, Known
+
+
+@pytest.mark.parametrize("parts", [[], [b""], [b"a", b"", b"bc"], [bytes(range(256))] * 3], ids=len)
+def test_texts_come_back(parts: list[bytes]) -> None:
+    assert unframed(framed(parts)) == parts
+
+
+class Size:
+    """A message that has arrived: a text of three bytes follows."""
+
+    def __init__(self, memory: np.ndarray[Any, Any]) -> None:
+        memory.view(np.int64)[0] = 3
+
+    def Test(self) -> bool:
+        return True
+
+
+@pytest.mark.parametrize("before", [0, 1])
+def test_who_dies_while_it_speaks_is_left_out(before: int) -> None:
+    """MPI fails the request for the next message once, and from then on calls it complete."""
+    known, sizes = Known(), [Size] * before
+    known.dead = [1]
+    parts = {
+        "comm": SimpleNamespace(Irecv=lambda memory, *where: sizes.pop()(memory) if sizes else Failed()),
+        "motion": SimpleNamespace(watch=LivenessMonitor(known, lambda peer: None), progress=lambda: None),
+        "start_send": lambda *message: SENT,
+    }
+    transport: Any = SimpleNamespace(id=0, peers=(0, 1), spin=False, **parts)
+    assert FaultTolerantAllGather(transport).of(b"mine") == [b"mine"]

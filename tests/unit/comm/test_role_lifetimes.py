@@ -1,0 +1,39 @@
+"""Roles hold no reference cycles, so their shared memory and files are freed without a garbage collection."""
+
+import gc
+
+import pytest
+from torch import nn
+
+from nnlo import Algo
+from nnlo.comm.virtual import VirtualWorld
+from tests.support.jobs import Rows, labelled, on_one_host, train_here
+
+
+@pytest.mark.parametrize(
+    ("world", "options", "arguments"),
+    [
+        (VirtualWorld, {}, {"num_masters": 3}),
+        (VirtualWorld, {"compress_down": "fp16"}, {"num_processes": 2}),
+        (on_one_host, {}, {}),
+        (on_one_host, {"synchronous": True}, {}),
+        (VirtualWorld, {"mode": "allreduce", "bucket_mib": 1e-5}, {}),
+        (VirtualWorld, {"mode": "allreduce", "compress": "sign"}, {}),
+        (VirtualWorld, {"mode": "dsgd"}, {}),
+    ],
+)
+def test_no_part_of_a_role_waits_for_the_garbage_collector(world, options, arguments, tmp_path):
+    data = Rows(*labelled(24), 4)
+    algo = Algo("sgd", **options)
+    gc.collect()
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    try:
+        train_here(world(5), data, algo, lambda: nn.Linear(8, 4), val=data, checkpoint=tmp_path, **arguments)
+        gc.collect()
+        kinds = {type(garbage) for garbage in gc.garbage}
+    finally:
+        gc.set_debug(0)
+        gc.garbage.clear()
+    # The manager keeps the plan, and a virtual world its doorbells; both have cycles of their own.
+    kept_by_others = {"ExchangePlan", "StepBarrier", "SharedStoreMemory"}
+    assert {kind.__name__ for kind in kinds if str(kind.__module__).startswith("nnlo.roles")} <= kept_by_others

@@ -1,0 +1,101 @@
+"""The job scripts of examples/ are shell, name flags that exist, and make the line that they say."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+
+from nnlo.drivers import ExperimentDriver, OptimizationDriver, TrainingDriver
+
+EXAMPLES = Path(__file__).parents[3] / "examples"
+SCRIPTS = sorted(EXAMPLES.glob("*/*.sh"))
+
+
+@pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: f"{path.parent.name}/{path.name}")
+def test_a_script_is_shell_that_can_be_run(script: Path) -> None:
+    assert script.stat().st_mode & 0o111
+    done = subprocess.run(["bash", "-n", script], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: f"{path.parent.name}/{path.name}")
+def test_what_a_driver_is_told_exists(script: Path) -> None:
+    commands = TrainingDriver.command(), OptimizationDriver.command(), ExperimentDriver.command()
+    known = {flag for line in commands for action in line.parser._actions for flag in action.option_strings}
+    told = re.findall(r"(?:Training|Optimization)Driver (.*(?:\\\n.*)*)", script.read_text())
+    assert set(re.findall(r"(?<!\S)--[a-z][a-z-]+", " ".join(told))) <= known
+
+
+@pytest.mark.parametrize(
+    "script", [path for path in SCRIPTS if path.parent.name != "hosts"], ids=lambda path: path.name
+)
+def test_every_line_that_a_site_changes_says_what_it_is(script: Path) -> None:
+    """Those of the batch system, and the variables at the top."""
+    lines = re.findall(r"^(?:#(?:SBATCH|BSUB) .*|[A-Z]+=.*)$", script.read_text(), re.MULTILINE)
+    assert len(lines) > 5
+    for line in lines:
+        assert re.search(r"\S +# \S", line) or "-name=" in line or line.startswith("#BSUB"), line
+
+
+def test_the_line_for_jsrun(tmp_path: Path) -> None:
+    """With a jsrun that tells what it was called with."""
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin" / "activate").write_text(f"PATH={tmp_path}/bin:$PATH\n")
+    fake = tmp_path / "bin" / "jsrun"
+    fake.write_text('#!/bin/bash\necho "$@"\n')
+    fake.chmod(0o755)
+    given = {"VENV": str(tmp_path), "LSB_JOBID": "77", "SETS": "4", "PATH": "/usr/bin:/bin"}
+    said = subprocess.run([EXAMPLES / "lsf" / "train.sh"], env=given, capture_output=True, text=True, check=True).stdout
+    assert said.startswith("--nrs 4 --tasks_per_rs 1 ") and " TrainingDriver --trial-name 77 " in said
+    assert said.endswith("--checkpoint checkpoints/77 --checkpoint-every 30m --restore auto --model mnist\n")
+
+
+#: Ends with the exit code CODE, and if WAITS is set, only once it is told to.
+LAUNCHER = """#!/bin/bash
+trap 'exit $CODE' USR1
+touch begun
+[ "$WAITS" ] || exit $CODE
+while true; do sleep 0.05; done
+"""
+
+
+@pytest.mark.parametrize(
+    ("told", "code", "array", "queued"),
+    [
+        (True, 85, {}, "7"),
+        (True, 85, {"SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": "3"}, "7_3"),  # its last task has its number
+        (True, 10, {}, "7"),  # MPICH, if the ranks were still starting
+        (True, 138, {}, "7"),  # Open MPI
+        (True, 1, {}, None),  # no checkpoint could be written
+        (True, 0, {}, None),
+        (False, 85, {}, "7"),  # another rank was told
+        (False, 11, {}, None),
+    ],
+)
+def test_a_job_is_queued_again_if_it_was_told_to_leave(
+    told: bool, code: int, array: dict[str, str], queued: str | None, tmp_path: Path
+) -> None:
+    for name, text in {"launcher": LAUNCHER, "scontrol": "#!/bin/bash\necho $* > queued\n", "bin/activate": ""}.items():
+        path = tmp_path / name
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(text)
+        path.chmod(0o755)
+    own = {"VENV": str(tmp_path), "LAUNCH": "launcher", "CODE": str(code), "WAITS": "yes" if told else ""}
+    env = {**os.environ, **own, **array, "SLURM_JOB_ID": "7", "PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    with subprocess.Popen(["bash", EXAMPLES / "slurm" / "requeue.sh"], env=env, cwd=tmp_path) as job:
+        deadline = time.monotonic() + 20
+        while told and not (tmp_path / "begun").exists():
+            assert time.monotonic() < deadline
+            time.sleep(0.01)
+        if told:
+            time.sleep(0.2)  # until the script waits
+            job.send_signal(signal.SIGUSR1)
+        job.wait(20)
+    found = tmp_path / "queued"
+    assert (found.read_text() if found.exists() else None) == (queued and f"requeue {queued}\n")

@@ -1,0 +1,42 @@
+"""The README agrees with the project: its flags and links exist, and its figures are those of the docs."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from nnlo.drivers.TrainingDriver import command
+
+ROOT = Path(__file__).parents[3]
+README = (ROOT / "README.md").read_text()
+
+
+def read_section(title):
+    return README.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
+
+
+def test_every_flag_exists():
+    flags = set(re.findall(r"(?<![\w-])--[a-z][a-z-]+", README)) - {"--with-ft"}  # a flag of mpirun
+    known = {option for action in command().parser._actions for option in action.option_strings}
+    assert "--model" in flags
+    assert flags <= known
+
+
+def test_every_page_of_the_docs_is_in_the_table():
+    listed = set(re.findall(r"\]\((docs/[^)#]+)", read_section("Documentation")))
+    assert listed == {str(path.relative_to(ROOT)) for path in (ROOT / "docs").rglob("*.md")}
+
+
+def test_every_link_leads_to_a_file():
+    for page in (ROOT / "README.md", ROOT / "benchmarks" / "README.md"):
+        targets = re.findall(r"\]\(([^)#\s]+)", page.read_text())
+        assert targets
+        assert [target for target in targets if not (page.parent / target).is_file()] == []
+
+
+def test_the_headline_throughput_is_that_of_the_benchmarks():
+    benchmarks = (ROOT / "benchmarks" / "README.md").read_text()
+    measured = "".join(line for line in benchmarks.splitlines() if line.startswith("| `downpour` |"))
+    ratios = re.findall(r"[\d.]+ ±[\d.]+", read_section("Performance"))
+    assert ratios
+    assert sorted(ratios) == sorted(re.findall(r"[\d.]+ ±[\d.]+", measured))
