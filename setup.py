@@ -2,7 +2,7 @@ import platform
 
 from setuptools import Extension, find_packages, setup
 
-# A plain C library, which nnlo/tensors/fused.py loads if it is there: an installation without a C compiler does without it.
+# A plain C library that nnlo.tensors.fused loads if it is there: an installation without a C compiler does without it.
 FUSED = Extension(
     "nnlo.tensors._fused4",
     ["nnlo/tensors/fused.c"],
