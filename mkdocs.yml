@@ -60,6 +60,7 @@ nav:
   - Coming from NNLO: coming-from-nnlo.md
   - Scaling: scaling.md
   - How it works: design.md
+  - Architecture: architecture.md
   - Reference:
       - Options: reference/options.md
       - Modes: reference/modes.md

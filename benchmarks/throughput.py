@@ -59,13 +59,16 @@ def commands(workload: Workload, listed: Path, wanted: Sequence[str]) -> dict[st
         script, *flags = line.split()
         found[name] = [sys.executable, str(SCRIPTS / script), workload.model, str(listed), *flags], processes
     for name, (line, workers) in MODES.items():
-        own = line.replace("--optimizer sgd", f"--optimizer {workload.optimizer}")
-        found[name] = training(workload, listed, own, workers), 1 + workers
+        found[name] = training(workload, listed, line, workers), 1 + workers
     return {name: run for name, run in found.items() if not wanted or name in (*wanted, *BASES)}
 
 
-def training(workload: Workload, listed: Path, flags: str, workers: int) -> Sequence[str]:
-    command = ["mpirun", "-np", str(workers + 1), sys.executable, str(SCRIPTS / "training.py")]
+def training(workload: Workload, listed: Path, flags: str, workers: int, checkout: Path | None = None) -> Sequence[str]:
+    """The command that trains with nnlo: this one, or that of `checkout` in its .venv."""
+    python = checkout / ".venv/bin/python" if checkout else sys.executable
+    scripts = checkout / "benchmarks/contenders" if checkout else SCRIPTS
+    command = ["mpirun", "-np", str(workers + 1), str(python), str(scripts / "training.py")]
+    flags = flags.replace("--optimizer sgd", f"--optimizer {workload.optimizer}")
     return [*command, "--train-data", str(listed), "--epochs", str(ENDLESS), *workload.flags, *flags.split()]
 
 
