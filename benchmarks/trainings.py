@@ -11,10 +11,10 @@ import h5py
 import numpy as np
 
 from nnlo import Algo, Callback, Data, H5Data, ModelPytorch, MPIManager
+from nnlo.cli.resolve import command, make_algo, mode_defaults, model_defaults, with_optimizer
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.lists import read_list
-from nnlo.drivers.TrainingDriver import command, make_algo, mode_defaults, model_defaults, with_optimizer
 from nnlo.model import load_model
 from nnlo.options import build
 from nnlo.training.config.core import ModelArguments, TrainingArguments

@@ -11,10 +11,10 @@ from typing import Any, NoReturn
 import nnlo
 from nnlo import MPIManager
 from nnlo.algos import MODES
+from nnlo.cli import resolve
 from nnlo.cli.command import Command, run
+from nnlo.cli.resolve import ResolvedConfig, manager_of
 from nnlo.comm.agreement import broadcast_result, run_on_all_sync
-from nnlo.drivers import TrainingDriver
-from nnlo.drivers.TrainingDriver import ResolvedConfig, manager_of
 from nnlo.errors import OptionsError
 from nnlo.experiments import dinno_import as dinno_files
 from nnlo.experiments.experiment import Experiment, ExperimentOptions
@@ -73,7 +73,7 @@ class TrainingOptions(Trains):
     """The options of TrainingDriver, except those in FILES."""
 
     def __init__(self) -> None:
-        self._line = TrainingDriver.command()
+        self._line = resolve.command()
 
     def check(self, name: str, value: Any) -> Any:
         if name in FILES:

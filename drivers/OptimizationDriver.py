@@ -15,11 +15,11 @@ import nnlo
 from nnlo import MPIManager
 from nnlo.algos import MODES, SHARED
 from nnlo.cli.command import Command, run
+from nnlo.cli.resolve import ResolvedConfig, manager_of
 from nnlo.comm import world_comm
 from nnlo.comm.agreement import broadcast_result, run_on_all_sync
 from nnlo.data.fold import Fold
 from nnlo.data.lists import summary_of
-from nnlo.drivers.TrainingDriver import ResolvedConfig, manager_of
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG, set_up
 from nnlo.manager.checks import check_split

@@ -12,10 +12,10 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from turns import Counter
 
+from nnlo.cli.resolve import command, manager_of
 from nnlo.comm import world_comm
 from nnlo.comm.base import Transport
 from nnlo.comm.trace import Trace
-from nnlo.drivers.TrainingDriver import command, manager_of
 
 
 class Counting(Trace):

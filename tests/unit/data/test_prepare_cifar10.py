@@ -16,6 +16,7 @@ import h5py
 import numpy as np
 import pytest
 
+from nnlo.cli.resolve import ResolvedConfig
 from nnlo.data.prepare import Images, cifar10, prepare, prepared, preparers, ready
 from nnlo.data.prepare.home import read_list
 from nnlo.data.prepare.writer import Joined
@@ -252,7 +253,7 @@ def test_what_a_model_trains_on_by_itself(contents: Contents, tmp_path: Path) ->
     with pytest.raises(OptionsError, match="unknown data set 'cifar'"):
         ready(("cifar",))
     line = TrainingDriver.command()
-    task = TrainingDriver.ResolvedConfig.of(line, {"model": "mlp", "data": "cifar10"})
+    task = ResolvedConfig.of(line, {"model": "mlp", "data": "cifar10"})
     assert task.train_list == prepared("cifar10")[0]
 
 

@@ -8,8 +8,8 @@ import pytest
 from torch import nn
 
 from nnlo.algos import MODES
+from nnlo.cli.resolve import command, make_algo, make_schedule
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.drivers.TrainingDriver import command, make_algo, make_schedule
 from nnlo.errors import OptionsError
 from nnlo.options import build
 from nnlo.training.algo import Algo

@@ -12,8 +12,8 @@ from pathlib import Path
 import h5py
 import pytest
 
+from nnlo.cli.resolve import command
 from nnlo.data.lists import file_list
-from nnlo.drivers.TrainingDriver import command
 from nnlo.errors import DataError, OptionsError
 from nnlo.optimize.journal import Record, read_record
 from nnlo.optimize.space_file import space_of_file

@@ -12,6 +12,7 @@ import pytest
 from nnlo import Algo
 from nnlo.algos.base import UpdateInfo
 from nnlo.algos.downpour import Downpour
+from nnlo.cli.resolve import make_algo
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.drivers import TrainingDriver
@@ -29,7 +30,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def downpour(flags: str) -> Downpour:
     layers = (TrainingDriver.command().parse(flags.split()),)
-    algo = TrainingDriver.make_algo(build(ModelArguments, *layers), build(TrainingArguments, *layers), layers)
+    algo = make_algo(build(ModelArguments, *layers), build(TrainingArguments, *layers), layers)
     assert isinstance(algo.algorithm, Downpour)
     return algo.algorithm
 

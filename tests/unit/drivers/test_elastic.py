@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from nnlo.algos import MODES
-from nnlo.drivers.TrainingDriver import command, make_algo
+from nnlo.cli.resolve import command, make_algo
 from nnlo.errors import OptionsError
 from nnlo.options import build
 from nnlo.training.algo import Algo

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from nnlo.algos import MODES
-from nnlo.drivers.TrainingDriver import mode_defaults, with_optimizer
+from nnlo.cli.resolve import mode_defaults, with_optimizer
 from nnlo.training.algo import Algo
 
 

@@ -10,7 +10,7 @@ import pytest
 from nnlo.algos import MODES, Mode
 from nnlo.algos.base import ServerOptions
 from nnlo.algos.downpour import Downpour, DownpourOptions
-from nnlo.drivers.TrainingDriver import command, make_algo
+from nnlo.cli.resolve import command, make_algo
 from nnlo.errors import OptionsError
 from nnlo.options import build, option
 from nnlo.training.algo import Algo
