@@ -18,7 +18,7 @@ from statistics import median
 
 from throughput import LIMIT, MEETING, MODES, PEERS, commands
 from turns import Contender, started
-from workloads import WORKLOADS
+from workloads import BATCH, WORKLOADS
 
 TICK = 1e3 / os.sysconf("SC_CLK_TCK")
 IDLE, WAITING_FOR_DISKS = 3, 4
@@ -36,7 +36,7 @@ def idle() -> float:
     return TICK * (int(fields[IDLE]) + int(fields[WAITING_FOR_DISKS]))
 
 
-def turn(contender: Contender, seconds: float, batch: int) -> Mapping[str, float]:
+def turn(contender: Contender, seconds: float, batch: int = BATCH) -> Mapping[str, float]:
     """Let it compute for this long; returns milliseconds for each batch."""
     samples, pids = contender.samples(), contender.pids()
     before, nowhere = {pid: spent(pid) for pid in pids}, idle()
