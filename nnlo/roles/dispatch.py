@@ -15,6 +15,7 @@ from nnlo.roles.peers.gossip_coordinator import GossipCoordinator
 from nnlo.roles.peers.worker import run_peer
 from nnlo.roles.plan import Backend, ExchangePlan, Order
 from nnlo.roles.server.aggregator import Aggregator
+from nnlo.roles.server.async_master import AsyncMaster
 from nnlo.roles.server.master import Master
 from nnlo.roles.server.pipelined_worker import PipelinedWorker
 from nnlo.roles.server.shm_master import SharedMemoryMaster
@@ -33,10 +34,12 @@ def make_coordinator(
     assert context.exchange_group is not None
     plan = context.plan
     role: type[Master | PeerCoordinator]
-    if plan.pattern is Pattern.SERVER:
-        role = Master if plan.backend is Backend.MESSAGES else SharedMemoryMaster
-    else:
+    if plan.pattern is not Pattern.SERVER:
         role = GossipCoordinator if plan.pattern is Pattern.GOSSIP else PeerCoordinator
+    elif plan.backend is Backend.MESSAGES:
+        role = AsyncMaster if AsyncMaster.supports(job, context) else Master
+    else:
+        role = SharedMemoryMaster
     return role(context.exchange_group, job, context, callbacks, stop_request, history)
 
 

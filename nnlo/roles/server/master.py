@@ -141,10 +141,12 @@ class Master(Coordinator):
             channels = self._message_order.select(self._channels, self._replies.awaiting_reply)
             ready = await self._wait([*channels, *self.validation.sources()], began)
             for source in ready:
-                if link := self._link_of.get(source):
-                    await self._serve_link(link)
-                else:
+                link = self._link_of.get(source)
+                if link is None:
                     self.validation.collect()
+                elif self._receive(link):
+                    await self._step_and_reply()
+                    link.stash()
             if transport.clock() >= self._failure_detector.next_check:
                 self._check_timeouts(channels)
         if not (self.finished or self._stopping):
@@ -158,9 +160,8 @@ class Master(Coordinator):
         self.transport.trace.add("idle", began)
         return ready
 
-    async def _serve_link(self, link: WorkerLink) -> None:
-        """Receive a message, then take the steps and send the replies that it allows."""
-        self._receive(link)
+    async def _step_and_reply(self) -> None:
+        """Take the steps and send the replies that the last message allows."""
         while self._pending and (senders := self._next_step()):
             await self._take_step(senders)
             if self._deferred:
@@ -169,16 +170,18 @@ class Master(Coordinator):
         if self._replies.requests_state:
             await self._complete_checkpoint()
         self._flush_replies()
-        link.stash()
 
-    def _receive(self, link: WorkerLink) -> None:
+    def _receive(self, link: WorkerLink) -> bool:
+        """Receive a message, or the loss of its sender; returns False if nothing is left to do about it."""
         try:
             message = link.channel.take()
         except PeerLost as lost:
             self._message_order.on_peer_lost(link.channel)
             self._on_workers_lost(list(link.workers), lost)
-            return
+            return True
         self._message_order.on_message(link.channel)
+        if self._try_fast_path(link, message):
+            return False
         headers = link.unpack(message)
         for peer, header in headers.items():
             if header.kind is not Kind.BYE:  # the bytes of a combined message count for its first worker
@@ -186,6 +189,11 @@ class Master(Coordinator):
                 break
         for peer, header in headers.items():
             self._on_message(peer, header)
+        return True
+
+    def _try_fast_path(self, link: WorkerLink, header: Header) -> bool:
+        """Deal with a message in full and return True, or change nothing; see `AsyncMaster`."""
+        return False
 
     def _on_message(self, peer: int, header: Header) -> None:
         self._failure_detector.on_message(peer)

@@ -151,6 +151,13 @@ class ReplyQueue:
         for (link, reply), headers in outbox.items():
             self._send(link, reply, headers, Flag.NONE if reply is last_on_link[link] else Flag.MORE)
 
+    def send_at_once(self, peer: int, outstanding: int, lr_samples: int) -> None:
+        """Send `after_step` to a directly linked worker that has `outstanding` batches, bypassing the queue."""
+        span = self._assign_batches(peer, outstanding) or _NO_BATCHES
+        header = self._header(self.after_step, Flag.NONE, lr_samples, span)
+        self._store.send_weights(self._links[peer].channel, header, (peer,), restart=False)
+        self._recorder.replied(peer, header.nbytes)
+
     def _awaits_request(self, pending: Container[int]) -> bool:
         """Whether a worker has yet to ask for its share of an epoch: shares go by rank, not by who asks first."""
         return any(
@@ -174,15 +181,21 @@ class ReplyQueue:
             header = Header(Kind.STOP)
         else:
             outstanding = scheduler.outstanding(peer)
-            spare = outstanding - self._low_water_mark
-            span = scheduler.grant(peer) if spare < scheduler.most_ahead and spare < scheduler.ahead(peer) else None
-            if span:
-                LOG.debug("worker %d: epoch %d, batches %d to %d", peer, span.epoch + 1, span.first, span.stop - 1)
-            elif not outstanding and not (self._plan.is_lockstep and scheduler.busy):
+            span = self._assign_batches(peer, outstanding)
+            if not (span or outstanding or (self._plan.is_lockstep and scheduler.busy)):
                 return False
             header = self._header(reply, Flag.NONE, lr_samples, span or _NO_BATCHES)
         outbox.setdefault((self._links[peer], reply), {})[peer] = header
         return True
+
+    def _assign_batches(self, peer: int, outstanding: int) -> BatchSpan | None:
+        """More batches for a worker that has `outstanding` ones, if it needs some and there are any."""
+        scheduler = self._scheduler
+        spare = outstanding - self._low_water_mark
+        span = scheduler.grant(peer) if spare < scheduler.most_ahead and spare < scheduler.ahead(peer) else None
+        if span:
+            LOG.debug("worker %d: epoch %d, batches %d to %d", peer, span.epoch + 1, span.first, span.stop - 1)
+        return span
 
     def _header(self, reply: Reply, flags: int, lr_samples: int, span: BatchSpan) -> Header:
         samples = lr_samples if reply.lr_samples is None else reply.lr_samples
