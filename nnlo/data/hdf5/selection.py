@@ -293,6 +293,8 @@ def describe_layout(selections: Sequence[Selection]) -> FileLayout:
             for field, dtype in types.items():
                 if numbers := h5py.check_enum_dtype(dtype.base):
                     what = f"'{field}' in '{name}'" if field else f"'{name}'"
+                    if one.column.columns:  # their table may have another name in each file
+                        what = f"the column '{field}'"
                     layout.enums[what] = {str(key): int(number) for key, number in numbers.items()}
     for dataset, axis in {array.dataset: array.axis for one in selections for array in one.arrays}.items():
         if (point := find_unwritten(dataset)) is not None:

@@ -209,3 +209,12 @@ def test_naming_the_dataset_keeps_the_function_of_the_model_or_warns(name, appli
     history = run_driver("--model", "mlp.py", "--features-name", "features", "--val-data", "val.list", "--lr", "0.1")
     assert (history["epochs"][-1]["val_acc"] < 0.6) == applied
     assert any("without the function that get_features()" in text for text in warnings) != applied
+
+
+def test_enums_are_compared_between_tables_of_different_names(capsys):
+    for name, numbers in (("signal", {"b": 0, "c": 1}), ("background", {"c": 0, "b": 1})):
+        table = np.zeros(16, [("pt", "f4"), ("kind", h5py.enum_dtype(numbers, "i1"))])
+        write(f"{name}.h5", **{name: table})
+    data = H5Data(8, feature_columns="pt", label_columns="kind")
+    message = "the enum of the column 'kind' has c=0, b=1, but b=0, c=1 in signal.h5"
+    assert_both_refuse(message, capsys, ["signal.h5", "background.h5"], data=data, make=partial(nn.Linear, 1, 2))
