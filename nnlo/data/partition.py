@@ -151,8 +151,10 @@ def shared(split: DataSplit, data: Data, index: Index, workers: int, seed: int) 
 def by_label(split: DataSplit, data: Data, index: Index, workers: int, seed: int) -> list[Index]:
     """Whole classes, spread as evenly as possible; with more workers than classes, several workers share a class."""
     classes = classes_of(data, index, f"--data-split {split}")
-    present = np.unique(classes)
+    is_ignored = np.asarray(classes == data.ignore_label)
+    present = np.unique(classes[~is_ignored])
     owner = np.empty(len(classes), dtype=np.int64)
+    owner[is_ignored] = np.arange(is_ignored.sum()) % workers  # they form no class, or a worker might have only them
     if workers <= len(present):
         for worker in range(workers):
             first, stop = even_share(len(present), worker, workers)

@@ -227,3 +227,18 @@ def test_every_kind_of_mode_trains_on_every_split(mode: str, split: str) -> None
     assert [entry["samples"] for entry in run.history["epochs"]] == pytest.approx([160, 320], abs=late)
     workers = run.history["epochs"][-1]["ranks"]
     assert len(workers) == 4 and all(one["samples"] > 0 for one in workers.values())
+
+
+def indexed_labels(tmp_path, labels, **options):
+    file = str(tmp_path / "labels.h5")
+    with h5py.File(file, "w") as handle:
+        handle["features"] = np.arange(len(labels))
+        handle["labels"] = labels
+    return H5Data(4, **options), Index.of([file], [len(labels)])
+
+
+def test_ignored_labels_are_no_class_of_a_label_split(tmp_path):
+    data, index = indexed_labels(tmp_path, np.arange(60) % 3 - 1, ignore_label=-1)
+    parts = [part.read(data, 0, part.samples) for part in DataSplit("label").parts(data, index, 3, 0)]
+    assert [set(y.tolist()) for _, y in parts] == [{-1, 0}, {-1, 0}, {-1, 1}]
+    assert sorted(np.concatenate([x for x, _ in parts])) == list(range(60))
