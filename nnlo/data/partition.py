@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from nnlo.data.base import Data, Span
 from nnlo.data.fold import Fold
-from nnlo.data.index import Index, within
+from nnlo.data.index import Index
 from nnlo.data.scheduler import even_share
 from nnlo.errors import DataError, OptionsError
 from nnlo.options import parse_params
@@ -46,8 +46,8 @@ class Part(Index):
         return cls.within(whole, [runs(mask[begin:end]) for begin, end in pairwise((0, *whole.ends))])
 
     def spans(self, at: int) -> list[Span]:
-        whole = self.whole.spans(at)
-        return [span for low, high in self.chosen[at] for span in within(whole, low, high)]
+        chosen = ((low, high) for low, high in self.chosen[at] if low < high)
+        return [span for low, high in chosen for span in self.whole.span_table(at).between(low, high)]
 
 
 def among(whole: Index, share: Index) -> Index:

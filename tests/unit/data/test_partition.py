@@ -242,3 +242,12 @@ def test_ignored_labels_are_no_class_of_a_label_split(tmp_path):
     parts = [part.read(data, 0, part.samples) for part in DataSplit("label").parts(data, index, 3, 0)]
     assert [set(y.tolist()) for _, y in parts] == [{-1, 0}, {-1, 0}, {-1, 1}]
     assert sorted(np.concatenate([x for x, _ in parts])) == list(range(60))
+
+
+def test_label_split_of_scattered_classes(tmp_path):
+    """Both selections have thousands of spans."""
+    labels = np.random.default_rng(0).integers(4, size=30_000)
+    data, index = indexed_labels(tmp_path, labels)
+    parts = DataSplit("label").parts(data, of_classes(data, index, "1,3"), 2, 0)
+    for part, label in zip(parts, (1, 3), strict=True):
+        assert [row for span in part.spans(0) for row in range(*span)] == np.flatnonzero(labels == label).tolist()
