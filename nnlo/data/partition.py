@@ -22,6 +22,8 @@ Classes = NDArray[np.int64]
 
 #: The most draws of a Dirichlet split, which is repeated until each worker has a sample.
 DRAWS = 100
+#: Ranges in --classes are expanded, so they need a limit.
+_MAX_CLASSES = 10_000_000
 
 
 @dataclass(frozen=True)
@@ -88,6 +90,8 @@ def check_classes(text: str) -> list[int]:
         low, dash, high = (part.strip() for part in word.partition("-"))
         if not low.isdecimal() or (dash and not high.isdecimal()) or (dash and int(high) < int(low)):
             raise OptionsError(f"--classes must be numbers of classes, such as 0-4 or 0,3,7, not {text!r}")
+        if int(high or low) >= _MAX_CLASSES:
+            raise OptionsError(f"--classes must be numbers below {_MAX_CLASSES:,}, not {text!r}")
         found.update(range(int(low), int(high or low) + 1))
     return sorted(found)
 

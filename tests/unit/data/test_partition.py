@@ -251,3 +251,8 @@ def test_label_split_of_scattered_classes(tmp_path):
     parts = DataSplit("label").parts(data, of_classes(data, index, "1,3"), 2, 0)
     for part, label in zip(parts, (1, 3), strict=True):
         assert [row for span in part.spans(0) for row in range(*span)] == np.flatnonzero(labels == label).tolist()
+
+
+def test_a_huge_range_of_classes_is_refused():
+    with pytest.raises(OptionsError, match="--classes must be numbers below 10,000,000"):
+        check_classes("0-99999999999")
