@@ -19,7 +19,7 @@ PROG = "GetData"
 
 
 @dataclass(frozen=True, kw_only=True)
-class DataSet(Options):
+class GetDataOptions(Options):
     """Data set."""
 
     name: str | None = option(None, help=f"the data set: {' or '.join(preparers)}", positional=True)
@@ -37,34 +37,41 @@ class DataSet(Options):
 
 
 def command() -> Command:
-    return Command(PROG, "Prepare a data set as HDF5 files and file lists.", [DataSet], version=nnlo.__version__)
+    """The command line of GetData."""
+    return Command(PROG, "Prepare a data set as HDF5 files and file lists.", [GetDataOptions], version=nnlo.__version__)
 
 
-def story(done: Prepared) -> str:
+def _describe_result(data_set: Prepared) -> str:
     """The text to print: what was prepared, where it is, and how to train on it."""
-    train, test = done.pieces
-    if done.samples is None:
-        what = f"{done.name} is already there, in {train} training and {test} test pieces; --overwrite makes it again"
+    train, test = data_set.pieces
+    if data_set.samples is None:
+        status = (
+            f"{data_set.name} is already there, in {train} training and {test} test pieces; --overwrite makes it again"
+        )
     else:
-        some, others = done.samples
-        what = f"{done.name} is ready: {some:,} training samples in {train} pieces, {others:,} test samples in {test}"
-    quoted = [shlex.quote(str(path)) for path in (done.train_list, done.test_list)]
-    flags = "" if taken_by_itself(done) else f" --train-data {quoted[0]} --val-data {quoted[1]}"
-    train = f"To train on it: mpirun -np 3 TrainingDriver --model {preparers[done.name].model}{flags}"
-    return f"{what}\n  {done.train_list}\n  {done.test_list}\n{train}"
+        train_samples, test_samples = data_set.samples
+        status = (
+            f"{data_set.name} is ready: {train_samples:,} training samples in {train} pieces, "
+            f"{test_samples:,} test samples in {test}"
+        )
+    quoted = [shlex.quote(str(path)) for path in (data_set.train_list, data_set.test_list)]
+    flags = "" if _is_default_data(data_set) else f" --train-data {quoted[0]} --val-data {quoted[1]}"
+    advice = f"To train on it: mpirun -np 3 TrainingDriver --model {preparers[data_set.name].model}{flags}"
+    return f"{status}\n  {data_set.train_list}\n  {data_set.test_list}\n{advice}"
 
 
-def taken_by_itself(done: Prepared) -> bool:
+def _is_default_data(data_set: Prepared) -> bool:
     """Whether TrainingDriver uses this data set if it is given no file lists."""
-    here = done.train_list.parent == data_home()
-    return here and ready(load_model(preparers[done.name].model).data_sets) == done.name
+    is_in_home = data_set.train_list.parent == data_home()
+    return is_in_home and ready(load_model(preparers[data_set.name].model).data_sets) == data_set.name
 
 
 def get_data(argv: Sequence[str] | None = None) -> None:
-    options = build(DataSet, command().parse(argv))
+    """Prepare the data set that the command line names, and print where it is."""
+    options = build(GetDataOptions, command().parse(argv))
     if options.name is None:
         raise OptionsError(f"name a data set: {' or '.join(f'{PROG} {name}' for name in preparers)}")
-    done = prepare(
+    data_set = prepare(
         options.name,
         options.dest,
         options.source,
@@ -72,10 +79,11 @@ def get_data(argv: Sequence[str] | None = None) -> None:
         test_pieces=options.test_pieces,
         overwrite=options.overwrite,
     )
-    print(story(done))
+    print(_describe_result(data_set))
 
 
 def main(argv: Sequence[str] | None = None) -> NoReturn:
+    """Run GetData and exit."""
     run(PROG, lambda: get_data(argv))
 
 

@@ -1,4 +1,4 @@
-"""Data loading: files, file lists, shuffling, dealing batches to workers, and feeding them as tensors."""
+"""Data loading: files and file lists, the sample order, the batch scheduler, and loaders that yield tensors."""
 
 from nnlo.data.base import Data
 from nnlo.data.h5 import H5Data

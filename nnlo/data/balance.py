@@ -1,4 +1,4 @@
-"""Measures how far the labels in groups of samples, such as batches or shuffle buffers, are from those of all."""
+"""Measures how far the labels in groups of samples, such as batches or windows, are from those of all."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from nnlo.logs import LOG
 HARMFUL_SKEW = 0.25
 #: The number of quantiles that stand in for classes where labels are continuous.
 _QUANTILES = 10
-#: Labels of more numbers than this are not looked at.
+#: Labels of more numbers than this are not examined.
 _LONGEST_LABEL = 4096
-#: Of larger groups in files, a random sample of about this size is judged.
-_JUDGED_SAMPLES = 16384
+#: Of larger groups in files, a random sample of about this size is examined.
+_EXAMINED_SAMPLES = 16384
 #: Spans that begin in the same range of this many rows are asked for together: the rows between them may be read too.
 _NEARBY_ROWS = 4096
-#: Consecutive batches of a generator are judged together until they have this many samples.
+#: Consecutive batches of a generator are examined together until they have this many samples.
 _GROUP_SAMPLES = 32
 #: The most samples of a generator that are watched.
 _WATCHED_SAMPLES = 1 << 20
@@ -66,19 +66,19 @@ def read_label_groups(
     values = []
     owners = []
     rng = np.random.default_rng(0)
-    share = _JUDGED_SAMPLES * len(groups) / sum(stop - start for (start, stop), _ in spans)
-    for (file, _), same in groupby(parts, lambda one: (one[0][0], data.whole_files or one[0][1] // _NEARBY_ROWS)):
-        rows, numbers = zip(*((part[1:], number) for part, number in same), strict=True)
+    fraction = _EXAMINED_SAMPLES * len(groups) / sum(stop - start for (start, stop), _ in spans)
+    for (file, _), nearby in groupby(parts, lambda item: (item[0][0], data.whole_files or item[0][1] // _NEARBY_ROWS)):
+        rows, numbers = zip(*((part[1:], number) for part, number in nearby), strict=True)
         labels = label_values(data.read_labels(file, rows), classifies)
         sizes = [stop - start for start, stop in rows]
         if len(labels) != sum(sizes):
             raise DataError(f"{file}: {len(labels)} labels where there were {sum(sizes)}: it has changed")
-        judged = rng.random(len(labels)) < share
-        values.append(labels[judged])
-        owners.append(np.repeat(numbers, sizes)[judged])
-    found = np.concatenate(values)
-    owner = np.concatenate(owners)
-    return [found[owner == number] for number in range(len(groups))]
+        is_sampled = rng.random(len(labels)) < fraction
+        values.append(labels[is_sampled])
+        owners.append(np.repeat(numbers, sizes)[is_sampled])
+    all_values = np.concatenate(values)
+    all_owners = np.concatenate(owners)
+    return [all_values[all_owners == number] for number in range(len(groups))]
 
 
 def label_skew(groups: Sequence[NDArray[Any]], classifies: bool) -> float:
@@ -100,8 +100,8 @@ def label_skew(groups: Sequence[NDArray[Any]], classifies: bool) -> float:
     cells, counts = np.unique(owner * len(class_sizes) + classes, return_counts=True)
     cell_group, cell_class = np.divmod(cells, len(class_sizes))
     per_sample = float(np.sum(counts / group_sizes[cell_group] * counts / class_sizes[cell_class])) - 1
-    freedom = (len(groups) - 1) * (len(class_sizes) - 1)
-    return max(0.0, per_sample - (freedom + 4 * math.sqrt(2 * freedom)) / len(values))
+    degrees_of_freedom = (len(groups) - 1) * (len(class_sizes) - 1)
+    return max(0.0, per_sample - (degrees_of_freedom + 4 * math.sqrt(2 * degrees_of_freedom)) / len(values))
 
 
 class BalanceMonitor:
@@ -116,11 +116,11 @@ class BalanceMonitor:
         self._groups: list[NDArray[Any]] = []
         self._samples = 0
         self._next_check = 1024
-        self._watching = True
+        self._is_watching = True
 
     def observe(self, labels: Arrays) -> None:
-        """Take note of a batch's labels. Long epochs are judged on the way, each time the samples have doubled."""
-        if not self._watching or not has_simple_labels(labels):
+        """Record a batch's labels. Long epochs are checked on the way, each time the samples have doubled."""
+        if not self._is_watching or not has_simple_labels(labels):
             return
         values = label_values(labels, classifies=True)
         self._samples += len(values)
@@ -134,14 +134,14 @@ class BalanceMonitor:
             self._check()
 
     def finish(self) -> None:
-        """Judge the batches seen, and stop watching."""
+        """Check the batches seen, and stop watching."""
         self._check()
-        self._watching = False
+        self._is_watching = False
         self._groups = []
 
     def _check(self) -> None:
-        if self._watching and self._groups and label_skew(self._groups, classifies=True) > HARMFUL_SKEW:
-            self._watching = False
+        if self._is_watching and self._groups and label_skew(self._groups, classifies=True) > HARMFUL_SKEW:
+            self._is_watching = False
             LOG.warning(
                 "the batches of generate_data() of %s are far from the overall shares of the classes, which harms "
                 "training: shuffle the samples of all files together there, or override load_data() instead",

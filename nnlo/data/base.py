@@ -20,8 +20,8 @@ Array: TypeAlias = "np.ndarray[Any, Any]"
 Arrays: TypeAlias = "Array | list[Array]"
 #: The rows [start, stop) of a file.
 Span: TypeAlias = "tuple[int, int]"
-#: Seconds that a generator's samples may be counted before the user is told why nothing happens.
-PATIENCE = 10.0
+#: Seconds that a generator's samples may be counted before a warning explains the wait.
+_COUNT_WARNING_SECONDS = 10.0
 
 
 class Data:
@@ -43,11 +43,15 @@ class Data:
     Arrays have the samples along axis 0; a model with several inputs or outputs takes lists of arrays.
     Row i of `x` and row i of `y` are the same sample.
 
-    batch_size: samples in a batch of one worker.
-    cache: a folder into which the listed files are copied before training, once on each host; the copies
-    are deleted when the run ends. None for the environment's DATA_CACHE.
-    copy_command: copies one file there, for example "cp {} {}". None for the environment's
-    DATA_COPY_COMMAND; if that is not set either, Python copies the files.
+    Args:
+        batch_size: The number of samples in a batch of one worker.
+        cache: A folder into which the listed files are copied before training, once on each host; the copies are
+            deleted when the run ends. None for the environment's DATA_CACHE.
+        copy_command: Copies one file there, for example "cp {} {}". None for the environment's DATA_COPY_COMMAND; if
+            that is not set either, Python copies the files.
+
+    Raises:
+        OptionsError: If an argument is invalid.
     """
 
     shards_itself = False
@@ -57,9 +61,9 @@ class Data:
     class_weights: Sequence[float] | Sequence[str] | None = None
     #: The value of labels that count in neither the loss nor the metrics.
     ignore_label: int | None = None
-    #: Whether samples that cannot be read are left out, so that the others of their shuffle block can be used.
+    #: Whether samples that cannot be read are left out, so that the others in the shuffle buffer can be used.
     skips = False
-    #: Shuffle blocks to read ahead, beyond the one in use; each of them takes up memory.
+    #: Fillings of the shuffle buffer to read ahead, beyond the one in use; each of them takes up memory.
     preloading = 0
     #: What the files of the list have in common; set on a job's copy of this object once they have been inspected.
     schema: Schema | None = None
@@ -70,7 +74,9 @@ class Data:
         self.batch_size = int(batch_size)
         self.cached = CacheSettings.of(cache, copy_command)
         self.num_workers = 1
-        self.reads_files = self.reads_worker = False
+        # Whether a generator has used `file_names` or `worker`, which decides how its batches are sharded.
+        self.reads_files = False
+        self.reads_worker = False
         self._worker = 0
         self._file_names: list[str] = []
 
@@ -105,44 +111,46 @@ class Data:
         return sum(self.count_file(file) for file in self.file_names)
 
     def _count_batches(self) -> int:
-        samples, due = 0, time.monotonic() + PATIENCE
+        samples = 0
+        warn_at = time.monotonic() + _COUNT_WARNING_SECONDS
         for _, y in self.checked_batches():
             samples += rows(y)
-            if time.monotonic() > due:
-                due = math.inf
+            if time.monotonic() > warn_at:
+                warn_at = math.inf
                 LOG.warning(
                     "counting the samples of generate_data() takes long, %d so far: it must return after one epoch; "
-                    "with a count_data(), they need not be counted", samples,
-                )  # fmt: skip
+                    "with a count_data(), they need not be counted",
+                    samples,
+                )
         return samples
 
     def generate_data(self) -> Iterator[tuple[Arrays, Arrays]]:
         """Yield one epoch of (x, y) batches; by default the samples of `file_names`, in order."""
-        left: tuple[Arrays, Arrays] | None = None
+        rest: tuple[Arrays, Arrays] | None = None
         for file in self.file_names:
             loaded = self._load(file)
-            x, y = loaded if left is None else (joined([left[0], loaded[0]]), joined([left[1], loaded[1]]))
-            whole = rows(y) // self.batch_size * self.batch_size
-            for start in range(0, whole, self.batch_size):
-                yield part(x, start, start + self.batch_size), part(y, start, start + self.batch_size)
-            left = part(x, whole, rows(y)), part(y, whole, rows(y))
-        if left is not None and rows(left[1]):
-            yield left
+            x, y = loaded if rest is None else (concatenate([rest[0], loaded[0]]), concatenate([rest[1], loaded[1]]))
+            in_full_batches = rows(y) // self.batch_size * self.batch_size
+            for start in range(0, in_full_batches, self.batch_size):
+                yield slice_rows(x, start, start + self.batch_size), slice_rows(y, start, start + self.batch_size)
+            rest = slice_rows(x, in_full_batches, rows(y)), slice_rows(y, in_full_batches, rows(y))
+        if rest is not None and rows(rest[1]):
+            yield rest
 
     @property
     def makes_batches(self) -> bool:
-        """Whether a subclass overrides `generate_data`, so that batches cannot be dealt to workers by number."""
+        """Whether a subclass overrides `generate_data`, so that batches cannot be assigned to workers by number."""
         return type(self).generate_data is not Data.generate_data
 
     def checked_batches(self) -> Iterator[tuple[Arrays, Arrays]]:
         """One epoch of `generate_data`. Raises DataError for anything that is not an (x, y) batch."""
-        what = f"generate_data() of {type(self).__name__}"
+        source = f"generate_data() of {type(self).__name__}"
         batches = self.generate_data()
         if not isinstance(batches, Iterable):
-            raise DataError(f"{what} returns {type(batches).__name__}: it must yield (x, y) batches")
+            raise DataError(f"{source} returns {type(batches).__name__}: it must yield (x, y) batches")
         for batch in batches:
-            x, y = checked_pair(what, batch)
-            self._check_weights(what, y)
+            x, y = check_pair(source, batch)
+            self._check_weights(source, y)
             yield x, y
 
     @property
@@ -170,20 +178,22 @@ class Data:
     def read_rows(self, file: str, start: int, stop: int | None) -> tuple[Arrays, Arrays]:
         """Samples [start, stop) of one file."""
         x, y = self._load(file)
-        return part(x, start, stop), part(y, start, stop)
+        return slice_rows(x, start, stop), slice_rows(y, start, stop)
 
     def fill_rows(self, file: str, start: int, stop: int, x: Arrays, y: Arrays) -> None:
         """Read samples [start, stop) of one file into `x` and `y`, which have `stop - start` rows."""
-        for arrays, into in zip(self.read_rows(file, start, stop), (x, y), strict=True):
-            put(file, arrays, into)
+        for arrays, target in zip(self.read_rows(file, start, stop), (x, y), strict=True):
+            copy_rows(file, arrays, target)
 
     def read_spans(self, file: str, spans: Sequence[Span]) -> tuple[Arrays, Arrays]:
         """The samples of several spans of one file, concatenated."""
         if self.whole_files:
             x, y = self._load(file)
-            return joined([part(x, *span) for span in spans]), joined([part(y, *span) for span in spans])
+            return concatenate([slice_rows(x, *span) for span in spans]), concatenate(
+                [slice_rows(y, *span) for span in spans]
+            )
         pairs = [self.read_rows(file, *span) for span in spans]
-        return self._convert(file, joined([x for x, _ in pairs]), joined([y for _, y in pairs]))
+        return self._convert(file, concatenate([x for x, _ in pairs]), concatenate([y for _, y in pairs]))
 
     def read_labels(self, file: str, spans: Sequence[Span]) -> Arrays:
         """The labels of several spans of one file, concatenated."""
@@ -192,36 +202,36 @@ class Data:
     def fill_spans(self, file: str, spans: Sequence[Span], x: Arrays, y: Arrays) -> None:
         """Read several spans of one file into `x` and `y`, which have a row for each sample."""
         if self.whole_files and len(spans) > 1:
-            for arrays, into in zip(self.read_spans(file, spans), (x, y), strict=True):
-                put(file, arrays, into)
+            for arrays, target in zip(self.read_spans(file, spans), (x, y), strict=True):
+                copy_rows(file, arrays, target)
             return
-        at = 0
+        offset = 0
         for start, stop in spans:
-            until = at + stop - start
-            self.fill_rows(file, start, stop, part(x, at, until), part(y, at, until))
-            at = until
+            end = offset + stop - start
+            self.fill_rows(file, start, stop, slice_rows(x, offset, end), slice_rows(y, offset, end))
+            offset = end
 
     def close_files(self) -> None:
         """Close the files that this object and its copies keep open. This object opens them again when needed."""
 
     def _load(self, file: str) -> tuple[Arrays, Arrays]:
-        x, y = checked_pair(file, self.load_data(file))
+        x, y = check_pair(file, self.load_data(file))
         self._check_weights(file, y)
         return self._convert(file, x, y)
 
-    def _check_weights(self, what: str, y: Arrays, spans: Sequence[Span] | None = None) -> None:
+    def _check_weights(self, source: str, y: Arrays, spans: Sequence[Span] | None = None) -> None:
         """Raises DataError unless `y`, the rows `spans` of a file, ends with valid weights if it should."""
         if not self.has_sample_weights:
             return
         weights = np.asarray(as_list(y)[-1])
         if len(as_list(y)) < 2 or weights.ndim != 1 or weights.dtype.kind != "f":
-            raise DataError(f"{what}: with sample weights, y must be a list of labels and then floats of shape (N,)")
+            raise DataError(f"{source}: with sample weights, y must be a list of labels and then floats of shape (N,)")
         valid = np.abs(weights) <= np.finfo(np.float32).max
         if not valid.all():
-            at = int(valid.argmin())
-            row = next(islice(chain.from_iterable(starmap(range, spans)), at, None)) if spans else at
+            first_bad = int(valid.argmin())
+            row = next(islice(chain.from_iterable(starmap(range, spans)), first_bad, None)) if spans else first_bad
             fix = "weights must be finite in float32: correct it (--sample-weights-name)"
-            raise DataError(f"{what}: the weight in row {row} is {weights[at]:g}: {fix}")
+            raise DataError(f"{source}: the weight in row {row} is {weights[first_bad]:g}: {fix}")
 
     def _convert(self, file: str, x: Arrays, y: Arrays) -> tuple[Arrays, Arrays]:
         """The samples in the types that all files share. Raises DataError if that would change a number."""
@@ -235,11 +245,11 @@ class Data:
 def convert_types(file: str, arrays: Arrays, types: Sequence[np.dtype[Any]]) -> Arrays:
     """Integers in these types; floats are left for the model's type. Raises DataError if a number would change."""
     converted = as_list(arrays)
-    for place, (array, dtype) in enumerate(zip(map(np.asarray, as_list(arrays)), types, strict=False)):
+    for i, (array, dtype) in enumerate(zip(map(np.asarray, as_list(arrays)), types, strict=False)):
         if array.dtype.kind in "biu" and array.dtype.name != dtype.name:
-            converted[place] = array.astype(dtype)
+            converted[i] = array.astype(dtype)
             with np.errstate(invalid="ignore"):
-                changed = (converted[place].astype(array.dtype) != array) | ((converted[place] < 0) != (array < 0))
+                changed = (converted[i].astype(array.dtype) != array) | ((converted[i] < 0) != (array < 0))
             if changed.any():
                 raise DataError(
                     f"{file}: the {array.dtype.name} {array[changed][0]} does not fit into {dtype.name}, in which the "
@@ -249,6 +259,7 @@ def convert_types(file: str, arrays: Arrays, types: Sequence[np.dtype[Any]]) -> 
 
 
 def as_list(arrays: Arrays) -> list[Array]:
+    """The arrays of a list, or a single array in a list."""
     return list(arrays) if isinstance(arrays, (list, tuple)) else [arrays]
 
 
@@ -257,57 +268,52 @@ def rows(arrays: Arrays) -> int:
     return len(as_list(arrays)[0])
 
 
-def part(arrays: Arrays, start: int, stop: int | None) -> Arrays:
+def slice_rows(arrays: Arrays, start: int, stop: int | None) -> Arrays:
     """The samples [start, stop)."""
     return [a[start:stop] for a in arrays] if isinstance(arrays, (list, tuple)) else arrays[start:stop]
 
 
-def joined(parts: Sequence[Arrays]) -> Arrays:
+def concatenate(parts: Sequence[Arrays]) -> Arrays:
     """The samples of all parts, concatenated."""
     if len(parts) == 1:
         return parts[0]
     if isinstance(parts[0], (list, tuple)):
-        return [np.concatenate(of_one) for of_one in zip(*parts, strict=True)]
+        return [np.concatenate(arrays) for arrays in zip(*parts, strict=True)]
     return np.concatenate(parts)
 
 
-def put(what: str, arrays: Arrays, into: Arrays) -> None:
-    """Copy `arrays` to `into`. Raises DataError, naming `what`, if their shapes differ."""
-    sources, targets = [np.asarray(a) for a in as_list(arrays)], as_list(into)
+def copy_rows(name: str, arrays: Arrays, destination: Arrays) -> None:
+    """Copy `arrays` to `destination`. Raises DataError, naming `name`, if their shapes differ."""
+    sources = [np.asarray(a) for a in as_list(arrays)]
+    targets = as_list(destination)
     if form(sources) == form(targets) and rows(sources) != rows(targets):
-        found = f"{rows(sources)} samples where there were {rows(targets)}"
-        raise DataError(f"{what}: {found}: it has changed, or another host has another copy of it")
+        counts = f"{rows(sources)} samples where there were {rows(targets)}"
+        raise DataError(f"{name}: {counts}: it has changed, or another host has another copy of it")
     if [a.shape for a in sources] != [a.shape for a in targets]:
-        raise DataError(f"{what}: samples of form {form(sources)}, where other files have {form(targets)}")
+        raise DataError(f"{name}: samples of form {form(sources)}, where other files have {form(targets)}")
     for source, target in zip(sources, targets, strict=True):
         np.copyto(target, source, casting="unsafe")
 
 
 def form(arrays: Sequence[Any]) -> str:
     """Dtype and shape of one sample, as text; every float type is "float", since it is cast to the model's."""
-    return ", ".join(one_form(np.asarray(a).dtype, np.shape(a)) for a in arrays)
+    return ", ".join(_array_form(np.asarray(array)) for array in arrays)
 
 
-def one_form(dtype: np.dtype[Any], shape: Sequence[int]) -> str:
-    kind = "float" if dtype.kind == "f" else dtype.newbyteorder("=").name
-    return f"{kind} ({', '.join(map(str, shape[1:]))})"
+def _array_form(array: Array) -> str:
+    kind = "float" if array.dtype.kind == "f" else array.dtype.newbyteorder("=").name
+    return f"{kind} ({', '.join(map(str, array.shape[1:]))})"
 
 
-def checked_pair(what: str, batch: Any) -> tuple[Arrays, Arrays]:
+def check_pair(source: str, batch: Any) -> tuple[Arrays, Arrays]:
     """`batch` as (x, y). Raises DataError unless it is a pair of arrays with equal numbers of samples."""
     if not isinstance(batch, (tuple, list)) or len(batch) != 2:
-        raise DataError(f"{what}: gives {type(batch).__name__} instead of a pair (x, y)")
+        raise DataError(f"{source}: gives {type(batch).__name__} instead of a pair (x, y)")
     x, y = batch
-    checked_rows(what, x, y)
-    return x, y
-
-
-def checked_rows(what: str, x: Arrays, y: Arrays) -> int:
-    """The number of samples. Raises DataError if it is not the same in all arrays."""
     arrays = [*as_list(x), *as_list(y)]
     if not as_list(x) or not as_list(y) or any(np.ndim(a) == 0 for a in arrays):
-        raise DataError(f"{what}: x and y must be arrays with the samples along axis 0, or lists of such arrays")
+        raise DataError(f"{source}: x and y must be arrays with the samples along axis 0, or lists of such arrays")
     lengths = {len(a) for a in arrays}
     if len(lengths) > 1:
-        raise DataError(f"{what}: features and labels have different lengths: {', '.join(map(str, sorted(lengths)))}")
-    return lengths.pop()
+        raise DataError(f"{source}: features and labels have different lengths: {', '.join(map(str, sorted(lengths)))}")
+    return x, y

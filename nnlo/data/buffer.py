@@ -1,4 +1,7 @@
-"""Blocks of samples in reused memory, since reading into fresh pages costs more than reading into old ones."""
+"""The shuffle buffer: the windows of a sample order (see `nnlo.data.shuffle`) that are in memory.
+
+Their memory is reused, since reading into fresh pages costs more than reading into old ones.
+"""
 
 from __future__ import annotations
 
@@ -14,189 +17,216 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from nnlo.data.base import Array, Arrays, Data, Span, part, put
-from nnlo.data.index import Index, within
-from nnlo.data.shuffle import Order, Piece, counted
+from nnlo.data.base import Array, Arrays, Data, Span, as_list, copy_rows, slice_rows
+from nnlo.data.index import Index, slice_spans
+from nnlo.data.shuffle import SampleOrder, WindowSlice, identity_order
 from nnlo.errors import DataError
 
 Tensors: TypeAlias = "Tensor | list[Tensor]"
 
-#: Blocks that one feed keeps in memory, in addition to those that are read ahead.
+#: Windows that one loader keeps in memory, in addition to those that are read ahead.
 KEPT_BLOCKS = 2
-#: If all blocks together take at most this many bytes, all of them are kept, so that each is read only once.
+#: If all windows together take at most this many bytes, all of them are kept, so that each is read only once.
 KEPT_BYTES = 256 << 20
-#: Samples that cannot be read are found to within this fraction of a file's samples in a block.
-PIECES = 256
+#: Samples that cannot be read are found to within this fraction of a file's samples in a window.
+_SKIP_RESOLUTION = 256
 
 
 @dataclass(frozen=True)
-class Slot:
-    """Memory for the samples of a block: arrays to read into, and tensors that share their memory.
+class WindowMemory:
+    """Memory for the samples of a window.
 
-    `lost`: for each sample whether it could not be read, because of `fault`; None if all were.
+    Attributes:
+        arrays: The features and labels, to read into.
+        tensors: Tensors that share their memory.
+        unreadable: For each sample, whether it could not be read; None if all were read.
+        error: Why they could not.
     """
 
     arrays: tuple[Arrays, Arrays]
     tensors: tuple[Tensors, Tensors]
-    lost: NDArray[np.bool_] | None = None
-    fault: str = ""
+    unreadable: NDArray[np.bool_] | None = None
+    error: str = ""
 
     @classmethod
-    def like(cls, samples: tuple[Arrays, Arrays], size: int, dtype: torch.dtype) -> Slot:
-        """Memory for `size` samples of the same form as `samples`, for a model of type `dtype`."""
+    def allocate(cls, template: tuple[Arrays, Arrays], samples: int, dtype: torch.dtype) -> WindowMemory:
+        """Memory for `samples` samples of the same form as `template`, for a model of type `dtype`."""
 
-        def room(array: Array) -> Array:
-            return np.empty((size, *np.shape(array)[1:]), stored_type(np.asarray(array).dtype, dtype))
+        def empty_like(array: Array) -> Array:
+            return np.empty((samples, *np.shape(array)[1:]), stored_type(np.asarray(array).dtype, dtype))
 
-        arrays = each(samples[0], room), each(samples[1], room)
+        arrays = each(template[0], empty_like), each(template[1], empty_like)
         return cls(arrays, (each(arrays[0], torch.from_numpy), each(arrays[1], torch.from_numpy)))
 
     @property
     def nbytes(self) -> int:
-        arrays = [array for value in self.arrays for array in (value if isinstance(value, list) else [value])]
-        return sum(np.asarray(array).nbytes for array in arrays)
+        return sum(array.nbytes for side in self.arrays for array in as_list(side))
 
     def part(self, start: int, stop: int) -> tuple[Arrays, Arrays]:
-        return part(self.arrays[0], start, stop), part(self.arrays[1], start, stop)
+        return slice_rows(self.arrays[0], start, stop), slice_rows(self.arrays[1], start, stop)
 
 
-class Reading(Protocol):
-    """A block that is being read or has been read; `result` waits for it."""
+class PendingWindow(Protocol):
+    """A window that is being read or has been read; `result` waits for it."""
 
-    def result(self) -> Slot: ...
+    def result(self) -> WindowMemory: ...
 
 
-class Blocks:
-    """A cache of recently used blocks of `order`; floats have the model's `dtype` (float32 if that is narrower).
+class ShuffleBuffer:
+    """A cache of the most recently used windows of a sample order.
 
-    A block is read when it is first used. If `data` asks for preloading, a thread does all the reading, and reads
-    expected blocks ahead of use. `aside` is the function that runs each read, and can be replaced. Only the reader
-    writes into a block, and only before anyone has been given that block. `rows_per_read` limits the samples that are
-    asked of `data` at once, since reading may copy them.
+    A window is read when it is first used. If `data` asks for preloading, a thread does all the reading, ahead of use.
+    Only the reader writes into a window, and only before anyone has been given that window.
+
+    Args:
+        data: Reads the files.
+        index: Locates the samples in the files.
+        order: Says which samples a window holds.
+        dtype: The model's type. Floats are stored in it, or in float32 if it is narrower.
+        rows_per_read: The most samples to ask of `data` at once, since reading may copy them.
+
+    Attributes:
+        submit: Runs a read, at once or in the background. A loader may replace it.
     """
 
-    aside: Callable[[Callable[[], Slot]], Reading]
+    submit: Callable[[Callable[[], WindowMemory]], PendingWindow]
 
     def __init__(
-        self, data: Data, index: Index, order: Order, dtype: torch.dtype, rows_per_read: int | None = None
+        self, data: Data, index: Index, order: SampleOrder, dtype: torch.dtype, rows_per_read: int | None = None
     ) -> None:
-        self._data, self._index, self._order, self._dtype = data, index, order, dtype
+        self._data = data
+        self._index = index
+        self._order = order
+        self._dtype = dtype
         self._rows_per_read = rows_per_read or order.buffer
-        self._kept: OrderedDict[int, Reading] = OrderedDict()
-        self._room = KEPT_BLOCKS + data.preloading
-        thread = ThreadPoolExecutor(1, "preloading") if data.preloading else None
-        self.aside = thread.submit if thread else settled
+        self._cache: OrderedDict[int, PendingWindow] = OrderedDict()
+        self._capacity = KEPT_BLOCKS + data.preloading
+        executor = ThreadPoolExecutor(1, "preloading") if data.preloading else None
+        self.submit = executor.submit if executor else _run_now
         self._expected: list[int] = []
-        self._sorted = (counted(0), counted(0))  # the last order that was changed, and what it became
+        self._reordered = (identity_order(0), identity_order(0))  # the last order that was changed, and what it became
 
-    def __getitem__(self, block: int) -> tuple[Tensors, Tensors]:
-        """(x, y) of a block, in the order of the file list; rows beyond the end of the last block are undefined."""
-        reading = self.begin(block, ())
-        assert reading is not None
+    def __getitem__(self, window: int) -> tuple[Tensors, Tensors]:
+        """(x, y) of a window, in the order of the file list; rows beyond the end of the last window are undefined."""
+        pending = self.start_reading(window, ())
+        assert pending is not None
         try:
-            return reading.result().tensors
+            return pending.result().tensors
         except Exception:
-            del self._kept[block]
+            del self._cache[window]
             raise
 
-    def rows(self, piece: Piece) -> NDArray[np.int64]:
-        """The positions of a piece's samples in its block, which has been read.
+    def rows(self, piece: WindowSlice) -> NDArray[np.int64]:
+        """The positions of a piece's samples in its window, which has been read.
 
-        Samples that could not be read are moved to the end of the block's order, so that they fill as few batches as
+        Samples that could not be read are moved to the end of the window's order, so that they fill as few batches as
         possible. Raises DataError if the piece has one of them.
         """
-        slot = self._kept[piece.block].result()
-        if slot.lost is None:
+        memory = self._cache[piece.window].result()
+        if memory.unreadable is None:
             return piece.rows
-        if self._sorted[0] is not piece.order:
-            self._sorted = piece.order, piece.order[np.argsort(slot.lost[piece.order], kind="stable")]
-        rows = self._sorted[1][piece.start : piece.stop]
-        if slot.lost[rows].any():
-            raise DataError(slot.fault)
+        if self._reordered[0] is not piece.order:
+            self._reordered = piece.order, piece.order[np.argsort(memory.unreadable[piece.order], kind="stable")]
+        rows = self._reordered[1][piece.start : piece.stop]
+        if memory.unreadable[rows].any():
+            raise DataError(memory.error)
         return rows
 
-    def begin(self, block: int, keep: Collection[int | None]) -> Reading | None:
-        """Start to read a block unless it is in the cache; None if the cache is full of blocks to `keep`.
+    def start_reading(self, window: int, keep: Collection[int | None]) -> PendingWindow | None:
+        """Start to read a window unless it is in the cache; None if the cache is full of windows to `keep`.
 
-        It replaces the least recently used block, if possible one that is not expected, and reuses its memory.
+        It replaces the least recently used window, if possible one that is not expected, and reuses its memory.
         """
-        if block not in self._kept:
-            victim = None
-            if len(self._kept) >= self._room:
-                free = [one for one in self._kept if one not in keep]
-                if not free:
+        if window not in self._cache:
+            evicted = None
+            if len(self._cache) >= self._capacity:
+                evictable = [cached for cached in self._cache if cached not in keep]
+                if not evictable:
                     return None
-                victim = self._kept.pop(next((one for one in free if one not in self._expected), free[0]))
-            self._kept[block] = self.aside(partial(self._read_into, block, victim))
-        self._kept.move_to_end(block)
-        return self._kept[block]
+                evicted = self._cache.pop(
+                    next((cached for cached in evictable if cached not in self._expected), evictable[0])
+                )
+            self._cache[window] = self.submit(partial(self._read_reusing, window, evicted))
+        self._cache.move_to_end(window)
+        return self._cache[window]
 
-    def expect(self, coming: Iterable[int], keep: Collection[int] = ()) -> None:
-        """Start to read the next blocks of `coming`, as many as `data` preloads, not counting those in use.
+    def preload(self, upcoming: Iterable[int], keep: Collection[int] = ()) -> None:
+        """Start to read the next windows of `upcoming`, as many as `data` preloads, not counting those in use.
 
-        In use are the block that was requested last and those to `keep`.
+        In use are the window that was requested last and those to `keep`.
         """
-        last = next(reversed(self._kept), None)
-        used = {last, *keep}
-        ahead = (block for block in coming if block not in used)
-        self._expected = [block for block, _ in zip(ahead, range(self._data.preloading), strict=False)]
-        for block in self._expected:
-            if block not in self._kept:
-                self.begin(block, {*used, *self._expected})
+        last = next(reversed(self._cache), None)
+        in_use = {last, *keep}
+        ahead = (window for window in upcoming if window not in in_use)
+        self._expected = [window for window, _ in zip(ahead, range(self._data.preloading), strict=False)]
+        for window in self._expected:
+            if window not in self._cache:
+                self.start_reading(window, {*in_use, *self._expected})
         if last is not None:
-            self._kept.move_to_end(last)
+            self._cache.move_to_end(last)
 
-    def _read_into(self, block: int, victim: Reading | None) -> Slot:
-        return self._read(block, memory_of(victim))
+    def _read_reusing(self, window: int, evicted: PendingWindow | None) -> WindowMemory:
+        return self._read(window, _reclaim_memory(evicted))
 
-    def _read(self, block: int, slot: Slot | None) -> Slot:
-        begin, end = self._order.bounds(block)
-        at, lost, faults = 0, np.zeros(end - begin, np.bool_), list[str]()
-        for file, in_file in self._index.locate(self._order.spans(block)):
-            for first in range(0, size(in_file), self._rows_per_read):
-                spans = list(within(in_file, first, first + self._rows_per_read))
-                slot, fault = self._read_all(file, spans, slot, at, lost)
-                faults += [fault] if fault and fault not in faults else []
-                at += size(spans)
-        if slot is None:
-            raise DataError(faults[0] if faults else f"block {block} of the training data holds no sample")
-        return replace(slot, lost=lost if faults else None, fault="; ".join(faults))
+    def _read(self, window: int, memory: WindowMemory | None) -> WindowMemory:
+        begin, end = self._order.bounds(window)
+        offset = 0
+        unreadable = np.zeros(end - begin, np.bool_)
+        errors = list[str]()
+        for file, file_spans in self._index.locate(self._order.spans(window)):
+            for first in range(0, _count_samples(file_spans), self._rows_per_read):
+                spans = list(slice_spans(file_spans, first, first + self._rows_per_read))
+                memory, error = self._read_skipping(file, spans, memory, offset, unreadable)
+                if error and error not in errors:
+                    errors.append(error)
+                offset += _count_samples(spans)
+        if memory is None:
+            raise DataError(errors[0] if errors else f"window {window} of the sample order holds no sample")
+        return replace(memory, unreadable=unreadable if errors else None, error="; ".join(errors))
 
-    def _read_all(
-        self, file: str, spans: list[Span], slot: Slot | None, at: int, lost: NDArray[np.bool_], least: int = 0
-    ) -> tuple[Slot | None, str]:
-        """Read these spans into the slot, from place `at` on; returns the slot, new if there was none, and a fault.
+    def _read_skipping(
+        self,
+        file: str,
+        spans: list[Span],
+        memory: WindowMemory | None,
+        offset: int,
+        unreadable: NDArray[np.bool_],
+        resolution: int = 0,
+    ) -> tuple[WindowMemory | None, str]:
+        """Read these spans into `memory`, from row `offset` on; returns it, new if there was none, and any error.
 
-        If samples are to be skipped, those that cannot be read are found by halves, down to `least` samples at a time,
-        and marked in `lost`.
+        If samples are to be skipped, those that cannot be read are found by bisection, down to `resolution` samples at
+        a time, and marked in `unreadable`.
         """
-        count = size(spans)
-        least = least or max(1, count // PIECES)
+        count = _count_samples(spans)
+        resolution = resolution or max(1, count // _SKIP_RESOLUTION)
         try:
-            return self._fill(file, spans, slot, at), ""
+            return self._fill(file, spans, memory, offset), ""
         except (DataError, OSError) as error:
             if not self._data.skips:
                 raise
-            fault = str(error)
-        if count <= least:
-            lost[at : at + count] = True
-            return slot, fault
+            message = str(error)
+        if count <= resolution:
+            unreadable[offset : offset + count] = True
+            return memory, message
         for first, last in ((0, count // 2), (count // 2, count)):
-            slot, _ = self._read_all(file, list(within(spans, first, last)), slot, at + first, lost, least)
-        return slot, fault
+            memory, _ = self._read_skipping(
+                file, list(slice_spans(spans, first, last)), memory, offset + first, unreadable, resolution
+            )
+        return memory, message
 
-    def _fill(self, file: str, spans: list[Span], slot: Slot | None, at: int) -> Slot:
-        until = at + size(spans)
-        if slot is not None:
-            self._data.fill_spans(file, spans, *slot.part(at, until))
-            return slot
+    def _fill(self, file: str, spans: list[Span], memory: WindowMemory | None, offset: int) -> WindowMemory:
+        end = offset + _count_samples(spans)
+        if memory is not None:
+            self._data.fill_spans(file, spans, *memory.part(offset, end))
+            return memory
         samples = self._data.read_spans(file, spans)
-        slot = Slot.like(samples, min(self._order.buffer, self._order.samples), self._dtype)
-        for arrays, into in zip(samples, slot.part(at, until), strict=True):
-            put(file, arrays, into)
-        if can_keep_all(slot.nbytes * self._order.blocks):
-            self._room = max(self._room, self._order.blocks)
-        return slot
+        memory = WindowMemory.allocate(samples, min(self._order.buffer, self._order.samples), self._dtype)
+        for arrays, target in zip(samples, memory.part(offset, end), strict=True):
+            copy_rows(file, arrays, target)
+        if can_keep_all(memory.nbytes * self._order.blocks):
+            self._capacity = max(self._capacity, self._order.blocks)
+        return memory
 
 
 def can_keep_all(nbytes: int) -> bool:
@@ -204,42 +234,42 @@ def can_keep_all(nbytes: int) -> bool:
     return nbytes <= KEPT_BYTES
 
 
-def size(spans: Sequence[Span]) -> int:
+def _count_samples(spans: Sequence[Span]) -> int:
     return sum(stop - start for start, stop in spans)
 
 
-def memory_of(victim: Reading | None) -> Slot | None:
-    """The memory of a block that is replaced; None if there is none, or if reading it failed."""
+def _reclaim_memory(evicted: PendingWindow | None) -> WindowMemory | None:
+    """The memory of a window that is replaced; None if there is none, or if reading it failed."""
     try:
-        return victim.result() if victim else None
+        return evicted.result() if evicted else None
     except Exception:
         return None
 
 
-def settled(work: Callable[[], Slot]) -> Future[Slot]:
-    """Do `work` at once, on this thread, and return its result or exception as a completed future."""
-    future: Future[Slot] = Future()
+def _run_now(read: Callable[[], WindowMemory]) -> Future[WindowMemory]:
+    """Do `read` at once, on this thread, and return its result or exception as a completed future."""
+    future: Future[WindowMemory] = Future()
     try:
-        future.set_result(work())
+        future.set_result(read())
     except Exception as error:
         future.set_exception(error)
     return future
 
 
-def stored_type(given: np.dtype[Any], model: torch.dtype) -> np.dtype[Any]:
-    """The dtype in which data of dtype `given` are kept in memory: floats as the model's, integers as torch has them.
+def stored_type(dtype: np.dtype[Any], model_dtype: torch.dtype) -> np.dtype[Any]:
+    """The dtype in which data of this `dtype` are kept in memory: floats as the model's, integers as torch has them.
 
     Raises DataError if they are not numbers.
     """
-    if given.kind not in "biufc":
-        raise DataError(f"arrays of type {given} cannot be trained on: turn them into numbers")
-    if given.kind == "f":
-        return np.dtype(np.float64 if model == torch.float64 else np.float32)
-    if given.kind == "u" and given.itemsize > 1:
-        return np.dtype(np.int32 if given.itemsize == 2 else np.int64)
-    return given.newbyteorder("=")
+    if dtype.kind not in "biufc":
+        raise DataError(f"arrays of type {dtype} cannot be trained on: turn them into numbers")
+    if dtype.kind == "f":
+        return np.dtype(np.float64 if model_dtype == torch.float64 else np.float32)
+    if dtype.kind == "u" and dtype.itemsize > 1:
+        return np.dtype(np.int32 if dtype.itemsize == 2 else np.int64)
+    return dtype.newbyteorder("=")
 
 
-def each(value: Any, change: Callable[[Any], Any]) -> Any:
-    """`change` applied to an array or tensor, or to each of a list."""
-    return [change(one) for one in value] if isinstance(value, (list, tuple)) else change(value)
+def each(value: Any, function: Callable[[Any], Any]) -> Any:
+    """`function` applied to an array or tensor, or to each of a list."""
+    return [function(item) for item in value] if isinstance(value, (list, tuple)) else function(value)

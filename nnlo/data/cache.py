@@ -18,11 +18,15 @@ from typing import IO
 from nnlo.errors import DataError, OptionsError
 
 #: Environment variables that are used where the options are not given.
-FOLDER_VARIABLE, COMMAND_VARIABLE = "DATA_CACHE", "DATA_COPY_COMMAND"
-#: How the names of the runs' folders begin, and the file in each that its run keeps locked.
-PREFIX, LOCK = "nnlo-", ".lock"
+_FOLDER_VARIABLE = "DATA_CACHE"
+_COMMAND_VARIABLE = "DATA_COPY_COMMAND"
+#: How the names of the runs' folders begin.
+PREFIX = "nnlo-"
+#: The file in such a folder that its run keeps locked.
+LOCK = ".lock"
+_COPY_FIX = "correct the list or --copy-command"
 #: The most characters of a file's own name that its copy keeps; with the number before them they fit any file system.
-KEPT_NAME = 60
+_MAX_NAME_LENGTH = 60
 
 
 @dataclass(frozen=True)
@@ -32,11 +36,11 @@ class CopyCommand:
     template: str
 
     def __post_init__(self) -> None:
-        fault = self._fault()
-        if fault:
-            raise OptionsError(f"--copy-command {self.template!r} {fault}: write it as in 'cp {{}} {{}}'")
+        problem = self._find_problem()
+        if problem:
+            raise OptionsError(f"--copy-command {self.template!r} {problem}: write it as in 'cp {{}} {{}}'")
 
-    def _fault(self) -> str:
+    def _find_problem(self) -> str:
         try:
             words = shlex.split(self.template)
         except ValueError as error:
@@ -46,43 +50,38 @@ class CopyCommand:
         return "" if shutil.which(words[0]) else f"names no program that is here ('{words[0]}')"
 
     def words(self, source: str, destination: str) -> list[str]:
+        """The command line that copies `source` to `destination`."""
         names = iter((source, destination))
-        return [filled(word, names) for word in shlex.split(self.template)]
+        return [_fill_placeholders(word, names) for word in shlex.split(self.template)]
 
     def __call__(self, source: str, destination: str) -> None:
         """Copy a file. Raises DataError with the last line that the command wrote to stderr."""
         words = self.words(source, destination)
-        done = subprocess.run(words, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
-        said = done.stderr.decode(errors="replace").split("\n")
-        last = next((line.strip() for line in reversed(said) if line.strip()), "it said nothing")
-        if done.returncode:
-            raise DataError(f"{source}: `{shlex.join(words)}` failed with {done.returncode} ({last}): {FIX}")
+        process = subprocess.run(words, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
+        lines = process.stderr.decode(errors="replace").split("\n")
+        last = next((line.strip() for line in reversed(lines) if line.strip()), "no error message")
+        if process.returncode:
+            raise DataError(f"{source}: `{shlex.join(words)}` failed with {process.returncode} ({last}): {_COPY_FIX}")
         if not os.path.isfile(destination):
-            raise DataError(f"{source}: `{shlex.join(words)}` left no file there ({last}): {FIX}")
+            raise DataError(f"{source}: `{shlex.join(words)}` left no file there ({last}): {_COPY_FIX}")
 
 
-FIX = "correct the list or --copy-command"
-
-
-def filled(word: str, names: Iterator[str]) -> str:
+def _fill_placeholders(word: str, names: Iterator[str]) -> str:
     """A word of the command with each {} replaced by the next name."""
     first, *others = word.split("{}")
     return first + "".join(next(names) + text for text in others)
 
 
-def copy_plain(source: str, destination: str) -> None:
+def _copy_file(source: str, destination: str) -> None:
     """Copy a file without a command. Raises DataError."""
     try:
         shutil.copyfile(source, destination)
     except OSError as error:
-        folder, reason = os.path.dirname(destination), error.strerror or str(error)
-        raise DataError(f"{source}: cannot be copied to --cache-data {folder} ({reason}): {remedy(error)}") from None
-
-
-def remedy(error: OSError) -> str:
-    if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        return "make room there or name another folder"
-    return "correct the list or name another folder"
+        folder = os.path.dirname(destination)
+        reason = error.strerror or str(error)
+        is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+        fix = f"{'make room there' if is_full else 'correct the list'} or name another folder"
+        raise DataError(f"{source}: cannot be copied to --cache-data {folder} ({reason}): {fix}") from None
 
 
 @dataclass(frozen=True)
@@ -95,23 +94,23 @@ class CacheSettings:
     @classmethod
     def of(cls, folder: str | Path | None, command: str | None) -> CacheSettings | None:
         """From the options, or the environment where they are None; None if no folder is set. Raises OptionsError."""
-        found = os.fspath(folder) if folder is not None else os.environ.get(FOLDER_VARIABLE)
-        if not found:
+        path = os.fspath(folder) if folder is not None else os.environ.get(_FOLDER_VARIABLE)
+        if not path:
             if command is not None:
                 raise OptionsError("--copy-command needs --cache-data: name a folder for the copies")
             return None
-        template = command if command is not None else os.environ.get(COMMAND_VARIABLE)
-        return cls(os.path.abspath(found), CopyCommand(template) if template else None)
+        template = command if command is not None else os.environ.get(_COMMAND_VARIABLE)
+        return cls(os.path.abspath(path), CopyCommand(template) if template else None)
 
     def paths(self, names: Iterable[str], run: str) -> dict[str, str]:
         """The path of each file's copy in the run named `run`; numbers keep files of the same name apart."""
-        different = enumerate(dict.fromkeys(names))
-        return {name: os.path.join(self.folder, PREFIX + run, f"{i:06}-{short(name)}") for i, name in different}
+        distinct = enumerate(dict.fromkeys(names))
+        return {name: os.path.join(self.folder, PREFIX + run, f"{i:06}-{_short_name(name)}") for i, name in distinct}
 
 
-def short(name: str) -> str:
+def _short_name(name: str) -> str:
     """The last part of a path or URL, of which only the end is kept if it is very long."""
-    return name.rstrip("/").rpartition("/")[2][-KEPT_NAME:]
+    return name.rstrip("/").rpartition("/")[2][-_MAX_NAME_LENGTH:]
 
 
 class RunFolder:
@@ -119,13 +118,13 @@ class RunFolder:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        scratch = path / (LOCK + ".new")
+        new_lock = path / (LOCK + ".new")
         try:
-            self._lock = scratch.open("w")
+            self._lock = new_lock.open("w")
             self._lock.write(socket.gethostname())
             self._lock.flush()
-            lock(self._lock)
-            os.replace(scratch, path / LOCK)
+            _try_lock(self._lock)
+            os.replace(new_lock, path / LOCK)
         except OSError:  # without its lock, nobody would ever remove the folder
             shutil.rmtree(path, ignore_errors=True)
             raise
@@ -136,15 +135,15 @@ class RunFolder:
         path = Path(settings.folder, PREFIX + run)
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
-            sweep(path.parent)
-            return cls(path) if made(path) else None
+            remove_stale_folders(path.parent)
+            return cls(path) if _try_mkdir(path) else None
         except OSError as error:
             reason = error.strerror or error
             raise DataError(f"--cache-data {path.parent}: cannot write there ({reason}): name another") from None
 
     def fill(self, paths: Mapping[str, str], command: CopyCommand | None) -> int:
         """Copy each file to its path; returns their total size in bytes. Raises DataError at the first that fails."""
-        copy: Callable[[str, str], None] = command or copy_plain
+        copy: Callable[[str, str], None] = command or _copy_file
         for source, destination in paths.items():
             copy(source, destination)
         return sum(os.path.getsize(destination) for destination in paths.values())
@@ -154,7 +153,7 @@ class RunFolder:
         self._lock.close()
 
 
-def made(path: Path) -> bool:
+def _try_mkdir(path: Path) -> bool:
     """Create a folder; False if it already exists."""
     try:
         path.mkdir(mode=0o700)
@@ -163,7 +162,7 @@ def made(path: Path) -> bool:
     return True
 
 
-def lock(file: IO[str]) -> bool:
+def _try_lock(file: IO[str]) -> bool:
     """Lock a file for as long as it is open; False if it is already locked or cannot be locked."""
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -172,12 +171,12 @@ def lock(file: IO[str]) -> bool:
     return True
 
 
-def sweep(folder: Path, prefix: str = PREFIX) -> None:
+def remove_stale_folders(folder: Path, prefix: str = PREFIX) -> None:
     """Remove the folders, named `prefix`..., that killed runs of this host left behind: those whose locks are free.
 
     On a shared disk, folders of other hosts are left alone, since their locks may not be visible here.
     """
     for path in folder.glob(f"{prefix}*/{LOCK}"):
         with suppress(OSError), open(path, "r+") as file:
-            if file.read() == socket.gethostname() and lock(file):
+            if file.read() == socket.gethostname() and _try_lock(file):
                 shutil.rmtree(path.parent, ignore_errors=True)

@@ -1,4 +1,4 @@
-"""Checks of the data without training: numbers of samples, their form, the range of their values, and faults."""
+"""Checks of the data without training: numbers of samples, their form, the range of their values, and errors."""
 
 from __future__ import annotations
 
@@ -16,21 +16,27 @@ from nnlo.errors import DataError
 #: Bytes checked at a time, if a file can be read in parts.
 SLICE_BYTES = 8 << 20
 
-Judge = Callable[[Arrays, Arrays, int], str]
-"""Called with features, labels and the number of their first row: says what does not fit the model, or returns ""."""
+#: Called with features, labels and the number of their first row; returns what does not fit the model, or "".
+ModelCheck = Callable[[Arrays, Arrays, int], str]
 
 
-def suits(x: Arrays, y: Arrays, at: int) -> str:
-    """The judge for checks without a model: everything fits."""
+def _accept_all(x: Arrays, y: Arrays, first_row: int) -> str:
+    """The check without a model: everything fits."""
     return ""
 
 
 @dataclass
 class Values:
-    """Statistics of one array over all batches; `first_bad` is the number of the first sample with a NaN or inf.
+    """Statistics of one array over all batches.
 
-    `low` and `high` are the range of the finite values, None for complex numbers. `too_large` names the model's type
-    if a value is finite as stored and infinite in that type.
+    Attributes:
+        name: The array and its form, such as "x float (8)".
+        low: The lowest finite value; None for complex numbers.
+        high: The highest, likewise.
+        nans: The number of NaNs.
+        infs: The number of infinite values.
+        first_bad: The first row with one of those.
+        too_large: The model's type, if a value is finite as stored and infinite in that type.
     """
 
     name: str
@@ -41,8 +47,8 @@ class Values:
     first_bad: int | None = None
     too_large: str = ""
 
-    def add(self, array: Array, at: int, dtype: torch.dtype) -> None:
-        """Add rows, of which the first is sample number `at`; floats are converted to `dtype` for training."""
+    def add(self, array: Array, first_row: int, dtype: torch.dtype) -> None:
+        """Add rows, of which the first is sample number `first_row`; floats are converted to `dtype` for training."""
         finite = np.isfinite(array)
         if array.dtype.kind == "f" and float(np.finfo(array.dtype).max) > torch.finfo(dtype).max:
             fits = np.abs(array) <= torch.finfo(dtype).max
@@ -50,28 +56,36 @@ class Values:
             finite = fits
         if not finite.all():
             nans = int(np.isnan(array).sum())
-            self.nans, self.infs = self.nans + nans, self.infs + int((~finite).sum()) - nans
+            self.nans = self.nans + nans
+            self.infs = self.infs + int((~finite).sum()) - nans
             if self.first_bad is None:
-                self.first_bad = at + int(np.nonzero(~finite)[0][0])
+                self.first_bad = first_row + int(np.nonzero(~finite)[0][0])
             array = array[finite]
         if array.size and array.dtype.kind != "c":
-            lows, highs = [array.min().item()], [array.max().item()]
+            lows = [array.min().item()]
+            highs = [array.max().item()]
             self.low = min(lows if self.low is None else [self.low, *lows])
             self.high = max(highs if self.high is None else [self.high, *highs])
 
     def __str__(self) -> str:
-        told = self.name if self.low is None else f"{self.name} {self.low:.6g} .. {self.high:.6g}"
+        text = self.name if self.low is None else f"{self.name} {self.low:.6g} .. {self.high:.6g}"
         if self.first_bad is None:
-            return told
+            return text
         where = f" in {self.too_large}" if self.too_large else ""
-        return f"{told}, {self.nans} NaN and {self.infs} inf{where}, the first in row {self.first_bad}"
+        return f"{text}, {self.nans} NaN and {self.infs} inf{where}, the first in row {self.first_bad}"
 
 
 @dataclass
 class Report:
-    """What was found in one file, or in one epoch of a generator.
+    """The result of checking one file, or one epoch of a generator.
 
-    `fault` says why the data cannot be used, `misfit` what does not fit the model; both are empty if all is well.
+    Attributes:
+        name: The file or generator.
+        samples: The number of samples checked.
+        form: The types and shapes of one sample.
+        fault: Why the data cannot be used; empty if they can.
+        misfit: What does not fit the model; empty if all does.
+        values: The statistics of each array.
     """
 
     name: str
@@ -87,26 +101,27 @@ class Report:
         for array in arrays:
             stored_type(array.dtype, torch.float32)
         if not self.values:
-            forms = [f"{name} {form([array])}" for name, array in zip(names(x, y), arrays, strict=True)]
-            self.form, self.values = form(arrays), [Values(told) for told in forms]
+            forms = [f"{name} {form([array])}" for name, array in zip(_array_names(x, y), arrays, strict=True)]
+            self.form = form(arrays)
+            self.values = [Values(text) for text in forms]
         if self.form != form(arrays):
             raise DataError(f"{self.name}: samples of form {form(arrays)} after such of form {self.form}")
-        for place, (values, array) in enumerate(zip(self.values, arrays, strict=True)):
-            values.add(array, self.samples, dtype if place < len(as_list(x)) else labels_type(dtype))
+        for i, (values, array) in enumerate(zip(self.values, arrays, strict=True)):
+            values.add(array, self.samples, dtype if i < len(as_list(x)) else labels_type(dtype))
         self.samples += rows(y)
 
     def __str__(self) -> str:
         if self.fault:
             return f"WRONG {self.fault}"
-        told = [f"{'WRONG ' * self.wrong}{self.name}: {self.samples} samples", *map(str, self.values)]
-        return "; ".join([*told, self.misfit] if self.misfit else told)
+        texts = [f"{'WRONG ' * self.wrong}{self.name}: {self.samples} samples", *map(str, self.values)]
+        return "; ".join([*texts, self.misfit] if self.misfit else texts)
 
     @property
     def wrong(self) -> bool:
         return bool(self.fault or self.misfit) or any(values.first_bad is not None for values in self.values)
 
 
-def names(x: Arrays, y: Arrays) -> list[str]:
+def _array_names(x: Arrays, y: Arrays) -> list[str]:
     """Names for the arrays of a batch: x and y, or x[0], x[1] and so on for a list."""
     sides = {"x": x, "y": y}
     return [
@@ -117,41 +132,51 @@ def names(x: Arrays, y: Arrays) -> list[str]:
 
 
 def check_file(
-    data: Data, file: str, name: str | None = None, trial: Judge = suits, dtype: torch.dtype = torch.float32
+    data: Data, file: str, name: str | None = None, trial: ModelCheck = _accept_all, dtype: torch.dtype = torch.float32
 ) -> Report:
-    """Check one file, reading it in parts unless `data` can only load it whole."""
-    return report(name or file, slices(data, file), trial, dtype)
+    """Check one file, reading it in parts unless `data` can only load it whole.
+
+    Args:
+        data: Reads the file.
+        file: Its path.
+        name: Its name in the report, if that is not the path.
+        trial: Tries the samples on the model.
+        dtype: The model's type.
+    """
+    return _check_batches(name or file, _read_slices(data, file), trial, dtype)
 
 
-def check_generator(data: Data, trial: Judge = suits, dtype: torch.dtype = torch.float32) -> Report:
+def check_generator(data: Data, trial: ModelCheck = _accept_all, dtype: torch.dtype = torch.float32) -> Report:
     """Check one epoch of `generate_data`."""
     name = f"generate_data() of {type(data).__name__}, worker {data.worker + 1}"
-    return report(name, data.checked_batches(), trial, dtype)
+    return _check_batches(name, data.checked_batches(), trial, dtype)
 
 
-def report(name: str, batches: Iterable[tuple[Arrays, Arrays]], trial: Judge, dtype: torch.dtype) -> Report:
+def _check_batches(
+    name: str, batches: Iterable[tuple[Arrays, Arrays]], check_model: ModelCheck, dtype: torch.dtype
+) -> Report:
     """Check all batches, up to the first that cannot be used."""
-    found = Report(name)
+    result = Report(name)
     try:
         for x, y in batches:
-            at = found.samples
-            found.add(x, y, dtype)
-            found.misfit = found.misfit or trial(x, y, at)
+            first_row = result.samples
+            result.add(x, y, dtype)
+            result.misfit = result.misfit or check_model(x, y, first_row)
     except DataError as error:
-        found.fault = str(error) if name in str(error) else f"{name}: {error}"
+        result.fault = str(error) if name in str(error) else f"{name}: {error}"
     except OSError as error:
-        found.fault = f"{name}: {error.strerror or error}"
-    return found
+        result.fault = f"{name}: {error.strerror or error}"
+    return result
 
 
-def slices(data: Data, file: str) -> Iterator[tuple[Arrays, Arrays]]:
+def _read_slices(data: Data, file: str) -> Iterator[tuple[Arrays, Arrays]]:
     """All samples of a file, in slices of about SLICE_BYTES if it can be read in parts."""
     if data.whole_files:
         yield data.read_rows(file, 0, None)
         return
     samples = data.count_file(file)
     first = data.read_rows(file, 0, 1)
-    each = sum(np.asarray(array).nbytes for array in (*as_list(first[0]), *as_list(first[1])))
-    step = max(1, SLICE_BYTES // max(1, each))
+    sample_bytes = sum(np.asarray(array).nbytes for array in (*as_list(first[0]), *as_list(first[1])))
+    step = max(1, SLICE_BYTES // max(1, sample_bytes))
     for start in range(0, max(1, samples), step):
         yield data.read_rows(file, start, start + step)

@@ -16,7 +16,7 @@ import numpy as np
 
 from nnlo.data.base import Span
 from nnlo.data.index import Index
-from nnlo.data.split import Share
+from nnlo.data.split import SplitSet
 from nnlo.errors import OptionsError
 
 #: The most runs that a fold has in one file; more than a split has there, since folds are small.
@@ -24,19 +24,23 @@ STRETCHES = 64
 
 
 @dataclass(frozen=True)
-class FoldShare(Share):
+class FoldSet(SplitSet):
     """The training or validation set; `folds` holds each file's number of samples by fold, and `number` is held out."""
 
     folds: tuple[tuple[int, ...], ...]
     number: int
 
-    def held_out(self, at: int, rng: np.random.Generator) -> list[Span]:
-        return runs_of(self.number, self.folds[at], rng)
+    def held_out(self, file_number: int, rng: np.random.Generator) -> list[Span]:
+        return _fold_runs(self.number, self.folds[file_number], rng)
 
 
 @dataclass(frozen=True)
 class Fold:
-    """Fold `number`, from 0, of `count`; for one seed, folds are disjoint and their sizes differ by at most one."""
+    """Fold `number`, from 0, of `count`. For one seed, folds are disjoint and their sizes differ by at most one.
+
+    Raises:
+        OptionsError: If there is no such fold.
+    """
 
     number: int
     count: int
@@ -45,34 +49,34 @@ class Fold:
         if self.count < 2 or not 0 <= self.number < self.count:
             raise OptionsError(f"--n-fold: there is no fold {self.number} of {self.count}: make 2 or more, from 0 on")
 
-    def split(self, index: Index, seed: int) -> tuple[Share, Share]:
+    def split(self, index: Index, seed: int) -> tuple[SplitSet, SplitSet]:
         """The training set, which is all other folds, and the validation set, which is this fold."""
         numbers, counts = index.distinct()
-        by_number = list(sizes_by_file(counts, self.count, seed))
+        by_number = list(_fold_sizes_by_file(counts, self.count, seed))
         folds = tuple(by_number[number] for number in numbers)
-        sizes = tuple((sum(one) - one[self.number], one[self.number]) for one in folds)
-        trained, held = (tuple(accumulate(one[side] for one in sizes)) for side in (0, 1))
+        sizes = tuple((sum(file_sizes) - file_sizes[self.number], file_sizes[self.number]) for file_sizes in folds)
+        train_ends, val_ends = (tuple(accumulate(file_sizes[side] for file_sizes in sizes)) for side in (0, 1))
         return (
-            FoldShare(index.files, trained, sizes, numbers, seed, validates=False, folds=folds, number=self.number),
-            FoldShare(index.files, held, sizes, numbers, seed, validates=True, folds=folds, number=self.number),
+            FoldSet(index.files, train_ends, sizes, numbers, seed, validates=False, folds=folds, number=self.number),
+            FoldSet(index.files, val_ends, sizes, numbers, seed, validates=True, folds=folds, number=self.number),
         )
 
 
-def sizes_by_file(counts: Sequence[int], folds: int, seed: int) -> Iterator[tuple[int, ...]]:
-    """For each file, the number of samples in each fold: equal parts, with the remainder dealt to the folds in turn."""
-    turns = in_turn(folds, np.random.default_rng([seed, len(counts)]))  # [seed, i] is for file i
+def _fold_sizes_by_file(counts: Sequence[int], folds: int, seed: int) -> Iterator[tuple[int, ...]]:
+    """For each file, the number of samples in each fold: equal parts, with the remainder given to the folds in turn."""
+    turns = _cycle_shuffled(folds, np.random.default_rng([seed, len(counts)]))  # [seed, i] is for file i
     for count in counts:
         rest = Counter(islice(turns, count % folds))
         yield tuple(count // folds + rest[fold] for fold in range(folds))
 
 
-def in_turn(folds: int, rng: np.random.Generator) -> Iterator[int]:
+def _cycle_shuffled(folds: int, rng: np.random.Generator) -> Iterator[int]:
     """Yield all folds in random order, then again in another order, endlessly."""
     while True:
         yield from map(int, rng.permutation(folds))
 
 
-def runs_of(number: int, sizes: Sequence[int], rng: np.random.Generator) -> list[Span]:
+def _fold_runs(number: int, sizes: Sequence[int], rng: np.random.Generator) -> list[Span]:
     """The runs, in order, of fold `number` in a file of which fold i has `sizes[i]` samples.
 
     Each row of the arrays is a stretch. Columns are folds in `lengths`, and positions within the stretch in the others.

@@ -13,18 +13,29 @@ from pathlib import Path
 import h5py
 import numpy as np
 
-from nnlo.data.base import Arrays, Data, Span, as_list, checked_pair, convert_types, form, joined, part, put
+from nnlo.data.base import (
+    Arrays,
+    Data,
+    Span,
+    as_list,
+    check_pair,
+    concatenate,
+    convert_types,
+    copy_rows,
+    form,
+    slice_rows,
+)
 from nnlo.data.hdf5.arrays import read_arrays
-from nnlo.data.hdf5.files import SharedFiles, fault_of
+from nnlo.data.hdf5.files import OpenFileRegistry, describe_error
 from nnlo.data.hdf5.selection import (
     FEATURES_FLAG,
     LABELS_FLAG,
     WEIGHTS_FLAG,
+    ArraySelection,
     Column,
-    Name,
-    Selection,
+    DatasetName,
     describe_layout,
-    select,
+    select_arrays,
 )
 from nnlo.data.schema import FileLayout
 from nnlo.errors import DataError, OptionsError
@@ -32,7 +43,7 @@ from nnlo.errors import DataError, OptionsError
 #: The most files kept open at a time.
 OPEN_FILES = 4
 #: The samples of each file that a function of the user's is tried on, to learn the form of its result.
-TRIED_ROWS = 2
+_PROBE_ROWS = 2
 SAMPLE_AXES = ("first", "last")
 
 
@@ -48,7 +59,7 @@ class H5Data(Data):
             With `("name", function)`, the function gets the values as they are stored, and returns the arrays to train
             on, of the same length.
         labels_name: The same for the labels.
-        preloading: The number of shuffle blocks that a thread reads ahead.
+        preloading: The number of fillings of the shuffle buffer that a thread reads ahead.
         cache: As for `Data`.
         copy_command: As for `Data`.
         feature_columns: Columns to pick from a table (a compound dataset, a group of datasets or a pandas store) and to
@@ -67,8 +78,8 @@ class H5Data(Data):
     def __init__(
         self,
         batch_size: int,
-        features_name: Name = "features",
-        labels_name: Name = "labels",
+        features_name: DatasetName = "features",
+        labels_name: DatasetName = "labels",
         preloading: int = 0,
         cache: str | Path | None = None,
         copy_command: str | None = None,
@@ -97,9 +108,9 @@ class H5Data(Data):
         self._weights = [] if sample_weights_name is None else [Column.of(sample_weights_name, WEIGHTS_FLAG)]
         if self._weights:
             self.has_sample_weights = True
-        self._open: OrderedDict[str, h5py.File] = OrderedDict()
-        self._selections: dict[str, list[Selection]] = {}
-        self._shared = SharedFiles()
+        self._handles: OrderedDict[str, h5py.File] = OrderedDict()
+        self._selections: dict[str, list[ArraySelection]] = {}
+        self._shared = OpenFileRegistry()
         self._pid = os.getpid()
 
     @property
@@ -122,24 +133,24 @@ class H5Data(Data):
         """The number of samples and their form. A few are read if there is a function of the user's."""
         if self.whole_files:
             return super().inspect_file(file)
-        with self._opened(file) as handle:
+        with self._use_file(file) as handle:
             selections = self._select(file, handle)
             samples = self._count_samples(file, selections)
             values = [
-                read_arrays(one.arrays, [(0, TRIED_ROWS)])
-                if one.column.adaptor
-                else [np.empty((0, *array.shape[1:]), array.find_value_type()) for array in one.arrays]
-                for one in selections
+                read_arrays(selection.arrays, [(0, _PROBE_ROWS)])
+                if selection.spec.adaptor
+                else [np.empty((0, *array.shape[1:]), array.find_value_type()) for array in selection.arrays]
+                for selection in selections
             ]
         if not samples:  # a function need not cope with that
             return 0, form([array for arrays in values for array in arrays])
-        assembled = [one.assemble(arrays) for one, arrays in zip(selections, values, strict=True)]
+        assembled = [selection.assemble(arrays) for selection, arrays in zip(selections, values, strict=True)]
         return samples, form([array for arrays in assembled for array in as_list(arrays)])
 
     def describe_file(self, file: str) -> FileLayout:
         if self.whole_files and not self._selections.get(file):  # a subclass has read it in a way of its own
             return super().describe_file(file)
-        with self._opened(file) as handle:
+        with self._use_file(file) as handle:
             try:
                 return describe_layout(self._select(file, handle))
             except (KeyError, RuntimeError, ValueError) as error:
@@ -147,9 +158,9 @@ class H5Data(Data):
 
     def chunk_rows(self, file: str) -> int:
         """The rows of a chunk of the dataset with the largest samples; 1 if that has no chunks."""
-        with self._opened(file) as handle:
-            arrays = [array for one in self._select(file, handle) for array in one.arrays]
-            largest = max(arrays, key=lambda one: math.prod(one.dataset.shape) * one.dataset.dtype.itemsize)
+        with self._use_file(file) as handle:
+            arrays = [array for selection in self._select(file, handle) for array in selection.arrays]
+            largest = max(arrays, key=lambda array: math.prod(array.dataset.shape) * array.dataset.dtype.itemsize)
             return largest.chunk_rows
 
     def read_rows(self, file: str, start: int, stop: int | None) -> tuple[Arrays, Arrays]:
@@ -164,7 +175,7 @@ class H5Data(Data):
             return super().read_labels(file, spans)
         low = min(start for start, _ in spans)
         [labels] = self._read_sides(file, [(low, max(stop for _, stop in spans))], features=False)
-        return joined([part(labels, start - low, stop - low) for start, stop in spans])
+        return concatenate([slice_rows(labels, start - low, stop - low) for start, stop in spans])
 
     def read_spans(self, file: str, spans: Sequence[Span]) -> tuple[Arrays, Arrays]:
         return super().read_spans(file, spans) if self.whole_files else self._convert(file, *self._read(file, spans))
@@ -180,88 +191,91 @@ class H5Data(Data):
         if self.whole_files:
             super().fill_spans(file, spans, x, y)
             return
-        with self._opened(file) as handle:
+        with self._use_file(file) as handle:
             features, labels, *weights = self._select(file, handle)
             reads_x = not features.fill(spans, as_list(x))
             reads_y = bool(weights) or not labels.fill(spans, as_list(y))
         types = self.schema.types if self.schema else []
-        left = [(x, types)] * reads_x + [(y, types[len(as_list(x)) :])] * reads_y
-        if left:
-            for arrays, (into, wanted) in zip(self._read_sides(file, spans, reads_x, reads_y), left, strict=True):
-                put(file, convert_types(file, arrays, wanted), into)
+        unfilled = [(x, types)] if reads_x else []
+        if reads_y:
+            unfilled.append((y, types[len(as_list(x)) :]))
+        if unfilled:
+            for arrays, (target, dtypes) in zip(self._read_sides(file, spans, reads_x, reads_y), unfilled, strict=True):
+                copy_rows(file, convert_types(file, arrays, dtypes), target)
 
     def _read(self, file: str, spans: Sequence[Span]) -> tuple[Arrays, Arrays]:
-        return checked_pair(file, self._read_sides(file, spans))
+        return check_pair(file, self._read_sides(file, spans))
 
     def _read_sides(self, file: str, spans: Sequence[Span], features: bool = True, labels: bool = True) -> list[Arrays]:
         """The features, the labels with their weights, or both."""
-        with self._opened(file) as handle:
+        with self._use_file(file) as handle:
             selections = self._select(file, handle)[0 if features else 1 : None if labels else 1]
-            values = iter(read_arrays([array for one in selections for array in one.arrays], spans))
+            values = iter(read_arrays([array for selection in selections for array in selection.arrays], spans))
         fields = self.schema.layout.fields if self.schema else {}
         sides = [
-            one.assemble([next(values) for _ in one.arrays], fields.get(one.column.name, ())) for one in selections
+            selection.assemble([next(values) for _ in selection.arrays], fields.get(selection.spec.name, ()))
+            for selection in selections
         ]
         if labels and self._weights:
             sides[-2:] = [[*as_list(sides[-2]), *as_list(sides[-1])]]
             self._check_weights(file, sides[-1], spans)
         return sides
 
-    def _count_samples(self, file: str, selections: Sequence[Selection]) -> int:
-        arrays = [array for one in selections for array in one.arrays]
+    def _count_samples(self, file: str, selections: Sequence[ArraySelection]) -> int:
+        arrays = [array for selection in selections for array in selection.arrays]
         if len({array.shape[0] for array in arrays}) == 1:
             return arrays[0].shape[0]
-        other, axis = ("last", -1) if self.sample_axis == "first" else ("first", 0)
+        other_axis, axis = ("last", -1) if self.sample_axis == "first" else ("first", 0)
         if len({array.dataset.shape[axis] for array in arrays}) == 1:
-            fix = f"their {other} axes agree, so try --sample-axis {other}"
+            fix = f"their {other_axis} axes agree, so try --sample-axis {other_axis}"
         else:
-            fix = f"name others ({', '.join(one.column.flag for one in selections)})"
+            fix = f"name others ({', '.join(selection.spec.flag for selection in selections)})"
         what = "features, labels and weights" if self._weights else "features and labels"
-        shapes = ", ".join(one.describe_shapes() for one in selections)
+        shapes = ", ".join(selection.describe_shapes() for selection in selections)
         raise DataError(f"{file}: {what} have different lengths: {shapes}: {fix}")
 
-    def _select(self, file: str, handle: h5py.File) -> list[Selection]:
+    def _select(self, file: str, handle: h5py.File) -> list[ArraySelection]:
         """Features, labels and perhaps weights; kept open with their file, so that HDF5 keeps decompressed chunks."""
         if file not in self._selections:
-            columns = [self._features, self._labels, *self._weights]
-            self._selections[file] = select(file, handle, columns, self.sample_axis == "last", self.ignore_label)
+            specs = [self._features, self._labels, *self._weights]
+            self._selections[file] = select_arrays(file, handle, specs, self.sample_axis == "last", self.ignore_label)
         return self._selections[file]
 
     @contextmanager
-    def _opened(self, file: str) -> Iterator[h5py.File]:
+    def _use_file(self, file: str) -> Iterator[h5py.File]:
         """The open file. HDF5 handles do not survive a fork, so each process opens its own. Raises DataError."""
         if self._pid != os.getpid():
-            self._open = OrderedDict()
+            self._handles = OrderedDict()
             self._selections = {}
-            self._shared = SharedFiles()
+            self._shared = OpenFileRegistry()
             self._pid = os.getpid()
-        if file in self._open and not self._open[file]:  # closed by `close_files`
+        if file in self._handles and not self._handles[file]:  # closed by `close_files`
             self._close(file)
-        if file not in self._open:
-            while len(self._open) >= OPEN_FILES:
-                self._close(next(iter(self._open)))
-            self._open[file] = self._shared.opened(file)
-        self._open.move_to_end(file)
+        if file not in self._handles:
+            while len(self._handles) >= OPEN_FILES:
+                self._close(next(iter(self._handles)))
+            self._handles[file] = self._shared.open(file)
+        self._handles.move_to_end(file)
         try:
-            yield self._open[file]
+            yield self._handles[file]
         except OSError as error:
-            raise DataError(f"{file}: cannot be read: {fault_of(error)}") from None
+            raise DataError(f"{file}: cannot be read: {describe_error(error)}") from None
         finally:
-            if self._shared.over:
+            if self._shared.is_closed:
                 self._close(file)
 
     def _close(self, file: str) -> None:
         self._selections.pop(file, None)
-        self._open.pop(file).close()
+        self._handles.pop(file).close()
 
     def close_files(self) -> None:
         self._shared.close()
-        self._shared = SharedFiles()
+        self._shared = OpenFileRegistry()
 
     def __copy__(self) -> H5Data:
         """A copy for another rank or thread, with file handles of its own."""
-        twin = type(self).__new__(type(self))
-        twin.__dict__.update(self.__dict__)
-        twin._open = OrderedDict()
-        twin._selections = {}
-        return twin
+        clone = type(self).__new__(type(self))
+        clone.__dict__.update(self.__dict__)
+        clone._handles = OrderedDict()
+        clone._selections = {}
+        return clone

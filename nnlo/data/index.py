@@ -13,7 +13,7 @@ from itertools import accumulate, groupby
 import numpy as np
 from numpy.typing import NDArray
 
-from nnlo.data.base import Arrays, Data, Span, joined
+from nnlo.data.base import Arrays, Data, Span, concatenate
 
 
 class SpanTable:
@@ -29,20 +29,20 @@ class SpanTable:
 
     def rows_at(self, positions: NDArray[np.int64]) -> NDArray[np.int64]:
         """The row at each of these positions."""
-        at = np.searchsorted(self._ends, positions, side="right")
-        return np.asarray(self.stops[at] - (self._ends[at] - positions))
+        span = np.searchsorted(self._ends, positions, side="right")
+        return np.asarray(self.stops[span] - (self._ends[span] - positions))
 
     def positions_of(self, rows: NDArray[np.int64]) -> NDArray[np.int64]:
         """The position of each row, or of the next one that is in a span; there must be one."""
-        at = np.searchsorted(self.stops, rows, side="right")
-        return np.asarray(self._ends[at] - (self.stops[at] - np.maximum(rows, self.starts[at])))
+        span = np.searchsorted(self.stops, rows, side="right")
+        return np.asarray(self._ends[span] - (self.stops[span] - np.maximum(rows, self.starts[span])))
 
     def between(self, start: int, stop: int) -> Iterator[Span]:
         """The rows at the positions [start, stop), an interval that is not empty."""
         first, last = self._ends.searchsorted((start, stop - 1), side="right")
         spans = list(zip(self.starts[first : last + 1].tolist(), self.stops[first : last + 1].tolist(), strict=True))
         skipped = int(self._ends[first - 1]) if first else 0
-        return within(spans, start - skipped, stop - skipped)
+        return slice_spans(spans, start - skipped, stop - skipped)
 
 
 @dataclass(frozen=True)
@@ -54,11 +54,13 @@ class Index:
 
     @classmethod
     def of(cls, files: Sequence[str], counts: Sequence[int]) -> Index:
+        """The index of files with these numbers of samples."""
         return cls(tuple(files), tuple(accumulate(counts)))
 
     def distinct(self) -> tuple[tuple[int, ...], list[int]]:
-        """The number of each file among the different ones, as a list may repeat a file, and the samples of these."""
-        begins, files = (0, *self.ends), [os.path.realpath(file) for file in self.files]
+        """The number of each file among the distinct ones, as a list may repeat a file, and the samples of these."""
+        begins = (0, *self.ends)
+        files = [os.path.realpath(file) for file in self.files]
         counts = {file: end - begin for file, begin, end in zip(files, begins, self.ends, strict=False)}
         numbers = {file: number for number, file in enumerate(counts)}
         return tuple(numbers[file] for file in files), list(counts.values())
@@ -80,13 +82,15 @@ class Index:
 
     def parts(self, start: int, stop: int) -> Iterator[tuple[str, int, int]]:
         """The files that hold the samples [start, stop), with the rows to read in each."""
-        at = bisect_right(self.ends, start)
+        file_number = bisect_right(self.ends, start)
         while start < stop:
-            begin = self._begin(at)
-            until = min(stop, self.ends[at])
-            for low, high in self.span_table(at).between(start - begin, until - begin) if start < until else ():
-                yield self.files[at], low, high
-            start, at = until, at + 1
+            begin = self._begin(file_number)
+            until = min(stop, self.ends[file_number])
+            if start < until:
+                for low, high in self.span_table(file_number).between(start - begin, until - begin):
+                    yield self.files[file_number], low, high
+            start = until
+            file_number += 1
 
     def by_file(self, start: int, stop: int) -> Iterator[tuple[str, list[Span]]]:
         """Like `parts`, with all spans of a file together."""
@@ -94,37 +98,39 @@ class Index:
 
     def locate(self, spans: Sequence[Span]) -> Iterator[tuple[str, list[Span]]]:
         """The files that hold these spans of samples, in their order, with the spans of rows to read in each."""
-        found = (part for span in spans for part in self.parts(*span))
-        for file, parts in groupby(found, key=lambda part: part[0]):
+        all_parts = (part for span in spans for part in self.parts(*span))
+        for file, parts in groupby(all_parts, key=lambda part: part[0]):
             yield file, [(low, high) for _, low, high in parts]
 
-    def spans(self, at: int) -> list[Span]:
-        """The rows of file number `at` that belong to this index, in order."""
-        return [(0, self.ends[at] - self._begin(at))]
+    def spans(self, file_number: int) -> list[Span]:
+        """The rows of a file that belong to this index, in order."""
+        return [(0, self.ends[file_number] - self._begin(file_number))]
 
-    def span_table(self, at: int) -> SpanTable:
-        """The `spans` of a file that has samples. They are computed once, as every shuffle buffer may need them."""
-        if at not in self._span_tables:
-            self._span_tables[at] = SpanTable(self.spans(at))
-        return self._span_tables[at]
+    def span_table(self, file_number: int) -> SpanTable:
+        """The `spans` of a file that has samples. They are computed once, as every window may need them."""
+        if file_number not in self._span_tables:
+            self._span_tables[file_number] = SpanTable(self.spans(file_number))
+        return self._span_tables[file_number]
 
     @cached_property
     def _span_tables(self) -> dict[int, SpanTable]:
         return {}
 
-    def _begin(self, at: int) -> int:
-        return self.ends[at - 1] if at else 0
+    def _begin(self, file_number: int) -> int:
+        return self.ends[file_number - 1] if file_number else 0
 
     def read(self, data: Data, start: int, stop: int) -> tuple[Arrays, Arrays]:
         """The samples [start, stop), at least one, as `data` reads them."""
         parts = [data.read_spans(file, spans) for file, spans in self.by_file(start, stop)]
-        return joined([x for x, _ in parts]), joined([y for _, y in parts])
+        return concatenate([x for x, _ in parts]), concatenate([y for _, y in parts])
 
 
-def within(spans: Sequence[Span], start: int, stop: int) -> Iterator[Span]:
+def slice_spans(spans: Sequence[Span], start: int, stop: int) -> Iterator[Span]:
     """The parts of `spans` that hold the positions [start, stop) of their concatenation."""
     for low, high in spans:
-        first, last = low + max(start, 0), min(low + stop, high)
+        first = low + max(start, 0)
+        last = min(low + stop, high)
         if first < last:
             yield first, last
-        start, stop = start - (high - low), stop - (high - low)
+        start -= high - low
+        stop -= high - low

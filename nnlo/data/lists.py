@@ -19,7 +19,7 @@ from nnlo.text.decoding import MAX_LIST_BYTES, TextError, expand_path, read_text
 #: The path of a list file, an HDF5 file or a folder; a glob; or the paths of the data files themselves.
 FileList: TypeAlias = "str | Path | Iterable[str | Path] | None"
 #: How many bytes at each end of a file are compared.
-END = 1 << 16
+_COMPARED_BYTES = 1 << 16
 
 _HDF5_SIGNATURE = b"\x89HDF\r\n\x1a\n"
 _HDF5_SUFFIXES = (".h5", ".hdf5")
@@ -27,7 +27,7 @@ _WILDCARD = re.compile(r"[*?\[]")
 _FIX = "give an HDF5 file, a folder, a glob or a file with one path a line"
 
 
-def names_in(path: str | Path) -> list[str]:
+def read_list_lines(path: str | Path) -> list[str]:
     """The paths in a list file, as written there; blank lines and lines that begin with # are skipped.
 
     Raises OSError, and ValueError if it is not a text file.
@@ -190,21 +190,21 @@ def _expand_line(line: str) -> str:
 def summary_of(source: FileList, flag: str) -> str:
     """The number of the files and a hash of their names, sizes and ends, wherever they lie: "8 files, 3f2a9c01"."""
     files = [Path(name) for name in file_list(source, flag)]
-    parts = [(file.name, *(ends_of(file) if file.is_file() else ())) for file in files]
+    parts = [(file.name, *(_read_ends(file) if file.is_file() else ())) for file in files]
     return f"{len(files)} files, {blake2b(repr(parts).encode(), digest_size=4).hexdigest()}"
 
 
-def ends_of(file: Path) -> tuple[int, bytes, bytes]:
+def _read_ends(file: Path) -> tuple[int, bytes, bytes]:
     """The size of a file, and its first and last bytes, which tell it from others of that size."""
     size = file.stat().st_size
     with file.open("rb") as handle:
-        head = handle.read(END)
-        handle.seek(max(0, size - END))
-        return size, head, handle.read(END)
+        head = handle.read(_COMPARED_BYTES)
+        handle.seek(max(0, size - _COMPARED_BYTES))
+        return size, head, handle.read(_COMPARED_BYTES)
 
 
 def lasting(source: FileList) -> FileList:
-    """The same files; an iterator, as of `Path.glob`, could be read only once."""
+    """`source` in a form that can be read more than once, unlike an iterator such as that of `Path.glob`."""
     return list(source) if isinstance(source, Iterator) else source
 
 

@@ -19,10 +19,10 @@ from torch import Tensor
 
 from nnlo.data.balance import BalanceMonitor
 from nnlo.data.base import Arrays, Data, rows
-from nnlo.data.buffer import Blocks, Tensors, each, stored_type
+from nnlo.data.buffer import ShuffleBuffer, Tensors, each, stored_type
 from nnlo.data.index import Index
 from nnlo.data.scheduler import UNBOUNDED, BatchSpan
-from nnlo.data.shuffle import Order, Piece
+from nnlo.data.shuffle import SampleOrder, WindowSlice
 
 __all__ = ["Batch", "BatchLoader", "GeneratorLoader", "IndexedLoader", "PendingBatch", "Tensors", "as_batch"]
 
@@ -41,37 +41,40 @@ class Batch:
 
 
 #: Runs functions on a background thread, one after another; returns for each a task with `ready` and `result()`.
-Aside: TypeAlias = "Callable[[Callable[[], Any]], Any]"
+Submit: TypeAlias = "Callable[[Callable[[], Any]], Any]"
 
 
 class PendingBatch:
     """A batch that is being read; it can be assembled without waiting once all its `sources` are ready."""
 
-    def __init__(self, sources: Sequence[Any], make: Callable[[], Batch | None]) -> None:
-        self.sources, self._make = sources, make
+    def __init__(self, sources: Sequence[Any], assemble: Callable[[], Batch | None]) -> None:
+        self.sources = sources
+        self._assemble = assemble
 
     @cached_property
     def batch(self) -> Batch | None:
         """The batch, assembled on first access; None past the epoch's end."""
-        return self._make()
+        return self._assemble()
 
 
 class BatchLoader(ABC):
+    """Reads the batches of a data source as tensors."""
+
     @abstractmethod
     def read(self, epoch: int, k: int) -> Batch | None:
         """Batch k of an epoch, in newly allocated memory; None past the epoch's end."""
 
-    def ahead(self, epoch: int, k: int, coming: Sequence[BatchSpan], aside: Aside) -> PendingBatch | None:
-        """Start reading batch k of an epoch in the background, by `aside`; `coming` are the ranges that follow it.
+    def ahead(self, epoch: int, k: int, upcoming: Sequence[BatchSpan], submit: Submit) -> PendingBatch | None:
+        """Start reading batch k of an epoch in the background, by `submit`; `upcoming` are the spans that follow it.
 
         None if there is no room for it until an earlier batch is taken, or `forget` is called.
         """
-        task = aside(partial(self._read_on, epoch, k, coming))
+        task = submit(partial(self._read_and_preload, epoch, k, upcoming))
         return PendingBatch([task], task.result)
 
-    def _read_on(self, epoch: int, k: int, coming: Sequence[BatchSpan]) -> Batch | None:
+    def _read_and_preload(self, epoch: int, k: int, upcoming: Sequence[BatchSpan]) -> Batch | None:
         batch = self.read(epoch, k)
-        self.expect(coming)
+        self.expect(upcoming)
         return batch
 
     def unread(self, epoch: int, k: int, fault: str) -> Batch | None:
@@ -81,11 +84,11 @@ class BatchLoader(ABC):
     def forget(self) -> None:  # noqa: B027
         """The batches that were requested ahead will not be taken."""
 
-    def expect(self, coming: Sequence[BatchSpan]) -> None:  # noqa: B027
-        """Announce the ranges that follow the last batch; a feed that preloads starts reading them."""
+    def expect(self, upcoming: Sequence[BatchSpan]) -> None:  # noqa: B027
+        """Announce the spans that follow the last batch; a loader that preloads starts reading them."""
 
     def in_order(self, epoch: int, first: int = 0, stop: int = UNBOUNDED) -> Iterator[Batch]:
-        """The batches [first, stop) of an epoch, or as many of them as there are; preloaded if this feed preloads."""
+        """The batches [first, stop) of an epoch, or as many of them as there are; preloaded if this loader preloads."""
         for k in range(first, stop):
             batch = self.read(epoch, k)
             if batch is None:
@@ -95,85 +98,97 @@ class BatchLoader(ABC):
 
 
 class IndexedLoader(BatchLoader):
-    """Any batch by its number, read block by block; floats are cast to `dtype`, integers keep their type.
+    """Any batch by its number, read window by window; floats are cast to `dtype`, integers keep their type.
 
-    Only blocks are read in the background. Batches are assembled from them on the caller's thread: a background thread
+    Only windows are read in the background. Batches are assembled from them on the caller's thread: a background thread
     would need half as much CPU time again, and ranks have time for it while they wait for a reply.
     """
 
     def __init__(
-        self, data: Data, index: Index, order: Order, dtype: torch.dtype, rows_per_read: int | None = None
+        self, data: Data, index: Index, order: SampleOrder, dtype: torch.dtype, rows_per_read: int | None = None
     ) -> None:
-        self._order, self._dtype = order, dtype
-        self._blocks = Blocks(data, index, order, dtype, rows_per_read)
+        self._order = order
+        self._dtype = dtype
+        self._buffer = ShuffleBuffer(data, index, order, dtype, rows_per_read)
         self._preloads = data.preloading > 0
-        self._wanted: dict[tuple[int, int], list[int]] = {}
+        self._pending_windows: dict[tuple[int, int], list[int]] = {}
 
     def read(self, epoch: int, k: int) -> Batch | None:
-        return self._together(self._order.batch_pieces(epoch, k)) if k < self._order.batches else None
+        return self._assemble(self._order.batch_pieces(epoch, k)) if k < self._order.batches else None
 
-    def _together(self, pieces: Sequence[Piece]) -> Batch:
+    def _assemble(self, pieces: Sequence[WindowSlice]) -> Batch:
         parts = [self._gather(piece) for piece in pieces]
-        x, y = parts[0] if len(parts) == 1 else (joined([x for x, _ in parts]), joined([y for _, y in parts]))
+        x, y = (
+            parts[0] if len(parts) == 1 else (_concatenate([x for x, _ in parts]), _concatenate([y for _, y in parts]))
+        )
         return Batch(x, y, sum(piece.stop - piece.start for piece in pieces))
 
-    def ahead(self, epoch: int, k: int, coming: Sequence[BatchSpan], aside: Aside) -> PendingBatch | None:
-        if self._order.shortest < self._order.batch:  # a batch may span more blocks than there is room for
-            return super().ahead(epoch, k, coming, aside)
-        self._blocks.aside = aside
+    def ahead(self, epoch: int, k: int, upcoming: Sequence[BatchSpan], submit: Submit) -> PendingBatch | None:
+        if self._order.shortest < self._order.batch:  # a batch may span more windows than there is room for
+            return super().ahead(epoch, k, upcoming, submit)
+        self._buffer.submit = submit
         pieces = self._order.batch_pieces(epoch, k)
-        blocks = [piece.block for piece in pieces]
-        keep = {*blocks, *chain.from_iterable(self._wanted.values())}
-        readings = [self._blocks.begin(block, keep) for block in blocks]
-        begun = [reading for reading in readings if reading is not None]
-        if len(begun) < len(blocks):
+        windows = [piece.window for piece in pieces]
+        keep = {*windows, *chain.from_iterable(self._pending_windows.values())}
+        reads = [self._buffer.start_reading(window, keep) for window in windows]
+        started = [reading for reading in reads if reading is not None]
+        if len(started) < len(windows):
             return None
-        self._wanted[epoch, k] = blocks
-        self.expect(coming, keep)
-        return PendingBatch(begun, partial(self._taken, (epoch, k), pieces))
+        self._pending_windows[epoch, k] = windows
+        self.expect(upcoming, keep)
+        return PendingBatch(started, partial(self._take, (epoch, k), pieces))
 
-    def _taken(self, place: tuple[int, int], pieces: Sequence[Piece]) -> Batch:
-        self._wanted.pop(place, None)
-        return self._together(pieces)
+    def _take(self, key: tuple[int, int], pieces: Sequence[WindowSlice]) -> Batch:
+        self._pending_windows.pop(key, None)
+        return self._assemble(pieces)
 
     def unread(self, epoch: int, k: int, fault: str) -> Batch:
         start, stop = self._order.span(k)
         return Batch([], [], stop - start, fault)
 
     def forget(self) -> None:
-        self._wanted.clear()
+        self._pending_windows.clear()
 
-    def expect(self, coming: Sequence[BatchSpan], keep: Collection[int] = ()) -> None:
+    def expect(self, upcoming: Sequence[BatchSpan], keep: Collection[int] = ()) -> None:
         if self._preloads:
-            self._blocks.expect((block for dealt in coming for block in self._order.blocks_of(dealt)), keep)
+            self._buffer.preload((window for span in upcoming for window in self._order.windows_of(span)), keep)
 
-    def _gather(self, piece: Piece) -> tuple[Tensors, Tensors]:
-        x, y = self._blocks[piece.block]
-        index = torch.from_numpy(self._blocks.rows(piece))
-        return self._chosen(x, index, self._dtype), self._chosen(y, index, labels_type(self._dtype))
+    def _gather(self, piece: WindowSlice) -> tuple[Tensors, Tensors]:
+        x, y = self._buffer[piece.window]
+        index = torch.from_numpy(self._buffer.rows(piece))
+        return _select_rows(x, index, self._dtype), _select_rows(y, index, labels_type(self._dtype))
 
-    def _chosen(self, value: Tensors, index: Tensor, dtype: torch.dtype) -> Tensors:
-        return each(value, lambda t: cast(t.index_select(0, index), dtype))  # type: ignore[no-any-return]
+
+def _select_rows(value: Tensors, index: Tensor, dtype: torch.dtype) -> Tensors:
+    return each(value, lambda t: _cast_floats(t.index_select(0, index), dtype))  # type: ignore[no-any-return]
 
 
 class GeneratorLoader(BatchLoader):
-    """The batches of `generate_data`, which is called anew for each epoch; `turn` (i, n) takes batches i, i + n, ...
+    """The batches of `generate_data`, which is called anew for each epoch.
 
-    Epochs and their batches can only be read in order, each once. Empty batches are skipped. `monitor` is shown
-    the labels.
+    Epochs and their batches can only be read in order, each once. Empty batches are skipped.
+
+    Args:
+        data: Has the generator.
+        dtype: The model's type.
+        turn: With (i, n), only the batches i, i + n, ... are taken.
+        monitor: Is shown the labels.
     """
 
     def __init__(
         self, data: Data, dtype: torch.dtype, turn: tuple[int, int] = (0, 1), monitor: BalanceMonitor | None = None
     ) -> None:
         self._monitor = monitor
-        self._data, self._dtype, self._turn = data, dtype, turn
+        self._data = data
+        self._dtype = dtype
+        self._shard = turn
         self._epoch: int | None = None
         self._batches: Iterator[tuple[Arrays, Arrays]] = iter(())
 
     def read(self, epoch: int, k: int) -> Batch | None:
         if epoch != self._epoch:
-            self._epoch, self._batches = epoch, filter(lambda batch: rows(batch[1]) > 0, self._turns())
+            self._epoch = epoch
+            self._batches = filter(lambda batch: rows(batch[1]) > 0, self._own_batches())
             deque(islice(self._batches, k), maxlen=0)  # when training resumes within an epoch
         for x, y in self._batches:
             batch = as_batch(x, y, self._dtype)
@@ -184,8 +199,8 @@ class GeneratorLoader(BatchLoader):
             self._monitor.finish()
         return None
 
-    def _turns(self) -> Iterator[tuple[Arrays, Arrays]]:
-        return islice(self._data.checked_batches(), self._turn[0], None, self._turn[1])
+    def _own_batches(self) -> Iterator[tuple[Arrays, Arrays]]:
+        return islice(self._data.checked_batches(), self._shard[0], None, self._shard[1])
 
 
 def as_batch(x: Arrays, y: Arrays, dtype: torch.dtype) -> Batch:
@@ -193,25 +208,26 @@ def as_batch(x: Arrays, y: Arrays, dtype: torch.dtype) -> Batch:
     return Batch(each(x, lambda a: copied(a, dtype)), each(y, lambda a: copied(a, labels_type(dtype))), rows(y))
 
 
-def labels_type(model: torch.dtype) -> torch.dtype:
+def labels_type(model_dtype: torch.dtype) -> torch.dtype:
     """The dtype of labels that are floats: narrower ones would round the numbers of classes."""
-    return torch.float64 if model == torch.float64 else torch.float32
+    return torch.float64 if model_dtype == torch.float64 else torch.float32
 
 
 def copied(array: Any, dtype: torch.dtype) -> Tensor:
+    """A copy of an array or tensor, with floats in `dtype`."""
     if isinstance(array, Tensor):
-        return cast(array.detach().clone(), dtype)
+        return _cast_floats(array.detach().clone(), dtype)
     array = np.asarray(array)
-    return cast(torch.from_numpy(np.array(array, stored_type(array.dtype, dtype), order="C")), dtype)
+    return _cast_floats(torch.from_numpy(np.array(array, stored_type(array.dtype, dtype), order="C")), dtype)
 
 
-def cast(tensor: Tensor, dtype: torch.dtype) -> Tensor:
+def _cast_floats(tensor: Tensor, dtype: torch.dtype) -> Tensor:
     """Floats in the model's dtype; integers unchanged."""
     return tensor.to(dtype) if tensor.dtype is not dtype and tensor.is_floating_point() else tensor
 
 
-def joined(parts: list[Tensors]) -> Tensors:
+def _concatenate(parts: list[Tensors]) -> Tensors:
     """The samples of all parts, concatenated."""
     if isinstance(parts[0], list):
-        return [torch.cat(of_one) for of_one in zip(*parts, strict=True)]
+        return [torch.cat(tensors) for tensors in zip(*parts, strict=True)]
     return torch.cat([part for part in parts if isinstance(part, Tensor)])

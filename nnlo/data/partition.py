@@ -17,17 +17,17 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.options import parse_params
 from nnlo.registry import Registry
 
+#: The class of each sample of an index, shape (samples,).
 Classes = NDArray[np.int64]
-"""The class of each sample of an index, shape (samples,)."""
 
 #: The most draws of a Dirichlet split, which is repeated until each worker has a sample.
-DRAWS = 100
+_MAX_DRAWS = 100
 #: Ranges in --classes are expanded, so they need a limit.
 _MAX_CLASSES = 10_000_000
 
 
 @dataclass(frozen=True)
-class Part(Index):
+class SampleSubset(Index):
     """A subset of the samples of `whole`, numbered from 0.
 
     `chosen` holds the selected spans of each file, as positions among the samples that `whole` has of that file.
@@ -37,42 +37,43 @@ class Part(Index):
     chosen: tuple[tuple[Span, ...], ...]
 
     @classmethod
-    def within(cls, whole: Index, chosen: Sequence[Sequence[Span]]) -> Part:
+    def within(cls, whole: Index, chosen: Sequence[Sequence[Span]]) -> SampleSubset:
         """The samples in the spans `chosen`, which are given for each file, in order."""
         counts = (sum(high - low for low, high in spans) for spans in chosen)
         return cls(whole.files, tuple(accumulate(counts)), whole, tuple(tuple(spans) for spans in chosen))
 
     @classmethod
-    def where(cls, whole: Index, mask: NDArray[np.bool_]) -> Part:
+    def where(cls, whole: Index, mask: NDArray[np.bool_]) -> SampleSubset:
         """The samples for which `mask`, shape (samples,), is true."""
-        return cls.within(whole, [runs(mask[begin:end]) for begin, end in pairwise((0, *whole.ends))])
+        return cls.within(whole, [_true_runs(mask[begin:end]) for begin, end in pairwise((0, *whole.ends))])
 
-    def spans(self, at: int) -> list[Span]:
-        chosen = ((low, high) for low, high in self.chosen[at] if low < high)
-        return [span for low, high in chosen for span in self.whole.span_table(at).between(low, high)]
+    def spans(self, file_number: int) -> list[Span]:
+        chosen = ((low, high) for low, high in self.chosen[file_number] if low < high)
+        return [span for low, high in chosen for span in self.whole.span_table(file_number).between(low, high)]
 
 
-def among(whole: Index, share: Index) -> Index:
-    """`share`, which was drawn as if `whole` had all samples of its files, as a share of those that it has."""
+def among(whole: Index, subset: Index) -> Index:
+    """Apply a split of `whole` to the samples that `whole` has, which may be only some of its files' rows."""
     if type(whole) is Index:
-        return share
-    return Part.within(whole, [share.spans(at) for at in range(len(whole.files))])
+        return subset
+    return SampleSubset.within(whole, [subset.spans(file_number) for file_number in range(len(whole.files))])
 
 
-def runs(mask: NDArray[np.bool_]) -> list[Span]:
+def _true_runs(mask: NDArray[np.bool_]) -> list[Span]:
     """The spans [low, high) in which `mask` is true, in order."""
     edges = np.flatnonzero(np.diff(np.concatenate(([False], mask, [False])).astype(np.int8)))
     return list(zip(edges[::2].tolist(), edges[1::2].tolist(), strict=True))
 
 
-def classes_of(data: Data, index: Index, flag: str) -> Classes:
+def read_classes(data: Data, index: Index, flag: str) -> Classes:
     """The class of every sample, from integer or one-hot labels. Raises DataError, naming `flag`, for other labels."""
     files = index.by_file(0, index.samples)
-    found = [one_file(data.read_labels(file, spans), file, flag, data.ignore_label) for file, spans in files]
-    return np.concatenate(found)
+    per_file = [one_file(data.read_labels(file, spans), file, flag, data.ignore_label) for file, spans in files]
+    return np.concatenate(per_file)
 
 
 def one_file(labels: object, file: str, flag: str, ignore_label: int | None = None) -> Classes:
+    """The class of each sample of one file. Raises DataError, naming `flag`, if the labels are no classes."""
     array = np.asarray(labels[0] if isinstance(labels, (list, tuple)) else labels)
     if array.ndim == 2 and array.shape[1] == 1:
         array = array[:, 0]
@@ -85,26 +86,23 @@ def one_file(labels: object, file: str, flag: str, ignore_label: int | None = No
 
 def check_classes(text: str) -> list[int]:
     """The sorted classes that a text such as "0-4,7" names. Raises OptionsError."""
-    found: set[int] = set()
+    classes: set[int] = set()
     for word in text.split(",") if isinstance(text, str) else [repr(text)]:
         low, dash, high = (part.strip() for part in word.partition("-"))
         if not low.isdecimal() or (dash and not high.isdecimal()) or (dash and int(high) < int(low)):
             raise OptionsError(f"--classes must be numbers of classes, such as 0-4 or 0,3,7, not {text!r}")
         if int(high or low) >= _MAX_CLASSES:
             raise OptionsError(f"--classes must be numbers below {_MAX_CLASSES:,}, not {text!r}")
-        found.update(range(int(low), int(high or low) + 1))
-    return sorted(found)
+        classes.update(range(int(low), int(high or low) + 1))
+    return sorted(classes)
 
 
 def of_classes(data: Data, index: Index, text: str) -> Index:
     """The samples of the classes that `text` names, such as "0-4,7". Raises DataError if there are none."""
-    own = Part.where(index, np.isin(classes_of(data, index, f"--classes {text}"), check_classes(text)))
-    if not own.samples:
+    subset = SampleSubset.where(index, np.isin(read_classes(data, index, f"--classes {text}"), check_classes(text)))
+    if not subset.samples:
         raise DataError(f"--classes {text}: none of {index.samples} samples is of these: name others")
-    return own
-
-
-# Splits.
+    return subset
 
 
 @dataclass(frozen=True)
@@ -116,7 +114,7 @@ class DataSplit:
 
     @classmethod
     def of(cls, text: str) -> DataSplit:
-        """Raises OptionsError."""
+        """Parse the value of --data-split. Raises OptionsError."""
         name, _, rest = text.partition(":")
         if name not in SPLITS:
             raise OptionsError(f"--data-split: unknown value {text!r}: choose one of {', '.join(SPLITS)}")
@@ -136,25 +134,25 @@ class DataSplit:
         return SPLITS[self.name](self, data, index, workers, seed)
 
 
-Divide = Callable[[DataSplit, Data, Index, int, int], "list[Index]"]
-SPLITS: Registry[Divide] = Registry("data split")
+_SplitFunction = Callable[[DataSplit, Data, Index, int, int], "list[Index]"]
+SPLITS: Registry[_SplitFunction] = Registry("data split")
 
 
-def evenly(split: DataSplit, data: Data, index: Index, workers: int, seed: int) -> list[Index]:
+def _split_evenly(split: DataSplit, data: Data, index: Index, workers: int, seed: int) -> list[Index]:
     """Parts that differ by at most one sample, each spread over every file (see `nnlo.data.fold`)."""
     if workers == 1:
         return [index]
     return [among(index, Fold(number, workers).split(index, seed)[1]) for number in range(workers)]
 
 
-def shared(split: DataSplit, data: Data, index: Index, workers: int, seed: int) -> list[Index]:
+def _share_all(split: DataSplit, data: Data, index: Index, workers: int, seed: int) -> list[Index]:
     """Every worker has all samples."""
     return [index] * workers
 
 
-def by_label(split: DataSplit, data: Data, index: Index, workers: int, seed: int) -> list[Index]:
+def _split_by_label(split: DataSplit, data: Data, index: Index, workers: int, seed: int) -> list[Index]:
     """Whole classes, spread as evenly as possible; with more workers than classes, several workers share a class."""
-    classes = classes_of(data, index, f"--data-split {split}")
+    classes = read_classes(data, index, f"--data-split {split}")
     is_ignored = np.asarray(classes == data.ignore_label)
     present = np.unique(classes[~is_ignored])
     owner = np.empty(len(classes), dtype=np.int64)
@@ -165,37 +163,38 @@ def by_label(split: DataSplit, data: Data, index: Index, workers: int, seed: int
             owner[np.isin(classes, present[first:stop])] = worker
     else:
         rng = np.random.default_rng(seed)
-        for place, one in enumerate(present):
-            first, stop = even_share(workers, place, len(present))
-            own = rng.permutation(np.flatnonzero(classes == one))
-            owner[own] = first + np.arange(len(own)) % (stop - first)
-    return owned(index, owner, workers, split)
+        for i, label in enumerate(present):
+            first, stop = even_share(workers, i, len(present))
+            members = rng.permutation(np.flatnonzero(classes == label))
+            owner[members] = first + np.arange(len(members)) % (stop - first)
+    return _parts_by_owner(index, owner, workers, split)
 
 
-def by_dirichlet(split: DataSplit, data: Data, index: Index, workers: int, seed: int) -> list[Index]:
+def _split_by_dirichlet(split: DataSplit, data: Data, index: Index, workers: int, seed: int) -> list[Index]:
     """Divide each class in proportions from a symmetric Dirichlet distribution (Hsu et al. 2019, arXiv 1909.06335)."""
-    classes, rng = classes_of(data, index, f"--data-split {split}"), np.random.default_rng(seed)
+    classes = read_classes(data, index, f"--data-split {split}")
+    rng = np.random.default_rng(seed)
     owner = np.empty(len(classes), dtype=np.int64)
-    for _ in range(DRAWS):
-        for one in np.unique(classes):
-            own = rng.permutation(np.flatnonzero(classes == one))
+    for _ in range(_MAX_DRAWS):
+        for label in np.unique(classes):
+            members = rng.permutation(np.flatnonzero(classes == label))
             ends = np.cumsum(rng.dirichlet([split.alpha] * workers))[:-1]
-            owner[own] = np.searchsorted(ends * len(own), np.arange(len(own)), side="right")
+            owner[members] = np.searchsorted(ends * len(members), np.arange(len(members)), side="right")
         if len(np.unique(owner)) == workers:
             break
-    return owned(index, owner, workers, split)
+    return _parts_by_owner(index, owner, workers, split)
 
 
-def owned(index: Index, owner: Classes, workers: int, split: DataSplit) -> list[Index]:
+def _parts_by_owner(index: Index, owner: Classes, workers: int, split: DataSplit) -> list[Index]:
     """The part of each worker; `owner` holds each sample's worker. Raises DataError if a worker has no sample."""
-    parts = [Part.where(index, owner == worker) for worker in range(workers)]
+    parts = [SampleSubset.where(index, owner == worker) for worker in range(workers)]
     empty = [number for number, part in enumerate(parts, 1) if not part.samples]
     if empty:
         raise DataError(f"--data-split {split}: worker {empty[0]} of {workers} would have no sample: start fewer ranks")
     return list(parts)
 
 
-SPLITS.register("even", evenly)
-SPLITS.register("shared", shared)
-SPLITS.register("label", by_label)
-SPLITS.register("dirichlet", by_dirichlet)
+SPLITS.register("even", _split_evenly)
+SPLITS.register("shared", _share_all)
+SPLITS.register("label", _split_by_label)
+SPLITS.register("dirichlet", _split_by_dirichlet)

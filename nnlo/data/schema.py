@@ -12,7 +12,7 @@ import numpy as np
 from nnlo.errors import DataError
 
 #: One array in the form of a sample, such as "float (28, 28)": its type and its shape.
-ARRAY_FORM = re.compile(r"\b(float|bool|u?int(?:8|16|32|64)|complex(?:64|128)) (\([\d, ]*\))")
+_ARRAY_FORM = re.compile(r"\b(float|bool|u?int(?:8|16|32|64)|complex(?:64|128)) (\([\d, ]*\))")
 
 
 @dataclass(frozen=True)
@@ -57,9 +57,11 @@ class Schema:
     @cached_property
     def types(self) -> list[np.dtype[np.generic]]:
         """For each array of a sample, the type that holds the numbers of all files."""
-        forms = [[name for name, _ in ARRAY_FORM.findall(form)] for form in (self.form, *self.others)]
+        forms = [[name for name, _ in _ARRAY_FORM.findall(form)] for form in (self.form, *self.others)]
         # torch computes with no uint64, and numpy would promote it to floats
-        return [np.result_type(*(name.replace("uint64", "int64") for name in one)) for one in zip(*forms, strict=True)]
+        return [
+            np.result_type(*(name.replace("uint64", "int64") for name in names)) for names in zip(*forms, strict=True)
+        ]
 
     def merge(self, file: str, form: str, layout: FileLayout) -> Schema:
         """Add a file.
@@ -86,20 +88,23 @@ class Schema:
             where = f" in {layout.datasets}" if layout.datasets else ""
             raise DataError(f"{file}: samples of form {form}{where}, while {self.file} has {self.form}")
         enums = self.enums
-        for what, numbers in layout.enums.items():
-            earlier = [(other, source) for name, other, source in enums if name == what]
+        for column, numbers in layout.enums.items():
+            earlier = [(other, source) for name, other, source in enums if name == column]
             for other, source in earlier:
                 pairs = {*numbers.items(), *other.items()}
                 if not len(pairs) == len({name for name, _ in pairs}) == len({number for _, number in pairs}):
-                    raise DataError(f"{file}: the enum of {what} has {_text(numbers)}, but {_text(other)} in {source}")
+                    raise DataError(
+                        f"{file}: the enum of {column} has {_describe_enum(numbers)}, "
+                        f"but {_describe_enum(other)} in {source}"
+                    )
             if all(numbers != other for other, _ in earlier):
-                enums += ((what, numbers, file),)
+                enums += ((column, numbers, file),)
         return replace(self, others=self.others | {form}, enums=enums)
 
 
 def _without_real_types(form: str) -> str:
-    return ARRAY_FORM.sub(lambda found: ("complex " if "complex" in found[1] else "") + found[2], form)
+    return _ARRAY_FORM.sub(lambda match: ("complex " if "complex" in match[1] else "") + match[2], form)
 
 
-def _text(numbers: Mapping[str, int]) -> str:
+def _describe_enum(numbers: Mapping[str, int]) -> str:
     return ", ".join(f"{name}={numbers[name]}" for name in sorted(numbers, key=numbers.__getitem__))

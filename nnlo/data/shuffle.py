@@ -1,9 +1,10 @@
-"""The order of an epoch's samples: a pure function of seed and epoch.
+"""The sample order of an epoch: a pure function of seed and epoch.
 
-Samples are numbered across the whole file list and divided into blocks of up to `buffer` samples: consecutive ones in
-`Shuffle`, stretches from all over the list in `StratifiedShuffle`. Each epoch visits the blocks in random order, and
-the samples within each block in random order. Batch k is the k-th slice of that order. The last batch may be short, but
-a single sample joins the batch before it, since layers such as BatchNorm cannot train on one.
+Samples are numbered across the whole file list and divided into windows. A window is one filling of the shuffle buffer,
+up to `buffer` samples: consecutive ones in `Shuffle`, stretches from all over the list in `StratifiedShuffle`. Each
+epoch visits the windows in random order, and the samples within each window in random order. Batch k is the k-th slice
+of that order. The last batch may be short, but a single sample joins the batch before it, since layers such as
+BatchNorm cannot train on one.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from nnlo.data.base import Span
-from nnlo.data.index import within
+from nnlo.data.index import slice_spans
 from nnlo.data.scheduler import BatchSpan
 
 #: Multiples of this number, modulo 1, are spread evenly however few of them are taken.
@@ -28,18 +29,20 @@ _GOLDEN_RATIO = (5**0.5 - 1) / 2
 
 def training_batches(samples: int, batch: int) -> int:
     """The number of batches in an epoch of training: a single sample that is left over makes none of its own."""
-    whole, left = divmod(samples, batch)
-    return whole + (left > 1 or samples == 1 < batch)
+    full, rest = divmod(samples, batch)
+    return full + (rest > 1 or samples == 1 < batch)
 
 
 @dataclass(frozen=True)
-class Piece:
-    """Samples of one block: numbers `start` to `stop - 1` of the `order` in which all of the block's are used.
+class WindowSlice:
+    """The samples of one window that belong to a batch: `order[start:stop]`.
 
-    The order holds positions relative to the block's start.
+    Attributes:
+        window: The number of the window.
+        order: The rows of the window, in the order in which they are used.
     """
 
-    block: int
+    window: int
     order: NDArray[np.int64]
     start: int
     stop: int
@@ -49,8 +52,8 @@ class Piece:
         return self.order[self.start : self.stop]
 
 
-class Order(ABC):
-    """An order of `samples` samples, which are read in blocks of `buffer` and used in batches of `batch`."""
+class SampleOrder(ABC):
+    """An order of `samples` samples, which are read in windows of `buffer` and used in batches of `batch`."""
 
     samples: int
     batch: int
@@ -70,38 +73,39 @@ class Order(ABC):
 
     @property
     def blocks(self) -> int:
+        """The number of windows in an epoch."""
         return -(-self.samples // self.buffer)
 
     @property
     def shortest(self) -> int:
-        """The number of samples in the shortest block."""
+        """The number of samples in the shortest window."""
         return self.samples % self.buffer or self.buffer
 
-    def bounds(self, block: int) -> tuple[int, int]:
-        """The positions [start, stop) of a block's samples among those of all blocks."""
-        return block * self.buffer, min((block + 1) * self.buffer, self.samples)
+    def bounds(self, window: int) -> tuple[int, int]:
+        """The positions [start, stop) of a window's samples among those of all windows."""
+        return window * self.buffer, min((window + 1) * self.buffer, self.samples)
 
-    def spans(self, block: int) -> list[Span]:
-        """The numbers of a block's samples in the file list, in ascending order."""
-        return [self.bounds(block)]
-
-    @abstractmethod
-    def batch_pieces(self, epoch: int, k: int) -> list[Piece]:
-        """The pieces of blocks that make up batch k, in order."""
-
-    def blocks_of(self, dealt: BatchSpan) -> Iterable[int]:
-        """The blocks that a range of batches reads, in order, each once."""
-        start, stop = self.span(dealt.first, dealt.count)
-        return self._blocks_between(dealt.epoch, start, stop) if start < stop else ()
+    def spans(self, window: int) -> list[Span]:
+        """The numbers of a window's samples in the file list, in ascending order."""
+        return [self.bounds(window)]
 
     @abstractmethod
-    def _blocks_between(self, epoch: int, start: int, stop: int) -> Iterable[int]:
-        """The blocks that hold the positions [start, stop) of an epoch's order, an interval that is not empty."""
+    def batch_pieces(self, epoch: int, k: int) -> list[WindowSlice]:
+        """The pieces of windows that make up batch k, in order."""
+
+    def windows_of(self, batches: BatchSpan) -> Iterable[int]:
+        """The windows that a span of batches reads, in order, each once."""
+        start, stop = self.span(batches.first, batches.count)
+        return self._windows_between(batches.epoch, start, stop) if start < stop else ()
+
+    @abstractmethod
+    def _windows_between(self, epoch: int, start: int, stop: int) -> Iterable[int]:
+        """The windows that hold the positions [start, stop) of an epoch's order, an interval that is not empty."""
 
 
 @dataclass(frozen=True)
-class InOrder(Order):
-    """Every epoch in the order of the file list, as for validation. A block is a whole number of batches."""
+class InOrder(SampleOrder):
+    """Every epoch in the order of the file list, as for validation. A window is a whole number of batches."""
 
     samples: int
     batch: int
@@ -109,83 +113,88 @@ class InOrder(Order):
 
     @classmethod
     def of(cls, samples: int, batch: int, buffer: int) -> InOrder:
-        """With blocks of about `buffer` samples."""
+        """With windows of about `buffer` samples."""
         return cls(samples, batch, max(1, buffer // batch) * batch)
 
-    def batch_pieces(self, epoch: int, k: int) -> list[Piece]:
+    def batch_pieces(self, epoch: int, k: int) -> list[WindowSlice]:
         start, stop = self.span(k)
-        block = start // self.buffer
-        begin = block * self.buffer
-        return [Piece(block, counted(min(self.buffer, self.samples)), start - begin, stop - begin)]
+        window = start // self.buffer
+        begin = window * self.buffer
+        return [WindowSlice(window, identity_order(min(self.buffer, self.samples)), start - begin, stop - begin)]
 
-    def _blocks_between(self, epoch: int, start: int, stop: int) -> Iterable[int]:
+    def _windows_between(self, epoch: int, start: int, stop: int) -> Iterable[int]:
         return range(start // self.buffer, -(-stop // self.buffer))
 
 
 @lru_cache(maxsize=2)
-def counted(samples: int) -> NDArray[np.int64]:
+def identity_order(samples: int) -> NDArray[np.int64]:
     """The positions of so many samples, in order; not to be changed."""
     return np.arange(samples)
 
 
-class Shuffle(Order):
-    """A new random order in each epoch, shuffled in blocks of `buffer` consecutive samples."""
+class Shuffle(SampleOrder):
+    """A new random order in each epoch, shuffled in windows of `buffer` consecutive samples."""
 
     def __init__(self, samples: int, batch: int, buffer: int, seed: int) -> None:
-        self.samples, self.batch, self.buffer, self.seed = samples, batch, buffer, seed
-        self._block_order = lru_cache(maxsize=2)(self._permute_blocks)
+        self.samples = samples
+        self.batch = batch
+        self.buffer = buffer
+        self.seed = seed
+        self._window_order = lru_cache(maxsize=2)(self._permute_windows)
         self._sample_order = lru_cache(maxsize=4)(self._permute_samples)
 
     @property
     def batches(self) -> int:
         return training_batches(self.samples, self.batch)
 
-    def batch_pieces(self, epoch: int, k: int) -> list[Piece]:
-        order, ends = self._block_order(epoch)
+    def batch_pieces(self, epoch: int, k: int) -> list[WindowSlice]:
+        order, ends = self._window_order(epoch)
         start, stop = self.span(k)
         pieces = []
-        at = bisect_right(ends, start)
+        i = bisect_right(ends, start)
         while start < stop:
-            block, end = order[at], ends[at]
-            low, high = self.bounds(block)
+            window = order[i]
+            end = ends[i]
+            low, high = self.bounds(window)
             begin = end - (high - low)
             until = min(stop, end)
-            pieces.append(Piece(block, self._sample_order(epoch, block), start - begin, until - begin))
-            start, at = until, at + 1
+            pieces.append(WindowSlice(window, self._sample_order(epoch, window), start - begin, until - begin))
+            start = until
+            i += 1
         return pieces
 
-    def _blocks_between(self, epoch: int, start: int, stop: int) -> Iterable[int]:
-        order, ends = self._block_order(epoch)
+    def _windows_between(self, epoch: int, start: int, stop: int) -> Iterable[int]:
+        order, ends = self._window_order(epoch)
         return order[bisect_right(ends, start) : bisect_right(ends, stop - 1) + 1]
 
-    def _permute_blocks(self, epoch: int) -> tuple[list[int], list[int]]:
-        """The blocks in the epoch's order, and the position at which each of them ends."""
+    def _permute_windows(self, epoch: int) -> tuple[list[int], list[int]]:
+        """The windows in the epoch's order, and the position at which each of them ends."""
         order = np.random.default_rng([self.seed, epoch]).permutation(self.blocks).tolist()
         sizes = (high - low for low, high in map(self.bounds, order))
         return order, list(accumulate(sizes))
 
-    def _permute_samples(self, epoch: int, block: int) -> NDArray[np.int64]:
-        low, high = self.bounds(block)
-        return np.random.default_rng([self.seed, epoch, block + 1]).permutation(high - low)
+    def _permute_samples(self, epoch: int, window: int) -> NDArray[np.int64]:
+        low, high = self.bounds(window)
+        return np.random.default_rng([self.seed, epoch, window + 1]).permutation(high - low)
 
 
 class StratifiedShuffle(Shuffle):
-    """A new random order in each epoch, in which every block is a stratified sample of the whole list.
+    """A new random order in each epoch, in which every window is a stratified sample of the whole list.
 
-    The stretches form a table, filled row by row, with as many columns as there are blocks. So each row, a stratum, is
-    one region of the list. Each row is rotated at random, and the blocks are cut from the columns, one column after
+    The stretches form a table, filled row by row, with as many columns as there are windows. So each row, a stratum, is
+    one region of the list. Each row is rotated at random, and the windows are cut from the columns, one column after
     another. The rows are taken in an order in which any part of a column is spread over the list, too.
 
-    All blocks are full, so that they match the ranges dealt to workers, except for the last two of an epoch. These
+    All windows are full, so that they match the spans assigned to workers, except for the last two of an epoch. These
     share the rest, which might otherwise be a single stretch.
 
     Args:
         edges: The first sample of each stretch, in ascending order, and at the end the number of samples.
         batch: The number of samples in a batch.
-        buffer: The most samples in a block.
+        buffer: The most samples in a window.
         seed: Determines the order.
-        redraws: Whether other stretches meet in each epoch; blocks are then numbered on through the epochs. Without
-            it, blocks that stay in memory need not be read again.
+        redraws: Whether other stretches meet in each epoch; windows are then numbered on through the epochs. Without
+            it, windows that stay in memory need not be read again.
     """
 
     def __init__(self, edges: NDArray[np.int64], batch: int, buffer: int, seed: int, redraws: bool) -> None:
@@ -195,8 +204,8 @@ class StratifiedShuffle(Shuffle):
         self._edges = np.pad(edges, (0, strata * self.blocks + 1 - len(edges)), mode="edge")
         self._strata = np.argsort(np.argsort(np.arange(strata) * _GOLDEN_RATIO % 1))
         self._table = lru_cache(maxsize=2)(self._rotate_strata)
-        self._full_blocks = max(0, self.blocks - 2)
-        rest = self.samples - self._full_blocks * buffer
+        self._full_windows = max(0, self.blocks - 2)
+        rest = self.samples - self._full_windows * buffer
         half = rest // 2 // batch * batch
         if not half or rest - half > buffer:
             half = rest // 2
@@ -204,23 +213,23 @@ class StratifiedShuffle(Shuffle):
 
     @property
     def shortest(self) -> int:
-        return min(high - low for low, high in map(self.bounds, range(self._full_blocks, self.blocks)))
+        return min(high - low for low, high in map(self.bounds, range(self._full_windows, self.blocks)))
 
-    def bounds(self, block: int) -> tuple[int, int]:
-        block %= self.blocks
-        if block == self.blocks - 1:
+    def bounds(self, window: int) -> tuple[int, int]:
+        window %= self.blocks
+        if window == self.blocks - 1:
             return self._last_start, self.samples
-        return block * self.buffer, min((block + 1) * self.buffer, self._last_start)
+        return window * self.buffer, min((window + 1) * self.buffer, self._last_start)
 
-    def spans(self, block: int) -> list[Span]:
-        rotations, ends = self._table(block // self.blocks)
-        start, stop = self.bounds(block)
+    def spans(self, window: int) -> list[Span]:
+        rotations, ends = self._table(window // self.blocks)
+        start, stop = self.bounds(window)
         first, last = np.searchsorted(ends, (start, stop - 1), side="right")
         columns = np.arange(first, last + 1)[:, None]
         stretches = (self._strata * self.blocks + (columns + rotations) % self.blocks).ravel()
         spans = list(zip(self._edges[stretches].tolist(), self._edges[stretches + 1].tolist(), strict=True))
         skipped = int(ends[first - 1]) if first else 0
-        return sorted(within(spans, start - skipped, stop - skipped))
+        return sorted(slice_spans(spans, start - skipped, stop - skipped))
 
     def _rotate_strata(self, epoch: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
         """The rotation of each row, and the position at which each column ends."""
@@ -230,8 +239,8 @@ class StratifiedShuffle(Shuffle):
             sizes += np.roll(np.diff(self._edges[begin : begin + self.blocks + 1]), -rotation)
         return rotations, np.cumsum(sizes)
 
-    def _permute_blocks(self, epoch: int) -> tuple[list[int], list[int]]:
-        full = np.random.default_rng([self.seed, epoch]).permutation(self._full_blocks).tolist()
+    def _permute_windows(self, epoch: int) -> tuple[list[int], list[int]]:
+        full = np.random.default_rng([self.seed, epoch]).permutation(self._full_windows).tolist()
         first = epoch * self.blocks if self.redraws else 0
-        order = [first + block for block in (*full, *range(self._full_blocks, self.blocks))]
+        order = [first + window for window in (*full, *range(self._full_windows, self.blocks))]
         return order, list(accumulate(high - low for low, high in map(self.bounds, order)))

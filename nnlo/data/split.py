@@ -22,11 +22,14 @@ RUNS = 16
 
 
 @dataclass(frozen=True)
-class Share(Index):
-    """The validation set if `validates`, otherwise the training set; its samples are numbered from 0.
+class SplitSet(Index):
+    """The training or the validation set of a split; its samples are numbered from 0.
 
-    `sizes` holds the numbers of (training, validation) samples in each file, and `numbers` that of each file among the
-    different ones.
+    Attributes:
+        sizes: The numbers of training and validation samples in each file.
+        numbers: The number of each file among the distinct ones.
+        seed: Determines which samples are held out.
+        validates: Whether this is the validation set.
     """
 
     sizes: tuple[tuple[int, int], ...]
@@ -34,37 +37,40 @@ class Share(Index):
     seed: int
     validates: bool
 
-    def spans(self, at: int) -> list[Span]:
-        runs = self.held_out(at, np.random.default_rng([self.seed, self.numbers[at]]))
+    def spans(self, file_number: int) -> list[Span]:
+        runs = self.held_out(file_number, np.random.default_rng([self.seed, self.numbers[file_number]]))
         if self.validates:
             return runs
-        borders = [0, *chain.from_iterable(runs), sum(self.sizes[at])]
+        borders = [0, *chain.from_iterable(runs), sum(self.sizes[file_number])]
         return [(low, high) for low, high in zip(borders[::2], borders[1::2], strict=True) if low < high]
 
-    def held_out(self, at: int, rng: np.random.Generator) -> list[Span]:
-        """The rows of file number `at` that are held out for validation, in order."""
-        return held_out(*self.sizes[at], rng)
+    def held_out(self, file_number: int, rng: np.random.Generator) -> list[Span]:
+        """The rows of a file that are held out for validation, in order."""
+        return _draw_held_out_runs(*self.sizes[file_number], rng)
 
 
-def split(index: Index, fraction: float, seed: int) -> tuple[Share, Share]:
+def split(index: Index, fraction: float, seed: int) -> tuple[SplitSet, SplitSet]:
     """The training set, with `fraction` of all samples (rounded), and the validation set, with the rest."""
     numbers, counts = index.distinct()
-    trained = [floor(fraction * end + 0.5) for end in (0, *accumulate(counts))]
-    parts = [(b - a, count - (b - a)) for (a, b), count in zip(pairwise(trained), counts, strict=True)]
+    train_ends = [floor(fraction * end + 0.5) for end in (0, *accumulate(counts))]
+    parts = [
+        (stop - begin, count - (stop - begin))
+        for (begin, stop), count in zip(pairwise(train_ends), counts, strict=True)
+    ]
     sizes = tuple(parts[number] for number in numbers)
-    ends = [tuple(accumulate(one[side] for one in sizes)) for side in (0, 1)]
+    ends = [tuple(accumulate(file_sizes[side] for file_sizes in sizes)) for side in (0, 1)]
     return (
-        Share(index.files, ends[0], sizes, numbers, seed, validates=False),
-        Share(index.files, ends[1], sizes, numbers, seed, validates=True),
+        SplitSet(index.files, ends[0], sizes, numbers, seed, validates=False),
+        SplitSet(index.files, ends[1], sizes, numbers, seed, validates=True),
     )
 
 
-def held_out(trained: int, held: int, rng: np.random.Generator) -> list[Span]:
-    """The runs of held-out samples, in order, in a file with `trained` training and `held` validation samples."""
-    count = min(RUNS, held)
-    borders = [(i * trained // count, i * held // count) for i in range(count + 1)] if count else []
+def _draw_held_out_runs(train_samples: int, val_samples: int, rng: np.random.Generator) -> list[Span]:
+    """The runs of held-out samples, in order, in a file with these numbers of training and validation samples."""
+    count = min(RUNS, val_samples)
+    borders = [(i * train_samples // count, i * val_samples // count) for i in range(count + 1)] if count else []
     runs = []
-    for (a, c), (b, d) in pairwise(borders):
-        begin = a + c + int(rng.integers(0, b - a, endpoint=True))
-        runs.append((begin, begin + d - c))
+    for (train_begin, val_begin), (train_end, val_end) in pairwise(borders):
+        begin = train_begin + val_begin + int(rng.integers(0, train_end - train_begin, endpoint=True))
+        runs.append((begin, begin + val_end - val_begin))
     return runs

@@ -17,10 +17,10 @@ class MixingLevel:
     """How finely the samples are mixed.
 
     Attributes:
-        stretches: The number of stretches in a shuffle buffer, if the chunks allow so many.
+        stretches: The number of stretches in a window, if the chunks allow so many.
         reads: How many times as often as in sequential reading a chunk may be read for that.
-        tolerance: The `label_skew` of the buffers above which the next level is tried. With two classes of equal
-            size, 0.005 stands for buffers with shares of 54 to 46, and 0.05 for 61 to 39.
+        tolerance: The `label_skew` of the windows above which the next level is tried. With two classes of equal
+            size, 0.005 stands for windows with shares of 54 to 46, and 0.05 for 61 to 39.
     """
 
     stretches: int
@@ -43,24 +43,24 @@ def stretch_edges(index: Index, chunk_rows: Mapping[str, int], order: Shuffle, l
     Args:
         index: The samples to cut.
         chunk_rows: For each file, the number of rows that can only be read together; 0 for all of its rows.
-        order: Gives the size and the number of the shuffle buffers.
+        order: Gives the size and the number of the windows.
         level: How finely to cut.
 
     Returns:
         The number of each stretch's first sample, in ascending order, and at the end the number of samples.
     """
     edges = [np.array([index.samples])]
-    for at, (begin, end) in enumerate(zip((0, *index.ends), index.ends, strict=False)):
+    for file_number, (begin, end) in enumerate(zip((0, *index.ends), index.ends, strict=False)):
         count = end - begin
         if not count:
             continue
         pieces = min(count, max(1, round(count * level.stretches / order.buffer)))
-        spans = index.span_table(at)
+        spans = index.span_table(file_number)
         rows = spans.rows_at(np.arange(pieces) * count // pieces)
-        is_loaded_whole = not chunk_rows[index.files[at]]
-        chunk = chunk_rows[index.files[at]] or int(spans.stops[-1])
+        is_loaded_whole = not chunk_rows[index.files[file_number]]
+        chunk = chunk_rows[index.files[file_number]] or int(spans.stops[-1])
         cuts = level.reads * max(1, round(chunk / order.buffer))
-        # No buffer loads a file twice, so from one cut for each buffer on, more of them cost nothing.
+        # No window loads a file twice, so from one cut for each window on, more of them cost nothing.
         step = 1 if is_loaded_whole and level.reads > 1 and cuts >= order.blocks else -(-chunk // cuts)
         edges.append(begin + spans.positions_of(rows - rows % chunk % step))
     return np.unique(np.concatenate(edges))

@@ -47,7 +47,7 @@ class StoredArray:
         """A dataset of at least one dimension, or one field of it."""
         axis = dataset.ndim - 1 if samples_last else 0
         dtype = dataset.dtype if field is None else dataset.dtype[field]
-        shape = tuple(dataset.shape[one] for one in _axis_order(dataset, axis))
+        shape = tuple(dataset.shape[i] for i in _axis_order(dataset, axis))
         return cls(dataset, axis, shape + dtype.shape, dtype.base, field)
 
     @property
@@ -82,21 +82,21 @@ class StoredArray:
             and target.flags.c_contiguous
             and target.shape == (sum(stop - start for start, stop in spans), *self.shape[1:])
             and all(stop <= self.shape[0] for _, stop in spans)
-            and (self.rows_at_once == 1 or len(group_by_chunk(spans, self.rows_at_once)) == len(spans))
+            and (self.rows_at_once == 1 or len(_group_by_chunk(spans, self.rows_at_once)) == len(spans))
         )
 
     def fill(self, spans: Sequence[Span], target: Array) -> None:
         """Read spans into a target for which `can_fill` holds; h5py's `read_direct` costs more than a short span."""
-        in_file = self.dataset.id.get_space()
+        file_space = self.dataset.id.get_space()
         memory_type = h5py.h5t.py_create(target.dtype)
         corner = (0,) * (len(self.shape) - 1)
-        at = 0
+        offset = 0
         for start, stop in spans:
-            part = target[at : at + stop - start]
+            part = target[offset : offset + stop - start]
             if part.size:
-                in_file.select_hyperslab((start, *corner), part.shape)
-                self.dataset.id.read(h5py.h5s.create_simple(part.shape), in_file, part, memory_type)
-            at += stop - start
+                file_space.select_hyperslab((start, *corner), part.shape)
+                self.dataset.id.read(h5py.h5s.create_simple(part.shape), file_space, part, memory_type)
+            offset += stop - start
 
     def _split(self, spans: Sequence[Span]) -> Iterator[Span]:
         """The spans, cut at boundaries of chunks into pieces of about TABLE_BYTES."""
@@ -117,12 +117,12 @@ def read_arrays(arrays: Sequence[StoredArray], spans: Sequence[Span]) -> list[Ar
     Returns:
         For each array, the unpacked values of these rows, concatenated.
     """
-    places: dict[tuple[h5py.Dataset, int], list[int]] = defaultdict(list)
-    for place, array in enumerate(arrays):
-        places[array.dataset, array.axis].append(place)
+    by_dataset: dict[tuple[h5py.Dataset, int], list[int]] = defaultdict(list)
+    for position, array in enumerate(arrays):
+        by_dataset[array.dataset, array.axis].append(position)
     values: dict[int, Array] = {}
-    for together in places.values():
-        values.update(zip(together, _read_dataset([arrays[place] for place in together], spans), strict=True))
+    for indices in by_dataset.values():
+        values.update(zip(indices, _read_dataset([arrays[position] for position in indices], spans), strict=True))
     return [array.packing.unpack(values[i]) if array.packing else values[i] for i, array in enumerate(arrays)]
 
 
@@ -139,29 +139,29 @@ def _read_dataset(arrays: Sequence[StoredArray], spans: Sequence[Span]) -> list[
             source = source.fields(list(dict.fromkeys(array.key for array in arrays)))
     order = _axis_order(first.dataset, first.axis)
     parts: list[list[Array]] = [[] for _ in arrays]
-    for group in group_by_chunk(spans, first.rows_at_once):
+    for group in _group_by_chunk(spans, first.rows_at_once):
         begin = group[0][0]
         if first.axis:
-            block = source[..., begin : group[-1][1]]
-            block = block.transpose(*order, *range(len(order), block.ndim))
+            slab = source[..., begin : group[-1][1]]
+            slab = slab.transpose(*order, *range(len(order), slab.ndim))
         else:
-            block = source[begin : group[-1][1]]
-        for array, found in zip(arrays, parts, strict=True):
-            picked = block if array.key is None else block[array.key if block.dtype.names else np.s_[:, array.key]]
+            slab = source[begin : group[-1][1]]
+        for array, array_parts in zip(arrays, parts, strict=True):
+            picked = slab if array.key is None else slab[array.key if slab.dtype.names else np.s_[:, array.key]]
             for low, high in group:
                 rows = picked[low - begin : high - begin]
-                is_all = array is first and not first.axis and rows.nbytes == block.nbytes
-                found.append(rows if is_all else rows.copy())  # a view would keep the whole block in memory
-    return [found[0] if len(found) == 1 else np.concatenate(found) for found in parts]
+                is_all = array is first and not first.axis and rows.nbytes == slab.nbytes
+                array_parts.append(rows if is_all else rows.copy())  # a view would keep the whole slab in memory
+    return [array_parts[0] if len(array_parts) == 1 else np.concatenate(array_parts) for array_parts in parts]
 
 
 def _axis_order(dataset: h5py.Dataset, axis: int) -> list[int]:
     """The dataset's axes with that of the samples first. MATLAB stores all axes in reverse, which is undone."""
-    others = [one for one in range(dataset.ndim) if one != axis]
+    others = [i for i in range(dataset.ndim) if i != axis]
     return [axis, *(reversed(others) if axis and "MATLAB_class" in dataset.attrs else others)]
 
 
-def group_by_chunk(spans: Sequence[Span], rows: int) -> list[list[Span]]:
+def _group_by_chunk(spans: Sequence[Span], rows: int) -> list[list[Span]]:
     """The spans, with those together that follow one another in the same chunk of `rows` rows."""
     groups: list[list[Span]] = []
     for span in spans:

@@ -18,14 +18,14 @@ from nnlo.errors import DataError
 LISTED_NAMES = 20
 #: A dataset's filter as HDF5 describes it: number, flags, settings and name.
 Filter = tuple[int, int, tuple[int, ...], bytes]
-PLUGINS = "pip install hdf5plugin"
-ABSENT = "is not there or cannot be read (--cache-data copies only the files of the list)"
+_INSTALL_PLUGINS = "pip install hdf5plugin"
+_NOT_FOUND = "is not there or cannot be read (--cache-data copies only the files of the list)"
 
 
 def check_filters(file: str, dataset: h5py.Dataset) -> None:
     """Raises DataError if a filter that the dataset needs, such as a compression, is not installed."""
-    if lack := missing_filter(dataset):
-        raise DataError(f"{file}: {': '.join(lack)}")
+    if missing := missing_filter(dataset):
+        raise DataError(f"{file}: {': '.join(missing)}")
 
 
 def missing_filter(dataset: h5py.Dataset) -> tuple[str, str] | None:
@@ -33,10 +33,10 @@ def missing_filter(dataset: h5py.Dataset) -> tuple[str, str] | None:
     for code, _, _, name in filters_of(dataset):
         if h5py.h5z.filter_avail(code):
             continue
-        loaded = plugins_loaded()
+        loaded = _load_plugins()
         if not h5py.h5z.filter_avail(code):
             what = f"'{dataset.name.lstrip('/')}' needs the HDF5 filter {code} ({name.decode(errors='replace')})"
-            return what, "name the folder of its plugin in HDF5_PLUGIN_PATH" if loaded else PLUGINS
+            return what, "name the folder of its plugin in HDF5_PLUGIN_PATH" if loaded else _INSTALL_PLUGINS
     return None
 
 
@@ -60,7 +60,7 @@ def check_sources(file: str, dataset: h5py.Dataset, is_unpacked: bool) -> None:
                 raise KeyError(name)
             packing = _check_source(path, name, os.stat(path).st_mtime_ns, is_unpacked)
         except KeyError:
-            raise DataError(f"{what}, which {ABSENT}") from None
+            raise DataError(f"{what}, which {_NOT_FOUND}") from None
         if packing is not None and packing != read_packing(file, dataset):
             raise DataError(f"{what}, with a scale_factor, add_offset or fill value of its own: list the sources")
 
@@ -88,16 +88,21 @@ def _is_pattern(source: Any) -> bool:
 
 def _source_paths(dataset: h5py.Dataset, name: str) -> Iterator[str]:
     """The paths that HDF5 tries for the file of a source, in its order."""
-    own = dataset.file.filename
+    own_file = dataset.file.filename
     if name == ".":
-        yield own
+        yield own_file
         return
     if os.path.isabs(name):
         yield name
         name = os.path.basename(name)
     prefixes = os.environ.get("HDF5_VDS_PREFIX", "").split(os.pathsep)
     prefixes.append(os.fsdecode(dataset.id.get_access_plist().get_virtual_prefix()))  # with ${ORIGIN} replaced
-    for folder in (*filter(None, prefixes), os.path.dirname(own), os.curdir, os.path.dirname(os.path.realpath(own))):
+    for folder in (
+        *filter(None, prefixes),
+        os.path.dirname(own_file),
+        os.curdir,
+        os.path.dirname(os.path.realpath(own_file)),
+    ):
         yield os.path.join(folder, name)
 
 
@@ -108,16 +113,17 @@ def open_member(file: str, group: h5py.Group, name: str) -> h5py.HLObject:
     except KeyError:
         link = group.get(name, getlink=True)
         if isinstance(link, h5py.ExternalLink):
-            raise DataError(f"{file}: '{name}' is a link to {link.filename}, which {ABSENT}") from None
+            raise DataError(f"{file}: '{name}' is a link to {link.filename}, which {_NOT_FOUND}") from None
         raise
 
 
 def filters_of(dataset: h5py.Dataset) -> list[Filter]:
-    made = dataset.id.get_create_plist()
-    return [made.get_filter(place) for place in range(made.get_nfilters())]
+    """The filters of a dataset, such as its compression."""
+    properties = dataset.id.get_create_plist()
+    return [properties.get_filter(i) for i in range(properties.get_nfilters())]
 
 
-def plugins_loaded() -> bool:
+def _load_plugins() -> bool:
     """Import hdf5plugin, which registers its filters with HDF5 and takes a moment; False if it is not installed."""
     try:
         importlib.import_module("hdf5plugin")
@@ -141,32 +147,33 @@ def open_file(file: str) -> h5py.File:
                 raise
             return h5py.File(file, "r")
     except OSError as error:
-        raise DataError(f"{file}: cannot be read: {fault_of(error)}") from None
+        raise DataError(f"{file}: cannot be read: {describe_error(error)}") from None
 
 
-class SharedFiles:
+class OpenFileRegistry:
     """The open files of an `H5Data` and its copies, some of which may be read by other threads.
 
-    over: whether the files have been closed; a copy that still reads has to close at once what it opens.
+    Attributes:
+        is_closed: Whether the files have been closed; a copy that still reads has to close at once what it opens.
     """
 
     def __init__(self) -> None:
-        self.over = False
+        self.is_closed = False
         self._files: WeakValueDictionary[int, h5py.File] = WeakValueDictionary()
 
-    def opened(self, file: str) -> h5py.File:
+    def open(self, file: str) -> h5py.File:
         handle = open_file(file)
         self._files[id(handle)] = handle
         return handle
 
     def close(self) -> None:
-        self.over = True
+        self.is_closed = True
         for reference in self._files.valuerefs():
             if handle := reference():
                 handle.close()
 
 
-def fault_of(error: OSError) -> str:
+def describe_error(error: OSError) -> str:
     """h5py's error message, shortened."""
     message = str(error).splitlines()[0]
     if "truncated" in message or "eof =" in message:
@@ -176,7 +183,7 @@ def fault_of(error: OSError) -> str:
     return os.strerror(error.errno) if error.errno else message
 
 
-def names_in(handle: h5py.File) -> str:
+def describe_names(handle: h5py.File) -> str:
     """The names of a file's datasets and groups, as text."""
     names: list[Any] = []
     handle.visit(names.append)

@@ -24,16 +24,21 @@ class NoDataset(DataError):
 
 
 def wrong_name(files: Sequence[str], absent: Sequence[Sequence[str]], flag: str) -> DataError | None:
-    """One error for a dataset name that no file of the list has; None if the files have other faults.
+    """One error for a dataset name that no file of the list has.
 
-    `flag` is that of the list. `absent` holds, for each file, what it lacks, what it has instead and the name's flag;
-    it is empty for a file that lacks no dataset.
+    Args:
+        files: The list.
+        absent: For each file, the `what`, `contents` and `flag` of its `NoDataset`; empty if it lacks no dataset.
+        flag: The flag that gave the list.
+
+    Returns:
+        None unless all files lack the same dataset.
     """
-    if not all(absent) or len({(name, given) for name, _, given in absent}) != 1:
+    if not all(absent) or len({(name, name_flag) for name, _, name_flag in absent}) != 1:
         return None
-    name, there, given = absent[0]
+    name, contents, name_flag = absent[0]
     rest = len(files) - 1
     more = f" and {rest} more file{'s' if rest > 1 else ''}" if rest else ""
-    alike = len({other for _, other, _ in absent}) == 1
-    who = "it has" if not rest else "they have" if alike else "the first has"
-    return DataError(f"no {name} in {files[0]}{more}: {who} {there}: correct {given}, or the list ({flag})")
+    are_alike = len({other for _, other, _ in absent}) == 1
+    subject = "it has" if not rest else "they have" if are_alike else "the first has"
+    return DataError(f"no {name} in {files[0]}{more}: {subject} {contents}: correct {name_flag}, or the list ({flag})")

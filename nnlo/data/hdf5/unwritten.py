@@ -59,8 +59,8 @@ def _find_missing_chunk(dataset: h5py.Dataset, box: Box) -> Point | None:
     missing = np.ones(grid, bool)
     missing[tuple((np.array(offsets, int).reshape(-1, len(grid)) // chunk).T)] = False
     first = np.array(box[0]) // chunk
-    found = np.argwhere(missing[tuple(map(slice, first, np.array(box[1]) // chunk + 1))])
-    return tuple(((found.min(axis=0) + first) * chunk).tolist()) if len(found) else None
+    positions = np.argwhere(missing[tuple(map(slice, first, np.array(box[1]) // chunk + 1))])
+    return tuple(((positions.min(axis=0) + first) * chunk).tolist()) if len(positions) else None
 
 
 def _find_gap(dataset: h5py.Dataset, box: Box) -> Point | None:

@@ -1,7 +1,7 @@
 """Ready-to-train data sets, written as HDF5 files with one list for training and one for testing.
 
-    done = prepare("digits")
-    done.train_list, done.test_list
+    digits = prepare("digits")
+    digits.train_list, digits.test_list
 
 To add a data set, write a module with its `load` function and register it below.
 """
@@ -13,8 +13,8 @@ from pathlib import Path
 
 from nnlo.data.prepare import cifar10, digits, mnist
 from nnlo.data.prepare.base import Prepared, Preparer
-from nnlo.data.prepare.home import data_home, prepared, read_list
-from nnlo.data.prepare.writer import Images, Samples, Split, write_set
+from nnlo.data.prepare.home import data_home, listed_files, prepared
+from nnlo.data.prepare.writer import Images, Samples, Split, write_data_set
 from nnlo.errors import DataError, OptionsError
 from nnlo.options import expanded
 from nnlo.registry import Registry
@@ -42,8 +42,8 @@ preparers.register(
 
 def ready(names: Sequence[str]) -> str | None:
     """The first of these data sets that is prepared or can be made without downloading anything; None if none is."""
-    wanted = [preparers.canonical(name) for name in names]
-    return next((name for name in wanted if prepared(name) or preparers[name].at_hand), None)
+    candidates = [preparers.canonical(name) for name in names]
+    return next((name for name in candidates if prepared(name) or preparers[name].at_hand), None)
 
 
 def prepare(
@@ -55,39 +55,49 @@ def prepare(
     test_pieces: int | None = None,
     overwrite: bool = False,
 ) -> Prepared:
-    """Write the data set `name` under `dest` (default `data_home()`) and return its lists.
+    """Write a data set as HDF5 files with their lists, unless it is complete already.
 
-    A set that is already complete there is kept unless `overwrite`. `source` is a folder of downloaded files,
-    for data sets that are made from such files. `train_pieces` and `test_pieces` are the numbers of HDF5 files
-    to write; the defaults depend on the data set. Raises OptionsError for an unknown name or impossible numbers
-    of files, DataError for source files that cannot be used.
+    Args:
+        name: The data set, one of `preparers`.
+        dest: The folder to write to; None for `data_home()`.
+        source: A folder of downloaded files, for data sets that are made from such files; None to download them.
+        train_pieces: The number of files for the training samples; the default depends on the data set.
+        test_pieces: The same for the test samples.
+        overwrite: Whether to replace a complete data set.
+
+    Returns:
+        The data set on disk.
+
+    Raises:
+        OptionsError: For an unknown name or impossible numbers of files.
+        DataError: If source files cannot be used, or the folder cannot be written.
     """
     name = preparers.canonical(name)
     folder = data_home() if dest is None else expanded(dest).absolute()
     if not overwrite and prepared(name, folder) is not None:
-        return as_wanted(found(name, folder), train_pieces, test_pieces)
+        return _check_piece_counts(_describe_data_set(name, folder), train_pieces, test_pieces)
     preparer = preparers[name]
     split = preparer.load(None if source is None else expanded(source))
-    chosen = zip((train_pieces, test_pieces), preparer.pieces, strict=True)
-    train, test = (default if count is None else count for count, default in chosen)
-    write_set(name, folder, split, (train, test), overwrite=overwrite)
-    return found(name, folder, (len(split.train), len(split.test)))
+    counts = zip((train_pieces, test_pieces), preparer.pieces, strict=True)
+    train, test = (default if count is None else count for count, default in counts)
+    write_data_set(name, folder, split, (train, test), overwrite=overwrite)
+    return _describe_data_set(name, folder, (len(split.train), len(split.test)))
 
 
-def as_wanted(there: Prepared, train_pieces: int | None, test_pieces: int | None) -> Prepared:
+def _check_piece_counts(existing: Prepared, train_pieces: int | None, test_pieces: int | None) -> Prepared:
     """The existing set, if it has the numbers of files that are asked for. Raises OptionsError otherwise."""
-    for flag, wanted, pieces in zip(("train", "test"), (train_pieces, test_pieces), there.pieces, strict=True):
-        if wanted not in (None, pieces):
+    for flag, requested, pieces in zip(("train", "test"), (train_pieces, test_pieces), existing.pieces, strict=True):
+        if requested not in (None, pieces):
             raise OptionsError(
-                f"--{flag}-pieces {wanted}: {there.name} is there in {pieces}: --overwrite cuts it again"
+                f"--{flag}-pieces {requested}: {existing.name} is there in {pieces}: --overwrite cuts it again"
             )
-    return there
+    return existing
 
 
-def found(name: str, folder: Path, samples: tuple[int, int] | None = None) -> Prepared:
+def _describe_data_set(name: str, folder: Path, samples: tuple[int, int] | None = None) -> Prepared:
     """The data set `name` in `folder`; `samples` are its numbers of samples if it was made just now."""
     lists = prepared(name, folder)
     if lists is None:
         raise DataError(f"{folder}: '{name}' went away while it was read: run it again")
     train, test = lists
-    return Prepared(name, train, test, (len(read_list(train)), len(read_list(test))), samples)
+    return Prepared(name, train, test, (len(listed_files(train)), len(listed_files(test))), samples)

@@ -1,7 +1,4 @@
-"""`Preparer`, which describes how a data set is made, and `Prepared`, the result.
-
-Import of pooch, the optional package that downloads data sets.
-"""
+"""`Preparer`, which describes how a data set is made, and `Prepared`, the result."""
 
 from __future__ import annotations
 
@@ -19,10 +16,12 @@ from nnlo.errors import OptionsError
 class Preparer:
     """How one data set is made.
 
-    `load(source)` returns its samples; `source` is the user's folder of downloaded files, or None.
-    `pieces` are the default numbers of files for training and test samples, `suits` the training options
-    (by name) that suit a set of this size, and `model` is a ready-made model that takes its samples.
-    `at_hand` means that it can be made without source files and without downloading anything.
+    Attributes:
+        load: Returns its samples, given the user's folder of downloaded files or None.
+        pieces: The default numbers of files for the training and the test samples.
+        suits: Defaults for training options, by name, that suit a data set of this size.
+        model: A ready-made model that takes its samples.
+        at_hand: Whether it can be made without source files and without a download.
     """
 
     load: Callable[[Path | None], Split]
@@ -34,9 +33,14 @@ class Preparer:
 
 @dataclass(frozen=True)
 class Prepared:
-    """A data set on disk: its file lists, and the numbers of (training, test) files that they name.
+    """A data set on disk.
 
-    `samples` are the numbers of (training, test) samples if the set was made just now, None if it already existed.
+    Attributes:
+        name: Its name.
+        train_list: The list of its training files.
+        test_list: The list of its test files.
+        pieces: The numbers of training and test files.
+        samples: The numbers of training and test samples; None if the data set existed already.
     """
 
     name: str
@@ -47,7 +51,7 @@ class Prepared:
 
 
 def import_pooch(data_set: str, files: str) -> Any:
-    """The module pooch, set to log warnings only. Raises OptionsError if it is not installed."""
+    """The optional package for downloads, set to log warnings only. Raises OptionsError if it is not installed."""
     try:
         import pooch
     except ImportError:

@@ -15,7 +15,8 @@ from nnlo.errors import OptionsError
 
 TEST_SAMPLES = 360
 SEED = 0
-SIDE, MARGIN = 20, 4
+SIDE = 20
+MARGIN = 4
 
 
 def load(source: Path | None = None) -> Split:
@@ -29,12 +30,13 @@ def load(source: Path | None = None) -> Split:
 
     bunch = load_digits()
     order = np.random.default_rng(SEED).permutation(len(bunch.target))
-    pixels, labels = enlarged(bunch.images)[order], bunch.target[order]
+    pixels = _enlarge(bunch.images)[order]
+    labels = bunch.target[order]
     parts = slice(None, -TEST_SAMPLES), slice(-TEST_SAMPLES, None)
     return Split(*(Images(pixels[part], labels[part], classes=10) for part in parts))
 
 
-def enlarged(images: NDArray[Any]) -> NDArray[np.float32]:
+def _enlarge(images: NDArray[Any]) -> NDArray[np.float32]:
     """Images (N, 8, 8) in 0..16 as float32 (N, 28, 28, 1) in 0..1: 20x20 with an empty margin, as in MNIST."""
     small = torch.from_numpy(images / 16).float().unsqueeze(1)
     smooth = functional.interpolate(small, size=(SIDE, SIDE), mode="bicubic", align_corners=False).clamp(0, 1)

@@ -5,15 +5,15 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from nnlo.data.lists import names_in
+from nnlo.data.lists import read_list_lines
 from nnlo.errors import DataError
 
 
 def data_home() -> Path:
     """`$NNLO_DATA`, or else `nnlo` in the user's cache folder (`$XDG_CACHE_HOME`, `~/.cache`); it may not exist yet."""
     try:
-        if chosen := os.environ.get("NNLO_DATA"):
-            return Path(chosen).expanduser().absolute()
+        if folder := os.environ.get("NNLO_DATA"):
+            return Path(folder).expanduser().absolute()
         cache = os.environ.get("XDG_CACHE_HOME") or "~/.cache"
         return (Path(cache).expanduser() / "nnlo").absolute()
     except RuntimeError:
@@ -25,13 +25,13 @@ def list_paths(name: str, folder: Path) -> tuple[Path, Path]:
     return folder / f"train_{name}.list", folder / f"test_{name}.list"
 
 
-def read_list(path: Path) -> list[Path]:
+def listed_files(path: Path) -> list[Path]:
     """The files that the list of a prepared set names, relative to its folder; none if it is not a text file.
 
     Raises DataError if it cannot be read.
     """
     try:
-        return [path.parent / name for name in names_in(path)]
+        return [path.parent / name for name in read_list_lines(path)]
     except OSError as error:
         raise DataError(f"{path}: cannot be read ({error.strerror})") from None
     except ValueError:
@@ -44,9 +44,9 @@ def prepared(name: str, folder: Path | None = None) -> tuple[Path, Path] | None:
     `folder` defaults to `data_home()`.
     """
     lists = list_paths(name, data_home() if folder is None else folder)
-    return lists if all(complete(path) for path in lists) else None
+    return lists if all(_is_complete(path) for path in lists) else None
 
 
-def complete(path: Path) -> bool:
-    pieces = read_list(path) if path.is_file() else []
+def _is_complete(path: Path) -> bool:
+    pieces = listed_files(path) if path.is_file() else []
     return bool(pieces) and all(piece.is_file() for piece in pieces)

@@ -1,6 +1,6 @@
-"""Reading IDX, the format of the MNIST files: a magic number, the dimensions, then the bytes.
+"""MNIST: 60,000 training and 10,000 test images of handwritten digits, 28x28 pixels, from its four IDX files.
 
-MNIST: 60,000 training and 10,000 test images of handwritten digits, 28x28 pixels, from its four IDX files.
+An IDX file holds a magic number, the dimensions, and then the bytes.
 """
 
 from __future__ import annotations
@@ -22,9 +22,20 @@ from nnlo.data.prepare.writer import Images, Split
 from nnlo.errors import DataError
 
 UNSIGNED_BYTES = 0x08
+# Hashes of the decompressed content, since each mirror compresses the files differently.
+SHA256 = {
+    "train-images-idx3-ubyte": "ba891046e6505d7aadcbbe25680a0738ad16aec93bde7f9b65e87a2fc25776db",
+    "train-labels-idx1-ubyte": "65a50cbbf4e906d70832878ad85ccda5333a97f0f4c3dd2ef09a8a9eef7101c5",
+    "t10k-images-idx3-ubyte": "0fa7898d509279e482958e8ce81c8e77db3f2f8254e26661ceb7762c4d494ce7",
+    "t10k-labels-idx1-ubyte": "ff7bcfd416de33731a308c3f266cc351222c34898ecbeaf847f06e48f7ec33f2",
+}
+MIRRORS = (
+    "https://ossci-datasets.s3.amazonaws.com/mnist/",
+    "https://storage.googleapis.com/cvdf-datasets/mnist/",
+)
 
 
-def unpacked(path: Path) -> bytes:
+def read_decompressed(path: Path) -> bytes:
     """The content of a file, decompressed where its name ends in .gz. Raises DataError."""
     try:
         return gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
@@ -42,23 +53,10 @@ def parse_idx(content: bytes, path: Path) -> NDArray[np.uint8]:
         raise DataError(f"{path}: not an IDX file of bytes (it begins with {content[:4].hex() or 'nothing'})")
     start = 4 + 4 * content[3]
     shape = tuple(int(size) for size in np.frombuffer(content[4:start], dtype=">u4")) if len(content) >= start else ()
-    wanted = start + math.prod(shape)
-    if not shape or len(content) != wanted:
-        raise DataError(f"{path}: {len(content)} bytes where its header tells of {wanted}: download it again")
+    expected = start + math.prod(shape)
+    if not shape or len(content) != expected:
+        raise DataError(f"{path}: {len(content)} bytes where its header tells of {expected}: download it again")
     return np.frombuffer(content, dtype=np.uint8, offset=start).reshape(shape)
-
-
-# Hashes of the decompressed content, since each mirror compresses the files differently.
-SHA256 = {
-    "train-images-idx3-ubyte": "ba891046e6505d7aadcbbe25680a0738ad16aec93bde7f9b65e87a2fc25776db",
-    "train-labels-idx1-ubyte": "65a50cbbf4e906d70832878ad85ccda5333a97f0f4c3dd2ef09a8a9eef7101c5",
-    "t10k-images-idx3-ubyte": "0fa7898d509279e482958e8ce81c8e77db3f2f8254e26661ceb7762c4d494ce7",
-    "t10k-labels-idx1-ubyte": "ff7bcfd416de33731a308c3f266cc351222c34898ecbeaf847f06e48f7ec33f2",
-}
-MIRRORS = (
-    "https://ossci-datasets.s3.amazonaws.com/mnist/",
-    "https://storage.googleapis.com/cvdf-datasets/mnist/",
-)
 
 
 def load(source: Path | None = None) -> Split:
@@ -67,51 +65,52 @@ def load(source: Path | None = None) -> Split:
     Raises DataError for files that are missing, damaged or not MNIST's, OptionsError where fetching needs pooch.
     """
     if source is not None:
-        return read_folder(source)
+        return _read_folder(source)
     with tempfile.TemporaryDirectory(prefix="nnlo-mnist-") as scratch:
-        fetch(Path(scratch))
-        return read_folder(Path(scratch))
+        _download(Path(scratch))
+        return _read_folder(Path(scratch))
 
 
-def read_folder(folder: Path) -> Split:
-    paths = {name: located(folder, name) for name in SHA256}
+def _read_folder(folder: Path) -> Split:
+    paths = {name: _find_file(folder, name) for name in SHA256}
     if missing := [f"{name}.gz" for name, path in paths.items() if path is None]:
         raise DataError(f"--source {folder}: no {', '.join(missing)} there: name the folder of MNIST's four files")
-    arrays = [read_checked(path, name) for name, path in paths.items() if path is not None]
+    arrays = [_read_verified(path, name) for name, path in paths.items() if path is not None]
     pairs = (arrays[0], arrays[1]), (arrays[2], arrays[3])
     return Split(*(Images(images[..., np.newaxis], labels, classes=10) for images, labels in pairs))
 
 
-def located(folder: Path, name: str) -> Path | None:
+def _find_file(folder: Path, name: str) -> Path | None:
     """The file `name` in `folder`, compressed or not; None if it is missing."""
     return next((path for path in (folder / f"{name}.gz", folder / name) if path.is_file()), None)
 
 
-def read_checked(path: Path, name: str) -> NDArray[Any]:
+def _read_verified(path: Path, name: str) -> NDArray[Any]:
     """The array in `path`, whose content must be that of MNIST's file `name`. Raises DataError."""
-    content = unpacked(path)
+    content = read_decompressed(path)
     array = parse_idx(content, path)
     if (digest := hashlib.sha256(content).hexdigest()) != SHA256[name]:
         raise DataError(f"{path}: not MNIST's (sha256 of the content is {digest}): other data sets use the same names")
     return array
 
 
-def fetch(folder: Path) -> None:
+def _download(folder: Path) -> None:
     """Download the four files into `folder`, each from the first mirror that delivers it intact.
 
     Raises OptionsError without pooch, DataError when every mirror fails.
     """
     pooch = import_pooch("MNIST", "its files")
     for name in SHA256:
-        fetch_one(pooch, folder, name)
+        _download_file(pooch, folder, name)
 
 
-def fetch_one(pooch: Any, folder: Path, name: str) -> None:
-    file, failures = f"{name}.gz", []
+def _download_file(pooch: Any, folder: Path, name: str) -> None:
+    file = f"{name}.gz"
+    failures = []
     for mirror in MIRRORS:
         try:
             pooch.retrieve(mirror + file, None, file, folder, progressbar=sys.stderr.isatty())
-            read_checked(folder / file, name)
+            _read_verified(folder / file, name)
             return
         except (OSError, ValueError, DataError) as error:
             (folder / file).unlink(missing_ok=True)

@@ -22,11 +22,11 @@ import h5py
 import numpy as np
 from numpy.typing import NDArray
 
-from nnlo.data.cache import RunFolder, sweep
+from nnlo.data.cache import RunFolder, remove_stale_folders
 from nnlo.data.prepare.home import list_paths, prepared
 from nnlo.errors import DataError, OptionsError
 
-PIECE = re.compile(r"(train|test)_\d{3,}\.h5")
+_PIECE_NAME = re.compile(r"(train|test)_\d{3,}\.h5")
 
 
 class Samples(Protocol):
@@ -69,7 +69,7 @@ class Images:
 
 
 @dataclass(frozen=True)
-class Joined:
+class ConcatenatedSamples:
     """Several parts with samples of the same form, concatenated without copying all of them at once."""
 
     parts: tuple[Samples, ...]
@@ -80,15 +80,15 @@ class Joined:
     def arrays(self, start: int, stop: int) -> dict[str, NDArray[Any]]:
         """Samples [start, stop), concatenated from the parts that hold them."""
         ends = list(itertools.accumulate(len(part) for part in self.parts))
-        found = [
+        slices = [
             part.arrays(max(start - end + len(part), 0), min(stop - end + len(part), len(part)))
             for part, end in zip(self.parts, ends, strict=True)
             if start < end and stop > end - len(part)
         ]
-        return {name: np.concatenate([arrays[name] for arrays in found]) for name in found[0]}
+        return {name: np.concatenate([arrays[name] for arrays in slices]) for name in slices[0]}
 
 
-def write_set(name: str, folder: Path, split: Split, pieces: tuple[int, int], *, overwrite: bool = False) -> None:
+def write_data_set(name: str, folder: Path, split: Split, pieces: tuple[int, int], *, overwrite: bool = False) -> None:
     """Write `split` as data set `name` under `folder`, in `pieces` = (training, test) files of nearly equal size.
 
     A complete set that another process has written there in the meantime is kept, unless `overwrite`.
@@ -99,7 +99,7 @@ def write_set(name: str, folder: Path, split: Split, pieces: tuple[int, int], *,
             raise OptionsError(f"--{part}-pieces must be from 1 to the {len(samples)} samples there are, not {count}")
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        sweep(folder, f".{name}-")
+        remove_stale_folders(folder, f".{name}-")
         scratch = RunFolder(Path(tempfile.mkdtemp(prefix=f".{name}-", dir=folder)))
         try:
             for part, samples, count in zip(Split._fields, split, pieces, strict=True):
@@ -120,21 +120,21 @@ def write_part(name: str, part: str, scratch: Path, samples: Samples, count: int
     bounds = [len(samples) * i // count for i in range(count + 1)]
     names = [f"{part}_{i:03d}.h5" for i in range(count)]
     for piece, (start, stop) in zip(names, itertools.pairwise(bounds), strict=True):
-        write_piece(scratch / piece, samples.arrays(start, stop))
-    listed = scratch / f"{part}_{name}.list"
-    listed.write_text("".join(f"{name}/{piece}\n" for piece in names), encoding="utf-8")
-    flush(listed)
+        _write_piece(scratch / piece, samples.arrays(start, stop))
+    list_path = scratch / f"{part}_{name}.list"
+    list_path.write_text("".join(f"{name}/{piece}\n" for piece in names), encoding="utf-8")
+    _sync_to_disk(list_path)
 
 
-def write_piece(path: Path, arrays: Mapping[str, NDArray[Any]]) -> None:
+def _write_piece(path: Path, arrays: Mapping[str, NDArray[Any]]) -> None:
     """Write one HDF5 file with an uncompressed dataset for each array."""
     with h5py.File(path, "w", locking=False) as file:
         for key, array in arrays.items():
             file.create_dataset(key, data=array)
-    flush(path)
+    _sync_to_disk(path)
 
 
-def flush(path: Path) -> None:
+def _sync_to_disk(path: Path) -> None:
     """Force a written file to disk."""
     with open(path, "rb") as file:
         os.fsync(file.fileno())
@@ -142,15 +142,16 @@ def flush(path: Path) -> None:
 
 def publish(name: str, scratch: Path, folder: Path) -> None:
     """Move everything in `scratch` to its final place, replacing an existing set."""
-    lists, target = list_paths(name, folder), folder / name
+    lists = list_paths(name, folder)
+    target = folder / name
     for path in lists:
         path.unlink(missing_ok=True)
     target.mkdir(exist_ok=True)
-    made = {path.name for path in scratch.glob("*.h5")}
-    for piece in made:
+    new_pieces = {path.name for path in scratch.glob("*.h5")}
+    for piece in new_pieces:
         os.replace(scratch / piece, target / piece)
     for old in target.iterdir():
-        if PIECE.fullmatch(old.name) and old.name not in made:
+        if _PIECE_NAME.fullmatch(old.name) and old.name not in new_pieces:
             old.unlink(missing_ok=True)
     for path in lists:
         os.replace(scratch / path.name, path)

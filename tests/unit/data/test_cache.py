@@ -69,8 +69,8 @@ def left(folder="cached"):
 @pytest.fixture
 def copies(monkeypatch):
     """The files that were copied, in order."""
-    made, real = [], cache.copy_plain
-    monkeypatch.setattr(cache, "copy_plain", lambda *names: made.append(names) or real(*names))
+    made, real = [], cache._copy_file
+    monkeypatch.setattr(cache, "_copy_file", lambda *names: made.append(names) or real(*names))
     return made
 
 
@@ -128,7 +128,7 @@ def test_errors_name_the_files_of_the_list(folder):
     assert caught.value.agreed and left() == []
 
 
-def test_the_environment_stands_in_and_arguments_win(monkeypatch, copies):
+def test_the_environment_gives_defaults_and_arguments_win(monkeypatch, copies):
     monkeypatch.setenv("DATA_CACHE", "from_environment")
     train(Texts(2))
     assert {Path(target).parts[-3] for _, target in copies} == {"from_environment"}
@@ -169,7 +169,7 @@ def test_the_words_of_a_command():
 
 
 def test_a_command_that_leaves_nothing():
-    with pytest.raises(DataError, match=r"a/x.txt: `true a/x.txt \S*` left no file there \(it said nothing\)"):
+    with pytest.raises(DataError, match=r"a/x.txt: `true a/x.txt \S*` left no file there \(no error message\)"):
         train(Texts(2, "cached", "true {} {}"))
 
 
@@ -262,7 +262,7 @@ def test_ranks_with_one_disk_share_a_copy(copies):
 def test_hosts_with_disks_of_their_own_copy_each(copies, monkeypatch):
     """Two of the four ranks are the first ones there."""
     first = iter([True, True, False, False])
-    monkeypatch.setattr(cache, "made", lambda path: next(first) and (path.mkdir(exist_ok=True) or True))
+    monkeypatch.setattr(cache, "_try_mkdir", lambda path: next(first) and (path.mkdir(exist_ok=True) or True))
     assert four_ranks(Texts(2, "cached"), copies) == 2 * len(FILES)
 
 

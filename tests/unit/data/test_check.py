@@ -1,4 +1,4 @@
-"""Looking through data: a line on each file, what is wrong, on any number of ranks, without training."""
+"""--check-data: a line on each file, what is wrong, on any number of ranks, without training."""
 
 from __future__ import annotations
 
@@ -140,7 +140,7 @@ def test_training_may_follow(files):
     assert job.check_data() and job.train()["outcome"] == "done"
 
 
-def test_classes_that_are_not_trained_on_are_not_judged(files, capsys):
+def test_classes_that_are_not_trained_on_are_not_checked(files, capsys):
     """Neither the first sample nor most others suit a model of two classes."""
     labels = 4 - np.arange(20) % 5
     write("more.h5", np.ones((20, 2), np.float32), labels)
@@ -164,7 +164,7 @@ def three_classes(files):
 
 @pytest.mark.parametrize("ranks", [None, 3])
 @pytest.mark.parametrize("size", [50, 8 << 20])
-def test_labels_outside_the_classes_are_told_by_file_and_row(three_classes, ranks, size, monkeypatch, capsys):
+def test_labels_outside_the_classes_are_reported_by_file_and_row(three_classes, ranks, size, monkeypatch, capsys):
     monkeypatch.setattr(check, "SLICE_BYTES", size)
     comm = VirtualWorld(ranks) if ranks else None
     make = partial(nn.Linear, 2, 3)
@@ -209,7 +209,7 @@ def test_a_metric_has_its_own_rule(files, capsys):
         (2, 3, "tests.unit.data.test_check:vector", r"loss '.*' with model .* gives \(2, 3\): a scalar tensor"),
     ],
 )
-def test_what_the_model_cannot_take_is_told_as_training_tells_it(three_classes, inputs, outputs, loss, told, capsys):
+def test_what_the_model_cannot_take_is_reported_as_in_training(three_classes, inputs, outputs, loss, told, capsys):
     made = manager(None, H5Data(4), three_classes[:1], make=partial(nn.Linear, inputs, outputs), loss=loss)
     with pytest.raises(DataError, match="1 of 1"):
         made.check_data()
@@ -232,7 +232,7 @@ def test_batches_of_a_generator_are_laid_against_the_model():
         ).check_data()
 
 
-def test_a_model_that_cannot_be_built_is_told_first(files):
+def test_a_model_that_cannot_be_built_is_reported_first(files):
     with pytest.raises(OptionsError, match="must return a torch module"):
         manager(None, H5Data(4), ["good.h5"], make=lambda: 3).check_data()
 

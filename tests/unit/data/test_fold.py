@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.fold import STRETCHES, Fold
 from nnlo.data.index import Index
-from nnlo.data.split import Share
+from nnlo.data.split import SplitSet
 from nnlo.errors import DataError, OptionsError
 from nnlo.training.seeds import Purpose, derived
 from tests.unit.data.test_split import Numbers, rows, trained
@@ -21,7 +21,7 @@ COUNTS = st.lists(st.integers(0, 200), min_size=1, max_size=8)
 FOLDS = st.integers(2, 12)
 
 
-def sides(counts: Sequence[int], folds: int, seed: int = 0) -> list[tuple[Share, Share]]:
+def sides(counts: Sequence[int], folds: int, seed: int = 0) -> list[tuple[SplitSet, SplitSet]]:
     index = Index.of([str(i) for i in range(len(counts))], counts)
     return [Fold(number, folds).split(index, seed) for number in range(folds)]
 

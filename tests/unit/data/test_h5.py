@@ -237,7 +237,7 @@ def test_twins_close_their_own_files_only(tmp_path):
     for path in paths[1:]:
         twin.read_rows(path, 0, 1)
     assert data.read_rows(paths[0], 1, 2)[1].tolist() == [0]
-    assert [handle.id.valid for handle in data._open.values()] == [1]
+    assert [handle.id.valid for handle in data._handles.values()] == [1]
 
 
 def test_files_of_all_twins_are_closed_together_and_opened_when_needed(tmp_path):
@@ -267,14 +267,14 @@ def test_a_file_that_the_user_has_open_can_be_read(tmp_path):
 def test_opened_again_after_a_fork(tmp_path):
     path, data = pieces(tmp_path, 1)[0], H5Data(1)
     data.read_rows(path, 0, 1)
-    before = data._open[path]
+    before = data._handles[path]
     child = os.fork()
     if child == 0:
         data.read_rows(path, 0, 1)
-        os._exit(0 if data._open[path] is not before and len(data._open) == 1 else 1)
+        os._exit(0 if data._handles[path] is not before and len(data._handles) == 1 else 1)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
     data.read_rows(path, 0, 1)
-    assert data._open[path] is before
+    assert data._handles[path] is before
 
 
 WRITER = """
@@ -305,7 +305,7 @@ def test_files_without_the_right_to_write(tmp_path):
     try:
         data = H5Data(1)
         assert data.count_file(path) == 3
-        assert data._open[path].mode == "r"
+        assert data._handles[path].mode == "r"
         before = os.stat(path).st_mtime_ns
         data.read_rows(path, 0, 3)
         assert os.stat(path).st_mtime_ns == before

@@ -37,8 +37,8 @@ def test_any_layout_is_read(tmp_path, layout):
         file.create_dataset("features", data=x, **layout)
         file.create_dataset("labels", data=y, chunks=(13,), compression="gzip")
     data, path = H5Data(6), str(tmp_path / "x.h5")
-    feed = IndexedLoader(data, Index.of([path], [data.count_file(path)]), Shuffle(97, 6, 11, 0), torch.float32)
-    batches = [feed.read(0, k) for k in range(16)]
+    loader = IndexedLoader(data, Index.of([path], [data.count_file(path)]), Shuffle(97, 6, 11, 0), torch.float32)
+    batches = [loader.read(0, k) for k in range(16)]
     wanted = np.concatenate([x, y[:, None]], 1)
     found = np.concatenate([np.concatenate([b.x, b.y[:, None]], 1) for b in batches])
     assert np.allclose(sorted(found.tolist()), sorted(wanted.tolist()), atol=1e-4)

@@ -1,4 +1,4 @@
-"""Feeds: batches as tensors, of the model's type, from a bounded memory."""
+"""Loaders: batches as tensors, of the model's type, from a bounded memory."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.comm.virtual.local import LocalWorld
-from nnlo.data import buffer as blocks
+from nnlo.data import buffer as shuffle_buffer
 from nnlo.data.base import Data
 from nnlo.data.buffer import KEPT_BLOCKS, stored_type
 from nnlo.data.h5 import H5Data
@@ -57,9 +57,9 @@ def numbered(counts, x=lambda n: n.astype(np.float32), y=lambda n: n):
     return [(x(np.arange(a, b)), y(np.arange(a, b))) for a, b in pairwise(ends)]
 
 
-def epoch(feed, number=0):
+def epoch(loader, number=0):
     found = []
-    while (batch := feed.read(number, len(found))) is not None:
+    while (batch := loader.read(number, len(found))) is not None:
         found.append(batch)
     return found
 
@@ -74,16 +74,16 @@ def test_every_sample_once_with_its_label(counts, batch, buffer, shuffled):
     data = InMemory(batch, numbered(counts, x=lambda n: [n * 2.0, np.stack([n, -n], 1)]))
     index = data.index()
     order = Shuffle(index.samples, batch, buffer, 1) if shuffled else InOrder.of(index.samples, batch, buffer)
-    feed = IndexedLoader(data, index, order, torch.float32)
+    loader = IndexedLoader(data, index, order, torch.float32)
     for number in (0, 1):
-        found = epoch(feed, number)
+        found = epoch(loader, number)
         labels = torch.cat([b.y for b in found]).tolist()
         assert (sorted(labels) if shuffled else labels) == list(range(sum(counts)))
         assert [b.samples for b in found] == [len(b.y) for b in found]
         for b in found:
             assert b.x[0].dtype == torch.float32 and (b.x[0] == 2 * b.y).all()
             assert (b.x[1] == torch.stack([b.y, -b.y], 1)).all()
-    assert feed.read(0, order.batches) is None
+    assert loader.read(0, order.batches) is None
 
 
 @pytest.mark.parametrize("model", [torch.float32, torch.float64, torch.bfloat16])
@@ -138,33 +138,35 @@ def test_odd_arrays(container):
 
 
 def test_memory_is_bounded_and_used_again(monkeypatch):
-    monkeypatch.setattr(blocks, "KEPT_BYTES", 0)
-    made, real = [], blocks.Slot.like
+    monkeypatch.setattr(shuffle_buffer, "KEPT_BYTES", 0)
+    made, real = [], shuffle_buffer.WindowMemory.allocate
     monkeypatch.setattr(
-        blocks.Slot, "like", lambda samples, size, dtype: made.append(size) or real(samples, size, dtype)
+        shuffle_buffer.WindowMemory,
+        "allocate",
+        lambda samples, size, dtype: made.append(size) or real(samples, size, dtype),
     )
     data = InMemory(5, numbered([10] * 40))
     index = data.index()
-    feed = IndexedLoader(data, index, Shuffle(index.samples, 5, 20, 0), torch.float32)
-    kept = epoch(feed) + epoch(feed, 1)
+    loader = IndexedLoader(data, index, Shuffle(index.samples, 5, 20, 0), torch.float32)
+    kept = epoch(loader) + epoch(loader, 1)
     assert made == [20] * KEPT_BLOCKS
-    assert len(feed._blocks._kept) == KEPT_BLOCKS
+    assert len(loader._buffer._cache) == KEPT_BLOCKS
     assert sorted(torch.cat([b.y for b in kept]).tolist()) == sorted(list(range(400)) * 2)
 
 
 @pytest.mark.parametrize("fits", [True, False])
 def test_data_that_fit_are_read_once(monkeypatch, fits):
     """A sample has 12 bytes here, 4 of a feature and 8 of a label."""
-    monkeypatch.setattr(blocks, "KEPT_BYTES", 400 * 12 - (not fits))
+    monkeypatch.setattr(shuffle_buffer, "KEPT_BYTES", 400 * 12 - (not fits))
     data = InMemory(5, numbered([10] * 40))
     index = data.index()
-    feed = IndexedLoader(data, index, Shuffle(index.samples, 5, 20, 0), torch.float32)
+    loader = IndexedLoader(data, index, Shuffle(index.samples, 5, 20, 0), torch.float32)
     data.loaded.clear()
-    assert epoch(feed) and epoch(feed, 1)
+    assert epoch(loader) and epoch(loader, 1)
     assert (len(data.loaded) == 40) == fits
 
 
-def test_each_file_is_loaded_once_a_block():
+def test_each_file_is_loaded_once_a_window():
     data = InMemory(5, numbered([10] * 8))
     index = data.index()
     data.loaded.clear()
@@ -172,18 +174,18 @@ def test_each_file_is_loaded_once_a_block():
     assert sorted(data.loaded) == sorted(range(8))
 
 
-def test_a_block_that_could_not_be_read_is_not_kept():
+def test_a_window_that_could_not_be_read_is_not_kept():
     data = InMemory(2, numbered([4, 4]))
     index, good = data.index(), data.arrays[1]
-    feed = IndexedLoader(data, index, InOrder.of(8, 2, 8), torch.float32)
+    loader = IndexedLoader(data, index, InOrder.of(8, 2, 8), torch.float32)
     data.arrays[1] = (good[0][:, None], good[1])
     with pytest.raises(DataError, match=r"1: samples of form float \(1\), where other files have float \(\)"):
-        feed.read(0, 0)
+        loader.read(0, 0)
     data.arrays[1] = good
-    assert torch.cat([b.y for b in epoch(feed)]).tolist() == list(range(8))
+    assert torch.cat([b.y for b in epoch(loader)]).tolist() == list(range(8))
 
 
-def test_h5_blocks_over_many_files(tmp_path):
+def test_h5_windows_over_many_files(tmp_path):
     counts, paths = [7, 0, 1, 30, 12], []
     for i, (x, y) in enumerate(numbered(counts, x=lambda n: np.stack([n, n], 1).astype(">f8"))):
         paths.append(str(tmp_path / f"{i}.h5"))
@@ -215,11 +217,11 @@ class Generator(Data):
 
 def test_generated_batches_are_copies_and_empty_ones_are_passed_over():
     data = Generator([2, 0, 3, 0])
-    feed = GeneratorLoader(data, torch.float32)
-    first = epoch(feed)
+    loader = GeneratorLoader(data, torch.float32)
+    first = epoch(loader)
     assert [b.x.tolist() for b in first] == [[0, 0], [2, 2, 2]]
-    assert feed.read(0, 9) is None and data.begun == 1
-    assert [b.samples for b in epoch(feed, 1)] == [2, 3] and data.begun == 2
+    assert loader.read(0, 9) is None and data.begun == 1
+    assert [b.samples for b in epoch(loader, 1)] == [2, 3] and data.begun == 2
 
 
 def test_generated_batches_in_turn():
@@ -273,33 +275,33 @@ class Recording(BatchLoader):
 
 
 def ahead(ranges, lengths, steps, later=()):
-    """What a worker gets that is dealt `ranges`, and `later` ones after the first step; and the feed."""
+    """What a worker gets that is assigned `ranges`, and `later` ones after the first step; and the loader."""
 
     async def main(transport):
-        prefetch = Prefetcher(transport, feed)
-        for dealt in ranges:
-            prefetch.add(dealt)
+        prefetch = Prefetcher(transport, loader)
+        for assigned in ranges:
+            prefetch.add(assigned)
         for step in range(steps):
             got.append(await prefetch.next())
-            for dealt in later if step == 0 else ():
-                prefetch.add(dealt)
-            assert len(feed.read_) <= len(got) + len([*ranges, *later]) * DEPTH
+            for assigned in later if step == 0 else ():
+                prefetch.add(assigned)
+            assert len(loader.read_) <= len(got) + len([*ranges, *later]) * DEPTH
         return prefetch.spans
 
-    feed, got = Recording(lengths), []
-    return got, feed, VirtualWorld(1).run(main)
+    loader, got = Recording(lengths), []
+    return got, loader, VirtualWorld(1).run(main)
 
 
 def test_batches_come_oldest_first_each_read_once():
-    got, feed, left = ahead([BatchSpan(1, 0, 2), BatchSpan(0, 5, 3)], [9, 9], 5)
+    got, loader, left = ahead([BatchSpan(1, 0, 2), BatchSpan(0, 5, 3)], [9, 9], 5)
     assert got == [(0, 5), (0, 6), (0, 7), (1, 0), (1, 1)] and left == []
-    assert sorted(feed.read_) == sorted(got)
+    assert sorted(loader.read_) == sorted(got)
 
 
-def test_a_range_left_by_a_lost_worker_comes_first():
-    got, feed, left = ahead([BatchSpan(1, 0, 9)], [9, 9], 5, later=[BatchSpan(0, 3, 2)])
+def test_a_span_left_by_a_lost_worker_comes_first():
+    got, loader, left = ahead([BatchSpan(1, 0, 9)], [9, 9], 5, later=[BatchSpan(0, 3, 2)])
     assert got == [(1, 0), (0, 3), (0, 4), (1, 1), (1, 2)] and left == [BatchSpan(1, 3, 6)]
-    assert len(set(feed.read_)) == len(feed.read_)
+    assert len(set(loader.read_)) == len(loader.read_)
 
 
 def test_the_end_of_a_generator_ends_its_epoch_only():
@@ -320,17 +322,17 @@ class Noted(InMemory):
 
 
 def taken(data, order, ranges, world=None):
-    """The labels that a worker gets that is dealt these ranges, one after another or all at once."""
+    """The labels that a worker gets that is assigned these ranges, one after another or all at once."""
 
     async def main(transport):
         prefetch = Prefetcher(transport, IndexedLoader(data, data.index(), order, torch.float32))
-        for dealt in ranges:
-            prefetch.add(dealt)
-        for _ in range(sum(dealt.count for dealt in ranges)):
+        for assigned in ranges:
+            prefetch.add(assigned)
+        for _ in range(sum(assigned.count for assigned in ranges)):
             prefetch.prepare()
             got.append((await prefetch.next()).y.tolist())
         assert prefetch.spans == []
-        return len(prefetch._loader._wanted)
+        return len(prefetch._loader._pending_windows)
 
     got = []
     assert (world or LocalWorld(1)).run(main) == 0
@@ -346,7 +348,7 @@ def noted(counts):
 
 
 @pytest.mark.parametrize("size", [10, 20, 40])
-def test_blocks_are_read_once_by_the_reading_thread_and_batches_are_put_together_here(size):
+def test_windows_are_read_once_by_the_reading_thread_and_batches_are_assembled_here(size):
     data, order = noted([size] * (80 // size)), InOrder.of(80, 5, size)
     assert taken(data, order, [BatchSpan(0, 0, 16)]) == np.arange(80).reshape(16, 5).tolist()
     assert data.on == ["reading"] * (80 // size)
@@ -360,7 +362,7 @@ def test_blocks_are_read_once_by_the_reading_thread_and_batches_are_put_together
     preloading=st.integers(0, 2),
 )
 def test_what_is_read_ahead_is_what_is_read(counts, buffer, cuts, preloading):
-    """Whatever was dealt, in whatever order, and however small blocks are."""
+    """Whatever was assigned, in whatever order, and however small windows are."""
     data = noted(counts)
     data.preloading = preloading
     order = Shuffle(sum(counts), 5, buffer, 1)
@@ -372,7 +374,7 @@ def test_what_is_read_ahead_is_what_is_read(counts, buffer, cuts, preloading):
 
 
 def test_what_a_lost_worker_left_is_read_first_though_all_room_is_taken():
-    """Blocks of the next batches hold the room; those that come before them need another."""
+    """Windows of the next batches hold the room; those that come before them need another."""
     data, order = noted([10] * 8), InOrder.of(80, 5, 10)
 
     async def main(transport):
@@ -384,7 +386,7 @@ def test_what_a_lost_worker_left_is_read_first_though_all_room_is_taken():
     assert LocalWorld(1).run(main) == [50, 55, 0, 5, 10, 15]
 
 
-def test_a_block_that_cannot_be_read_is_told_when_its_batch_is_due():
+def test_a_window_that_cannot_be_read_is_reported_when_its_batch_is_due():
     data, order = noted([10] * 3), InOrder.of(30, 5, 10)
     data.load_data = lambda file, real=data.load_data: real(file) if file != "1" else (np.zeros(3), None)
 
@@ -403,17 +405,17 @@ def test_reading_a_batch_of_images_is_quick(tmp_path):
     import time
 
     data = InMemory(100, [(np.ones((3000, 28, 28, 1), np.float32), np.ones((3000, 10), np.float32))])
-    feed = IndexedLoader(data, data.index(), Shuffle(3000, 100, 3000, 0), torch.float32)
-    feed.read(0, 0)
+    loader = IndexedLoader(data, data.index(), Shuffle(3000, 100, 3000, 0), torch.float32)
+    loader.read(0, 0)
     seconds = []
     for k in range(30):
         began = time.perf_counter()
-        feed.read(0, k)
+        loader.read(0, k)
         seconds.append(time.perf_counter() - began)
     assert min(seconds) < 5e-4
 
 
-def test_feeds_are_made_from_parts(tmp_path):
+def test_loaders_are_made_from_parts(tmp_path):
     """The form in which roles make them."""
     data = InMemory(2, numbered([4]))
     make = partial(IndexedLoader, data, data.index(), InOrder.of(4, 2, 4))
@@ -425,6 +427,6 @@ def test_classes_stored_as_floats_are_not_rounded():
     x, y = np.zeros((300, 1), "float32"), np.arange(300.0)
     assert as_batch(x, y, torch.bfloat16).y.tolist() == y.tolist()
     data = InMemory(300, [(x, y)])
-    feed = IndexedLoader(data, data.index(), InOrder(300, 300, 300), torch.bfloat16)
-    batch = feed.read(0, 0)
+    loader = IndexedLoader(data, data.index(), InOrder(300, 300, 300), torch.bfloat16)
+    batch = loader.read(0, 0)
     assert batch.x.dtype == torch.bfloat16 and batch.y.tolist() == y.tolist()

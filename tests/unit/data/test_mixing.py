@@ -16,7 +16,7 @@ from nnlo.data.balance import label_skew, read_label_groups
 from nnlo.data.fold import Fold
 from nnlo.data.index import Index
 from nnlo.data.loader import IndexedLoader
-from nnlo.data.partition import Part
+from nnlo.data.partition import SampleSubset
 from nnlo.data.shuffle import Shuffle, StratifiedShuffle
 from nnlo.data.stretches import MIXING_LEVELS, stretch_edges
 from nnlo.errors import DataError
@@ -40,13 +40,13 @@ def stratified(counts, batch, buffer, chunk=1, level=0, redraws=True, seed=0):
     return StratifiedShuffle(edges, batch, consecutive.buffer, seed, redraws)
 
 
-def samples_in(order, block):
-    return np.concatenate([np.arange(*span) for span in order.spans(block)])
+def samples_in(order, window):
+    return np.concatenate([np.arange(*span) for span in order.spans(window)])
 
 
 def batches_of(order, epoch):
     return [
-        [int(one) for piece in order.batch_pieces(epoch, k) for one in samples_in(order, piece.block)[piece.rows]]
+        [int(one) for piece in order.batch_pieces(epoch, k) for one in samples_in(order, piece.window)[piece.rows]]
         for k in range(order.batches)
     ]
 
@@ -66,7 +66,7 @@ def test_an_epoch_has_each_sample_once(counts, batch, buffer, chunk, level, redr
     found = batches_of(order, epoch)
     assert sorted(one for some in found for one in some) == list(range(sum(counts)))
     assert {len(one) for one in found[:-1]} <= {batch}
-    sizes = [len(samples_in(order, block)) for block in range(order.blocks)]
+    sizes = [len(samples_in(order, window)) for window in range(order.blocks)]
     assert min(sizes) == order.shortest
     assert max(sizes) <= buffer
 
@@ -85,8 +85,8 @@ def test_the_order_is_a_function_of_seed_and_epoch():
 def test_every_buffer_has_equal_shares_of_every_region(samples, files):
     counts = np.diff(np.linspace(0, samples, files + 1).astype(int)).tolist()
     order = stratified(counts, 100, 10_000, level=1)
-    for block in range(2 * order.blocks):
-        regions = samples_in(order, block) * 5 // samples
+    for window in range(2 * order.blocks):
+        regions = samples_in(order, window) * 5 // samples
         assert np.bincount(regions) / len(regions) == pytest.approx([0.2] * 5, abs=0.04)
 
 
@@ -94,14 +94,14 @@ def test_every_buffer_has_equal_shares_of_every_region(samples, files):
 def test_other_stretches_meet_in_each_epoch_unless_buffers_stay_in_memory(redraws):
     order = stratified([5000], 10, 500, redraws=redraws)
     first, second = (
-        {tuple(order.spans(order.batch_pieces(epoch, k)[0].block)) for k in range(order.batches)} for epoch in (0, 1)
+        {tuple(order.spans(order.batch_pieces(epoch, k)[0].window)) for k in range(order.batches)} for epoch in (0, 1)
     )
     assert len(first & second) == (0 if redraws else order.blocks)
 
 
 def test_stretches_of_a_part_begin_with_chunks_of_its_files():
     whole = Index.of(["a", "b"], [1000, 3000])
-    part = Part.where(whole, np.random.default_rng(0).random(4000) < 0.5)
+    part = SampleSubset.where(whole, np.random.default_rng(0).random(4000) < 0.5)
     chunks = {"a": 32, "b": 50}
     edges = stretch_edges(part, chunks, Shuffle(part.samples, 10, 500, 0), MIXING_LEVELS[0])
     reads = Counter()
@@ -114,7 +114,7 @@ def test_stretches_of_a_part_begin_with_chunks_of_its_files():
 @pytest.mark.parametrize("level", range(len(MIXING_LEVELS)))
 def test_a_chunk_is_read_no_more_often_than_the_level_allows(level):
     order = stratified([20_000], 100, 5000, chunk=1000, level=level)
-    spans = [span for block in range(order.blocks) for span in order.spans(block)]
+    spans = [span for window in range(order.blocks) for span in order.spans(window)]
     reads = sum((stop - 1) // 1000 - start // 1000 + 1 for start, stop in spans)
     assert reads <= 20 * MIXING_LEVELS[level].reads + order.blocks, "each buffer may end within a stretch"
 
@@ -129,7 +129,7 @@ def test_label_skew():
         assert label_skew(list(rng.integers(classes, size=(50, 32))), classifies=True) == 0
 
 
-def test_large_groups_are_judged_by_a_random_sample():
+def test_large_groups_are_examined_by_a_random_sample():
     class Alternating(Data):
         def load_data(self, file):
             return np.zeros(200_000), np.arange(200_000) % 2
@@ -150,15 +150,15 @@ class WholeFiles(H5Data):
 def seen(monkeypatch):
     """The numbers of the samples in each batch that is assembled for training."""
     batches = []
-    assemble = IndexedLoader._together
+    assemble = IndexedLoader._assemble
 
-    def spy(feed, pieces):
-        batch = assemble(feed, pieces)
-        if isinstance(feed._order, Shuffle):
+    def spy(loader, pieces):
+        batch = assemble(loader, pieces)
+        if isinstance(loader._order, Shuffle):
             batches.append(batch.x[:, 0].long().numpy())
         return batch
 
-    monkeypatch.setattr(IndexedLoader, "_together", spy)
+    monkeypatch.setattr(IndexedLoader, "_assemble", spy)
     return batches
 
 

@@ -15,7 +15,7 @@ from nnlo import Algo, Data, H5Data
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.fold import Fold
 from nnlo.data.index import Index
-from nnlo.data.partition import DataSplit, Part, check_classes, classes_of, of_classes
+from nnlo.data.partition import DataSplit, SampleSubset, check_classes, of_classes, read_classes
 from nnlo.data.split import split
 from nnlo.errors import DataError, OptionsError
 from tests.support.jobs import Rows, labelled, train_here
@@ -57,9 +57,9 @@ def test_parts_follow_the_seed() -> None:
 
 
 def test_places_of_a_part_are_those_of_what_it_is_a_part_of() -> None:
-    inner = Part.within(Index.of(["a", "b"], [10, 10]), [[(2, 5), (7, 9)], [(0, 2)]])
+    inner = SampleSubset.within(Index.of(["a", "b"], [10, 10]), [[(2, 5), (7, 9)], [(0, 2)]])
     assert places(inner) == [("a", 2), ("a", 3), ("a", 4), ("a", 7), ("a", 8), ("b", 0), ("b", 1)]
-    assert places(Part.within(inner, [[(1, 4)], []])) == [("a", 3), ("a", 4), ("a", 7)]
+    assert places(SampleSubset.within(inner, [[(1, 4)], []])) == [("a", 3), ("a", 4), ("a", 7)]
 
 
 # By classes.
@@ -192,8 +192,8 @@ def test_labels_alone_are_read_from_hdf5(tmp_path: Path, monkeypatch: pytest.Mon
         file["features"], file["labels"] = np.arange(100.0)[:, None], labels
     data, index = H5Data(10), Index.of([str(tmp_path / "a.h5")], [100])
     monkeypatch.setattr(H5Data, "read_rows", None)
-    part = Part.within(index, [[(3, 9), (50, 80)]])
-    np.testing.assert_array_equal(classes_of(data, part, "--classes"), np.r_[labels[3:9], labels[50:80]])
+    part = SampleSubset.within(index, [[(3, 9), (50, 80)]])
+    np.testing.assert_array_equal(read_classes(data, part, "--classes"), np.r_[labels[3:9], labels[50:80]])
 
 
 @pytest.mark.parametrize("train_split", [0.75, Fold(0, 4)])

@@ -1,4 +1,4 @@
-"""Blocks that a thread reads ahead of use: how many, in bounded memory, without changing what is trained."""
+"""Windows that a thread reads ahead of use: how many, in bounded memory, without changing what is trained."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from torch import nn
 
 from nnlo import Algo, Data, H5Data
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.data import buffer as blocks
+from nnlo.data import buffer as shuffle_buffer
 from nnlo.data.buffer import KEPT_BLOCKS
 from nnlo.data.index import Index
 from nnlo.data.loader import IndexedLoader
@@ -39,24 +39,24 @@ class InMemory(Data):
         self.on.add(threading.current_thread().name.partition("_")[0])
         return self.parts[int(file)].astype(np.float32), self.parts[int(file)]
 
-    def feed(self, order):
+    def loader(self, order):
         counts = [len(part) for part in self.parts]
         return IndexedLoader(self, Index.of([str(i) for i in range(len(counts))], counts), order, torch.float32)
 
 
-def settle(feed):
+def settle(loader):
     """Wait for what is being read ahead."""
-    for future in feed._blocks._kept.values():
+    for future in loader._buffer._cache.values():
         future.exception()
 
 
 @pytest.mark.parametrize("preloading", [0, 1, 3])
-def test_so_many_blocks_are_read_ahead(preloading):
+def test_so_many_windows_are_read_ahead(preloading):
     data = InMemory([20] * 8, preloading)
-    feed = data.feed(InOrder.of(160, 5, 20))
-    feed.read(0, 0)
-    feed.expect([BatchSpan(0, 1, UNBOUNDED)])
-    settle(feed)
+    loader = data.loader(InOrder.of(160, 5, 20))
+    loader.read(0, 0)
+    loader.expect([BatchSpan(0, 1, UNBOUNDED)])
+    settle(loader)
     assert data.loaded == list(range(1 + preloading))
     assert data.on == {"preloading" if preloading else "MainThread"}
 
@@ -65,19 +65,19 @@ def test_so_many_blocks_are_read_ahead(preloading):
 def test_nothing_is_read_twice(preloading):
     """What was read ahead stays until it is used."""
     data = InMemory([20] * 8, preloading)
-    feed = data.feed(InOrder.of(160, 5, 20))
+    loader = data.loader(InOrder.of(160, 5, 20))
     for k in range(32):
-        assert feed.read(0, k).y.tolist() == list(range(5 * k, 5 * k + 5))
-        feed.expect([BatchSpan(0, k + 1, 31 - k)])
+        assert loader.read(0, k).y.tolist() == list(range(5 * k, 5 * k + 5))
+        loader.expect([BatchSpan(0, k + 1, 31 - k)])
     assert data.loaded == list(range(8))
 
 
-def test_only_what_was_dealt_is_read_ahead():
+def test_only_what_was_assigned_is_read_ahead():
     data = InMemory([20] * 8, 3)
-    feed = data.feed(InOrder.of(160, 5, 20))
-    feed.read(0, 0)
-    feed.expect([BatchSpan(0, 1, 3), BatchSpan(0, 20, 4)])
-    settle(feed)
+    loader = data.loader(InOrder.of(160, 5, 20))
+    loader.read(0, 0)
+    loader.expect([BatchSpan(0, 1, 3), BatchSpan(0, 20, 4)])
+    settle(loader)
     assert data.loaded == [0, 5]
 
 
@@ -91,47 +91,49 @@ def test_only_what_was_dealt_is_read_ahead():
 def test_the_batches_are_the_same(counts, buffer, preloading, shuffled):
     samples = sum(counts)
     order = Shuffle(samples, 5, buffer, 1) if shuffled else InOrder.of(samples, 5, buffer)
-    plain, ahead = InMemory(counts, 0).feed(order), InMemory(counts, preloading).feed(order)
+    plain, ahead = InMemory(counts, 0).loader(order), InMemory(counts, preloading).loader(order)
     for epoch in (0, 1):
         for k in range(order.batches):
             wanted, found = plain.read(epoch, k), ahead.read(epoch, k)
             ahead.expect([BatchSpan(epoch, k + 1, order.batches - k - 1), BatchSpan(epoch + 1, 0, order.batches)])
             assert torch.equal(wanted.y, found.y) and torch.equal(wanted.x, found.x)
-    assert len(ahead._blocks._kept) <= KEPT_BLOCKS + preloading
+    assert len(ahead._buffer._cache) <= KEPT_BLOCKS + preloading
 
 
-def test_memory_is_bounded_by_the_blocks_ahead(monkeypatch):
-    made, real = [], blocks.Slot.like
+def test_memory_is_bounded_by_the_windows_ahead(monkeypatch):
+    made, real = [], shuffle_buffer.WindowMemory.allocate
     monkeypatch.setattr(
-        blocks.Slot, "like", lambda samples, size, dtype: made.append(size) or real(samples, size, dtype)
+        shuffle_buffer.WindowMemory,
+        "allocate",
+        lambda samples, size, dtype: made.append(size) or real(samples, size, dtype),
     )
-    feed = InMemory([10] * 60, 3).feed(Shuffle(600, 5, 20, 0))
+    loader = InMemory([10] * 60, 3).loader(Shuffle(600, 5, 20, 0))
     for k in range(120):
-        feed.read(0, k)
-        feed.expect([BatchSpan(0, k + 1, 119 - k)])
+        loader.read(0, k)
+        loader.expect([BatchSpan(0, k + 1, 119 - k)])
     assert made == [20] * (KEPT_BLOCKS + 3)
 
 
 @given(samples=st.integers(1, 200), buffer=st.integers(1, 90), first=st.integers(0, 40), count=st.integers(0, 40))
 @example(samples=126, buffer=1, first=25, count=0)
-def test_the_blocks_of_a_range(samples, buffer, first, count):
+def test_the_windows_of_a_span(samples, buffer, first, count):
     for order in (Shuffle(samples, 5, buffer, 1), InOrder.of(samples, 5, buffer)):
         batches = range(first, min(first + count, order.batches))
-        wanted = [piece.block for k in batches for piece in order.batch_pieces(2, k)]
-        assert list(order.blocks_of(BatchSpan(2, first, count))) == list(dict.fromkeys(wanted))
+        wanted = [piece.window for k in batches for piece in order.batch_pieces(2, k)]
+        assert list(order.windows_of(BatchSpan(2, first, count))) == list(dict.fromkeys(wanted))
 
 
-def test_a_file_that_cannot_be_read_ahead_is_told_when_it_is_due():
+def test_a_file_that_cannot_be_read_ahead_is_reported_when_it_is_due():
     data = InMemory([20] * 4, 2)
     data.parts[1] = data.parts[1].astype(str)
-    feed = data.feed(InOrder.of(80, 5, 20))
+    loader = data.loader(InOrder.of(80, 5, 20))
     data.load_data = lambda file, real=data.load_data: fail(file) if file == "1" else real(file)
     for k in range(4):
-        feed.read(0, k)
-        feed.expect([BatchSpan(0, k + 1, 99)])
+        loader.read(0, k)
+        loader.expect([BatchSpan(0, k + 1, 99)])
     with pytest.raises(DataError, match="file 1 is gone"):
-        feed.read(0, 4)
-    assert feed.read(0, 8).y.tolist() == [40, 41, 42, 43, 44]
+        loader.read(0, 4)
+    assert loader.read(0, 8).y.tolist() == [40, 41, 42, 43, 44]
 
 
 def fail(file):
@@ -139,7 +141,7 @@ def fail(file):
 
 
 class Gate(nn.Module):
-    """In its twelfth training batch, four before the third block, it waits for `event`."""
+    """In its twelfth training batch, four before the third window, it waits for `event`."""
 
     def __init__(self, event):
         super().__init__()
@@ -154,7 +156,7 @@ class Gate(nn.Module):
 
 
 class Opens(InMemory):
-    """Opens the gate once three blocks were read, of which the batches before the gate need two."""
+    """Opens the gate once three windows were read, of which the batches before the gate need two."""
 
     event: threading.Event
 
@@ -198,13 +200,13 @@ def test_what_is_trained_stays_the_same(ranks, synchronous):
 
 
 def test_workers_hold_batches_beforehand_but_not_at_an_epochs_end():
-    dealer = BatchScheduler([100], [1, 2], 1, grain=10, unit=1, synchronous=False, most_ahead=20)
-    assert dealer.ahead(1) == 20
+    scheduler = BatchScheduler([100], [1, 2], 1, grain=10, unit=1, synchronous=False, most_ahead=20)
+    assert scheduler.ahead(1) == 20
     held = []
-    while dealer.pools[0].next < 90:
-        held.append(dealer.ahead(1))
-        dealer.grant(1)
-    assert held == sorted(held, reverse=True) and dealer.ahead(1) == dealer.ahead(2) <= 2
+    while scheduler.pools[0].next < 90:
+        held.append(scheduler.ahead(1))
+        scheduler.grant(1)
+    assert held == sorted(held, reverse=True) and scheduler.ahead(1) == scheduler.ahead(2) <= 2
     assert BatchScheduler([100], [1], 1, grain=10, unit=1, synchronous=False).ahead(1) == 0
 
 

@@ -19,9 +19,9 @@ import numpy as np
 import pytest
 
 from nnlo.data.prepare import Images, Split, data_home, mnist, prepare, prepared, preparers
-from nnlo.data.prepare.home import read_list
-from nnlo.data.prepare.mnist import parse_idx, unpacked
-from nnlo.data.prepare.writer import publish, write_part, write_set
+from nnlo.data.prepare.home import listed_files
+from nnlo.data.prepare.mnist import parse_idx, read_decompressed
+from nnlo.data.prepare.writer import publish, write_data_set, write_part
 from nnlo.drivers import GetData
 from nnlo.errors import DataError, OptionsError
 from tests.support.disks import small_files
@@ -58,7 +58,7 @@ def tiny(tmp_path, monkeypatch):
 def read(path):
     """All features and labels that a list names, and the number of samples of each piece."""
     features, labels = [], []
-    for piece in read_list(path):
+    for piece in listed_files(path):
         with h5py.File(piece) as file:
             assert sorted(file) == ["features", "labels"]
             features.append(file["features"][:])
@@ -102,7 +102,7 @@ def test_home_follows_the_environment(monkeypatch, tmp_path):
     assert data_home() == tmp_path / ".cache/nnlo"
 
 
-def test_prepared_wants_both_lists_and_every_piece(home):
+def test_prepared_needs_both_lists_and_every_piece(home):
     assert prepared("digits") is None
     done = prepare("digits")
     assert (
@@ -163,7 +163,7 @@ def test_the_same_digits_every_time(tmp_path):
 
 
 def test_pieces_hold_all_samples_in_order(tmp_path):
-    write_set("x", tmp_path, small_split(), (3, 10))
+    write_data_set("x", tmp_path, small_split(), (3, 10))
     features, labels, sizes = read(tmp_path / "train_x.list")
     assert sizes == [3, 3, 4]
     np.testing.assert_array_equal(features, (np.arange(40).reshape(10, 2, 2, 1) / np.float32(255)).astype(np.float32))
@@ -174,7 +174,7 @@ def test_pieces_hold_all_samples_in_order(tmp_path):
 @pytest.mark.parametrize("count", [0, -1, 11])
 def test_impossible_pieces_leave_nothing(tmp_path, count):
     with pytest.raises(OptionsError, match=f"--test-pieces must be from 1 to the 10 samples there are, not {count}"):
-        write_set("x", tmp_path / "x", small_split(), (1, count))
+        write_data_set("x", tmp_path / "x", small_split(), (1, count))
     assert not (tmp_path / "x").exists()
 
 
@@ -184,9 +184,9 @@ def test_pieces_of_zero_are_refused():
 
 
 def test_overwriting_leaves_no_old_piece_and_nobody_elses_file(tmp_path):
-    write_set("x", tmp_path, small_split(), (4, 2))
+    write_data_set("x", tmp_path, small_split(), (4, 2))
     (tmp_path / "x/train-images-idx3-ubyte.gz").write_text("somebody's")
-    write_set("x", tmp_path, small_split(), (2, 1), overwrite=True)
+    write_data_set("x", tmp_path, small_split(), (2, 1), overwrite=True)
     assert sorted(path.name for path in (tmp_path / "x").iterdir()) == [
         "test_000.h5",
         "train-images-idx3-ubyte.gz",
@@ -210,14 +210,14 @@ class Breaking:
 
 def test_an_interrupted_preparation_leaves_nothing(tmp_path):
     with pytest.raises(KeyboardInterrupt):
-        write_set("x", tmp_path, Split(small_split().train, Breaking()), (2, 2))
+        write_data_set("x", tmp_path, Split(small_split().train, Breaking()), (2, 2))
     assert list(tmp_path.iterdir()) == []
 
 
 def test_an_interrupted_preparation_keeps_what_was_there(tmp_path):
-    write_set("x", tmp_path, small_split(), (2, 2))
+    write_data_set("x", tmp_path, small_split(), (2, 2))
     with pytest.raises(KeyboardInterrupt):
-        write_set("x", tmp_path, Split(Breaking(), Breaking()), (2, 2), overwrite=True)
+        write_data_set("x", tmp_path, Split(Breaking(), Breaking()), (2, 2), overwrite=True)
     assert prepared("x", tmp_path) is not None
     assert len(read(tmp_path / "train_x.list")[0]) == 10
 
@@ -235,7 +235,7 @@ def test_what_a_killed_preparation_leaves_is_removed_by_the_next(tmp_path):
         assert all(job.stdout.readline() for job in jobs) and len(list(tmp_path.glob(".x-*"))) == 2
         jobs[0].kill()
         jobs[0].wait()
-        write_set("x", tmp_path, small_split(), (2, 2))
+        write_data_set("x", tmp_path, small_split(), (2, 2))
         assert len(list(tmp_path.glob(".x-*"))) == 1
     finally:
         for job in jobs:
@@ -263,16 +263,16 @@ def test_publishing_cut_short_counts_as_not_prepared(tmp_path, monkeypatch):
 
 
 def test_a_set_made_meanwhile_stays(tmp_path):
-    write_set("x", tmp_path, small_split(), (2, 2))
-    write_set("x", tmp_path, small_split(), (5, 5))
-    assert len(read_list(tmp_path / "train_x.list")) == 2
+    write_data_set("x", tmp_path, small_split(), (2, 2))
+    write_data_set("x", tmp_path, small_split(), (5, 5))
+    assert len(listed_files(tmp_path / "train_x.list")) == 2
 
 
 @pytest.mark.parametrize("size", [0, 50_000])
 def test_a_full_disk_is_one_line_and_leaves_nothing(size, tmp_path):
     big = Images(np.zeros((100, 28, 28, 1), np.uint8), np.zeros(100, int), classes=10)
     with small_files(size), pytest.raises(DataError, match="cannot write 'x'") as caught:
-        write_set("x", tmp_path, Split(big, big), (1, 1))
+        write_data_set("x", tmp_path, Split(big, big), (1, 1))
     assert "\n" not in str(caught.value)
     assert list(tmp_path.iterdir()) == []
 
@@ -290,7 +290,7 @@ def test_idx_round_trip(tmp_path):
     array = np.arange(24, dtype=np.uint8).reshape(2, 3, 4)
     for path, content in ((tmp_path / "a.gz", gzip.compress(idx(array))), (tmp_path / "a", idx(array))):
         path.write_bytes(content)
-        np.testing.assert_array_equal(parse_idx(unpacked(path), path), array)
+        np.testing.assert_array_equal(parse_idx(read_decompressed(path), path), array)
 
 
 GOOD = idx(np.zeros((2, 3), np.uint8))
@@ -344,15 +344,15 @@ def test_tiny_mnist(tiny):
     features, labels, sizes = read(done.train_list)
     check_form(features, labels, 11)
     assert sizes == [3, 4, 4]
-    raw = parse_idx(unpacked(tiny / "train-images-idx3-ubyte.gz"), tiny)
+    raw = parse_idx(read_decompressed(tiny / "train-images-idx3-ubyte.gz"), tiny)
     np.testing.assert_array_equal(np.rint(features[..., 0] * 255), raw)
 
 
 def test_decompressed_and_recompressed_files_are_the_same_content(tiny):
     images, labels = tiny / "train-images-idx3-ubyte.gz", tiny / "train-labels-idx1-ubyte.gz"
-    images.with_suffix("").write_bytes(unpacked(images))
+    images.with_suffix("").write_bytes(read_decompressed(images))
     images.unlink()
-    labels.write_bytes(gzip.compress(unpacked(labels), compresslevel=0))
+    labels.write_bytes(gzip.compress(read_decompressed(labels), compresslevel=0))
     assert prepare("mnist", source=tiny, train_pieces=1, test_pieces=1).samples == (11, 5)
 
 
@@ -380,8 +380,8 @@ def test_real_mnist(capsys):
         assert (code, err) == (0, "")
         assert "60,000 training samples in 24 pieces, 10,000 test samples in 4" in out
         assert str(dest / "train_mnist.list") in out
-        assert [len(read_list(dest / f"{part}_mnist.list")) for part in Split._fields] == [24, 4]
-        with h5py.File(read_list(dest / "train_mnist.list")[0]) as piece:
+        assert [len(listed_files(dest / f"{part}_mnist.list")) for part in Split._fields] == [24, 4]
+        with h5py.File(listed_files(dest / "train_mnist.list")[0]) as piece:
             check_form(piece["features"][:], piece["labels"][:], 2500)
             assert piece["labels"][:8].argmax(1).tolist() == [5, 0, 4, 1, 9, 2, 1, 3]
         assert read(dest / "test_mnist.list")[2] == [2500] * 4

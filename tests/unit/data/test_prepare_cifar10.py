@@ -18,8 +18,8 @@ import pytest
 
 from nnlo.cli.resolve import ResolvedConfig
 from nnlo.data.prepare import Images, cifar10, prepare, prepared, preparers, ready
-from nnlo.data.prepare.home import read_list
-from nnlo.data.prepare.writer import Joined
+from nnlo.data.prepare.home import listed_files
+from nnlo.data.prepare.writer import ConcatenatedSamples
 from nnlo.drivers import GetData, TrainingDriver
 from nnlo.errors import DataError, OptionsError
 from nnlo.runtime.launcher import RANK_VARIABLES
@@ -74,7 +74,7 @@ def unpacked(folder: Path, contents: Contents) -> Path:
 def read(path: Path) -> tuple[np.ndarray, np.ndarray]:
     """All that a list of pieces holds."""
     features, labels = [], []
-    for piece in read_list(path):
+    for piece in listed_files(path):
         with h5py.File(piece) as file:
             features.append(file["features"][:])
             labels.append(file["labels"][:])
@@ -181,7 +181,7 @@ def test_a_source_without_it(tmp_path: Path) -> None:
 def test_joined_parts_give_every_range() -> None:
     labels = [np.array([0, 1]), np.array([2]), np.array([0, 2, 1])]
     parts = [Images(np.full((len(one), 1, 1, 1), 51 * i, np.uint8), one, 3) for i, one in enumerate(labels)]
-    joined, whole = Joined(tuple(parts)), np.concatenate(labels)
+    joined, whole = ConcatenatedSamples(tuple(parts)), np.concatenate(labels)
     assert len(joined) == 6
     for start in range(6):
         for stop in range(start + 1, 7):
@@ -233,7 +233,7 @@ def left(main, *argv: str) -> object:
     return end.value.code
 
 
-def test_get_data_and_what_it_says(contents: Contents, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_get_data_and_its_output(contents: Contents, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     words = ["cifar10", "--source", str(archive(tmp_path / "a", contents)), "--train-pieces=2", "--test-pieces=1"]
     assert left(GetData.main, *words) == 0
     out = capsys.readouterr().out

@@ -1,4 +1,4 @@
-"""Dealing: every batch of every epoch to one worker, whoever is slow, unlucky or lost."""
+"""Scheduling: every batch of every epoch to one worker, whoever is slow, unlucky or lost."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class Simulation:
     """Workers that ask, train and vanish in random order; what was held and what was done, by pool."""
 
     def __init__(self, pools, workers, *, epochs, grain, unit, synchronous, losses, seed, lengths=None):
-        self.dealer = BatchScheduler(pools, workers, epochs, grain=grain, unit=unit, synchronous=synchronous)
+        self.scheduler = BatchScheduler(pools, workers, epochs, grain=grain, unit=unit, synchronous=synchronous)
         self.pools, self.epochs, self.grain, self.unit, self.synchronous = pools, epochs, grain, unit, synchronous
         self.pool_of = {worker: i if len(pools) > 1 else 0 for i, worker in enumerate(workers)}
         self.alive, self.losses, self.random, self.lengths = list(workers), losses, random.Random(seed), lengths
@@ -29,7 +29,7 @@ class Simulation:
 
     def run(self):
         for _ in range(100_000):
-            if self.dealer.finished or not self.alive:
+            if self.scheduler.finished or not self.alive:
                 return self
             self.step()
         raise AssertionError("the loop does not end")
@@ -41,13 +41,13 @@ class Simulation:
             self.lose(worker)
         elif self.random.random() < 0.5:
             self.grant(worker)
-        elif self.dealer.granted[worker]:
-            self.train(worker, self.random.choice(self.dealer.granted[worker]))
-        elif not any(self.dealer.outstanding(one) for one in self.alive):
+        elif self.scheduler.granted[worker]:
+            self.train(worker, self.random.choice(self.scheduler.granted[worker]))
+        elif not any(self.scheduler.outstanding(one) for one in self.alive):
             assert any(self.grant(one) for one in self.alive), "nobody has or gets anything to do"
 
     def grant(self, worker):
-        granted, pool = self.dealer.grant(worker), self.pool_of[worker]
+        granted, pool = self.scheduler.grant(worker), self.pool_of[worker]
         if granted is None:
             return False
         assert granted.count > 0 and 0 <= granted.epoch < self.epochs
@@ -61,7 +61,7 @@ class Simulation:
     def take(self, worker, batches):
         pool = self.pool_of[worker]
         others = [held for one, held in self.held.items() if self.pool_of[one] == pool]
-        assert not batches & set().union(self.done[pool], *others), "dealt twice"
+        assert not batches & set().union(self.done[pool], *others), "assigned twice"
         if not self.synchronous:
             assert len(batches) <= max(self.grain + self.unit - 1, self.unit)
         self.held[worker] |= batches
@@ -77,9 +77,9 @@ class Simulation:
             count = min(count, self.total(self.pool_of[worker], granted.epoch) - granted.first)
         batches = {(granted.epoch, granted.first + i) for i in range(count)}
         if count:
-            self.dealer.done(worker, BatchSpan(granted.epoch, granted.first, count))
+            self.scheduler.done(worker, BatchSpan(granted.epoch, granted.first, count))
         if count < min(self.unit, granted.count):
-            self.dealer.exhaust(worker, granted.epoch)
+            self.scheduler.exhaust(worker, granted.epoch)
         assert not batches & self.done[self.pool_of[worker]], "trained twice"
         self.held[worker] -= batches
         self.done[self.pool_of[worker]] |= batches
@@ -87,7 +87,7 @@ class Simulation:
     def lose(self, worker):
         self.alive.remove(worker)
         del self.held[worker]
-        self.dealer.lose(worker)
+        self.scheduler.lose(worker)
 
 
 shapes = {
@@ -109,11 +109,11 @@ shapes = {
 def test_each_sample_once_an_epoch(sizes, batch, workers, losses, **options):
     shuffle = Shuffle(Index.of([str(i) for i in range(len(sizes))], sizes).samples, batch, 7, 0)
     run = Simulation([shuffle.batches], list(range(1, workers + 1)), losses=min(losses, workers - 1), **options).run()
-    assert run.dealer.finished and run.alive
+    assert run.scheduler.finished and run.alive
     samples = []
     for epoch, k in run.done[0]:
         for piece in shuffle.batch_pieces(epoch, k):
-            samples += [(epoch, shuffle.bounds(piece.block)[0] + row) for row in piece.rows.tolist()]
+            samples += [(epoch, shuffle.bounds(piece.window)[0] + row) for row in piece.rows.tolist()]
     assert sorted(samples) == [(epoch, sample) for epoch in range(options["epochs"]) for sample in range(sum(sizes))]
 
 
@@ -122,7 +122,7 @@ def test_each_sample_once_an_epoch(sizes, batch, workers, losses, **options):
 def test_pools_of_their_own(pools, losses, **options):
     workers = list(range(1, len(pools) + 1))
     run = Simulation(pools, workers, losses=min(losses, len(pools) - 1), **options).run()
-    assert run.dealer.finished
+    assert run.scheduler.finished
     assert all(run.complete(epoch) for epoch in range(options["epochs"]))
 
 
@@ -132,52 +132,52 @@ def test_generators_that_end_when_they_like(data, workers, losses, **options):
     lengths = data.draw(st.lists(length, min_size=workers, max_size=workers))
     ranks, losses = list(range(1, workers + 1)), min(losses, workers - 1)
     run = Simulation([UNBOUNDED] * workers, ranks, losses=losses, lengths=lengths, **options).run()
-    assert run.dealer.finished
+    assert run.scheduler.finished
     assert all(run.complete(epoch) for epoch in range(options["epochs"]))
 
 
-def dealer(batches, workers, epochs=2, grain=4, unit=1, synchronous=False):
+def make_scheduler(batches, workers, epochs=2, grain=4, unit=1, synchronous=False) -> BatchScheduler:
     return BatchScheduler(batches, workers, epochs, grain=grain, unit=unit, synchronous=synchronous)
 
 
 @pytest.mark.parametrize("batches", [1, 2, 5, 6, 7, 100])
 def test_synchronous_shares_are_even(batches):
-    deal = dealer([batches], [1, 2, 3], synchronous=True)
-    shares = [granted.count if (granted := deal.grant(worker)) else 0 for worker in (3, 1, 2)]
+    scheduler = make_scheduler([batches], [1, 2, 3], synchronous=True)
+    shares = [granted.count if (granted := scheduler.grant(worker)) else 0 for worker in (3, 1, 2)]
     assert sum(shares) == batches and max(shares) - min(shares) <= 1
-    assert deal.grant(1) is None
+    assert scheduler.grant(1) is None
 
 
 def test_synchronous_shares_are_even_again_after_the_epoch():
-    deal = dealer([6], [1, 2], synchronous=True)
+    scheduler = make_scheduler([6], [1, 2], synchronous=True)
     for epoch in range(2):
         for worker in (1, 2):
-            assert deal.grant(worker) == BatchSpan(epoch, 3 * (worker - 1), 3)
+            assert scheduler.grant(worker) == BatchSpan(epoch, 3 * (worker - 1), 3)
         for worker in (1, 2):
-            assert deal.epoch == epoch
-            deal.done(worker, BatchSpan(epoch, 3 * (worker - 1), 3))
-    assert deal.finished
+            assert scheduler.epoch == epoch
+            scheduler.done(worker, BatchSpan(epoch, 3 * (worker - 1), 3))
+    assert scheduler.finished
 
 
-def test_ranges_are_whole_updates_until_the_end():
-    deal = dealer([23], [1, 2], epochs=1, grain=9, unit=4)
+def test_spans_are_whole_updates_until_the_end():
+    scheduler = make_scheduler([23], [1, 2], epochs=1, grain=9, unit=4)
     counts = []
-    while granted := deal.grant(1):
+    while granted := scheduler.grant(1):
         counts.append(granted.count)
     assert [count % 4 for count in counts[:-1]] == [0] * (len(counts) - 1)
     assert sum(counts) == 23
 
 
 def lengths(batches, **options):
-    """The lengths of the ranges of two epochs, dealt to two workers in turn."""
-    dealer = BatchScheduler([batches], [1, 2], 2, grain=100, unit=1, synchronous=False, **options)
+    """The lengths of the ranges of two epochs, assigned to two workers in turn."""
+    scheduler = BatchScheduler([batches], [1, 2], 2, grain=100, unit=1, synchronous=False, **options)
     found = {0: [], 1: []}
-    while len(found[1]) < 100 and (dealt := dealer.grant(1 + len(found[0] + found[1]) % 2)):
-        found[dealt.epoch].append(dealt.count)
+    while len(found[1]) < 100 and (assigned := scheduler.grant(1 + len(found[0] + found[1]) % 2)):
+        found[assigned.epoch].append(assigned.count)
     return found
 
 
-def test_ranges_are_not_shorter_than_wanted_except_at_the_end_and_in_short_epochs():
+def test_spans_are_not_shorter_than_the_minimum_except_at_the_end_and_in_short_epochs():
     plain, wanted = lengths(100), lengths(100, least=8)
     assert min(plain[0]) == 1 and min(wanted[0][:-1]) == 8 and sum(wanted[0]) == 100
     assert wanted[1] == plain[1]
@@ -185,45 +185,53 @@ def test_ranges_are_not_shorter_than_wanted_except_at_the_end_and_in_short_epoch
 
 
 def test_asynchronous_workers_run_on_into_the_next_epoch():
-    deal = dealer([2], [1, 2])
-    assert [deal.grant(1), deal.grant(2), deal.grant(2)] == [BatchSpan(0, 0, 1), BatchSpan(0, 1, 1), BatchSpan(1, 0, 1)]
-    assert deal.epoch == 0
+    scheduler = make_scheduler([2], [1, 2])
+    assert [scheduler.grant(1), scheduler.grant(2), scheduler.grant(2)] == [
+        BatchSpan(0, 0, 1),
+        BatchSpan(0, 1, 1),
+        BatchSpan(1, 0, 1),
+    ]
+    assert scheduler.epoch == 0
 
 
 def test_survivors_share_what_a_lost_worker_left():
-    deal = dealer([9], [1, 2, 3], epochs=1, grain=9, synchronous=True)
+    scheduler = make_scheduler([9], [1, 2, 3], epochs=1, grain=9, synchronous=True)
     for worker in (1, 2, 3):
-        deal.grant(worker)
-    deal.done(3, BatchSpan(0, 6, 1))
-    deal.lose(3)
-    assert [deal.grant(1), deal.grant(2), deal.grant(1)] == [BatchSpan(0, 7, 1), BatchSpan(0, 8, 1), None]
-    assert not deal.finished
+        scheduler.grant(worker)
+    scheduler.done(3, BatchSpan(0, 6, 1))
+    scheduler.lose(3)
+    assert [scheduler.grant(1), scheduler.grant(2), scheduler.grant(1)] == [
+        BatchSpan(0, 7, 1),
+        BatchSpan(0, 8, 1),
+        None,
+    ]
+    assert not scheduler.finished
 
 
 def test_nobody_left_is_not_finished():
-    shared, own = dealer([4], [1, 2]), dealer([4, 4], [1, 2])
-    for deal in (shared, own):
+    shared, own = make_scheduler([4], [1, 2]), make_scheduler([4, 4], [1, 2])
+    for scheduler in (shared, own):
         for worker in (1, 2):
-            deal.grant(worker)
-            deal.lose(worker)
-        assert not deal.finished
+            scheduler.grant(worker)
+            scheduler.lose(worker)
+        assert not scheduler.finished
 
 
 def test_a_pool_without_its_worker_is_given_up():
-    deal = dealer([2, 2], [1, 2], epochs=1)
-    deal.grant(1)
-    deal.grant(2)
-    deal.lose(1)
-    deal.done(2, BatchSpan(0, 0, 2))
-    assert deal.finished
-    deal.lose(2)
-    assert deal.finished
+    scheduler = make_scheduler([2, 2], [1, 2], epochs=1)
+    scheduler.grant(1)
+    scheduler.grant(2)
+    scheduler.lose(1)
+    scheduler.done(2, BatchSpan(0, 0, 2))
+    assert scheduler.finished
+    scheduler.lose(2)
+    assert scheduler.finished
 
 
 @pytest.mark.parametrize(("steps", "joins_in"), [(8, 2), (9, 3)])
 def test_a_lost_worker_that_returns_has_no_more_left_than_others(steps, joins_in):
     """Two of three workers go on alone for so many batches of four an epoch, until a checkpoint is written."""
-    before, after = (dealer([4, 4, 4], [1, 2, 3], epochs=9, synchronous=True) for _ in range(2))
+    before, after = (make_scheduler([4, 4, 4], [1, 2, 3], epochs=9, synchronous=True) for _ in range(2))
     before.lose(3)
     for step in range(steps):
         for worker in (1, 2) if step % 4 == 0 else ():
@@ -235,32 +243,32 @@ def test_a_lost_worker_that_returns_has_no_more_left_than_others(steps, joins_in
 
 
 def test_an_exhausted_pool_goes_on_with_the_next_epoch():
-    deal = dealer([9, 9], [1, 2], grain=3)
-    assert deal.grant(1) == BatchSpan(0, 0, 3)
-    deal.done(1, BatchSpan(0, 0, 1))
-    deal.exhaust(1, 0)
-    assert deal.outstanding(1) == 0 and deal.grant(1) == BatchSpan(1, 0, 3)
-    assert deal.grant(2) == BatchSpan(0, 0, 3)
+    scheduler = make_scheduler([9, 9], [1, 2], grain=3)
+    assert scheduler.grant(1) == BatchSpan(0, 0, 3)
+    scheduler.done(1, BatchSpan(0, 0, 1))
+    scheduler.exhaust(1, 0)
+    assert scheduler.outstanding(1) == 0 and scheduler.grant(1) == BatchSpan(1, 0, 3)
+    assert scheduler.grant(2) == BatchSpan(0, 0, 3)
 
 
 @pytest.mark.parametrize("covered", [BatchSpan(0, 1, 1), BatchSpan(0, 0, 3), BatchSpan(1, 0, 1)])
-def test_what_was_not_dealt_cannot_be_done(covered):
-    deal = dealer([8], [1, 2], grain=2)
-    assert deal.grant(1) == BatchSpan(0, 0, 2)
-    with pytest.raises(ValueError, match="not dealt"):
-        deal.done(1, covered)
+def test_what_was_not_assigned_cannot_be_done(covered):
+    scheduler = make_scheduler([8], [1, 2], grain=2)
+    assert scheduler.grant(1) == BatchSpan(0, 0, 2)
+    with pytest.raises(ValueError, match="not assigned"):
+        scheduler.done(1, covered)
 
 
-def test_a_thousand_workers_are_dealt_to_quickly(benchmark_seconds=2.0):
+def test_a_thousand_workers_are_scheduled_quickly(benchmark_seconds=2.0):
     import time
 
     workers = list(range(1, 1001))
-    deal = dealer([10_000], workers, epochs=1, synchronous=True)
+    scheduler = make_scheduler([10_000], workers, epochs=1, synchronous=True)
     began = time.perf_counter()
-    ranges = {worker: deal.grant(worker) for worker in workers}
+    ranges = {worker: scheduler.grant(worker) for worker in workers}
     for worker, granted in ranges.items():
         for k in range(granted.first, granted.stop):
-            deal.done(worker, BatchSpan(0, k, 1))
-            assert not deal.finished or worker == 1000
-    assert deal.finished
+            scheduler.done(worker, BatchSpan(0, k, 1))
+            assert not scheduler.finished or worker == 1000
+    assert scheduler.finished
     assert time.perf_counter() - began < benchmark_seconds

@@ -46,12 +46,12 @@ def losses(*arguments, **options):
     return last["loss"], last["val_loss"]
 
 
-def assert_both_refuse(said, capsys, *arguments, **options):
-    with pytest.raises(DataError, match=said):
+def assert_both_refuse(message, capsys, *arguments, **options):
+    with pytest.raises(DataError, match=message):
         manager(*arguments, **options).train()
     with pytest.raises(DataError, match="1 of 2 files"):
         manager(*arguments, **options).check_data()
-    assert any(line.startswith("WRONG b.h5") and said in line for line in capsys.readouterr().out.splitlines())
+    assert any(line.startswith("WRONG b.h5") and message in line for line in capsys.readouterr().out.splitlines())
 
 
 @pytest.mark.parametrize(("ranks", "split"), [(None, None), (3, 0.7)])
@@ -100,8 +100,8 @@ class Two(nn.Linear):
 def test_group_members_that_differ_are_refused(lists, capsys):
     for file, name in (("a.h5", "pt"), ("b.h5", "PT")):
         write(file, **{f"features/{name}": X[:, :4], "features/eta": X[:, 4:], "labels": Y})
-    said = "'features' holds PT, eta, while in a.h5 it holds eta, pt"
-    assert_both_refuse(said, capsys, *lists, make=partial(Two, 8, 4))
+    message = "'features' holds PT, eta, while in a.h5 it holds eta, pt"
+    assert_both_refuse(message, capsys, *lists, make=partial(Two, 8, 4))
 
 
 @LISTS
@@ -131,12 +131,12 @@ def test_rows_that_were_never_written(warnings, capsys):
     with h5py.File("a.h5", "w") as handle:
         handle["features"] = X
         handle.create_dataset("labels", (40,), "i8", chunks=(10,))[:20] = Y[:20]
-    said = "'labels' of shape (40,) has rows that were never written, from row 20"
+    message = "'labels' of shape (40,) has rows that were never written, from row 20"
     manager(["a.h5"], data=H5Data(8, ignore_label=3), ranks=3).train()
-    assert len(warnings) == 1 and warnings[0].startswith(f"a.h5: {said}")
+    assert len(warnings) == 1 and warnings[0].startswith(f"a.h5: {message}")
     with pytest.raises(DataError, match="1 of 1"):
         manager(["a.h5"]).check_data()
-    assert said in capsys.readouterr().out
+    assert message in capsys.readouterr().out
 
 
 def late(array, value):
@@ -146,17 +146,17 @@ def late(array, value):
 
 
 @pytest.mark.parametrize(
-    ("x", "y", "make", "said"),
+    ("x", "y", "make", "message"),
     [
         (X, late(np.eye(4)[Y], 0), LINEAR, "row 29: labels (2, 4) are not one-hot"),
         (late(Y, 4), Y, partial(nn.Embedding, 4, 4), "row 29: the model cannot take input"),
         (late(X.astype("f8"), 1e300), Y, LINEAR, "8 inf in float32, the first in row 29"),
     ],
 )
-def test_every_row_is_checked_as_the_model_gets_it(x, y, make, said, capsys):
+def test_every_row_is_checked_as_the_model_gets_it(x, y, make, message, capsys):
     with pytest.raises(DataError, match="1 of 1"):
         manager([write(features=x, labels=y)], make=make).check_data()
-    assert said in capsys.readouterr().out
+    assert message in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("class_weights", [None, "balanced", [1, 2, 3, 4]])
@@ -165,10 +165,10 @@ def test_the_check_knows_weights_and_ignored_labels(class_weights, capsys):
     data = H5Data(8, sample_weights_name="w", class_weights=class_weights, ignore_label=-1)
     made = manager([write(features=X, labels=labels, w=late(np.ones(40), -1))], data=data, ranks=3)
     assert made.check_data() and made.train()["outcome"] == "done"
-    for y, weight, said in ((late(labels, -2), 1, "row 29: labels hold -2"), (labels, np.nan, "weight in row 29")):
+    for y, weight, message in ((late(labels, -2), 1, "row 29: labels hold -2"), (labels, np.nan, "weight in row 29")):
         with pytest.raises(DataError, match="1 of 1"):
             manager([write(features=X, labels=y, w=late(np.ones(40), weight))], data=data).check_data()
-        assert said in capsys.readouterr().out
+        assert message in capsys.readouterr().out
 
 
 def test_the_check_refuses_a_split_as_a_training_does():
@@ -212,9 +212,9 @@ def test_naming_the_dataset_keeps_the_function_of_the_model_or_warns(name, appli
 
 
 def test_enums_are_compared_between_tables_of_different_names(capsys):
-    for name, numbers in (("signal", {"b": 0, "c": 1}), ("background", {"c": 0, "b": 1})):
+    for file, name, numbers in (("a.h5", "signal", {"b": 0, "c": 1}), ("b.h5", "background", {"c": 0, "b": 1})):
         table = np.zeros(16, [("pt", "f4"), ("kind", h5py.enum_dtype(numbers, "i1"))])
-        write(f"{name}.h5", **{name: table})
+        write(file, **{name: table})
     data = H5Data(8, feature_columns="pt", label_columns="kind")
-    message = "the enum of the column 'kind' has c=0, b=1, but b=0, c=1 in signal.h5"
-    assert_both_refuse(message, capsys, ["signal.h5", "background.h5"], data=data, make=partial(nn.Linear, 1, 2))
+    message = "the enum of the column 'kind' has c=0, b=1, but b=0, c=1 in a.h5"
+    assert_both_refuse(message, capsys, ["a.h5", "b.h5"], data=data, make=partial(nn.Linear, 1, 2))

@@ -19,7 +19,7 @@ sizes = {"samples": st.integers(1, 200), "batch": st.integers(1, 30), "buffer": 
 def batches(order, epoch):
     """The sample numbers of each batch."""
     return [
-        [order.bounds(piece.block)[0] + row for piece in order.batch_pieces(epoch, k) for row in piece.rows.tolist()]
+        [order.bounds(piece.window)[0] + row for piece in order.batch_pieces(epoch, k) for row in piece.rows.tolist()]
         for k in range(order.batches)
     ]
 
@@ -46,15 +46,15 @@ def test_a_batch_is_a_pure_function_of_seed_and_epoch(samples, batch, buffer, se
     for k in reversed(range(other.batches)):
         other.batch_pieces(k, 0)
         pieces = other.batch_pieces(3, k)
-        assert [other.bounds(p.block)[0] + row for p in pieces for row in p.rows.tolist()] == whole[k]
+        assert [other.bounds(p.window)[0] + row for p in pieces for row in p.rows.tolist()] == whole[k]
 
 
 @given(seed=st.integers(0, 1000), epoch=st.integers(0, 9), **sizes)
-def test_samples_stay_in_their_blocks(samples, batch, buffer, seed, epoch):
+def test_samples_stay_in_their_windows(samples, batch, buffer, seed, epoch):
     order = flat(batches(Shuffle(samples, batch, buffer, seed), epoch))
-    blocks = [one // buffer for one in order]
-    changes = sum(a != b for a, b in pairwise(blocks))
-    assert changes == len(set(blocks)) - 1
+    windows = [one // buffer for one in order]
+    changes = sum(a != b for a, b in pairwise(windows))
+    assert changes == len(set(windows)) - 1
 
 
 def test_epochs_and_seeds_differ():
@@ -62,8 +62,8 @@ def test_epochs_and_seeds_differ():
     assert first != batches(Shuffle(1000, 10, 100, 1), 1)
     assert first != batches(Shuffle(1000, 10, 100, 2), 0)
     assert first[0] != sorted(first[0])
-    blocks = [[one[0] // 100 for one in batches(Shuffle(1000, 10, 100, 1), epoch)[::10]] for epoch in (0, 1)]
-    assert blocks[0] != blocks[1] and list(range(10)) not in blocks
+    windows = [[one[0] // 100 for one in batches(Shuffle(1000, 10, 100, 1), epoch)[::10]] for epoch in (0, 1)]
+    assert windows[0] != windows[1] and list(range(10)) not in windows
 
 
 def test_the_order_of_old_runs_stays():

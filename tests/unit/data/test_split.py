@@ -119,7 +119,7 @@ def test_training_and_validation_share_the_files(ranks):
     assert all(entry["val_loss"] > 0 for entry in history["epochs"])
 
 
-def test_whole_files_are_loaded_once_a_block():
+def test_whole_files_are_loaded_once_a_window():
     data = Numbers(10)
     shares = halves([100, 100], 0.5)
     names = ["0:100", "100:200"]
@@ -130,13 +130,13 @@ def test_whole_files_are_loaded_once_a_block():
         assert data.loads == 2 and len(x) == share.samples
 
 
-def test_whole_files_are_loaded_once_a_block_into_old_memory():
+def test_whole_files_are_loaded_once_a_window_into_old_memory():
     data, names = Numbers(10), tuple(f"{i}:{i + 50}" for i in range(0, 400, 50))
     for share in halves([50] * 8, 0.5):
         share = replace(share, files=names)
-        feed = IndexedLoader(data, share, InOrder.of(share.samples, 5, 25), torch.float32)
+        loader = IndexedLoader(data, share, InOrder.of(share.samples, 5, 25), torch.float32)
         data.loads = 0
-        found = [feed.read(0, k).x[:, 0] for k in range(40)]
+        found = [loader.read(0, k).x[:, 0] for k in range(40)]
         assert torch.cat(found).int().tolist() == rows(share, [50] * 8) and data.loads == 8
 
 

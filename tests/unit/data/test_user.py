@@ -12,7 +12,7 @@ import nnlo
 from nnlo.comm.costs import Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data import base
-from nnlo.data.base import part, rows
+from nnlo.data.base import rows, slice_rows
 from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.logs import LOG
 from tests.support.jobs import Built
@@ -112,7 +112,7 @@ class ReadsFiles(Loads):
         for file in self.file_names:
             x, y = self.load_data(file)
             for start in range(0, rows(y), 4):
-                yield part(x, start, start + 4), part(y, start, start + 4)
+                yield slice_rows(x, start, start + 4), slice_rows(y, start, start + 4)
 
 
 @WORKERS
@@ -291,7 +291,7 @@ def test_all_bad_files_are_named(tmp_path):
         trained(Gone(2), 2, [f"file {i}" for i in range(13)])
 
 
-def test_a_wrong_dataset_name_is_told_once(tmp_path):
+def test_a_wrong_dataset_name_is_reported_once(tmp_path):
     paths = [str(tmp_path / f"i{i}.h5") for i in range(4)]
     for path in paths:
         with h5py.File(path, "w") as file:
@@ -407,13 +407,13 @@ def test_the_same_seed_gives_the_same_samples():
     assert trained(Loads(4), 2, FILES)[1] == trained(Loads(4), 2, FILES)[1]
 
 
-def test_a_generator_that_does_not_end_is_told_of(monkeypatch, caplog):
+def test_a_generator_that_does_not_end_gets_a_warning(monkeypatch, caplog):
     class Endless(nnlo.Data):
         def generate_data(self):
             for _ in range(3):  # enough to be told once
                 yield np.zeros((2, 1)), np.zeros(2)
 
-    monkeypatch.setattr(base, "PATIENCE", 0.0)
+    monkeypatch.setattr(base, "_COUNT_WARNING_SECONDS", 0.0)
     monkeypatch.setattr(LOG, "propagate", True)
     assert Endless(2).count_data() == 6
     (told,) = {record.getMessage() for record in caplog.records}  # pytest may catch a record twice
@@ -434,7 +434,7 @@ def test_an_iterator_that_has_ended_trains_nothing():
 
 
 @pytest.mark.parametrize(("workers", "itself"), [(1, False), (2, False), (2, True)])
-def test_shares_of_shares_are_told_of(workers, itself, monkeypatch, caplog):
+def test_shares_of_shares_get_a_warning(workers, itself, monkeypatch, caplog):
     class Share(NoFiles):
         shards_itself = itself
 
