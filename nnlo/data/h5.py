@@ -152,7 +152,7 @@ class H5Data(Data):
             return super().describe_file(file)
         with self._use_file(file) as handle:
             try:
-                return describe_layout(self._select(file, handle))
+                return describe_layout(handle, self._select(file, handle))
             except (KeyError, RuntimeError, ValueError) as error:
                 raise DataError(f"{file}: cannot be read: damaged ({error.args[0]})") from None
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
@@ -26,6 +27,7 @@ class FileLayout:
         enums: For each dataset or column of an enum type, the number of each name.
         unwritten: A text on each dataset with rows that were never written.
         hint: Which option may help if the samples do not fit the model.
+        sources: The real paths of the files that hold its features, if these are virtual or an external link.
     """
 
     datasets: str = ""
@@ -34,6 +36,17 @@ class FileLayout:
     enums: dict[str, dict[str, int]] = field(default_factory=dict)
     unwritten: list[str] = field(default_factory=list)
     hint: str = ""
+    sources: list[str] = field(default_factory=list)
+
+
+def describe_repeated_source(files: Sequence[str], layouts: Sequence[FileLayout]) -> str:
+    """Name the first file whose samples come from another file of the same list; empty if there is none."""
+    listed = {os.path.realpath(file): file for file in files} if any(layout.sources for layout in layouts) else {}
+    for file, layout in zip(files, layouts, strict=True):
+        for source in layout.sources:
+            if source in listed and source != os.path.realpath(file):
+                return f"{file} takes its samples from {listed[source]}, which is listed too, so they count twice"
+    return ""
 
 
 @dataclass(frozen=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -14,7 +15,7 @@ from numpy.lib.recfunctions import repack_fields
 
 from nnlo.data.base import Array, Arrays, Span
 from nnlo.data.hdf5.arrays import StoredArray
-from nnlo.data.hdf5.files import check_filters, check_sources, describe_names, open_member
+from nnlo.data.hdf5.files import check_filters, check_sources, describe_names, find_sources, open_member
 from nnlo.data.hdf5.missing import NoDataset
 from nnlo.data.hdf5.netcdf import read_packing, read_text
 from nnlo.data.hdf5.tables import block_columns, is_data_frame, open_table
@@ -283,7 +284,7 @@ class _ArrayFinder:
         )
 
 
-def describe_layout(selections: Sequence[ArraySelection]) -> FileLayout:
+def describe_layout(handle: h5py.File, selections: Sequence[ArraySelection]) -> FileLayout:
     """What the selected arrays of a file mean, to compare with other files, and which were not written in full."""
     names = dict.fromkeys(f"'{selection.spec.name}'" for selection in selections)
     layout = FileLayout(" and ".join(names), hint="; ".join(dict.fromkeys(filter(None, map(_hint, selections)))))
@@ -305,6 +306,11 @@ def describe_layout(selections: Sequence[ArraySelection]) -> FileLayout:
         if (point := find_unwritten(dataset)) is not None:
             what = f"'{dataset.name.lstrip('/')}' of shape {dataset.shape}"
             layout.unwritten.append(f"{what} has rows that were never written, from row {point[axis]} or later")
+    features = selections[0].arrays[0].dataset
+    paths = [path for _, path, _ in find_sources(features) if path]
+    if features.file != handle:
+        paths.append(features.file.filename)
+    layout.sources.extend(dict.fromkeys(map(os.path.realpath, paths)))
     return layout
 
 

@@ -218,3 +218,21 @@ def test_enums_are_compared_between_tables_of_different_names(capsys):
     data = H5Data(8, feature_columns="pt", label_columns="kind")
     message = "the enum of the column 'kind' has c=0, b=1, but b=0, c=1 in a.h5"
     assert_both_refuse(message, capsys, ["a.h5", "b.h5"], data=data, make=partial(nn.Linear, 1, 2))
+
+
+@pytest.mark.parametrize("is_virtual", [False, True])
+def test_a_source_that_is_listed_too_gets_a_warning(is_virtual, warnings):
+    Path("data").mkdir()
+    write("data/part.h5", features=X, labels=Y)
+    with h5py.File("data/all.h5", "w") as handle:
+        for name, array in (("features", X), ("labels", Y)):
+            if is_virtual:
+                layout = h5py.VirtualLayout(array.shape, array.dtype)
+                layout[:] = h5py.VirtualSource("part.h5", name, array.shape)
+                handle.create_virtual_dataset(name, layout)
+            else:
+                handle[name] = h5py.ExternalLink("part.h5", name)
+    manager("data/all.h5").train()
+    assert not warnings
+    manager("data").train()
+    assert len(warnings) == 1 and warnings[0].startswith("data/all.h5 takes its samples from data/part.h5")
