@@ -16,7 +16,7 @@ from nnlo.comm.base import Transport
 from nnlo.data.base import Array, Arrays, Data, as_list, form, rows
 from nnlo.data.hdf5.missing import NoDataset, wrong_name
 from nnlo.data.index import Index
-from nnlo.data.schema import FileLayout, Schema
+from nnlo.data.schema import FileLayout, Schema, describe_repeated_source
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.file_consistency import same_files
@@ -85,6 +85,8 @@ async def count_files(transport: Transport, data: Data, files: Sequence[str], fl
     if warns and unwritten and transport.rank == 0:
         texts = _join_first([f"{file}: {', '.join(texts)}" for file, texts in unwritten.items()])
         LOG.warning("%s: they are read as zeros or the fill value: complete the files, or drop them (%s)", texts, flag)
+    if warns and transport.rank == 0 and (repeated := describe_repeated_source(files, [one.layout for one in found])):
+        LOG.warning("%s: list only one of them (%s)", repeated, flag)
     return Index.of(files, [one.samples for one in found])
 
 
