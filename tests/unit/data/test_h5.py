@@ -252,7 +252,7 @@ def test_files_of_all_twins_are_closed_together_and_opened_when_needed(tmp_path)
 def test_a_copy_that_reads_on_after_closing_leaves_no_file_open(tmp_path):
     paths, data = pieces(tmp_path, 2), H5Data(1)
     twin = copy.copy(data)
-    with twin._opened(paths[0]):
+    with twin._use_file(paths[0]):
         data.close_files()
     assert twin.read_rows(paths[1], 0, 1)[1].tolist() == [1]
     assert not open_descriptors(tmp_path)

@@ -225,10 +225,10 @@ def test_an_interrupted_preparation_keeps_what_was_there(tmp_path):
 def test_what_a_killed_preparation_leaves_is_removed_by_the_next(tmp_path):
     """Also while another one is under way, whose files stay."""
     slow = (
-        "import sys, time; from pathlib import Path; from nnlo.data.prepare import pieces\n"
+        "import sys, time; from pathlib import Path; from nnlo.data.prepare import writer\n"
         "class Slow:\n    def __len__(self): return 4\n"
         "    def arrays(self, start, stop): print('begun', flush=True); time.sleep(60)\n"
-        "pieces.write_set('x', Path(sys.argv[1]), pieces.Split(Slow(), Slow()), (1, 1))"
+        "writer.write_data_set('x', Path(sys.argv[1]), writer.Split(Slow(), Slow()), (1, 1))"
     )
     jobs = [subprocess.Popen([sys.executable, "-c", slow, tmp_path], stdout=subprocess.PIPE) for _ in range(2)]
     try:
