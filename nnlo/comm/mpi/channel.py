@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
@@ -13,26 +11,11 @@ from nnlo.comm.base import Channel, SendRequest, Waitable
 from nnlo.comm.messages import Header
 from nnlo.comm.mpi.collectives import CollectiveLog
 from nnlo.comm.mpi.large_messages import call_mpi, split_for_reduction
-from nnlo.comm.mpi.progress import MpiRequest, ProgressEngine
-from nnlo.comm.shm.channel import SENT
+from nnlo.comm.mpi.progress import ProgressEngine
 from nnlo.errors import PeerLost, ProtocolError
-from nnlo.tensors.flat import HEADER_BYTES
 
 if TYPE_CHECKING:
     from nnlo.comm.mpi.transport import MpiTransport
-
-#: Messages of up to this many bytes are sent by a persistent request, which starts sooner but holds on to its memory.
-SHORT = 1 << 20
-
-
-@dataclass(slots=True)
-class Persistent:
-    """A request of MPI that sends `nbytes` bytes of `memory` each time it is started, and the `last` such send."""
-
-    memory: Tensor
-    nbytes: int
-    request: Any
-    last: SendRequest = SENT
 
 
 class MpiChannel(Channel):
@@ -46,9 +29,6 @@ class MpiChannel(Channel):
         rank = transport.peers.index(peer)
         self._received = self.incoming.numpy().data
         self.request = call_mpi(transport.comm.Recv_init, self._received, rank, tag)
-        self._send_init = partial(transport.comm.Send_init, dest=rank, tag=tag)
-        self._persistent: Persistent | None = None
-        self._short = 0 if transport.survives else SHORT  # a request that has failed is never started again
 
     @property
     def ready(self) -> bool:
@@ -73,25 +53,11 @@ class MpiChannel(Channel):
         return Header.read(self._received)
 
     def send_written(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> SendRequest:
-        kept = self._persistent
-        if until_taken or not HEADER_BYTES < nbytes <= self._short or (kept and not kept.last.ready):
-            return self._transport.start_send(memory.numpy().data[:nbytes], self.peer, self._tag, until_taken)
-        if kept is None or kept.memory is not memory or kept.nbytes != nbytes:
-            self._free_send()
-            kept = self._persistent = Persistent(memory, nbytes, self._send_init(memory.numpy().data[:nbytes]))
-        kept.request.Start()
-        kept.last = self._transport.motion.begin(MpiRequest(kept.request, self.peer))
-        return kept.last
-
-    def _free_send(self) -> None:
-        if self._persistent:
-            self._persistent.request.Free()
-            self._persistent = None
+        return self._transport.start_send(memory.numpy().data[:nbytes], self.peer, self._tag, until_taken)
 
     def free(self) -> None:
-        """Free the requests of MPI."""
+        """Free the receive request."""
         self.request.Free()
-        self._free_send()
 
 
 class _AllOf(Waitable):
