@@ -3,32 +3,42 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import Tensor
 
-from nnlo.comm.base import Channel, SendRequest, Waitable
+from nnlo.comm.base import Channel, SendRequest, Transport, Waitable
 from nnlo.comm.messages import Header
 from nnlo.comm.mpi.collectives import CollectiveLog
 from nnlo.comm.mpi.large_messages import call_mpi, split_for_reduction
-from nnlo.comm.mpi.progress import ProgressEngine
+from nnlo.comm.mpi.progress import MpiRequest, ProgressEngine
+from nnlo.comm.shm.channel import SENT
 from nnlo.errors import PeerLost, ProtocolError
 
-if TYPE_CHECKING:
-    from nnlo.comm.mpi.transport import MpiTransport
+
+def start_send(
+    motion: ProgressEngine, comm: Any, memory: Any, rank: int, peer: int, tag: int, until_taken: bool = False
+) -> SendRequest:
+    """Start sending `memory` to `peer`, which is `rank` of `comm`; a send to a lost peer is complete at once."""
+    if peer in motion.watch.lost:
+        return SENT
+    start = comm.Issend if until_taken else comm.Isend
+    return motion.begin(MpiRequest(call_mpi(start, memory, rank, tag), peer))
 
 
 class MpiChannel(Channel):
     """One end of a channel. The peer's messages arrive in `incoming` in their order, one for each `post`."""
 
-    def __init__(self, transport: MpiTransport, peer: int, tag: int, nbytes: int) -> None:
+    def __init__(
+        self, transport: Transport, comm: Any, motion: ProgressEngine, peer: int, tag: int, nbytes: int
+    ) -> None:
         super().__init__(transport, peer, nbytes)
-        self._transport, self._tag = transport, tag
+        self._comm, self._motion, self._tag = comm, motion, tag
         self.posted = self._arrived = False
-        self.gone = peer in transport.motion.watch.lost
-        rank = transport.peers.index(peer)
+        self.gone = peer in motion.watch.lost
+        self._rank = transport.peers.index(peer)
         self._received = self.incoming.numpy().data
-        self.request = call_mpi(transport.comm.Recv_init, self._received, rank, tag)
+        self.request = call_mpi(comm.Recv_init, self._received, self._rank, tag)
 
     @property
     def ready(self) -> bool:
@@ -53,7 +63,8 @@ class MpiChannel(Channel):
         return Header.read(self._received)
 
     def send_written(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> SendRequest:
-        return self._transport.start_send(memory.numpy().data[:nbytes], self.peer, self._tag, until_taken)
+        message = memory.numpy().data[:nbytes]
+        return start_send(self._motion, self._comm, message, self._rank, self.peer, self._tag, until_taken)
 
     def free(self) -> None:
         """Free the receive request."""

@@ -4,97 +4,84 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import TYPE_CHECKING
+from typing import Any
 
 import numpy as np
 
 from nnlo.comm.backoff import Backoff
-from nnlo.comm.base import SendRequest
+from nnlo.comm.mpi.channel import start_send
 from nnlo.comm.mpi.large_messages import call_mpi
+from nnlo.comm.mpi.progress import ProgressEngine
 from nnlo.comm.tags import GATHERED
 from nnlo.errors import PeerLost
 
-if TYPE_CHECKING:
-    from nnlo.comm.mpi.transport import MpiTransport
-
 
 class FaultTolerantAllGather:
-    """One rank's end of the allgather."""
+    """One rank's end of the all-gather on `comm`, whose ranks are `peers`. `spin`: whether to wait without sleeping."""
 
-    def __init__(self, transport: MpiTransport) -> None:
-        self._transport, self._watch = transport, transport.motion.watch
+    def __init__(self, comm: Any, peers: Sequence[int], motion: ProgressEngine, spin: bool) -> None:
+        self._comm, self._peers, self._motion, self._spin = comm, peers, motion, spin
 
-    def of(self, data: bytes) -> list[bytes]:
+    def gather(self, data: bytes) -> list[bytes]:
         """Every rank's `data`, in the order of the group, but for lost ranks. Raises PeerLost if the first one is."""
-        first, *others = self._transport.peers
-        if self._transport.id == first:
-            told = [data, *(self._received(peer) for peer in others)]
-            everything = framed([one for one in told if one is not None])
-            self._sent(everything, others)
-            return unframed(everything)
-        self._sent(data, [first])
-        found = self._received(first)
-        if found is None:
+        first, *others = self._peers
+        if self._comm.rank == 0:
+            parts = [data, *(self._receive(peer) for peer in others)]
+            present = [part for part in parts if part is not None]
+            self._send(framed(present), others)
+            return present
+        self._send(data, [first])
+        packed = self._receive(first)
+        if packed is None:
             raise PeerLost(first)
-        return unframed(found)
+        return unframed(packed)
 
     def leave(self) -> None:
-        """A last allgather before the ranks exit: the first one stays until the others have received its result."""
-        self.of(b"")
-        first, *others = self._transport.peers
-        if self._transport.id != first:
-            self._sent(b"", [first])
-        for peer in others if self._transport.id == first else ():
-            self._received(peer)
+        """A last all-gather before the ranks exit: the first one stays until the others have received its result."""
+        self.gather(b"")
+        first, *others = self._peers
+        if self._comm.rank == 0:
+            for peer in others:
+                self._receive(peer)
+        else:
+            self._send(b"", [first])
 
-    def _sent(self, data: bytes, peers: Sequence[int]) -> None:
-        sends: list[SendRequest] = []
-        for peer in peers:
-            for part in (np.array([len(data)]).view(np.uint8), np.frombuffer(data, np.uint8)):
-                sends.append(self._transport.start_send(part, peer, GATHERED))
-        self.see_out(sends)
-
-    def see_out(self, sends: Sequence[SendRequest]) -> None:
-        """Wait until these sends are complete."""
-        patience = Backoff(self._transport.spin)
+    def _send(self, data: bytes, peers: Sequence[int]) -> None:
+        """Send the length of `data` and then `data` to these ranks, and wait until the sends are complete."""
+        sends = [
+            start_send(self._motion, self._comm, part, self._peers.index(peer), peer, GATHERED)
+            for peer in peers
+            for part in (np.array([len(data)]).view(np.uint8), np.frombuffer(data, np.uint8))
+        ]
+        backoff = Backoff(self._spin)
         while not all(send.ready for send in sends):
-            self._rest(patience)
+            self._motion.pause(backoff)
 
-    def see_all_out(self) -> None:
-        """Wait until all sends of this rank are complete, and all collectives that still can be."""
-        patience = Backoff(self._transport.spin)
-        while self._transport.motion.under_way:
-            self._rest(patience)
-
-    def _received(self, peer: int) -> bytes | None:
+    def _receive(self, peer: int) -> bytes | None:
         """The next message from that rank; None if it is lost."""
         size = np.zeros(1, np.int64)
-        if not self._fills(size.view(np.uint8), peer):
+        if not self._receive_into(size.view(np.uint8), peer):
             return None
         data = np.zeros(int(size[0]), np.uint8)
-        return data.tobytes() if self._fills(data, peer) else None
+        return data.tobytes() if self._receive_into(data, peer) else None
 
-    def _fills(self, memory: np.ndarray[tuple[int], np.dtype[np.uint8]], peer: int) -> bool:
+    def _receive_into(self, memory: np.ndarray[tuple[int], np.dtype[np.uint8]], peer: int) -> bool:
         """Receive a message from that rank into `memory`; False if it is lost."""
-        patience = Backoff(self._transport.spin)
-        request = call_mpi(self._transport.comm.Irecv, memory, self._transport.peers.index(peer), GATHERED)
+        backoff = Backoff(self._spin)
+        watch = self._motion.watch
+        request = call_mpi(self._comm.Irecv, memory, self._peers.index(peer), GATHERED)
         while True:
-            gone = peer in self._watch.lost  # all that it sent before has arrived by now
+            is_lost = peer in watch.lost  # all that it sent before has arrived by now
             try:
                 if request.Test():
                     return True
-            except self._watch.errors:
-                if not (self._watch.look() or self._watch.lost):
+            except watch.errors:
+                if not (watch.look() or watch.lost):
                     raise
                 return False  # MPI reports this only once; afterwards the request counts as complete
-            if gone:
+            if is_lost:
                 return False
-            self._rest(patience)
-
-    def _rest(self, patience: Backoff) -> None:
-        patience.pause()
-        self._transport.motion.progress()
-        self._watch.check()
+            self._motion.pause(backoff)
 
 
 def framed(parts: Sequence[bytes]) -> bytes:

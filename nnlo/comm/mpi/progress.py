@@ -219,6 +219,18 @@ class ProgressEngine:
         if patience:
             self._test(SPINS if patience.spin else 1)
 
+    def pause(self, backoff: Backoff) -> None:
+        """One step of a polling loop outside `wait`: sleep a little, make progress, and check for lost ranks."""
+        backoff.pause()
+        self.progress()
+        self.watch.check()
+
+    def flush(self, spin: bool) -> None:
+        """Wait until all sends of this rank are complete, and all collectives that still can be."""
+        backoff = Backoff(spin)
+        while self.under_way:
+            self.pause(backoff)
+
     def expect(self, task: Future[Any]) -> None:
         """Leave the core to a task on another thread, and wake this rank if it waits when that has ended."""
         self._tasks.add(task)

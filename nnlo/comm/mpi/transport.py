@@ -12,14 +12,13 @@ from typing import Any, NoReturn, TypeVar
 from torch import Tensor
 
 from nnlo.comm.background import BackgroundExecutor, ThreadTask
-from nnlo.comm.base import Averaging, Channel, Neighbourhood, SendRequest, Task, Transport, Waitable
+from nnlo.comm.base import Averaging, Channel, Neighbourhood, Task, Transport, Waitable
 from nnlo.comm.mpi.channel import MpiChannel, MpiGroup
 from nnlo.comm.mpi.collectives import CollectiveLog, MpiNeighbourhood, gathered, settle
 from nnlo.comm.mpi.ft_allgather import FaultTolerantAllGather
-from nnlo.comm.mpi.large_messages import call_mpi
 from nnlo.comm.mpi.lifecycle import MPI, end_all
-from nnlo.comm.mpi.progress import MpiRequest, ProgressEngine
-from nnlo.comm.shm.channel import SENT, SharedChannel
+from nnlo.comm.mpi.progress import ProgressEngine
+from nnlo.comm.shm.channel import SharedChannel
 from nnlo.comm.shm.group import SharedGroup, SharedNeighbourhood
 from nnlo.comm.shm.host import SMALL, SharedDoorbell, channel_name
 from nnlo.comm.shm.mutex import Mutex
@@ -50,6 +49,7 @@ class MpiTransport(Transport):
         self.motion, self.name, self.direct = motion, name, motion.direct
         self.survives = motion.watch.failures is not None
         self._aside = BackgroundExecutor()
+        self._tolerant_gather = FaultTolerantAllGather(comm, peers, motion, spin)
         self._channels: list[MpiChannel] = []
         self._groups: list[MpiTransport] = []
         self._graphs: list[MpiNeighbourhood] = []
@@ -88,7 +88,7 @@ class MpiTransport(Transport):
         if node is not None and peer in node.peers:
             name = channel_name(self.name, min(self.id, peer), max(self.id, peer), tag)
             return SharedChannel(node, self, peer, name, nbytes)
-        channel = MpiChannel(self, peer, tag, nbytes)
+        channel = MpiChannel(self, self.comm, self.motion, peer, tag, nbytes)
         self._channels.append(channel)
         self.motion.channels.append(channel)
         return channel
@@ -112,12 +112,6 @@ class MpiTransport(Transport):
 
     def look(self) -> None:
         self.motion.watch.check()
-
-    def start_send(self, memory: Any, peer: int, tag: int, until_taken: bool = False) -> SendRequest:
-        if peer in self.motion.watch.lost:
-            return SENT
-        start = self.comm.Issend if until_taken else self.comm.Isend
-        return self.motion.begin(MpiRequest(call_mpi(start, memory, self.peers.index(peer), tag), peer))
 
     @property
     def _near(self) -> bool:
@@ -153,7 +147,7 @@ class MpiTransport(Transport):
 
     async def allgather(self, data: bytes) -> list[bytes]:
         if self.motion.watch.failures:
-            return FaultTolerantAllGather(self).of(data)
+            return self._tolerant_gather.gather(data)
         return gathered(self.comm, data, self.motion.watch.check)
 
     async def split(self, color: int | None) -> Transport | None:
@@ -230,11 +224,10 @@ class MpiTransport(Transport):
         self._aside.close()
         for group in self._groups:
             group.close()
-        gathered = FaultTolerantAllGather(self)
-        gathered.see_all_out()
+        self.motion.flush(self.spin)
         if self.motion.watch.failures:
             if not self.name:
-                gathered.leave()
+                self._tolerant_gather.leave()
                 whole = self.size == MPI.COMM_WORLD.size
                 end_without_mpi(end_all if self.motion.left_behind and whole else None)
             return

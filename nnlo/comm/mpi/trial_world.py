@@ -19,7 +19,6 @@ from nnlo.comm.backoff import Backoff
 from nnlo.comm.base import Main
 from nnlo.comm.liveness import LivenessMonitor
 from nnlo.comm.mpi.collectives import CollectiveLog, gathered
-from nnlo.comm.mpi.ft_allgather import FaultTolerantAllGather
 from nnlo.comm.mpi.large_messages import call_mpi
 from nnlo.comm.mpi.lifecycle import MPI, survives
 from nnlo.comm.mpi.progress import MpiCollective, ProgressEngine
@@ -169,7 +168,8 @@ class TrialWorld(MpiWorld):
     def _told(self, transport: MpiTransport, own: bytes, failed: bool) -> list[bytes]:
         """An allgather of `own` among the remaining ranks. Raises PeerLost if the first one is lost."""
         if transport.motion.watch.failures:
-            return FaultTolerantAllGather(transport).of(own)
+            parts: list[bytes] = drive(transport.allgather(own))
+            return parts
         return gathered(self._control, own, lambda: self._drain(transport, failed))
 
     def _alarm(self, transport: MpiTransport) -> None:

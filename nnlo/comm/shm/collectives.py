@@ -12,20 +12,33 @@ import struct
 from abc import abstractmethod
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import torch
 from torch import Tensor
 
 from nnlo.comm.base import Exchange, Waitable
+from nnlo.comm.shm.host import HostEndpoint
 from nnlo.comm.shm.segments import Bytes
 from nnlo.comm.shm.socket_link import SHOWN, SUMMED
 from nnlo.errors import PeerLost
 from nnlo.tensors.flat import ALIGNMENT
 from nnlo.tensors.ops import average
 
-if TYPE_CHECKING:
-    from nnlo.comm.shm.group import SharedGroup
+
+class GroupMemory(Protocol):
+    """What a collective needs of its group; `SharedGroup` implements and explains it."""
+
+    node: HostEndpoint
+    rank: int
+    size: int
+    lost: list[int]
+
+    def lend(self, number: int, dtype: torch.dtype, shape: tuple[int, ...]) -> Tensor: ...
+
+    def show(self, kind: int, number: int, memory: Tensor) -> None: ...
+
+    def shown(self, kind: int, number: int) -> dict[int, Bytes]: ...
 
 
 class ShmCollective(Waitable):
@@ -33,7 +46,7 @@ class ShmCollective(Waitable):
 
     rings = True
 
-    def __init__(self, group: SharedGroup, number: int) -> None:
+    def __init__(self, group: GroupMemory, number: int) -> None:
         self.group, self.number, self.done = group, number, False
 
     @property
@@ -64,7 +77,7 @@ class ShmCollective(Waitable):
 class ShmSum(ShmCollective):
     """An allreduce: `memory` becomes the sum over the group."""
 
-    def __init__(self, group: SharedGroup, number: int, memory: Tensor) -> None:
+    def __init__(self, group: GroupMemory, number: int, memory: Tensor) -> None:
         super().__init__(group, number)
         self._memory = memory
         self._summed: Tensor | None = None
@@ -104,7 +117,7 @@ class ShmSum(ShmCollective):
 class ShmMean(ShmSum):
     """`memory` becomes the mean over the group, weighted by the ranks' `samples`."""
 
-    def __init__(self, group: SharedGroup, number: int, memory: Tensor, samples: Sequence[int]) -> None:
+    def __init__(self, group: GroupMemory, number: int, memory: Tensor, samples: Sequence[int]) -> None:
         super().__init__(group, number, memory)
         self._samples = samples
 
@@ -115,7 +128,7 @@ class ShmMean(ShmSum):
 class ShmShortSum(ShmCollective):
     """An allreduce in which every rank sums the whole `memory`."""
 
-    def __init__(self, group: SharedGroup, number: int, memory: Tensor) -> None:
+    def __init__(self, group: GroupMemory, number: int, memory: Tensor) -> None:
         super().__init__(group, number)
         self._memory = memory
 
@@ -133,7 +146,7 @@ class ShmShortMean(ShmCollective):
     """`Averaging.gather_and_average`: each rank shows its record, followed by its vector, and averages all vectors."""
 
     def __init__(
-        self, group: SharedGroup, number: int, record: Sequence[float], everyone: Tensor, memory: Tensor
+        self, group: GroupMemory, number: int, record: Sequence[float], everyone: Tensor, memory: Tensor
     ) -> None:
         super().__init__(group, number)
         self._record, self._everyone, self._memory = struct.pack(f"{len(record)}d", *record), everyone, memory
@@ -161,7 +174,7 @@ class ShmShortMean(ShmCollective):
 class ShmAllGather(ShmCollective):
     """An allgather: each row of `everyone` becomes one rank's `mine`."""
 
-    def __init__(self, group: SharedGroup, number: int, mine: Tensor, everyone: Tensor) -> None:
+    def __init__(self, group: GroupMemory, number: int, mine: Tensor, everyone: Tensor) -> None:
         super().__init__(group, number)
         self._mine, self._everyone = mine, everyone
 
@@ -179,7 +192,7 @@ class ShmAllGather(ShmCollective):
 class ShmNeighbourExchange(ShmCollective, Exchange):
     """An exchange with neighbours. The values lie in their memory, valid until this rank starts another collective."""
 
-    def __init__(self, group: SharedGroup, number: int, mine: Tensor, heard: Sequence[int]) -> None:
+    def __init__(self, group: GroupMemory, number: int, mine: Tensor, heard: Sequence[int]) -> None:
         super().__init__(group, number)
         self._mine, self._heard = mine, heard
         self._values: list[Tensor] = []
@@ -200,7 +213,7 @@ class ShmNeighbourExchange(ShmCollective, Exchange):
 class ShmBroadcast(ShmCollective):
     """`memory` becomes that of rank `root`."""
 
-    def __init__(self, group: SharedGroup, number: int, memory: Tensor, root: int) -> None:
+    def __init__(self, group: GroupMemory, number: int, memory: Tensor, root: int) -> None:
         super().__init__(group, number)
         self._memory, self._root = memory, root
 
@@ -221,7 +234,7 @@ class ShmAllocation(ShmCollective):
     The others show something too, so that a rank that has heard from all of them knows that it is connected to each.
     """
 
-    def __init__(self, group: SharedGroup, number: int, nbytes: int) -> None:
+    def __init__(self, group: GroupMemory, number: int, nbytes: int) -> None:
         super().__init__(group, number)
         self.memory = torch.zeros(0, dtype=torch.uint8)
         self._nbytes = nbytes

@@ -9,18 +9,13 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import Tensor
 
 from nnlo.comm.base import Exchange, Neighbourhood, SendRequest
-from nnlo.comm.costs import Costs
-from nnlo.comm.virtual.world import VirtualGroup, VirtualProcess, VirtualWorld
+from nnlo.comm.virtual.scheduler import Scheduler, VirtualGroup, VirtualProcess
 from nnlo.errors import PeerLost, ProtocolError
-
-if TYPE_CHECKING:
-    from nnlo.comm.virtual.transport import VirtualTransport
-
 
 Memories = Sequence[Sequence[Tensor]]
 
@@ -35,7 +30,7 @@ class Done(SendRequest):
     def ready(self) -> bool:
         return self._done
 
-    def finish(self, world: VirtualWorld, process: VirtualProcess) -> None:
+    def finish(self, world: Scheduler, process: VirtualProcess) -> None:
         self._done = True
         world.notify(process, self)
 
@@ -53,7 +48,7 @@ class CollectivePart(Done):
             raise PeerLost(self._lost)
         return self._done
 
-    def lose(self, peer: int, world: VirtualWorld, process: VirtualProcess) -> None:
+    def lose(self, peer: int, world: Scheduler, process: VirtualProcess) -> None:
         """Rank `peer` is lost, so this part can no longer be finished; has no effect if it already is."""
         if not self._done and self._lost is None:
             self._lost = peer
@@ -69,6 +64,7 @@ class VirtualCollective:
     one of the ranks has died meanwhile.
     """
 
+    world: Scheduler
     key: tuple[Any, ...]
     group: VirtualGroup
     what: str
@@ -79,13 +75,52 @@ class VirtualCollective:
     left: int = 0
     torn: bool = False
 
-    def ends(self, now: float, costs: Costs, local: bool) -> float:
-        """When it ends if the last rank joins `now`: its bytes queue behind those of the group's last collective."""
-        latency, bandwidth = costs.latency, costs.bandwidth
-        if local:
-            latency, bandwidth = costs.local_latency, costs.local_bandwidth
-        self.group.busy = max(now, self.group.busy) + self.nbytes / bandwidth
-        return self.group.busy + self.steps * latency
+    def join(self, process: VirtualProcess, memory: Sequence[Tensor], part: CollectivePart) -> None:
+        """Add a rank to the collective with this `key`. Raises ProtocolError if others have started a different one."""
+        shared = self.world.collectives.setdefault(self.key, self)
+        assert isinstance(shared, VirtualCollective)
+        if self.what != shared.what:
+            raise ProtocolError(f"rank {process.id} starts {self.what} where others start {shared.what}")
+        shared.parts[process.id] = (memory, process, part)
+        shared._advance()
+
+    def interrupt(self, peer: int) -> None:
+        self.torn |= peer in self.parts and self.left > 0
+
+    def lose(self, peer: int) -> None:
+        self._advance()
+
+    def _advance(self) -> None:
+        """Carry it out once all ranks have joined; if one is known to be lost, the others get PeerLost."""
+        world = self.world
+        if lost := world.lost.intersection(self.group.peers):
+            for _, process, part in self.parts.values():
+                part.lose(min(lost), world, process)
+        if lost or self.left or len(self.parts) < len(self.group.peers):
+            return
+        present = [self.parts[peer] for peer in self.group.peers]
+        self.left = len(present)
+        self.work([memory for memory, _, _ in present])
+        end = self._occupy_links()
+        for _, process, part in present:
+            delay = world.costs.spread and world.costs.spread * process.stream.random()
+            world.at(end + delay, partial(self._finish, process, part))
+
+    def _occupy_links(self) -> float:
+        """Queue its bytes behind those of the group's last collective; returns the time at which it ends."""
+        costs = self.world.costs
+        is_local = len({self.world.host_of[peer] for peer in self.group.peers}) == 1
+        bandwidth = costs.local_bandwidth if is_local else costs.bandwidth
+        self.group.busy = max(self.world.now(), self.group.busy) + self.nbytes / bandwidth
+        return self.group.busy + self.steps * (costs.local_latency if is_local else costs.latency)
+
+    def _finish(self, process: VirtualProcess, part: CollectivePart) -> None:
+        """Complete a rank's part, unless one of the ranks has died before all were done."""
+        if not self.torn:
+            part.finish(self.world, process)
+        self.left -= 1
+        if not (self.left or self.torn):
+            del self.world.collectives[self.key]
 
 
 def ring_allreduce(size: int, nbytes: int) -> tuple[int, float]:
@@ -130,85 +165,94 @@ def hand_out(root: int) -> Callable[[Memories], None]:
 
 
 class VirtualNeighbourhood(Neighbourhood):
-    """Neighbourhood number `number` of its group."""
+    """Neighbourhood number `number` of `group`, for the rank `process`: one message to each destination."""
 
     def __init__(
-        self, transport: VirtualTransport, heard: Sequence[int], hearers: Sequence[int], nbytes: int, number: int
+        self,
+        world: Scheduler,
+        process: VirtualProcess,
+        group: VirtualGroup,
+        heard: Sequence[int],
+        hearers: Sequence[int],
+        nbytes: int,
+        number: int,
     ) -> None:
-        self.transport, self._nbytes = transport, nbytes
-        self._key = (transport.group.key, "neighbours", number)
-        self._ears = [NeighbourInbox(self, (*self._key, transport.peers[place], transport.id)) for place in heard]
-        self._hearers = [transport.peers[place] for place in hearers]
-        self._under_way: VirtualExchange | None = None
-        transport.world.neighbourhoods.append(self)
+        self._world, self._process, self._peers, self._nbytes = world, process, group.peers, nbytes
+        self._key = (group.key, "neighbours", number)
+        self._inboxes = [
+            NeighbourInbox(world, (*self._key, group.peers[rank], process.id), self._advance) for rank in heard
+        ]
+        self._hearers = [group.peers[rank] for rank in hearers]
+        self._pending: VirtualExchange | None = None
+        world.neighbourhoods.append(self)
 
     def exchange(self, mine: Tensor) -> Exchange:
-        if self._under_way is not None or mine.numel() != self._nbytes:
-            raise ProtocolError(f"rank {self.transport.id} exchanges {mine.numel()} bytes within another exchange")
-        self._under_way = exchange = VirtualExchange(self._ears)
+        process = self._process
+        if self._pending is not None or mine.numel() != self._nbytes:
+            raise ProtocolError(f"rank {process.id} exchanges {mine.numel()} bytes within another exchange")
+        exchange = self._pending = VirtualExchange(self._inboxes)
         message = mine.clone()
         for peer in self._hearers:
-            self.transport.pay_for(message)
-            self.transport.process.debt.pay(partial(self._deliver, peer, message))
-        self.transport.pay_for(message, len(self._ears))
-        for ear in self._ears:
-            ear.listen()
-        for ear in self._ears:
-            ear.collect()
-        self.advance()
-        for peer in self.transport.world.lost.intersection(self.transport.peers):
+            key = (*self._key, process.id, peer)
+            self._world.charge(process, message)
+            process.debt.pay(partial(self._world.deliver, key, process.id, peer, message, nothing, nothing))
+        self._world.charge(process, message, len(self._inboxes))
+        for inbox in self._inboxes:
+            inbox.listen()
+        for inbox in self._inboxes:
+            inbox.collect()
+        self._advance()
+        for peer in self._world.lost.intersection(self._peers):
             self.lose(peer)
         return exchange
 
-    def _deliver(self, peer: int, message: Tensor) -> None:
-        key = (*self._key, self.transport.id, peer)
-        self.transport.world.deliver(key, self.transport.id, peer, message, nothing, nothing)
-
-    def advance(self) -> None:
+    def _advance(self) -> None:
         """Complete the exchange if the messages of all neighbours have arrived."""
-        exchange = self._under_way
-        if exchange is not None and all(ear.value is not None for ear in self._ears):
-            self._under_way = None
-            exchange.finish(self.transport.world, self.transport.process)
+        exchange = self._pending
+        if exchange is not None and all(inbox.value is not None for inbox in self._inboxes):
+            self._pending = None
+            exchange.finish(self._world, self._process)
 
     def lose(self, peer: int) -> None:
         """Fail the exchange in progress if the lost rank is of this group, neighbour or not."""
-        if self._under_way is not None and peer in self.transport.peers:
-            self._under_way.lose(peer, self.transport.world, self.transport.process)
+        if self._pending is not None and peer in self._peers:
+            self._pending.lose(peer, self._world, self._process)
 
 
 class NeighbourInbox:
-    """Receives the messages of one neighbour."""
+    """Receives the messages of one neighbour, and calls `on_arrival` after each."""
 
-    def __init__(self, neighbourhood: VirtualNeighbourhood, key: tuple[Any, ...]) -> None:
-        self._neighbourhood, self._key = neighbourhood, key
+    def __init__(self, world: Scheduler, key: tuple[Any, ...], on_arrival: Callable[[], None]) -> None:
+        self._world, self._key, self._on_arrival = world, key, on_arrival
         self.value: Tensor | None = None
-        self._listens = False
-        self.peer = key[-2]
-        neighbourhood.transport.world.endpoints[key] = self
+        self._is_listening = False
+        self.peer: int = key[-2]
+        world.endpoints[key] = self
 
     def listen(self) -> None:
-        self.value, self._listens = None, True
+        self.value, self._is_listening = None, True
 
     def collect(self) -> None:
-        """Take in the oldest message that has arrived, if an exchange waits for it."""
-        waiting = self._neighbourhood.transport.world.undelivered.get(self._key)
-        if self._listens and waiting:
+        """Receive the oldest message that has arrived, if an exchange waits for it."""
+        waiting = self._world.undelivered.get(self._key)
+        if self._is_listening and waiting:
             self.value, _ = waiting.popleft()
-            self._listens = False
-            self._neighbourhood.advance()
+            self._is_listening = False
+            self._on_arrival()
 
     def lose(self) -> None:
-        """Does nothing: the neighbourhood itself is told of lost ranks."""
+        """Does nothing: the neighbourhood itself is notified of lost ranks."""
 
 
 class VirtualExchange(CollectivePart, Exchange):
-    def __init__(self, ears: Sequence[NeighbourInbox]) -> None:
+    """Ready once each of `inboxes` has a message."""
+
+    def __init__(self, inboxes: Sequence[NeighbourInbox]) -> None:
         super().__init__()
-        self._ears = ears
+        self._inboxes = inboxes
 
     def values(self) -> list[Tensor]:
-        return [ear.value for ear in self._ears if ear.value is not None]
+        return [inbox.value for inbox in self._inboxes if inbox.value is not None]
 
 
 def nothing() -> None:

@@ -15,8 +15,9 @@ from nnlo.comm.background import BackgroundExecutor, ThreadTask
 from nnlo.comm.base import Main, Task, Transport, World
 from nnlo.comm.costs import Costs, Host
 from nnlo.comm.virtual.rng import RandomStates, SharedRandomState
+from nnlo.comm.virtual.scheduler import VirtualGroup, VirtualProcess
 from nnlo.comm.virtual.transport import VirtualTransport
-from nnlo.comm.virtual.world import VirtualGroup, VirtualProcess, VirtualWorld
+from nnlo.comm.virtual.world import VirtualWorld
 
 T = TypeVar("T")
 

@@ -27,14 +27,14 @@ from nnlo.comm.virtual.collectives import (
     ring_gather,
     tree_broadcast,
 )
-from nnlo.comm.virtual.world import Delay, Rendezvous, VirtualGroup, VirtualProcess, VirtualWorld, Wait
+from nnlo.comm.virtual.scheduler import Delay, Rendezvous, Scheduler, VirtualGroup, VirtualProcess, Wait
 from nnlo.errors import PeerLost, ProtocolError
 
 T = TypeVar("T")
 
 
 class VirtualTransport(Transport):
-    def __init__(self, world: VirtualWorld, process: VirtualProcess, group: VirtualGroup) -> None:
+    def __init__(self, world: Scheduler, process: VirtualProcess, group: VirtualGroup) -> None:
         self.world, self.process, self.group = world, process, group
         self.id, self.peers, self.direct = process.id, group.peers, world.direct
         self._queues: dict[str, deque[VirtualTask[Any]]] = {}
@@ -100,17 +100,13 @@ class VirtualTransport(Transport):
         """Start this rank's next collective of the group. `cost`: its number of steps and the bytes per link."""
         self._collectives += 1
         source, what = CollectivePart(), f"{kind} of {memory[0].numel()} {memory[0].dtype}"
-        collective = VirtualCollective((*self.group.key, self._collectives), self.group, what, work, *cost)
-        self.process.debt.pay(partial(self.world.join, collective, self.process, memory, source))
+        collective = VirtualCollective(self.world, (*self.group.key, self._collectives), self.group, what, work, *cost)
+        self.process.debt.pay(partial(collective.join, self.process, memory, source))
         return source
 
     def neighbourhood(self, heard: Sequence[int], hearers: Sequence[int], nbytes: int) -> Neighbourhood:
         self._neighbourhoods += 1
-        return VirtualNeighbourhood(self, heard, hearers, nbytes, self._neighbourhoods)
-
-    def pay_for(self, message: Tensor, times: int = 1) -> None:
-        """Add the core time for sending or receiving this message, `times` times over, to what the rank owes."""
-        self.process.debt.add(times * self.world.costs.handling_seconds(self.id, message))
+        return VirtualNeighbourhood(self.world, self.process, self.group, heard, hearers, nbytes, self._neighbourhoods)
 
     async def allgather(self, data: bytes) -> list[bytes]:
         return await Rendezvous(self.group, data)
@@ -178,16 +174,16 @@ class VirtualTask(Task[T]):
 class VirtualDoorbell(Doorbell):
     def __init__(self, transport: VirtualTransport, over: Callable[[], bool]) -> None:
         super().__init__(over)
-        self._world, self._process, self._bells = transport.world, transport.process, transport.group.bells
-        self._bells[transport.id] = self
+        self._world, self._bells = transport.world, transport.group.bells
+        self._bells[transport.id] = transport.process, self
 
     def ring(self, peers: Iterable[int]) -> None:
         for peer in peers:
-            self._world.at(self._world.now() + self._world.costs.local_latency, self._bells[peer]._wake)
+            self._world.at(self._world.now() + self._world.costs.local_latency, partial(self._wake, *self._bells[peer]))
 
-    def _wake(self) -> None:
-        if self._world.wait_for(self._process, self) and self.ready:
-            self._world.notify(self._process, self)
+    def _wake(self, process: VirtualProcess, bell: Doorbell) -> None:
+        if self._world.wait_for(process, bell) and bell.ready:
+            self._world.notify(process, bell)
 
 
 class VirtualChannel(Channel):
@@ -233,7 +229,7 @@ class VirtualChannel(Channel):
             raise ProtocolError(f"no message from rank {self.peer} to take")
         self._arrived = False
         header = Header.read(self.incoming.numpy().data)
-        self._handle(self.incoming[: header.nbytes])
+        self._transport.world.charge(self._transport.process, self.incoming[: header.nbytes])
         return header
 
     def send_written(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> SendRequest:
@@ -242,9 +238,6 @@ class VirtualChannel(Channel):
         world, process = self._transport.world, self._transport.process
         finish = partial(send.finish, world, process)
         left, taken = (nothing, finish) if until_taken else (finish, nothing)
-        self._handle(message)
+        world.charge(process, message)
         process.debt.pay(partial(world.deliver, self._there, process.id, self.peer, message, left, taken))
         return send
-
-    def _handle(self, message: Tensor) -> None:
-        self._transport.pay_for(message)

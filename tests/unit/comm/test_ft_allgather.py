@@ -8,9 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from nnlo.comm.liveness import LivenessMonitor
 from nnlo.comm.mpi.ft_allgather import FaultTolerantAllGather, framed, unframed
-from nnlo.comm.shm.channel import SENT
+from nnlo.comm.mpi.progress import ProgressEngine
 from tests.unit.comm.test_liveness import Failed, Known
 
 
@@ -34,10 +33,6 @@ def test_who_dies_while_it_speaks_is_left_out(before: int) -> None:
     """MPI fails the request for the next message once, and from then on calls it complete."""
     known, sizes = Known(), [Size] * before
     known.dead = [1]
-    parts = {
-        "comm": SimpleNamespace(Irecv=lambda memory, *where: sizes.pop()(memory) if sizes else Failed()),
-        "motion": SimpleNamespace(watch=LivenessMonitor(known, lambda peer: None), progress=lambda: None),
-        "start_send": lambda *message: SENT,
-    }
-    transport: Any = SimpleNamespace(id=0, peers=(0, 1), spin=False, **parts)
-    assert FaultTolerantAllGather(transport).of(b"mine") == [b"mine"]
+    comm = SimpleNamespace(rank=0, Irecv=lambda memory, *where: sizes.pop()(memory) if sizes else Failed())
+    gather = FaultTolerantAllGather(comm, (0, 1), ProgressEngine(None, comm, known), spin=False)
+    assert gather.gather(b"mine") == [b"mine"]

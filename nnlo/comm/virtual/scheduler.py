@@ -1,0 +1,325 @@
+"""The event loop of the virtual clock: it resumes ranks, carries their messages, and injects faults.
+
+Every rank is a coroutine that awaits effects (`Wait`, `Delay`, `Rendezvous`). Events run in the order of their times,
+and those of equal time in the order in which they were scheduled.
+"""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import math
+from collections import deque
+from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Protocol, TypeAlias
+
+import numpy as np
+from torch import Tensor
+
+from nnlo.comm.base import Doorbell, Effect, Waitable
+from nnlo.comm.costs import Costs, Fault, FaultInjected, FaultKind, Host
+from nnlo.comm.virtual.resources import Cpu, CpuBacklog, Links
+from nnlo.comm.virtual.rng import RandomStates
+from nnlo.errors import PeerLost, ProtocolError
+
+Action: TypeAlias = Callable[[], None]
+
+
+class Wait(Effect[list[Waitable]]):
+    def __init__(self, sources: Sequence[Waitable], deadline: float | None) -> None:
+        self.sources, self.deadline = sources, deadline
+
+    def ready(self) -> list[Waitable]:
+        """The sources that are ready. Raises PeerLost if one of them never will be."""
+        return [source for source in self.sources if source.ready]
+
+    @property
+    def over(self) -> bool:
+        """Whether the wait can end: a source is ready, or one never will be."""
+        try:
+            return bool(self.ready())
+        except PeerLost:
+            return True
+
+
+@dataclass
+class Delay(Effect[None]):
+    """Occupy the rank's core for `seconds`, or longer if it is shared."""
+
+    seconds: float
+
+
+@dataclass
+class Rendezvous(Effect[list[bytes]]):
+    """An allgather: give `data` to the group, and get that of all its ranks."""
+
+    group: VirtualGroup
+    data: bytes
+
+
+@dataclass
+class VirtualGroup:
+    """Ranks that communicate. `met` counts their allgathers, and `given` is what they gave to the current one.
+
+    Their collectives occupy the links until the time `busy`. `common`: memory that all of them share, by the value of
+    `met` when it was allocated. `bells`: each rank and its doorbell, by its peer id.
+    """
+
+    key: tuple[Any, ...]
+    peers: tuple[int, ...]
+    given: dict[int, bytes] = field(default_factory=dict)
+    met: int = 0
+    busy: float = 0.0
+    common: dict[int, Tensor] = field(default_factory=dict)
+    bells: dict[int, tuple[VirtualProcess, Doorbell]] = field(default_factory=dict)
+
+
+@dataclass
+class VirtualProcess:
+    """One rank: its coroutine, the effect that it waits for, and the core time that it owes for messages."""
+
+    id: int
+    cpu: Cpu
+    stream: np.random.Generator
+    coroutine: Coroutine[Any, Any, Any] | None = None
+    waiting: Effect[Any] | None = None
+    result: Any = None
+    steps: int = 0
+    alarm: float = math.inf
+    alive: bool = True
+
+    def __post_init__(self) -> None:
+        self.debt = CpuBacklog(self.cpu)
+
+
+class Endpoint(Protocol):
+    """The receiving end of the messages from `peer`."""
+
+    peer: int
+
+    def collect(self) -> None:
+        """Called when a message has arrived."""
+
+    def lose(self) -> None:
+        """Called when the peer is known to be lost."""
+
+
+class LossListener(Protocol):
+    """What has to learn of every lost rank."""
+
+    def lose(self, peer: int) -> None: ...
+
+
+class PendingCollective(LossListener, Protocol):
+    """A collective that some ranks have started."""
+
+    def interrupt(self, peer: int) -> None:
+        """Called at the moment when a rank dies, which the others notice only later."""
+
+
+class Scheduler:
+    """The clock, the ranks and the network of a simulated job; `VirtualWorld` explains the arguments."""
+
+    def __init__(
+        self, size: int, hosts: Sequence[Host], costs: Costs, faults: Sequence[Fault], seed: int, direct: bool
+    ) -> None:
+        self.size, self.costs, self.seed, self.direct = size, costs, seed, direct
+        self.hosts = list(hosts)
+        self._random = RandomStates()
+        self.host_of = {peer: index for index, host in enumerate(self.hosts) for peer in host.ranks}
+        if sorted(peer for host in self.hosts for peer in host.ranks) != list(range(size)):
+            raise ValueError(f"the hosts must hold the ranks 0 to {size - 1}, each once")
+        self.faults = {(fault.peer, fault.step): fault for fault in faults}
+        self._begin()
+
+    def _begin(self) -> None:
+        """Reset everything for a new run."""
+        self.time = 0.0
+        self._events: list[tuple[float, int, Action]] = []
+        self._order = itertools.count()
+        self.groups: dict[tuple[Any, ...], VirtualGroup] = {}
+        self.endpoints: dict[tuple[Any, ...], Endpoint] = {}
+        self.undelivered: dict[tuple[Any, ...], deque[tuple[Tensor, Action]]] = {}
+        self.collectives: dict[tuple[Any, ...], PendingCollective] = {}
+        self.neighbourhoods: list[LossListener] = []
+        self.lost: set[int] = set()
+        self._links = Links(self.costs)
+        cpus = [Cpu(host.cores, self.now, self.at) for host in self.hosts]
+        streams = np.random.SeedSequence(self.seed).spawn(self.size)
+        self.processes = [
+            VirtualProcess(i, cpus[self.host_of[i]], np.random.default_rng(streams[i])) for i in range(self.size)
+        ]
+
+    # The clock.
+
+    def now(self) -> float:
+        """Seconds since the start of the run."""
+        return self.time
+
+    def at(self, time: float, action: Action) -> None:
+        """Schedule `action` for that time."""
+        heapq.heappush(self._events, (time, next(self._order), action))
+
+    def _next_event(self) -> Action | None:
+        """Advance the clock to the next event and return its action; None if there are no more events."""
+        if not self._events:
+            return None
+        self.time, _, action = heapq.heappop(self._events)
+        return action
+
+    # Running.
+
+    def _loop(self) -> None:
+        while any(process.alive for process in self.processes):
+            action = self._next_event()
+            if action is None:
+                stuck = ", ".join(str(process.id) for process in self.processes if process.alive)
+                raise ProtocolError(f"ranks {stuck} wait for what never comes")
+            action()
+
+    def _resume(self, process: VirtualProcess, value: Any, error: Exception | None = None) -> None:
+        if not process.alive or process.coroutine is None:
+            return
+        process.waiting = None
+        with self._random.of(process.id):
+            try:
+                effect = process.coroutine.throw(error) if error else process.coroutine.send(value)
+            except StopIteration as stop:
+                process.result, process.alive = stop.value, False
+                return
+        if process.alive:
+            process.debt.pay(partial(self._begin_effect, process, effect))
+
+    def _begin_effect(self, process: VirtualProcess, effect: Effect[Any]) -> None:
+        process.waiting = effect
+        if isinstance(effect, Delay):
+            process.cpu.run(effect.seconds, partial(self._resume, process, None))
+        elif isinstance(effect, Rendezvous):
+            self._meet(process, effect)
+        elif isinstance(effect, Wait):
+            if effect.over:
+                self.at(self.now(), partial(self._wake, process, effect))
+            elif effect.deadline is not None:
+                self._set_alarm(process, effect.deadline)
+
+    def _set_alarm(self, process: VirtualProcess, deadline: float) -> None:
+        """Keep one alarm per rank, not one per wait: most waits end long before their deadlines."""
+        if deadline < process.alarm:
+            process.alarm = deadline
+            self.at(max(self.now(), deadline), partial(self._ring, process))
+
+    def _ring(self, process: VirtualProcess) -> None:
+        process.alarm = math.inf
+        wait = process.waiting
+        if not isinstance(wait, Wait) or wait.deadline is None:
+            return
+        if wait.deadline <= self.now():
+            self._wake(process, wait)
+        else:
+            self._set_alarm(process, wait.deadline)
+
+    def _wake(self, process: VirtualProcess, wait: Wait) -> None:
+        """End this wait, unless it has ended already."""
+        if process.waiting is not wait:
+            return
+        try:
+            value, error = wait.ready(), None
+        except PeerLost as lost:
+            value, error = [], lost
+        self._resume(process, value, error)
+
+    def wait_for(self, process: VirtualProcess, source: Waitable) -> Wait | None:
+        """What a rank waits for, if this source is among it."""
+        wait = process.waiting
+        return wait if isinstance(wait, Wait) and source in wait.sources else None
+
+    def notify(self, process: VirtualProcess, source: Waitable) -> None:
+        """Tell a rank that a source has become ready."""
+        if wait := self.wait_for(process, source):
+            self.at(self.now(), partial(self._wake, process, wait))
+
+    # Groups.
+
+    def group(self, key: tuple[Any, ...], peers: tuple[int, ...]) -> VirtualGroup:
+        """The group with this key, created on first use."""
+        return self.groups.setdefault(key, VirtualGroup(key, peers))
+
+    def _meet(self, process: VirtualProcess, meet: Rendezvous) -> None:
+        meet.group.given[process.id] = meet.data
+        self._close_meeting(meet.group)
+
+    def _close_meeting(self, group: VirtualGroup) -> None:
+        """Once all ranks that are not lost have given their data, give each of them all of it."""
+        if len(group.given) + len(self.lost) < len(group.peers):
+            return
+        present = [peer for peer in group.peers if peer in group.given]
+        if not present or not self.lost.issuperset(set(group.peers).difference(present)):
+            return
+        everything = [group.given[peer] for peer in present]
+        group.given, group.met = {}, group.met + 1
+        for peer in present:
+            self.at(self.now() + self.costs.latency, partial(self._resume, self.processes[peer], everything))
+
+    # Messages.
+
+    def charge(self, process: VirtualProcess, message: Tensor, times: int = 1) -> None:
+        """Add the core time for sending or receiving this message, `times` times over, to the rank's backlog."""
+        process.debt.add(times * self.costs.handling_seconds(process.id, message))
+
+    def deliver(
+        self, key: tuple[Any, ...], source: int, peer: int, message: Tensor, sent: Action, taken: Action
+    ) -> None:
+        """Carry a message over the links: `sent` is called when it has left, `taken` when the peer has room for it.
+
+        On arrival, the peer's end of the channel is told.
+        """
+        hosts = self.host_of[source], self.host_of[peer]
+        left, arrived = self._links.carry(key, *hosts, message.numel(), self.now())
+        self.at(left, sent)
+        self.at(arrived, partial(self._arrive, key, message, taken))
+
+    def _arrive(self, key: tuple[Any, ...], message: Tensor, taken: Action) -> None:
+        self.undelivered.setdefault(key, deque()).append((message, taken))
+        if key in self.endpoints:
+            self.endpoints[key].collect()
+
+    # Faults.
+
+    def strike(self, process: VirtualProcess) -> float:
+        """Apply the fault that is due at this computation of a rank, if any; returns the seconds that it adds."""
+        fault = self.faults.get((process.id, process.steps))
+        process.steps += 1
+        if fault is None:
+            return 0.0
+        if fault.kind is FaultKind.RAISE:
+            raise FaultInjected(f"rank {process.id} fails at step {fault.step}")
+        if fault.kind is FaultKind.DIE:
+            if fault.seconds:
+                self.at(self.now() + fault.seconds, partial(self.die, process))
+            else:
+                self.die(process)
+            return 0.0
+        return fault.seconds
+
+    def die(self, process: VirtualProcess) -> None:
+        """End a rank; the others notice only after `Costs.notice`."""
+        if not process.alive:
+            return
+        process.alive = False
+        for collective in self.collectives.values():
+            collective.interrupt(process.id)
+        process.debt.pay(lambda: self.at(self.now() + self.costs.notice, partial(self._lose, process.id)))
+
+    def _lose(self, peer: int) -> None:
+        self.lost.add(peer)
+        for channel in self.endpoints.values():
+            if channel.peer == peer:
+                channel.lose()
+        for neighbourhood in self.neighbourhoods:
+            neighbourhood.lose(peer)
+        for group in self.groups.values():
+            self._close_meeting(group)
+        for collective in list(self.collectives.values()):
+            collective.lose(peer)
