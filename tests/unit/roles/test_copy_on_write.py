@@ -13,8 +13,9 @@ from nnlo.comm.base import Channel, SendRequest
 from nnlo.comm.costs import Costs
 from nnlo.comm.messages import Header, Kind
 from nnlo.comm.virtual.collectives import Done
+from nnlo.comm.virtual.scheduler import VirtualProcess
 from nnlo.comm.virtual.transport import VirtualChannel
-from nnlo.comm.virtual.world import VirtualProcess, VirtualWorld
+from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.roles.server.send_buffers import CopyOnWriteWeights
 from nnlo.tensors.flat import Arena, Layout
 from tests.support.jobs import Rows, labelled, train_here
