@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from nnlo.comm import excepthook
 from nnlo.comm.shutdown import note_exit_codes
+from nnlo.runtime.launcher import launched_size
 from nnlo.version import __version__
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 __all__ = ["Algo", "Callback", "Data", "H5Data", "MPIManager", "ModelBuilder", "ModelPytorch", "__version__"]
 
 #: The module of each public class, which is imported on first use.
-HOMES = {
+_MODULES = {
     "Algo": "nnlo.training.algo",
     "Callback": "nnlo.training.callbacks",
     "Data": "nnlo.data",
@@ -30,13 +30,12 @@ HOMES = {
     "ModelPytorch": "nnlo.model",
 }
 
-excepthook.install()
-note_exit_codes()
-with suppress(ImportError, OSError):  # code that needs torch reports what is wrong; `nnlo doctor` works without it
-    import_module("nnlo.runtime.fast_import")
+if launched_size() > 1:
+    excepthook.install()
+note_exit_codes()  # only under `mpirun --with-ft ulfm`
 
 
 def __getattr__(name: str) -> Any:
-    if name not in HOMES:
+    if name not in _MODULES:
         raise AttributeError(f"module 'nnlo' has no attribute {name!r}")
-    return getattr(import_module(HOMES[name]), name)
+    return getattr(import_module(_MODULES[name]), name)

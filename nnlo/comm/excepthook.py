@@ -1,6 +1,7 @@
 """Ends the whole job after an uncaught exception on one rank, for which the other ranks would wait for ever.
 
-Importing nnlo installs the hook; it does nothing without MPI or with a single rank.
+Importing nnlo installs the hook if a launcher has started several ranks. Under a launcher that nnlo does not know,
+`MpiWorld` installs it.
 """
 
 from __future__ import annotations
@@ -12,7 +13,9 @@ from nnlo.errors import NnloError
 
 
 def install() -> None:
-    """Install the hook, which calls the previous one first."""
+    """Install the hook, which calls the previous one first; does nothing if it is the current hook."""
+    if getattr(sys.excepthook, "__module__", None) == __name__:
+        return
     before = sys.excepthook
 
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:

@@ -12,6 +12,7 @@ import time
 import traceback
 from typing import Any, NoReturn, TypeVar
 
+from nnlo.comm import excepthook
 from nnlo.comm.backoff import sharpen_timer
 from nnlo.comm.base import Main, World
 from nnlo.comm.mpi.collectives import settle
@@ -99,6 +100,8 @@ class MpiWorld(World):
 
     def __init__(self, comm: MPI.Intracomm, spin: bool = False, transport: str = "auto") -> None:
         self.comm, self.size, self.spin, self.transport = comm, comm.size, spin, transport
+        if MPI.COMM_WORLD.size > 1:
+            excepthook.install()
 
     def open(self) -> MpiTransport:
         """Create this rank's transport to all others; every rank calls this."""

@@ -1,0 +1,51 @@
+"""Process-wide settings that save time, and that are undone afterwards, since the process may be a notebook."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import torch
+
+#: The attribute in which torch caches the version of a method that its compiler skips.
+_MARK = "__dynamo_disable"
+
+_has_frozen = False
+
+
+@contextmanager
+def skip_compiler_import() -> Iterator[None]:
+    """Keep torch's optimizers from importing its compiler, which they do at first use only to be excluded from it.
+
+    The import would add a second or two to the start of every rank.
+    """
+    names = ("add_param_group", "state_dict", "load_state_dict")
+    methods = [getattr(getattr(torch.optim.Optimizer, name), "__wrapped__", None) for name in names]
+    unmarked = [method for method in methods if method is not None and not hasattr(method, _MARK)]
+    for method in unmarked:
+        setattr(method, _MARK, method)
+    try:
+        yield
+    finally:
+        for method in unmarked:
+            vars(method).pop(_MARK, None)
+
+
+@contextmanager
+def freeze_heap() -> Iterator[None]:
+    """Exempt the objects that exist, above all torch's, from garbage collection, unless the program has frozen some.
+
+    Only the first call in a process does so: between trainings that run back to back, no collection would ever see the
+    garbage of the earlier ones.
+    """
+    global _has_frozen
+    freezes = not _has_frozen and not gc.get_freeze_count()
+    _has_frozen = True
+    if freezes:
+        gc.freeze()
+    try:
+        yield
+    finally:
+        if freezes:
+            gc.unfreeze()
