@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import nnlo
+import nnlo.runtime.fast_import  # before anything imports torch
 from nnlo import MPIManager
 from nnlo.algos import MODES
 from nnlo.cli import resolve

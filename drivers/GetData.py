@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NoReturn
 
 import nnlo
+import nnlo.runtime.fast_import  # before anything imports torch
 from nnlo.cli.command import Command, run
 from nnlo.data.prepare import Prepared, data_home, prepare, preparers, ready
 from nnlo.errors import OptionsError

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import nnlo
+import nnlo.runtime.fast_import  # before anything imports torch
 from nnlo.cli.command import Command, run
 from nnlo.errors import OptionsError
 from nnlo.options import Options, build, option

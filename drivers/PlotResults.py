@@ -11,6 +11,7 @@ from typing import NoReturn
 import yaml
 
 import nnlo
+import nnlo.runtime.fast_import  # before anything imports torch
 from nnlo.cli.command import Command, run
 from nnlo.errors import DataError, OptionsError
 from nnlo.experiments.file_names import METRIC_CHARACTERS, file_stems, slug

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn
 
+import nnlo.runtime.fast_import  # noqa: F401  (before anything imports torch)
 from nnlo import MPIManager
 from nnlo.cli.command import Command, run
 from nnlo.cli.resolve import PROG, Values, command, manager_of

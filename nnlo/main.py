@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import NoReturn
 
+import nnlo.runtime.fast_import  # noqa: F401  # before anything imports torch
 from nnlo.cli.command import run
 from nnlo.doctor import command as doctor
 from nnlo.errors import OptionsError

@@ -37,6 +37,7 @@ from nnlo.optim.schedules import Function
 from nnlo.options import split_words, unboxed
 from nnlo.roles.plan import ExchangePlan
 from nnlo.runtime.memory import keep_freed_memory
+from nnlo.runtime.scoped import freeze_heap, skip_compiler_import
 from nnlo.tensors.flat import Layout
 from nnlo.training.algo import Algo
 from nnlo.training.callbacks import Callback, Callbacks
@@ -266,7 +267,8 @@ class MPIManager:
             self.stop_training = self.stop_at_once = False
             self.stop_reason = None
             keep_freed_memory()
-            self.history = self.world.run(Session(self).train)
+            with freeze_heap(), skip_compiler_import():
+                self.history = self.world.run(Session(self).train)
         return self.history
 
     def rehearse(self) -> str | None:

@@ -25,6 +25,7 @@ from nnlo.optim.clip import NO_CLIP, Clip
 from nnlo.optim.groups import WHERE, Group
 from nnlo.options import flag_of, unboxed
 from nnlo.registry import Registry
+from nnlo.runtime.scoped import skip_compiler_import
 from nnlo.tensors.fused import fused
 
 #: `x` <- Opt(x, gradient), given torch's state of the parameter and torch's settings of its group.
@@ -96,6 +97,7 @@ class OptimizerKind:
         found = self._try_fused_steps(kernel) if kernel else None
         return kernel if found is not None and found == self._try_fused_steps(None) else None
 
+    @skip_compiler_import()
     def _try_fused_steps(self, kernel: Kernel | None) -> list[float] | None:
         """A small vector after three fused steps, by `kernel` or by torch's class; None if they fail."""
         vector = torch.linspace(-1, 2, 19, dtype=torch.float32, device="cpu")
@@ -123,20 +125,6 @@ OPTIMIZERS.register("adadelta", OptimizerKind(torch.optim.Adadelta))
 OPTIMIZERS.register("adagrad", OptimizerKind(torch.optim.Adagrad))
 
 
-def leave_compiler_out() -> None:
-    """Keep torch's optimizers from importing its compiler, which they do at first use only to be excluded from it.
-
-    The import would add a second or two to the start of every rank.
-    """
-    for name in ("add_param_group", "state_dict", "load_state_dict"):
-        plain = getattr(getattr(torch.optim.Optimizer, name), "__wrapped__", None)
-        if plain is not None and not hasattr(plain, "__dynamo_disable"):
-            setattr(plain, "__dynamo_disable", plain)
-
-
-leave_compiler_out()
-
-
 @dataclass(frozen=True)
 class OptimizerSpec:
     """The name and settings of an optimizer, checked; `build` creates one for a vector."""
@@ -154,6 +142,7 @@ class OptimizerSpec:
         spec.build(torch.zeros(1))
         return spec
 
+    @skip_compiler_import()
     def build(self, vector: Tensor, groups: Sequence[Group] = ()) -> FlatOptimizer:
         """An optimizer for `vector`, shape (n,); `groups`, if there are any, cover all of it. Raises OptionsError."""
         kind = OPTIMIZERS[self.name]
@@ -317,6 +306,7 @@ class FlatOptimizer:
         """The current learning rate; that of the first group if there are several."""
         return float(self.optimizer.param_groups[0]["lr"])
 
+    @skip_compiler_import()
     def state_dict(self) -> dict[str, Any]:
         return {**self.optimizer.state_dict(), "factor": self.factor}
 

@@ -111,6 +111,7 @@ def become(told: dict[str, Any], files: list[int]) -> None:
 
     import numpy as np
 
+    from nnlo.comm import excepthook
     from nnlo.comm.shutdown import note_exit_codes
 
     getenv = ctypes.CDLL(None).getenv
@@ -128,7 +129,8 @@ def become(told: dict[str, Any], files: list[int]) -> None:
         os.close(file)
     signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored in whatever a shell starts in the background
     np.random.seed()
-    note_exit_codes()  # as the import of nnlo does in some environments
+    excepthook.install()  # both as the import of nnlo does in a job of several ranks
+    note_exit_codes()
     atexit.unregister(gc.unfreeze)  # to look for garbage at the end would copy all memory that forks have in common
     sys.argv = told["arguments"]
 
