@@ -3,7 +3,8 @@
 Each end of a channel has an inbox in shared memory, with room for one message. Behind it lie two counters that its
 owner writes and the other end reads: how often the inbox was made free, and how many messages were taken in.
 
-The sender announces each message by a notice on the socket, which says where it lies:
+If the inbox is free, the sender delivers a message by itself: it fills the inbox, puts the message's header and number
+behind the counters, and rings the doorbell. Otherwise, or if there is much to copy, it sends a notice on the socket:
 
 - in place: the sender has written it into the inbox, where it may write again once the inbox is free for the next one.
 - elsewhere: it lies in shared memory of the sender, from which the receiver copies it into its inbox.
@@ -13,6 +14,7 @@ The sender announces each message by a notice on the socket, which says where it
 
 from __future__ import annotations
 
+import platform
 from collections import deque
 from typing import TypeAlias
 
@@ -28,9 +30,13 @@ from nnlo.comm.shm.socket_link import ELSEWHERE, IN_PLACE, INLINE, RING
 from nnlo.errors import PeerLost, ProtocolError
 from nnlo.tensors.flat import ALIGNMENT, HEADER_BYTES, aligned
 
-#: Behind an inbox lies a cache line with its owner's counters.
-COUNTS_BYTES = ALIGNMENT
-ROOMS, COPIED = 0, 1
+#: Behind an inbox lie three cache lines: its owner's counters, and the number and header of the last delivered message.
+COUNTS_BYTES = 2 * ALIGNMENT + HEADER_BYTES
+ROOMS, COPIED, DELIVERED = 0, 1, ALIGNMENT // 8
+#: Whether cores see each other's writes in their order. Elsewhere that takes a fence, which the socket provides.
+ORDERED = platform.machine() == "x86_64"
+#: The most bytes that a sender copies. More are left to the receivers, which can do it side by side.
+BROUGHT = 1 << 19
 
 Message: TypeAlias = "tuple[int, Payload, int]"
 
@@ -51,6 +57,11 @@ def counts(memory: Bytes) -> memoryview:
     return memory[-COUNTS_BYTES:].data.cast("q")
 
 
+def letterbox(memory: Bytes) -> memoryview:
+    """The place behind an inbox for the header of a delivered message."""
+    return memory[-HEADER_BYTES:].data
+
+
 class Sent(SendRequest):
     """A send that is complete from the start."""
 
@@ -68,9 +79,9 @@ class SharedChannel(Channel):
         self._progress, self._look = transport.progress, transport.look
         self._end = aligned(nbytes)
         inbox = node.storage(self._end + COUNTS_BYTES)
-        self._counts = counts(inbox.numpy())
+        self._counts, self._letterbox = counts(inbox.numpy()), letterbox(inbox.numpy())
         self._theirs: Tensor | None = None
-        self._their_counts = counts(np.zeros(COUNTS_BYTES, np.uint8))
+        self._look_at(np.zeros(COUNTS_BYTES, np.uint8))
         self._waiting: deque[Message] = deque()
         self._copied = self._sent = 0
         self._leaving: deque[tuple[int, Tensor]] = deque()
@@ -87,7 +98,11 @@ class SharedChannel(Channel):
 
     def opened(self, memory: Bytes) -> None:
         self._theirs = torch.from_numpy(memory[:-COUNTS_BYTES])
-        self._their_counts = counts(memory)
+        self._look_at(memory)
+
+    def _look_at(self, memory: Bytes) -> None:
+        self._their_inbox = memory[:-COUNTS_BYTES].data
+        self._their_counts, self._their_letterbox = counts(memory), letterbox(memory)
 
     def rung(self, kind: int, payload: Payload, nbytes: int) -> None:
         self._waiting.append((kind, payload, nbytes))
@@ -104,7 +119,7 @@ class SharedChannel(Channel):
 
     @property
     def ready(self) -> bool:
-        return self._arrived or self.gone
+        return self._counts[DELIVERED] > self._copied or self._arrived or self.gone
 
     def post(self) -> None:
         self.posted = True
@@ -113,7 +128,7 @@ class SharedChannel(Channel):
 
     def _receive(self) -> None:
         """Take in the oldest message that has arrived, if the inbox is free."""
-        if not (self.posted and self._waiting):
+        if not (self.posted and self._waiting) or self._counts[DELIVERED] > self._copied:
             return
         kind, payload, nbytes = self._waiting.popleft()
         if isinstance(payload, memoryview) and nbytes == HEADER_BYTES:
@@ -130,6 +145,8 @@ class SharedChannel(Channel):
         self.posted, self._arrived = False, True
 
     def take(self) -> Header:
+        if self._counts[DELIVERED] > self._copied:
+            self._taken_in(self._letterbox)
         if not self._arrived:
             raise PeerLost(self.peer) if self.gone else ProtocolError(f"no message from rank {self.peer} to take")
         self._arrived = False
@@ -149,6 +166,11 @@ class SharedChannel(Channel):
         if opening.nbytes > HEADER_BYTES or not isinstance(opening, Header):
             return super().tell(opening)
         self._sent += 1
+        if ORDERED and self._their_counts[ROOMS] == self._sent:
+            opening.write(self._their_letterbox)
+            self._their_counts[DELIVERED] = self._sent
+            self._link.ring()
+            return SENT
         words = bytearray(HEADER_BYTES)
         opening.write(words)
         self._link.say(RING.pack(INLINE, self._name, 0, 0, HEADER_BYTES) + words)
@@ -160,24 +182,45 @@ class SharedChannel(Channel):
             self._leaving.popleft()
         if self.gone:
             return SENT
+        free = ORDERED and self._their_counts[ROOMS] == self._sent
         if self._in_place and nbytes > HEADER_BYTES:
-            return self._send_in_place(memory, nbytes)
+            return self._send_in_place(memory, nbytes, free)
         if nbytes > SMALL:
-            return self._send_long(memory, nbytes)
+            return self._send_long(memory, nbytes, free)
+        if free:
+            return self._bring(memory, nbytes)
         self._link.say(RING.pack(INLINE, self._name, 0, 0, nbytes) + bytes(memory.numpy().data[:nbytes]))
         return SharedSend(self, COPIED, self._sent) if until_taken else SENT
 
-    def _send_in_place(self, memory: Tensor, nbytes: int) -> SendRequest:
+    def _send_in_place(self, memory: Tensor, nbytes: int, free: bool) -> SendRequest:
         if self._theirs is None or memory.data_ptr() != self._theirs.data_ptr():
             raise ProtocolError("a channel whose slot is in use carries no message from elsewhere")
-        self._link.say(RING.pack(IN_PLACE, self._name, 0, 0, nbytes))
+        if free:
+            self._deliver(self._their_inbox)
+        else:
+            self._link.say(RING.pack(IN_PLACE, self._name, 0, 0, nbytes))
         return SharedSend(self, ROOMS, self._sent + 1)
 
-    def _send_long(self, memory: Tensor, nbytes: int) -> SendRequest:
+    def _send_long(self, memory: Tensor, nbytes: int, free: bool) -> SendRequest:
         found = self._node.segments.find(memory)
         if found is None:
             raise ProtocolError("messages between ranks of one host are sent from memory of the transport")
+        if free and nbytes <= BROUGHT:
+            return self._bring(memory, nbytes)
         segment, start = found
         self._leaving.append((self._sent, memory))  # kept until the receiver has copied it
         self._link.say(RING.pack(ELSEWHERE, self._name, segment.number, start, nbytes), segment)
         return SharedSend(self, COPIED, self._sent)
+
+    def _bring(self, memory: Tensor, nbytes: int) -> SendRequest:
+        """Copy a message to the other end, whose inbox is free, and deliver it."""
+        message = memory.numpy().data[:nbytes]
+        if nbytes > HEADER_BYTES:
+            self._their_inbox[:nbytes] = message
+        self._deliver(message)
+        return SENT
+
+    def _deliver(self, message: memoryview) -> None:
+        self._their_letterbox[:] = message[:HEADER_BYTES]
+        self._their_counts[DELIVERED] = self._sent
+        self._link.ring()

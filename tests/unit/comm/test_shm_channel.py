@@ -15,15 +15,15 @@ from nnlo.comm.base import SendRequest
 from nnlo.comm.messages import Header, Kind
 from nnlo.comm.mpi.progress import ProgressEngine
 from nnlo.comm.shm import channel as shared
-from nnlo.comm.shm.channel import SharedChannel
+from nnlo.comm.shm.channel import BROUGHT, SharedChannel
 from nnlo.comm.shm.host import SMALL, HostEndpoint
 from nnlo.errors import PeerLost, ProtocolError
 from nnlo.tensors.flat import HEADER_BYTES
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="this system has no memfd_create")
 
-ROOM = 1 << 19
-SIZES = (HEADER_BYTES, SMALL, SMALL + 8, ROOM)
+ROOM = BROUGHT + 8
+SIZES = (HEADER_BYTES, SMALL, SMALL + 8, BROUGHT, ROOM)
 
 
 class Ends:
@@ -36,6 +36,9 @@ class Ends:
             SharedChannel(node, Mock(storage=node.storage), 1 - node.rank, 7, ROOM) for node in self.nodes
         )
         for node in self.nodes * 4:
+            node.wait(0)
+        self.nodes[0].link(1).ring()  # which fetches the doorbell
+        for node in self.nodes * 3:
             node.wait(0)
 
     def send(self, k: int, nbytes: int, memory: Tensor | None = None) -> SendRequest:
@@ -50,7 +53,8 @@ class Ends:
 
 
 @pytest.fixture
-def ends() -> Iterator[Ends]:
+def ends(monkeypatch: pytest.MonkeyPatch) -> Iterator[Ends]:
+    monkeypatch.setattr(shared, "ORDERED", True)  # as it is for a single thread, on any processor
     made = Ends()
     yield made
     for node in made.nodes:
@@ -58,9 +62,14 @@ def ends() -> Iterator[Ends]:
 
 
 @pytest.mark.parametrize("nbytes", SIZES)
-def test_a_message_wakes_its_receiver(nbytes: int, ends: Ends) -> None:
+@pytest.mark.parametrize("ordered", [True, False])
+def test_a_short_message_for_a_free_inbox_needs_no_socket(
+    nbytes: int, ordered: bool, ends: Ends, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shared, "ORDERED", ordered)
     ends.receiver.post()
     sent = ends.send(5, nbytes)
+    assert ends.receiver.ready == (ordered and nbytes <= BROUGHT)
     began = time.monotonic()
     ends.nodes[1].wait(20)
     assert time.monotonic() - began < 10
@@ -70,6 +79,7 @@ def test_a_message_wakes_its_receiver(nbytes: int, ends: Ends) -> None:
 def test_a_header_that_is_told_wakes_its_receiver(ends: Ends) -> None:
     ends.receiver.post()
     ends.sender.tell(Header(Kind.STOP))
+    assert ends.receiver.ready
     began = time.monotonic()
     ends.nodes[1].wait(20)
     assert time.monotonic() - began < 10 and ends.receiver.take() == Header(Kind.STOP)
@@ -115,7 +125,6 @@ def test_a_source_that_is_always_ready_does_not_starve_the_socket(ends: Ends) ->
 def test_what_a_lost_rank_has_delivered_is_taken_first(ends: Ends) -> None:
     ends.receiver.post()
     ends.send(1, SMALL)
-    ends.nodes[1].wait(0)
     ends.nodes[1].lose(0)
     assert ends.take() == (1, SMALL)
     with pytest.raises(PeerLost):
@@ -127,15 +136,12 @@ def test_posting_twice_makes_room_for_one_message(ends: Ends) -> None:
     ends.receiver.post()
     ends.send(1, SMALL)
     ends.send(2, SMALL)
-    ends.nodes[1].wait(0)
-    ends.nodes[1].wait(0)
     assert ends.take() == (1, SMALL)
 
 
 def test_a_message_is_taken_once(ends: Ends) -> None:
     ends.receiver.post()
     ends.send(1, SMALL)
-    ends.nodes[1].wait(0)
     ends.take()
     with pytest.raises(ProtocolError, match="no message from rank 0"):
         ends.receiver.take()
