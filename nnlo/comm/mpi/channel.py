@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from torch import Tensor
@@ -14,6 +15,20 @@ from nnlo.comm.mpi.large_messages import call_mpi, split_for_reduction
 from nnlo.comm.mpi.progress import MpiRequest, ProgressEngine
 from nnlo.comm.shm.channel import SENT
 from nnlo.errors import PeerLost, ProtocolError
+from nnlo.tensors.flat import HEADER_BYTES
+
+#: Messages of up to this many bytes are sent by a persistent request, which starts sooner but holds on to its memory.
+SHORT = 1 << 20
+
+
+@dataclass(slots=True)
+class Persistent:
+    """A request of MPI that sends `nbytes` bytes of `memory` each time it is started, and the `last` such send."""
+
+    memory: Tensor
+    nbytes: int
+    request: Any
+    last: SendRequest = SENT
 
 
 def start_send(
@@ -39,6 +54,8 @@ class MpiChannel(Channel):
         self._rank = transport.peers.index(peer)
         self._received = self.incoming.numpy().data
         self.request = call_mpi(comm.Recv_init, self._received, self._rank, tag)
+        self._persistent: Persistent | None = None
+        self._short = 0 if transport.survives else SHORT  # a request that has failed is never started again
 
     @property
     def ready(self) -> bool:
@@ -63,12 +80,27 @@ class MpiChannel(Channel):
         return Header.read(self._received)
 
     def send_written(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> SendRequest:
-        message = memory.numpy().data[:nbytes]
-        return start_send(self._motion, self._comm, message, self._rank, self.peer, self._tag, until_taken)
+        kept = self._persistent
+        if until_taken or not HEADER_BYTES < nbytes <= self._short or (kept and not kept.last.ready):
+            message = memory.numpy().data[:nbytes]
+            return start_send(self._motion, self._comm, message, self._rank, self.peer, self._tag, until_taken)
+        if kept is None or kept.memory is not memory or kept.nbytes != nbytes:
+            self._free_send()
+            request = self._comm.Send_init(memory.numpy().data[:nbytes], self._rank, self._tag)
+            kept = self._persistent = Persistent(memory, nbytes, request)
+        kept.request.Start()
+        kept.last = self._motion.begin(MpiRequest(kept.request, self.peer))
+        return kept.last
+
+    def _free_send(self) -> None:
+        if self._persistent:
+            self._persistent.request.Free()
+            self._persistent = None
 
     def free(self) -> None:
-        """Free the receive request."""
+        """Free the requests of MPI."""
         self.request.Free()
+        self._free_send()
 
 
 class _AllOf(Waitable):
