@@ -12,21 +12,28 @@ from nnlo.errors import NnloError
 
 T = TypeVar("T")
 
-LONGEST_MESSAGE = 4000
+MAX_MESSAGE_LENGTH = 4000
 #: The classes of errors that all ranks can raise together, subclasses first.
-KINDS = (
-    errors.MpiFault, errors.OptionsError, errors.DataError, errors.ProtocolError, errors.TrainingError, errors.PreemptedWithoutCheckpoint,
-    errors.Preempted, errors.Finished, errors.NnloError,
-)  # fmt: skip
+_ERROR_CLASSES = (
+    errors.MpiFault,
+    errors.OptionsError,
+    errors.DataError,
+    errors.ProtocolError,
+    errors.TrainingError,
+    errors.PreemptedWithoutCheckpoint,
+    errors.Preempted,
+    errors.Finished,
+    errors.NnloError,
+)
 
 
 async def all_gather_object(transport: Transport, value: Any) -> list[Any]:
     """Every rank's `value` (plain JSON), in the order of the group."""
     gather = transport.everyone if transport.starting else transport.allgather
-    told = await gather(json.dumps(value).encode())
-    unlike = list(set(told))  # most values are equal, and one call parses the others faster than many
-    known = dict(zip(unlike, json.loads(b"[" + b",".join(unlike) + b"]"), strict=True))
-    return [known[data] for data in told]
+    values = await gather(json.dumps(value).encode())
+    distinct = list(set(values))  # most values are equal, and one call parses the others faster than many
+    parsed = dict(zip(distinct, json.loads(b"[" + b",".join(distinct) + b"]"), strict=True))
+    return [parsed[data] for data in values]
 
 
 async def raise_on_all(transport: Transport, error: Exception | None) -> None:
@@ -35,24 +42,24 @@ async def raise_on_all(transport: Transport, error: Exception | None) -> None:
     It has the type of the first error in rank order, and joins the different messages of that type. Errors that are not
     of this library take precedence: the first rank that has one raises it, which ends the job.
     """
-    told = await all_gather_object(transport, None if error is None else [kind_of(error), str(error)])
-    complaints = [complaint for complaint in told if complaint is not None]
-    if not complaints:
+    values = await all_gather_object(transport, None if error is None else [_error_class_name(error), str(error)])
+    failures = [failure for failure in values if failure is not None]
+    if not failures:
         return
-    if foreign := [rank for rank, complaint in enumerate(told) if complaint and complaint[0] is None]:
+    if foreign := [rank for rank, failure in enumerate(values) if failure and failure[0] is None]:
         if error is not None and transport.rank == foreign[0]:
             raise error
         await transport.allgather(b"")  # never returns: the error of that rank ends this one too
-    name, _ = complaints[0]
-    messages = list(dict.fromkeys(message for other, message in complaints if other == name))
-    agreed: NnloError = getattr(errors, name)("; ".join(messages)[:LONGEST_MESSAGE])
+    name, _ = failures[0]
+    messages = list(dict.fromkeys(message for other, message in failures if other == name))
+    agreed: NnloError = getattr(errors, name)("; ".join(messages)[:MAX_MESSAGE_LENGTH])
     agreed.agreed = True
     raise agreed from error
 
 
-def kind_of(error: Exception) -> str | None:
+def _error_class_name(error: Exception) -> str | None:
     """The name of the class in `nnlo.errors` that all ranks raise for `error`; None if it is not of this library."""
-    return next((kind.__name__ for kind in KINDS if isinstance(error, kind)), None)
+    return next((kind.__name__ for kind in _ERROR_CLASSES if isinstance(error, kind)), None)
 
 
 async def run_on_all(transport: Transport, work: Callable[[], T]) -> T:
@@ -82,15 +89,15 @@ def broadcast_result(work: Callable[[], T]) -> T:
 
     If it fails, all raise, as in `raise_on_all`.
     """
-    found: list[T] = []
+    shared: list[T] = []
 
-    async def told(transport: Transport) -> None:
+    async def share(transport: Transport) -> None:
         results, fault = ([None], None) if transport.rank else attempt(work)
         await raise_on_all(transport, fault)
-        found.extend(await all_gather_object(transport, results[0]))
+        shared.extend(await all_gather_object(transport, results[0]))
 
-    _on_all_ranks(told)
-    return found[0]
+    _on_all_ranks(share)
+    return shared[0]
 
 
 def _on_all_ranks(main: Main[None], fault: Exception | None = None) -> None:

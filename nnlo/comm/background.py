@@ -22,8 +22,9 @@ NICENESS = 10
 class ThreadTask(Task[T]):
     """A task that runs on another thread."""
 
-    def __init__(self, future: Future[T], rings: bool = False) -> None:
-        self.future, self.rings = future, rings
+    def __init__(self, future: Future[T], wakes: bool = False) -> None:
+        self.future = future
+        self.wakes = wakes
 
     @property
     def ready(self) -> bool:
@@ -41,16 +42,18 @@ class BackgroundExecutor:
         self._threads: dict[str, ThreadPoolExecutor] = {}
 
     def submit(self, work: Callable[[], T], name: str) -> Future[T]:
+        """Queue `work` on the thread of this name, which is started on first use."""
         if name not in self._threads:
-            self._threads[name] = ThreadPoolExecutor(1, name, initializer=begin_thread, initargs=(name in self._niced,))
+            self._threads[name] = ThreadPoolExecutor(1, name, initializer=_init_thread, initargs=(name in self._niced,))
         return self._threads[name].submit(work)
 
     def close(self) -> None:
+        """Cancel the work that has not begun, without waiting for the rest."""
         for thread in self._threads.values():
             thread.shutdown(wait=False, cancel_futures=True)
 
 
-def begin_thread(niced: bool) -> None:
+def _init_thread(niced: bool) -> None:
     torch.set_num_threads(1)
     if niced and sys.platform == "linux":  # elsewhere, all threads of a process have one priority
         with suppress(OSError):  # a sandbox may forbid it

@@ -9,15 +9,17 @@ SPIN = 20e-6
 #: On a core of its own, a rank spins about as long as it can take to wake an idle core of a virtual machine.
 ALERT_SPIN = 500e-6
 FIRST_SLEEP = 20e-6
+#: No less: more frequent polls take CPU time from ranks that share the core.
 GROWTH = 1.2
-LONGEST_SLEEP = 1e-3
+MAX_SHORT_SLEEP = 1e-3
 #: After a long wait, sleeps may take this share of the time waited so far, up to a second limit.
-SHARE, LONGEST_OF_ALL = 0.01, 1e-2
+SLEEP_FRACTION = 0.01
+MAX_LONG_SLEEP = 1e-2
 
 PR_SET_TIMERSLACK = 29
 
 
-def sharpen_timer() -> None:
+def reduce_timer_slack() -> None:
     """Ask Linux to end this thread's sleeps on time instead of up to 50 us late; does nothing on other systems."""
     prctl = getattr(ctypes.CDLL(None), "prctl", None)
     if prctl is not None:
@@ -27,11 +29,12 @@ def sharpen_timer() -> None:
 class Backoff:
     """The back-off of one wait, with a `pause` between two polls; `spin` keeps the core instead of sleeping.
 
-    `alert`: nothing else needs the core, so the first spin is longer, and sleeps are a small SHARE of short waits too.
+    `alert`: nothing else needs the core, so the first spin is longer, and SLEEP_FRACTION holds for short waits too.
     """
 
     def __init__(self, spin: bool, alert: bool = False) -> None:
-        self.spin, self.alert = spin, alert and not spin
+        self.spin = spin
+        self.alert = alert and not spin
         self._began = time.perf_counter()
         self._sleep = FIRST_SLEEP
 
@@ -40,10 +43,12 @@ class Backoff:
         waited = 0.0 if self.spin else time.perf_counter() - self._began
         if waited < (ALERT_SPIN if self.alert else SPIN):
             return 0.0
-        longest = min(max(FIRST_SLEEP if self.alert else LONGEST_SLEEP, SHARE * waited), LONGEST_OF_ALL)
-        seconds, self._sleep = self._sleep, min(GROWTH * self._sleep, longest)
+        longest = min(max(FIRST_SLEEP if self.alert else MAX_SHORT_SLEEP, SLEEP_FRACTION * waited), MAX_LONG_SLEEP)
+        seconds = self._sleep
+        self._sleep = min(GROWTH * self._sleep, longest)
         return seconds
 
     def pause(self) -> None:
+        """Sleep for the next pause."""
         if seconds := self.seconds():
             time.sleep(seconds)

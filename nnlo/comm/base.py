@@ -1,8 +1,8 @@
 """The interface through which roles communicate, wait, read the clock and run background work.
 
-Roles are coroutines, and await whatever takes time. A real rank waits in place (`nnlo.comm.mpi.world`). On a simulated
-clock (`nnlo.comm.virtual.world`), it hands an `Effect` to the `World`, which runs other ranks meanwhile. A rank is identified
-by its peer id, the rank that it had in the first communicator, which never changes.
+Roles are coroutines, and await whatever takes time. A real rank waits in place (`nnlo.comm.mpi`). On the virtual clock
+(`nnlo.comm.virtual`), it hands an `Effect` to the `World`, which runs other ranks meanwhile. A rank is identified by
+its peer id, the rank that it had in the first communicator, which never changes.
 """
 
 from __future__ import annotations
@@ -35,13 +35,14 @@ class Effect(Generic[T]):
 
 
 class Waitable(ABC):
-    """Something that `wait` can wait for. `rings`: whether it wakes the waiting rank, so that it need not be polled."""
+    """Something that `Transport.wait` can wait for. `wakes`: whether it wakes the waiting rank, which saves polling."""
 
-    rings = False
+    wakes = False
 
     @property
     @abstractmethod
-    def ready(self) -> bool: ...
+    def ready(self) -> bool:
+        """Whether a wait for this ends."""
 
 
 class SendRequest(Waitable):
@@ -55,7 +56,9 @@ class Channel(Waitable):
     """
 
     def __init__(self, transport: Transport, peer: int, nbytes: int, incoming: Tensor | None = None) -> None:
-        self.peer, self._storage, self._nbytes = peer, transport.storage, nbytes
+        self.peer = peer
+        self._storage = transport.storage
+        self._nbytes = nbytes
         self.incoming = transport.storage(nbytes) if incoming is None else incoming
 
     @cached_property
@@ -91,7 +94,7 @@ class Channel(Waitable):
         return self.send_written(memory, header.nbytes)
 
     def tell(self, opening: Opening) -> SendRequest:
-        """Send a message that consists of its opening."""
+        """Send a message that has a header and no payload."""
         memory = self._storage(opening.nbytes)
         opening.write(memory.numpy().data)
         return self.send_written(memory, opening.nbytes)
@@ -100,8 +103,11 @@ class Channel(Waitable):
     def send_written(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> SendRequest:
         """Start sending `nbytes` bytes of `memory`, which begins with a header; other channels may be sending it too.
 
-        until_taken: the send is ready only once the peer has called `post` for this message, even if the message could
-        be buffered before.
+        Args:
+            memory: The message, uint8, in memory of the transport.
+            nbytes: Its length.
+            until_taken: Whether the send is ready only once the peer has called `post` for this message, even if the
+                message could be buffered before (MPI's synchronous mode).
         """
 
 
@@ -125,14 +131,14 @@ class Exchange(Waitable):
 
 
 class Doorbell(Waitable):
-    """Ready once `over()` is true, which a waiting rank checks whenever another one rings for it."""
+    """Ready once `condition()` is true, which a waiting rank checks whenever another one rings for it."""
 
-    def __init__(self, over: Callable[[], bool]) -> None:
-        self._over = over
+    def __init__(self, condition: Callable[[], bool]) -> None:
+        self._condition = condition
 
     @property
     def ready(self) -> bool:
-        return self._over()
+        return self._condition()
 
     @abstractmethod
     def ring(self, peers: Iterable[int]) -> None:
@@ -143,16 +149,16 @@ class Neighbourhood(ABC):
     """The neighbours of a rank in a graph: those that it receives from, and those that it sends to."""
 
     @abstractmethod
-    def exchange(self, mine: Tensor) -> Exchange:
-        """Start sending `mine`, uint8 of the same shape (nbytes,) on all ranks, and receiving that of the neighbours.
+    def exchange(self, local: Tensor) -> Exchange:
+        """Start sending `local`, uint8 of the same shape (nbytes,) on all ranks, and receiving that of the neighbours.
 
-        Every rank of the group must start the same exchanges in the same order. `mine` must not be touched until the
+        Every rank of the group must start the same exchanges in the same order. `local` must not be touched until the
         exchange is ready.
         """
 
 
 class Averaging(ABC):
-    """The means of a group whose ranks can read each other's memory; they are collectives like a transport's."""
+    """Weighted means over a group whose ranks can read each other's memory; they are collectives like a transport's."""
 
     @abstractmethod
     def slices(self, nbytes: int) -> bool:
@@ -163,7 +169,7 @@ class Averaging(ABC):
         """Replace `memory` with its mean over the group, weighted by each rank's `samples`, which all of them know."""
 
     @abstractmethod
-    def gather_and_average(self, record: Sequence[float], everyone: Tensor, memory: Tensor) -> Waitable:
+    def gather_and_average(self, record: Sequence[float], table: Tensor, memory: Tensor) -> Waitable:
         """`Transport.gather_all` of records into float64, and `average` of a short vector, as one collective.
 
         The first number of a record is its rank's samples. If no rank has any, `memory` stays as it is.
@@ -173,10 +179,14 @@ class Averaging(ABC):
 class Transport(ABC):
     """One rank's connection to a group of ranks.
 
-    `id` is this rank's peer id, and `peers` are those of the whole group, in its order. `trace` records the rank's
-    timeline. `starting`: whether training is still being set up, which needs all ranks. `direct`: whether ranks that
-    share memory are to change each other's data there, if they can, rather than send messages. `survives`: whether the
-    others can go on after a rank is lost. `spin`: whether this rank keeps its core while it waits.
+    Attributes:
+        id: This rank's peer id.
+        peers: The peer ids of the whole group, in its order.
+        trace: Records the rank's timeline.
+        starting: Whether training is still being set up, which needs all ranks.
+        direct: Whether ranks that share memory change each other's data there, if they can, and send no messages.
+        survives: Whether the others can go on after a rank is lost.
+        spin: Whether this rank keeps its core while it waits.
     """
 
     id: int
@@ -194,6 +204,7 @@ class Transport(ABC):
 
     @property
     def size(self) -> int:
+        """The number of ranks in the group."""
         return len(self.peers)
 
     def rank_in_job(self, peer: int) -> int:
@@ -228,8 +239,8 @@ class Transport(ABC):
         """
 
     @abstractmethod
-    def bell(self, over: Callable[[], bool]) -> Doorbell:
-        """What to wait for until `over()` is true of memory that the group shares; each of its ranks creates one."""
+    def bell(self, condition: Callable[[], bool]) -> Doorbell:
+        """A doorbell that is ready once `condition()` holds of the group's shared memory; each rank creates one."""
 
     @abstractmethod
     def channel(self, peer: int, tag: int, nbytes: int) -> Channel:
@@ -254,9 +265,17 @@ class Transport(ABC):
 
     @abstractmethod
     async def wait(self, sources: Sequence[Waitable], deadline: float | None = None) -> list[Waitable]:
-        """Wait until a source is ready, and return all that are; an empty list if the clock passes `deadline` first.
+        """Wait until a source is ready.
 
-        Raises PeerLost if one of them is a collective that can no longer complete, since one of its ranks is lost.
+        Args:
+            sources: What to wait for.
+            deadline: The time on `clock` at which to stop waiting; None for no limit.
+
+        Returns:
+            All sources that are ready; an empty list if the deadline passes first.
+
+        Raises:
+            PeerLost: If a source is a collective that can no longer complete, since one of its ranks is lost.
         """
 
     @abstractmethod
@@ -265,14 +284,14 @@ class Transport(ABC):
 
     async def everyone(self, data: bytes) -> list[bytes]:
         """Like `allgather`, but if a rank is missing, raises the same TrainingError on all remaining ones."""
-        told = await self.allgather(data)
-        if len(told) < self.size:
+        parts = await self.allgather(data)
+        if len(parts) < self.size:
             present = set(await self.allgather(str(self.id).encode()))
             missing = ", ".join(str(peer) for peer in self.peers if str(peer).encode() not in present)
             error = TrainingError(f"rank {missing} died before the training began: start the job again")
             error.agreed = True
             raise error
-        return told
+        return parts
 
     # Collectives: every rank of the group must start the same ones in the same order, and must not touch their memory
     # until the source is ready.
@@ -287,19 +306,21 @@ class Transport(ABC):
         return None
 
     @abstractmethod
-    def gather_all(self, mine: Tensor, everyone: Tensor) -> Waitable:
-        """Fill `everyone`, shape (size, n), with each rank's `mine`, shape (n,), in the order of the group."""
+    def gather_all(self, local: Tensor, table: Tensor) -> Waitable:
+        """Fill `table`, shape (size, n), with each rank's `local`, shape (n,), in the order of the group."""
 
     @abstractmethod
     def broadcast(self, memory: Tensor, root: int) -> Waitable:
         """Replace `memory` with that of rank `root` of the group."""
 
     @abstractmethod
-    def neighbourhood(self, heard: Sequence[int], hearers: Sequence[int], nbytes: int) -> Neighbourhood:
-        """A neighbourhood for exchanges of `nbytes` bytes: this rank receives from `heard` and sends to `hearers`.
+    def neighbourhood(self, sources: Sequence[int], destinations: Sequence[int], nbytes: int) -> Neighbourhood:
+        """Create a neighbourhood; every rank of the group calls this at the same time.
 
-        Both are positions in the group. Every rank of the group calls this at the same time, and `hearers` must be the
-        ranks whose `heard` includes this one.
+        Args:
+            sources: The ranks that this one receives from, as positions in the group.
+            destinations: The ranks whose `sources` include this one.
+            nbytes: The size of each rank's data in an exchange.
         """
 
     @abstractmethod
@@ -311,7 +332,7 @@ class Transport(ABC):
 
     @abstractmethod
     def outlive(self, peer: int) -> bool:
-        """Give up rank `peer`, which hangs, and treat it as lost; False if no rank can survive the loss of another."""
+        """Evict rank `peer`, which hangs, and treat it as lost; False if no rank can survive the loss of another."""
 
     @abstractmethod
     async def perish(self, reason: str) -> NoReturn:
@@ -330,12 +351,13 @@ Main = Callable[[Transport], Coroutine[Any, Any, T]]
 
 
 class World(ABC):
-    """Runs one coroutine per rank; `run` returns the result of rank 0's (None on other ranks)."""
+    """Runs one coroutine per rank. Only rank 0 gets the result of its own; the others get None."""
 
     size: int
 
     @abstractmethod
-    def run(self, main: Main[T]) -> T | None: ...
+    def run(self, main: Main[T]) -> T | None:
+        """Run `main` on every rank, with that rank's transport to all others."""
 
     @abstractmethod
     def abandon(self, reason: str) -> None:

@@ -22,16 +22,19 @@ class Host:
 class Costs:
     """How long things take: times in seconds, bandwidths in bytes per second.
 
-    compute: the time per sample on a core of its own; or, for ranks that differ in speed, a function of peer id and
-    number of samples that gives the time for all of them.
-    jitter: the relative standard deviation of a computation's time.
-    offload: the time per sample of background work, such as validation.
-    handling: the core time for sending or receiving a message, or a function of peer id and message (uint8).
-    touching: the same for each byte of it. Messages leave, and their sender continues, once this time has passed.
-    latency, bandwidth: those between hosts, where messages queue on the sender's and the receiver's link.
-    local_latency, local_bandwidth: those within a host, where messages do not queue.
-    notice: the time until the others notice that a rank has died.
-    spread: after the end of a collective, each rank continues with a random delay of up to this time.
+    Attributes:
+        compute: The time per sample on a core of its own; or, for ranks that differ in speed, a function of peer id and
+            number of samples that gives the time for all of them.
+        jitter: The relative standard deviation of a computation's time.
+        offload: The time per sample of background work, such as validation.
+        handling: The core time for sending or receiving a message, or a function of peer id and message (uint8).
+        touching: The same for each byte of it. Messages leave, and their sender continues, once this time has passed.
+        latency: Between hosts.
+        bandwidth: Between hosts, where messages queue on the sender's and the receiver's link.
+        local_latency: Within a host.
+        local_bandwidth: Within a host, where messages do not queue.
+        notice: The time until the others notice that a rank has died.
+        spread: After the end of a collective, each rank continues with a random delay of up to this time.
     """
 
     compute: float | Callable[[int, int], float] = 1e-4
@@ -47,6 +50,7 @@ class Costs:
     spread: float = 0.0
 
     def compute_seconds(self, peer: int, samples: int, stream: np.random.Generator) -> float:
+        """The core time that `peer` needs for so many samples; the jitter is drawn from `stream`."""
         seconds = self.compute(peer, samples) if callable(self.compute) else self.compute * samples
         return max(0.0, seconds * (1.0 + self.jitter * stream.standard_normal())) if self.jitter else seconds
 

@@ -16,11 +16,11 @@ def install() -> None:
     """Install the hook, which calls the previous one first; does nothing if it is the current hook."""
     if getattr(sys.excepthook, "__module__", None) == __name__:
         return
-    before = sys.excepthook
+    previous = sys.excepthook
 
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        before(kind, error, trace)
-        if has_company() and not (isinstance(error, NnloError) and error.agreed):
+        previous(kind, error, trace)
+        if _has_other_ranks() and not (isinstance(error, NnloError) and error.agreed):
             from nnlo.comm.mpi.lifecycle import abort
 
             abort()
@@ -28,7 +28,7 @@ def install() -> None:
     sys.excepthook = hook
 
 
-def has_company() -> bool:
+def _has_other_ranks() -> bool:
     """Whether MPI is running with more than one rank."""
     mpi = sys.modules.get("mpi4py.MPI")
     return mpi is not None and mpi.Is_initialized() and not mpi.Is_finalized() and mpi.COMM_WORLD.size > 1

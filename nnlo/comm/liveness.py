@@ -21,7 +21,7 @@ class FailureSource(Protocol):
     @property
     def error(self) -> type[Exception]: ...
 
-    def found(self) -> list[int]:
+    def dead_ranks(self) -> list[int]:
         """All ranks that are known to be dead."""
 
 
@@ -33,50 +33,52 @@ class LivenessMonitor:
     """
 
     def __init__(self, failures: FailureSource | None, lose: Callable[[int], None]) -> None:
-        self.failures, self._lose = failures, lose
+        self.failures = failures
+        self._on_loss = lose
         self.errors = (failures.error,) if failures else ()
         self.lost: set[int] = set()
         self.alarm: Callable[[], None] = lambda: None
-        self._ended: dict[int, float] = {}
-        self._parent, self._next = os.getppid(), 0.0
+        self._disconnected: dict[int, float] = {}
+        self._parent = os.getppid()
+        self._next_check = 0.0
 
     def check(self) -> bool:
         """Check, at most once per INTERVAL; returns whether ranks are newly lost.
 
-        Raises Stranded or LauncherLost if this rank cannot continue.
+        Raises StrandedError or LauncherLost if this rank cannot continue.
         """
         now = time.monotonic()
-        if now < self._next:
+        if now < self._next_check:
             return False
-        self._next = now + INTERVAL
+        self._next_check = now + INTERVAL
         if os.getppid() != self._parent:
             raise LauncherLost
         self.alarm()
-        for peer, since in self._ended.items():
+        for peer, since in self._disconnected.items():
             if now - since > GRACE:
                 raise StrandedError(peer)
-        return self.look()
+        return self.poll_failures()
 
-    def look(self) -> bool:
+    def poll_failures(self) -> bool:
         """Ask MPI which ranks have died; returns whether there are new ones."""
         before = len(self.lost)
-        for peer in self.failures.found() if self.failures else ():
+        for peer in self.failures.dead_ranks() if self.failures else ():
             self.lose(peer)
         return len(self.lost) > before
 
-    def ended(self, peer: int) -> None:
+    def on_disconnect(self, peer: int) -> None:
         """Called when a rank of this host has closed its connection."""
         if self.failures:
             self.lose(peer)
         else:
-            self._ended.setdefault(peer, time.monotonic())
+            self._disconnected.setdefault(peer, time.monotonic())
 
     def close(self) -> None:
-        """Forget whom to call. Otherwise, a cycle of references would keep the memory that ranks have shared."""
-        self._lose = lambda peer: None
+        """Drop the callback. Otherwise, a cycle of references would keep the memory that ranks have shared."""
+        self._on_loss = lambda peer: None
 
     def lose(self, peer: int) -> None:
         """Note that a rank is lost, which this one survives."""
         if peer not in self.lost:
             self.lost.add(peer)
-            self._lose(peer)
+            self._on_loss(peer)

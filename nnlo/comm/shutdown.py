@@ -19,53 +19,54 @@ from typing import Any, NoReturn
 SURVIVES = "OMPI_MCA_mpi_ft_enable"
 
 _exit = sys.exit
-_ends = False
+_skips_finalize = False
 _codes: list[int] = []
-_last: list[Callable[[int], object]] = []
+_before_exit: list[Callable[[int], object]] = []
 
 
-def end_without_mpi(last: Callable[[int], object] | None = None) -> None:
+def end_without_mpi(before_exit: Callable[[int], object] | None = None) -> None:
     """Arrange that this process ends without finalising MPI, with the exit code that `sys.exit` is given.
 
-    last: called with the exit code just before the end.
+    before_exit: called with the exit code just before the end.
     """
-    global _ends
-    sys.exit, _ends = _noted, True
+    global _skips_finalize
+    sys.exit = _recording_exit
+    _skips_finalize = True
     _codes.clear()  # of exits that were caught before
-    if last is not None:
-        _last[:] = [last]
+    if before_exit is not None:
+        _before_exit[:] = [before_exit]
 
 
 def note_exit_codes() -> None:
     """Have `sys.exit` remember the exit code, if this job may survive the loss of ranks."""
     if SURVIVES in os.environ:
-        sys.exit = _noted
+        sys.exit = _recording_exit
 
 
-def _noted(status: Any = None) -> NoReturn:
+def _recording_exit(status: Any = None) -> NoReturn:
     """Replaces `sys.exit`."""
-    _codes[:] = [code_of(status)]
+    _codes[:] = [_exit_code(status)]
     _exit(status)
 
 
-def code_of(status: Any) -> int:
+def _exit_code(status: Any) -> int:
     """The exit code that Python derives from the argument of `sys.exit`."""
     return status if isinstance(status, int) else int(status is not None)
 
 
-def write_out() -> None:
+def _flush_files() -> None:
     """Flush all open files: nothing else will."""
-    for one in (sys.stdout, sys.stderr, *gc.get_objects()):
-        if issubclass(type(one), io.IOBase) and not one.closed:
+    for stream in (sys.stdout, sys.stderr, *gc.get_objects()):
+        if issubclass(type(stream), io.IOBase) and not stream.closed:
             with suppress(OSError, ValueError):
-                one.flush()
+                stream.flush()
 
 
 @atexit.register  # on import: handlers that are registered later run before this one, which ends the process
-def _leave() -> None:
-    if _ends:
-        write_out()
+def _exit_now() -> None:
+    if _skips_finalize:
+        _flush_files()
         code = 1 if hasattr(sys, "last_value") else _codes[0] if _codes else 0
-        for last in _last:
-            last(code)
+        for before_exit in _before_exit:
+            before_exit(code)
         os._exit(code)

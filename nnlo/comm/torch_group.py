@@ -27,9 +27,9 @@ from nnlo.errors import OptionsError
 BACKENDS = ("gloo", "nccl")
 LOOPBACK = "127.0.0.1"
 #: How long ranks wait for one another when they form a group.
-PATIENCE = timedelta(seconds=60)
+RENDEZVOUS_TIMEOUT = timedelta(seconds=60)
 #: How long a rank may wait for another in training: without limit, since MPI ends the job if a rank fails.
-FOR_EVER = timedelta(days=365)
+COLLECTIVE_TIMEOUT = timedelta(days=365)
 
 
 class Collectives(Protocol):
@@ -40,11 +40,13 @@ class Collectives(Protocol):
     def broadcast(self, memory: Tensor, root: int) -> Waitable: ...
 
 
-class Working(Waitable):
+class _TorchRequest(Waitable):
     """A collective in progress on `staged`, which is `memory` itself or a copy of it on another device."""
 
     def __init__(self, work: dist.Work, memory: Tensor, staged: Tensor) -> None:
-        self._work, self._memory, self._staged = work, memory, staged
+        self._work = work
+        self._memory = memory
+        self._staged = staged
         self._done = False
 
     @property
@@ -66,11 +68,11 @@ class TorchGroup:
 
     def allreduce(self, memory: Tensor) -> Waitable:
         staged = memory.to(self._device)
-        return Working(dist.all_reduce(staged, async_op=True), memory, staged)
+        return _TorchRequest(dist.all_reduce(staged, async_op=True), memory, staged)
 
     def broadcast(self, memory: Tensor, root: int) -> Waitable:
         staged = memory.to(self._device)
-        return Working(dist.broadcast(staged, root, async_op=True), memory, staged)
+        return _TorchRequest(dist.broadcast(staged, root, async_op=True), memory, staged)
 
     def close(self) -> None:
         dist.destroy_process_group()
@@ -81,19 +83,20 @@ async def meet(world: Transport, group: Transport | None, backend: str) -> Torch
 
     Every rank of `world` calls this. Raises the same OptionsError on every rank if one of them cannot take part.
     """
-    host, name = own_address(), socket.gethostname()
+    own = _own_address()
+    name = socket.gethostname()
     hosts = await all_gather_object(world, name if group else None)
     await run_on_all(world, partial(check_backend, backend, hosts.count(name)))
     is_local = group is not None and set(await all_gather_object(group, name)) == {name}
-    opened = await run_on_all(world, lambda: open_store(is_local) if group and group.rank == 0 else None)
+    store = await run_on_all(world, lambda: open_store(is_local) if group and group.rank == 0 else None)
     if group is None:
         await run_on_all(world, lambda: None)
         return None
-    address, first, port = (await all_gather_object(group, [host, name, opened and opened.port]))[0]
+    address, first, port = (await all_gather_object(group, [own, name, store and store.port]))[0]
     reached = LOOPBACK if first == name else address
     device = torch.device("cuda", hosts[: world.rank].count(name)) if backend == "nccl" else torch.device("cpu")
     with _gloo_on_loopback() if is_local else nullcontext():
-        return await run_on_all(world, partial(join, backend, group, opened, (reached, port), device))
+        return await run_on_all(world, partial(_join_group, backend, group, store, (reached, port), device))
 
 
 def check_backend(backend: str, ranks_here: int) -> None:
@@ -103,11 +106,11 @@ def check_backend(backend: str, ranks_here: int) -> None:
     if dist.is_initialized():
         raise OptionsError(f"--team-backend {backend}: this program uses torch.distributed itself: take mpi")
     if backend == "nccl" and torch.cuda.device_count() < ranks_here:
-        found = f"{torch.cuda.device_count()} for {ranks_here} ranks on {socket.gethostname()}"
-        raise OptionsError(f"--team-backend nccl needs a GPU for every rank, and there are {found}: take gloo or mpi")
+        supply = f"{torch.cuda.device_count()} for {ranks_here} ranks on {socket.gethostname()}"
+        raise OptionsError(f"--team-backend nccl needs a GPU for every rank, and there are {supply}: take gloo or mpi")
 
 
-def own_address() -> str:
+def _own_address() -> str:
     """Where other hosts reach this one: the address of its name or, if that cannot be resolved, the name itself."""
     try:
         return socket.gethostbyname(socket.gethostname())
@@ -123,7 +126,7 @@ def open_store(is_local: bool) -> Any:
         LOOPBACK,
         port,
         is_master=True,
-        timeout=PATIENCE,
+        timeout=RENDEZVOUS_TIMEOUT,
         wait_for_workers=False,
         master_listen_fd=listener.detach(),
         use_libuv=False,  # in torch 2.6, that server takes no socket
@@ -143,12 +146,17 @@ def _gloo_on_loopback() -> Iterator[None]:
         del os.environ["GLOO_SOCKET_IFNAME"]
 
 
-def join(backend: str, group: Transport, store: Any, address: tuple[str, int], device: torch.device) -> TorchGroup:
+def _join_group(
+    backend: str, group: Transport, store: Any, address: tuple[str, int], device: torch.device
+) -> TorchGroup:
     """Join the group through the store of its first rank. Raises OptionsError if that cannot be reached."""
     try:
-        store = store or dist.TCPStore(*address, is_master=False, timeout=PATIENCE)  # type: ignore[attr-defined]
-        dist.init_process_group(backend, store=store, rank=group.rank, world_size=group.size, timeout=FOR_EVER)
+        store = store or dist.TCPStore(*address, is_master=False, timeout=RENDEZVOUS_TIMEOUT)  # type: ignore[attr-defined]
+        dist.init_process_group(
+            backend, store=store, rank=group.rank, world_size=group.size, timeout=COLLECTIVE_TIMEOUT
+        )
     except RuntimeError as error:
-        said, where = str(error).partition("\n")[0], ":".join(map(str, address))
-        raise OptionsError(f"--team-backend {backend}: cannot reach {where} ({said}): take mpi") from error
+        reason = str(error).partition("\n")[0]
+        where = ":".join(map(str, address))
+        raise OptionsError(f"--team-backend {backend}: cannot reach {where} ({reason}): take mpi") from error
     return TorchGroup(device)

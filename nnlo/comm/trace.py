@@ -28,7 +28,8 @@ VALUES: dict[str, tuple[str, ...]] = {
 ASIDE_VALUES = ("samples",)
 
 #: How many spans are kept per rank and in total, to bound memory use, and the file to about 100 MB.
-MOST_SPANS, MOST_SPANS_IN_ALL = 100_000, 1_000_000
+MOST_SPANS = 100_000
+MOST_SPANS_IN_ALL = 1_000_000
 
 
 class Trace:
@@ -56,13 +57,13 @@ class RecordingTrace(Trace):
     def __init__(self, clock: Callable[[], float], most: int = MOST_SPANS) -> None:
         self._clock = clock
         self._count = itertools.count()
-        self._kept: deque[Span] = deque(maxlen=most)
+        self._spans: deque[Span] = deque(maxlen=most)
 
     def now(self) -> float:
         return self._clock()
 
     def add(self, name: str, began: float, *values: int) -> None:
-        self._kept.append((next(self._count), name, began, self._clock(), *values))
+        self._spans.append((next(self._count), name, began, self._clock(), *values))
 
     def timed(self, work: Callable[[], T], name: str, samples: int) -> Callable[[], T]:
         def measured() -> T:
@@ -76,8 +77,8 @@ class RecordingTrace(Trace):
 
     def taken(self) -> tuple[list[Span], int]:
         """The spans that were kept, ordered by their ends, and how many older ones were dropped."""
-        kept = sorted(self._kept)
-        return [span[1:] for span in kept], kept[-1][0] + 1 - len(kept) if kept else 0
+        spans = sorted(self._spans)
+        return [span[1:] for span in spans], spans[-1][0] + 1 - len(spans) if spans else 0
 
 
 def spans_of_each(ranks: int) -> int:

@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from nnlo.errors import OptionsError
 
 RANK_VARIABLES = ("PMI_RANK", "PMIX_RANK", "OMPI_COMM_WORLD_RANK", "PALS_RANKID", "SLURM_PROCID", "JSM_NAMESPACE_RANK")
-MPICH, OPEN_MPI = "MPICH", "Open MPI"
+MPICH = "MPICH"
+OPEN_MPI = "Open MPI"
 
 
 @dataclass(frozen=True)
@@ -27,7 +28,7 @@ class Launcher:
     @property
     def size(self) -> int:
         """The number of processes that it started."""
-        return first_number((self.size_variable,), 1)
+        return _first_number((self.size_variable,), 1)
 
 
 #: The first match counts, so launchers that may run inside another one come first.
@@ -47,7 +48,7 @@ def launcher() -> Launcher | None:
 
 
 def _innermost_launcher() -> Launcher | None:
-    return next((one for one in LAUNCHERS if one.mark in os.environ), None)
+    return next((known for known in LAUNCHERS if known.mark in os.environ), None)
 
 
 def _is_in_srun_shell() -> bool:
@@ -55,8 +56,8 @@ def _is_in_srun_shell() -> bool:
 
     The tasks of an srun that is typed in that shell inherit SLURM_PTY_PORT, but have no terminal.
     """
-    found = _innermost_launcher()
-    if found is None or found.name != "srun" or "SLURM_PTY_PORT" not in os.environ or launched_rank() != 0:
+    current = _innermost_launcher()
+    if current is None or current.name != "srun" or "SLURM_PTY_PORT" not in os.environ or launched_rank() != 0:
         return False
     import psutil
 
@@ -81,17 +82,17 @@ def detach_from_srun_shell() -> None:
 
 def launched_size() -> int:
     """The number of processes that the launcher started; 1 without a launcher."""
-    found = launcher()
-    return found.size if found else 1
+    current = launcher()
+    return current.size if current else 1
 
 
-def first_number(names: tuple[str, ...], otherwise: int) -> int:
-    return next((int(os.environ[name]) for name in names if os.environ.get(name, "").isdigit()), otherwise)
+def _first_number(names: tuple[str, ...], default: int) -> int:
+    return next((int(os.environ[name]) for name in names if os.environ.get(name, "").isdigit()), default)
 
 
 def launched_rank() -> int:
     """The rank of this process according to its launcher; 0 without a launcher."""
-    return first_number(RANK_VARIABLES, 0)
+    return _first_number(RANK_VARIABLES, 0)
 
 
 def check_single() -> None:

@@ -1,10 +1,9 @@
-"""Makes the C library keep freed memory for the next batch.
+"""How this process allocates memory: freed memory is kept for the next batch, and long messages lie in huge pages.
 
 By default glibc returns large allocations to the system at once, and the system has to zero each page before it is used
 again: a training step of a network with 1.9 million parameters takes some 10,000 such pages
-(`python benchmarks/allocation.py`).
-
-Memory in huge pages: to copy from one process to another, the kernel looks up each page of both.
+(`python benchmarks/allocation.py`). Huge pages speed up copies between processes, for which the kernel looks up each
+page of both.
 """
 
 from __future__ import annotations
@@ -21,11 +20,13 @@ from torch import Tensor
 #: Environment variables that tune malloc: users who set one keep their own settings.
 VARIABLES = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "MALLOC_MMAP_MAX_", "GLIBC_TUNABLES")
 
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
-#: Larger allocations are still returned at once: glibc accepts no higher threshold.
-LARGEST_KEPT = 32 << 20
+M_TRIM_THRESHOLD = -1
+M_MMAP_THRESHOLD = -3
+#: Larger allocations are still returned at once: glibc accepts no higher threshold. Keeping all sizes
+#: (MALLOC_MMAP_MAX_=0) would let the heap grow without bound when batch sizes vary.
+MAX_KEPT_BYTES = 32 << 20
 #: Free bytes at the top of the heap above which glibc returns them.
-MOST_FREE = 512 << 20
+MAX_FREE_BYTES = 512 << 20
 
 
 def keep_freed_memory(environment: Mapping[str, str] = os.environ) -> bool:
@@ -33,7 +34,7 @@ def keep_freed_memory(environment: Mapping[str, str] = os.environ) -> bool:
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is None or any(name in environment for name in VARIABLES):
         return False
-    return bool(mallopt(M_MMAP_THRESHOLD, LARGEST_KEPT)) and bool(mallopt(M_TRIM_THRESHOLD, MOST_FREE))
+    return bool(mallopt(M_MMAP_THRESHOLD, MAX_KEPT_BYTES)) and bool(mallopt(M_TRIM_THRESHOLD, MAX_FREE_BYTES))
 
 
 #: The size of a huge page in bytes, on most systems.

@@ -11,6 +11,7 @@ Place = tuple[str, Sequence[int]]
 
 
 def own_place() -> Place:
+    """This process's host and cores."""
     return socket.gethostname(), allowed_cores()
 
 
@@ -20,22 +21,24 @@ def allowed_cores() -> list[int]:
 
 
 def fair_threads(rank: int, places: Sequence[Place], masters: Collection[int] = (0,)) -> int:
-    """The number of threads for a rank: 1 for masters, and one for each whole core of a worker."""
-    return 1 if rank in masters else max(1, whole_cores(rank, places, masters))
+    """The number of threads for a rank: 1 for masters; for a worker, its share of the cores, rounded down.
 
-
-def whole_cores(rank: int, places: Sequence[Place], masters: Collection[int]) -> int:
-    """A worker's share of cores, rounded down: each core is shared by all workers that may use it."""
+    Each core is shared by all workers that may use it.
+    """
+    if rank in masters:
+        return 1
     host, cores = places[rank]
-    beside = [set(others) for other, (name, others) in enumerate(places) if name == host and other not in masters]
-    return int(sum(1 / sum(core in others for others in beside) for core in cores) + 1e-9)
+    sharing = [set(others) for other, (name, others) in enumerate(places) if name == host and other not in masters]
+    share = sum(1 / sum(core in others for others in sharing) for core in cores)
+    return max(1, int(share + 1e-9))
 
 
 def has_own_core(rank: int, places: Sequence[Place], threads: Sequence[int]) -> bool:
     """Whether a rank's cores are enough for the `threads` of all ranks that may use any of them."""
-    host, cores = places[rank][0], set(places[rank][1])
-    beside = [other for other, (name, others) in enumerate(places) if name == host and not cores.isdisjoint(others)]
-    return sum(threads[other] for other in beside) <= len(cores)
+    host = places[rank][0]
+    cores = set(places[rank][1])
+    sharing = [other for other, (name, others) in enumerate(places) if name == host and not cores.isdisjoint(others)]
+    return sum(threads[other] for other in sharing) <= len(cores)
 
 
 def about_binding(rank: int, places: Sequence[Place], masters: Collection[int], cores: int) -> str | None:

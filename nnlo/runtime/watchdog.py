@@ -18,9 +18,9 @@ from nnlo.logs import note_error
 
 STDERR = 2
 #: The number of checks within the time limit.
-LOOKS = 8
+CHECKS = 8
 #: The time limit of faulthandler, as a multiple of the watchdog's own.
-LATER = 1.25
+FAULTHANDLER_FACTOR = 1.25
 
 
 class Watchdog:
@@ -30,18 +30,21 @@ class Watchdog:
     """
 
     def __init__(self, seconds: float = 0.0, name: str = "") -> None:
-        self._seconds, self._name = seconds, name
+        self._seconds = seconds
+        self._name = name
         self._since: float | None = None
-        self._over = threading.Event()
-        self._thread = threading.Thread(target=self._look, name="watchdog", daemon=True)
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._monitor, name="watchdog", daemon=True)
 
     def start(self) -> None:
+        """Start the thread that checks the time."""
         if self._seconds:
             self._set_alarm()
             self._thread.start()
 
     def stop(self) -> None:
-        self._over.set()
+        """End that thread."""
+        self._stopped.set()
         if self._thread.is_alive():
             self._thread.join()
             faulthandler.cancel_dump_traceback_later()
@@ -54,17 +57,17 @@ class Watchdog:
         """The work is done: stop timing it."""
         self._since = None
 
-    def _look(self) -> None:
-        while not self._over.wait(self._seconds / LOOKS):
+    def _monitor(self) -> None:
+        while not self._stopped.wait(self._seconds / CHECKS):
             self._set_alarm()
             since = self._since
             if since is not None and time.monotonic() - since > self._seconds:
-                self._give_up()
+                self._kill_process()
 
     def _set_alarm(self) -> None:
-        faulthandler.dump_traceback_later(LATER * self._seconds, exit=True, file=STDERR)
+        faulthandler.dump_traceback_later(FAULTHANDLER_FACTOR * self._seconds, exit=True, file=STDERR)
 
-    def _give_up(self) -> None:
+    def _kill_process(self) -> None:
         text = f"nnlo: {self._name} hangs: it has read or computed one batch for {self._seconds:g} s (--stall-timeout)"
         note_error(text)
         print(f"{text}; it ends, and this is where it was:", file=sys.stderr, flush=True)

@@ -12,7 +12,7 @@ import torch
 from mpi4py import MPI
 
 from nnlo import Algo, Callback, ModelBuilder, MPIManager
-from nnlo.comm import liveness as watch
+from nnlo.comm import liveness
 from nnlo.comm.mpi.trial_world import TrialWorld
 from nnlo.errors import DataError, TrialFailed
 from tests.support.jobs import Built, Rows, labelled
@@ -73,7 +73,7 @@ def all_fail(comm: MPI.Comm, text: str, work: Any) -> None:
 
 
 def goes_on(comm: MPI.Comm, transport: str, *modes: dict[str, Any]) -> None:
-    watch.INTERVAL = 0.05
+    liveness.INTERVAL = 0.05
     world, synchronous = TrialWorld(comm), {"mode": "downpour", "synchronous": True}
     before = trained(comm, world, synchronous, transport=transport)
     last = comm.size - 1

@@ -10,7 +10,7 @@ import pytest
 import torch
 from mpi4py import MPI
 
-from nnlo.comm import liveness as watch
+from nnlo.comm import liveness
 from nnlo.comm.mpi import large_messages
 from nnlo.comm.mpi import world as mpi_node
 from nnlo.comm.mpi.ft_allgather import FaultTolerantAllGather
@@ -102,7 +102,7 @@ def body_a_failed_trial_discards_large_messages(comm):
 
     world = TrialWorld(SmallCounts(comm))
     world.transport = "mpi"
-    with patch.object(large_messages, "MAX_BYTES", LIMIT), patch.object(watch, "INTERVAL", 0.05):
+    with patch.object(large_messages, "MAX_BYTES", LIMIT), patch.object(liveness, "INTERVAL", 0.05):
         with pytest.raises(TrialFailed, match="on purpose"):
             world.run(main)
         world.run(bodies.groups_sum_among_themselves)

@@ -104,12 +104,12 @@ def body_split_twice_and_within(comm: MPI.Intracomm) -> None:
     run(comm, bodies.split_twice_and_within)
 
 
-def body_work_aside_comes_back(comm: MPI.Intracomm) -> None:
-    run(comm, bodies.work_aside_comes_back)
+def body_background_work_comes_back(comm: MPI.Intracomm) -> None:
+    run(comm, bodies.background_work_comes_back)
 
 
-def body_work_aside_that_raises_raises_at_its_result(comm: MPI.Intracomm) -> None:
-    run(comm, bodies.work_aside_that_raises_raises_at_its_result)
+def body_background_work_that_raises_raises_at_its_result(comm: MPI.Intracomm) -> None:
+    run(comm, bodies.background_work_that_raises_raises_at_its_result)
 
 
 def body_computing_gives_what_the_work_gives(comm: MPI.Intracomm) -> None:
@@ -120,8 +120,8 @@ def body_the_clock_never_goes_back(comm: MPI.Intracomm) -> None:
     run(comm, bodies.the_clock_never_goes_back)
 
 
-def body_work_aside_runs_on_another_thread_while_messages_come(comm: MPI.Intracomm) -> None:
-    run(comm, bodies.work_aside_runs_on_another_thread_while_messages_come)
+def body_background_work_runs_on_another_thread_while_messages_come(comm: MPI.Intracomm) -> None:
+    run(comm, bodies.background_work_runs_on_another_thread_while_messages_come)
 
 
 def body_a_waiting_rank_gives_its_core_away(comm: MPI.Intracomm) -> None:

@@ -392,7 +392,7 @@ async def split_twice_and_within(transport: Transport) -> None:
         assert await group.allgather(bytes([group.id])) == [bytes([peer]) for peer in group.peers]
 
 
-async def work_aside_comes_back(transport: Transport) -> None:
+async def background_work_comes_back(transport: Transport) -> None:
     done: list[int] = []
     tasks = [transport.offload(lambda k=k: done.append(k) or k * k, "one") for k in range(5)]
     other = transport.offload(lambda: "other", "two")
@@ -405,7 +405,7 @@ async def work_aside_comes_back(transport: Transport) -> None:
     assert other.result() == "other"
 
 
-async def work_aside_that_raises_raises_at_its_result(transport: Transport) -> None:
+async def background_work_that_raises_raises_at_its_result(transport: Transport) -> None:
     task = transport.offload(lambda: 1 // 0, "one")
     await transport.wait([task])
     try:
@@ -454,8 +454,8 @@ async def sums_are_the_same_bits_everywhere(transport: Transport) -> None:
     for _ in range(2):
         vectors = [torch.arange(n, dtype=kind) * 2.0**transport.rank for n, kind, _ in parts]
         memories = [memory_of(transport, v, shared) for v, (_, _, shared) in zip(vectors, parts, strict=True)]
-        under_way = [transport.allreduce(memory) for memory in memories]
-        for source in reversed(under_way):
+        pending = [transport.allreduce(memory) for memory in memories]
+        for source in reversed(pending):
             while not source.ready:
                 await transport.wait([source])
         for (n, kind, _), memory in zip(parts, memories, strict=True):
@@ -480,8 +480,8 @@ async def all_get_every_row_and_what_one_has(transport: Transport) -> None:
         everyone = torch.zeros(transport.size, 3, dtype=torch.float64)
         word = torch.full((2,), float(transport.rank + turn))
         root = turn % transport.size
-        under_way = [transport.gather_all(mine, everyone), transport.broadcast(word, root)]
-        for source in under_way:
+        pending = [transport.gather_all(mine, everyone), transport.broadcast(word, root)]
+        for source in pending:
             while not source.ready:
                 await transport.wait([source])
         assert everyone[:, 0].tolist() == [10.0 * rank + turn for rank in range(transport.size)]
@@ -492,8 +492,8 @@ async def groups_sum_among_themselves(transport: Transport) -> None:
     group = await transport.split(transport.rank % 2)
     assert group is not None
     memories = [torch.ones(5) for _ in range(2)]
-    under_way = [group.allreduce(memories[0]), transport.allreduce(memories[1])]
-    for source in under_way:
+    pending = [group.allreduce(memories[0]), transport.allreduce(memories[1])]
+    for source in pending:
         while not source.ready:
             await transport.wait([source])
     assert memories[0].eq(group.size).all() and memories[1].eq(transport.size).all()
@@ -524,8 +524,8 @@ BODIES: list[Body] = [
     split_keeps_ids_and_messages_apart,
     one_wait_covers_a_group_and_the_whole,
     split_twice_and_within,
-    work_aside_comes_back,
-    work_aside_that_raises_raises_at_its_result,
+    background_work_comes_back,
+    background_work_that_raises_raises_at_its_result,
     computing_gives_what_the_work_gives,
     the_clock_never_goes_back,
 ]
@@ -534,7 +534,7 @@ BODIES: list[Body] = [
 # On wall time alone, where work aside runs beside the rank.
 
 
-async def work_aside_runs_on_another_thread_while_messages_come(transport: Transport) -> None:
+async def background_work_runs_on_another_thread_while_messages_come(transport: Transport) -> None:
     go = threading.Event()
     task = transport.offload(lambda: (go.wait(20.0), threading.get_ident()), "slow")
     channels = [transport.channel(peer, 16, 128) for peer in others(transport)]
@@ -563,6 +563,6 @@ async def a_waiting_rank_gives_its_core_away(transport: Transport) -> None:
 
 
 WALL_TIME_BODIES: list[Body] = [
-    work_aside_runs_on_another_thread_while_messages_come,
+    background_work_runs_on_another_thread_while_messages_come,
     a_waiting_rank_gives_its_core_away,
 ]

@@ -1,35 +1,27 @@
-"""Records the MPI collectives that a rank has started, so that others can join those that they have missed.
+"""MPI's non-blocking collectives, logged so that after an error a rank can join those that it has missed.
 
 MPI cannot cancel a collective: it completes only once all ranks of its communicator have started it, in the same order.
-
-Blocking calls that, unlike MPI's own, leave the core to others and can raise an error while they wait.
-
-Exchanges with neighbours through MPI's neighbourhood collectives, on a communicator with a graph topology.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from nnlo.comm.backoff import Backoff
-from nnlo.comm.base import Exchange, Neighbourhood
-from nnlo.comm.liveness import LivenessMonitor
-from nnlo.comm.mpi.large_messages import call_mpi, is_large
-from nnlo.comm.mpi.lifecycle import MPI
+from nnlo.comm.base import Exchange, Neighbourhood, Waitable
+from nnlo.comm.mpi.large_messages import call_mpi, split_for_reduction
 from nnlo.comm.mpi.progress import MpiCollective, ProgressEngine
-from nnlo.errors import NnloError
 
-#: A collective in plain JSON: the name of the communicator's method, and `form_of` each argument.
-Form = list[Any]
+#: A collective in plain JSON: the name of the communicator's method, and a description of each argument.
+Signature = list[Any]
 
 #: How many collectives are remembered. No rank is further behind: a gradient in that many buckets would have 4 GiB.
-MOST = 4096
+LOG_LENGTH = 4096
 
 
 class CollectiveLog:
@@ -38,112 +30,112 @@ class CollectiveLog:
     in_place: MPI.IN_PLACE, if they use it.
     """
 
-    def __init__(self, comm: Any, peers: frozenset[int], motion: ProgressEngine, in_place: Any = None) -> None:
-        self.comm, self._peers, self._motion, self._in_place = comm, peers, motion, in_place
-        self.count, self._forms = 0, deque[Form](maxlen=MOST)
+    def __init__(self, comm: Any, peers: frozenset[int], engine: ProgressEngine, in_place: Any = None) -> None:
+        self.comm = comm
+        self._peers = peers
+        self._engine = engine
+        self._in_place = in_place
+        self.count = 0
+        self._signatures = deque[Signature](maxlen=LOG_LENGTH)
 
     def add(self, method: str, *parts: Any) -> MpiCollective:
         """Start a collective: call this method of mpi4py's communicator with `parts` as arguments."""
-        watch = self._motion.watch
-        request = started(watch, call_mpi, getattr(self.comm, method), *parts)
+        liveness = self._engine.liveness
+        try:
+            request = call_mpi(getattr(self.comm, method), *parts)
+        except liveness.errors:
+            if not (liveness.poll_failures() or liveness.lost):
+                raise
+            request = None  # MPI refuses, since it knows already that a rank has died
         self.count += 1
-        self._forms.append([method, *map(form_of, parts)])
-        collective = MpiCollective(request, watch, self.comm, self._peers, parts)
+        self._signatures.append([method, *map(_signature_of, parts)])
+        collective = MpiCollective(request, liveness, self.comm, self._peers, parts)
         if request:
-            self._motion.begin(collective)
+            self._engine.begin(collective)
         return collective
 
-    def after(self, count: int) -> list[Form]:
+    def signatures_after(self, count: int) -> list[Signature]:
         """The collectives after the first `count`."""
-        return list(self._forms)[count - self.count :] if count < self.count else []
+        return list(self._signatures)[count - self.count :] if count < self.count else []
 
-    def join(self, forms: list[Form]) -> None:
+    def join(self, signatures: list[Signature]) -> None:
         """Start collectives that other ranks have started already; their results are discarded."""
-        for method, *parts in forms:
-            self.add(method, *(self._in_place if part is None else part_of(part) for part in parts))
+        for method, *parts in signatures:
+            self.add(method, *(self._in_place if part is None else _argument_for(part) for part in parts))
 
-    def give_up(self) -> None:
+    def abandon(self) -> None:
         """Abandon pending collectives, so that they touch no memory any more; this makes the communicator unusable."""
         self.comm.Revoke()
-        self._motion.give_up(self.comm)
+        self._engine.abandon(self.comm)
 
 
-def started(watch: LivenessMonitor, start: Callable[..., Any], *parts: Any) -> Any:
-    """Start a collective and return its request; None if MPI refuses, since it knows already that a rank has died."""
-    try:
-        return start(*parts)
-    except watch.errors:
-        if not (watch.look() or watch.lost):
-            raise
-        return None
-
-
-def form_of(part: Any) -> Any:
+def _signature_of(part: Any) -> Any:
     """The type and shape of an array, a number unchanged, or None for MPI.IN_PLACE."""
     if isinstance(part, np.ndarray):
         return [part.dtype.str, part.shape]
     return part if isinstance(part, int) else None
 
 
-def part_of(form: Any) -> Any:
-    return np.zeros(form[1], form[0]) if isinstance(form, list) else form
+def _argument_for(signature: Any) -> Any:
+    """An argument that fits the result of `_signature_of`."""
+    return np.zeros(signature[1], signature[0]) if isinstance(signature, list) else signature
 
 
-#: Requests that nobody waits for any more, with their memory, which is kept because MPI may still write to it.
-ABANDONED: list[tuple[MPI.Request, tuple[object, ...]]] = []
+class _AllOf(Waitable):
+    """Ready once all of `sources` are."""
+
+    def __init__(self, sources: Sequence[Waitable]) -> None:
+        self._sources = sources
+
+    @property
+    def ready(self) -> bool:
+        return all(source.ready for source in self._sources)
 
 
-def settle(request: MPI.Request, check: Callable[[], object] = lambda: None, memory: tuple[object, ...] = ()) -> None:
-    """Wait for a request, with sleeps between the polls; `check` is called after each, and may raise an NnloError.
+class MpiGroup:
+    """The collectives of a communicator. `in_place`: MPI.IN_PLACE."""
 
-    memory: the buffers of the request.
-    """
-    patience = Backoff(spin=False)
-    try:
-        while not request.Test():
-            patience.pause()
-            check()
-    except NnloError:
-        ABANDONED.append((request, memory))
-        raise
+    def __init__(self, comm: Any, peers: Sequence[int], engine: ProgressEngine, in_place: Any) -> None:
+        self.log = CollectiveLog(comm, frozenset(peers), engine, in_place)
+        self._in_place = in_place
 
+    def allreduce(self, memory: Tensor) -> Waitable:
+        pieces = split_for_reduction(memory)
+        return _AllOf([self.log.add("Iallreduce", self._in_place, piece.numpy()) for piece in pieces])
 
-def gathered(comm: MPI.Intracomm, data: bytes, check: Callable[[], object]) -> list[bytes]:
-    """An allgather of byte strings of any length, in rank order; `check` is called while waiting, and may raise."""
-    size, sizes = np.array([len(data)], dtype=np.int64), np.empty(comm.size, dtype=np.int64)
-    settle(comm.Iallgather(size, sizes), check, (size, sizes))
-    mine, everything = np.frombuffer(data, np.uint8), np.empty(int(sizes.sum()), dtype=np.uint8)
-    parts = np.split(everything, np.cumsum(sizes)[:-1])
-    if is_large(everything.nbytes):  # the offsets of an allgatherv are C ints too
-        parts[comm.rank][:] = mine
-        requests = [call_mpi(comm.Ibcast, part, root) for root, part in enumerate(parts)]
-    else:
-        requests = [comm.Iallgatherv([mine, MPI.BYTE], [everything, sizes.tolist(), MPI.BYTE])]
-    for request in requests:
-        settle(request, check, (mine, everything))
-    return [part.tobytes() for part in parts]
+    def gather_all(self, local: Tensor, table: Tensor) -> Waitable:
+        return self.log.add("Iallgather", local.numpy(), table.numpy())
+
+    def broadcast(self, memory: Tensor, root: int) -> Waitable:
+        return self.log.add("Ibcast", memory.numpy(), root)
+
+    def abandon(self) -> None:
+        """Abandon pending collectives, so that they touch no memory any more; this makes the communicator unusable."""
+        self.log.abandon()
 
 
 class MpiNeighbourhood(Neighbourhood):
-    """`graph`: the communicator. `heard`: the number of neighbours that this rank receives from."""
+    """`graph`: the communicator. `in_degree`: the number of neighbours that this rank receives from."""
 
-    def __init__(self, graph: Any, peers: frozenset[int], motion: ProgressEngine, heard: int, nbytes: int) -> None:
-        self.graph, self.begun = graph, CollectiveLog(graph, peers, motion)
-        self._rows = torch.zeros((heard, nbytes), dtype=torch.uint8)
+    def __init__(self, graph: Any, peers: frozenset[int], engine: ProgressEngine, in_degree: int, nbytes: int) -> None:
+        self.graph = graph
+        self.log = CollectiveLog(graph, peers, engine)
+        self._rows = torch.zeros((in_degree, nbytes), dtype=torch.uint8)
 
-    def exchange(self, mine: Tensor) -> Exchange:
-        return MpiExchange(self.begun.add("Ineighbor_allgather", mine.numpy(), self._rows.numpy()), self._rows)
+    def exchange(self, local: Tensor) -> Exchange:
+        return MpiExchange(self.log.add("Ineighbor_allgather", local.numpy(), self._rows.numpy()), self._rows)
 
-    def give_up(self) -> None:
+    def abandon(self) -> None:
         """Abandon pending exchanges, so that they touch no memory any more; this makes `graph` unusable."""
-        self.begun.give_up()
+        self.log.abandon()
 
 
 class MpiExchange(Exchange):
     """`rows`, shape (neighbours, nbytes), are filled by `collective`."""
 
     def __init__(self, collective: MpiCollective, rows: Tensor) -> None:
-        self._collective, self._rows = collective, rows
+        self._collective = collective
+        self._rows = rows
 
     @property
     def ready(self) -> bool:

@@ -19,8 +19,11 @@ from nnlo.errors import PeerLost
 class FaultTolerantAllGather:
     """One rank's end of the all-gather on `comm`, whose ranks are `peers`. `spin`: whether to wait without sleeping."""
 
-    def __init__(self, comm: Any, peers: Sequence[int], motion: ProgressEngine, spin: bool) -> None:
-        self._comm, self._peers, self._motion, self._spin = comm, peers, motion, spin
+    def __init__(self, comm: Any, peers: Sequence[int], engine: ProgressEngine, spin: bool) -> None:
+        self._comm = comm
+        self._peers = peers
+        self._engine = engine
+        self._spin = spin
 
     def gather(self, data: bytes) -> list[bytes]:
         """Every rank's `data`, in the order of the group, but for lost ranks. Raises PeerLost if the first one is."""
@@ -28,13 +31,13 @@ class FaultTolerantAllGather:
         if self._comm.rank == 0:
             parts = [data, *(self._receive(peer) for peer in others)]
             present = [part for part in parts if part is not None]
-            self._send(framed(present), others)
+            self._send(pack_parts(present), others)
             return present
         self._send(data, [first])
         packed = self._receive(first)
         if packed is None:
             raise PeerLost(first)
-        return unframed(packed)
+        return unpack_parts(packed)
 
     def leave(self) -> None:
         """A last all-gather before the ranks exit: the first one stays until the others have received its result."""
@@ -49,13 +52,13 @@ class FaultTolerantAllGather:
     def _send(self, data: bytes, peers: Sequence[int]) -> None:
         """Send the length of `data` and then `data` to these ranks, and wait until the sends are complete."""
         sends = [
-            start_send(self._motion, self._comm, part, self._peers.index(peer), peer, GATHERED)
+            start_send(self._engine, self._comm, part, self._peers.index(peer), peer, GATHERED)
             for peer in peers
             for part in (np.array([len(data)]).view(np.uint8), np.frombuffer(data, np.uint8))
         ]
         backoff = Backoff(self._spin)
         while not all(send.ready for send in sends):
-            self._motion.pause(backoff)
+            self._engine.pause(backoff)
 
     def _receive(self, peer: int) -> bytes | None:
         """The next message from that rank; None if it is lost."""
@@ -68,28 +71,28 @@ class FaultTolerantAllGather:
     def _receive_into(self, memory: np.ndarray[tuple[int], np.dtype[np.uint8]], peer: int) -> bool:
         """Receive a message from that rank into `memory`; False if it is lost."""
         backoff = Backoff(self._spin)
-        watch = self._motion.watch
+        liveness = self._engine.liveness
         request = call_mpi(self._comm.Irecv, memory, self._peers.index(peer), GATHERED)
         while True:
-            is_lost = peer in watch.lost  # all that it sent before has arrived by now
+            is_lost = peer in liveness.lost  # all that it sent before has arrived by now
             try:
                 if request.Test():
                     return True
-            except watch.errors:
-                if not (watch.look() or watch.lost):
+            except liveness.errors:
+                if not (liveness.poll_failures() or liveness.lost):
                     raise
                 return False  # MPI reports this only once; afterwards the request counts as complete
             if is_lost:
                 return False
-            self._motion.pause(backoff)
+            self._engine.pause(backoff)
 
 
-def framed(parts: Sequence[bytes]) -> bytes:
+def pack_parts(parts: Sequence[bytes]) -> bytes:
     """Pack byte strings into one: their number and their lengths as int64, then the strings themselves."""
     return np.array([len(parts), *map(len, parts)], dtype=np.int64).tobytes() + b"".join(parts)
 
 
-def unframed(text: bytes) -> list[bytes]:
+def unpack_parts(text: bytes) -> list[bytes]:
     count = int(np.frombuffer(text, np.int64, 1)[0])
     sizes = np.frombuffer(text, np.int64, count, offset=8)
     ends = 8 * (1 + count) + np.concatenate(([0], np.cumsum(sizes, dtype=np.int64)))

@@ -16,29 +16,31 @@ from typing import NoReturn
 from nnlo.comm.shutdown import SURVIVES
 from nnlo.errors import MpiFault
 from nnlo.runtime.launcher import detach_from_srun_shell
-from nnlo.runtime.mpi_library import Library, check_alone, check_before, no_library, thread_level
+from nnlo.runtime.mpi_library import Library, check_alone, check_before_init, describe_missing_library, thread_level
 
 try:
     import mpi4py
 
-    mpi4py.rc.initialize, mpi4py.rc.finalize = False, True  # started below, if the library matches the launcher
+    mpi4py.rc.initialize = False  # started below, if the library matches the launcher
+    mpi4py.rc.finalize = True
     _THREAD_LEVEL = thread_level(vars(mpi4py.rc))
     from mpi4py import MPI as MPI
 except (ImportError, RuntimeError) as error:
-    raise MpiFault(no_library(error)) from None
+    raise MpiFault(describe_missing_library(error)) from None
 
 STDERR = 2
-#: Seconds within which all ranks of such a job must start: MPI would wait for ever for one that died before.
-LONGEST_START = 1800.0
+#: Seconds within which all ranks of a ULFM job must start: MPI would wait for ever for one that died before.
+START_TIMEOUT = 1800.0
 #: How often to call MPI for it to notice deaths, as one call in eight looks for them.
-LOOKS = 8
+PROBES = 8
 #: Seconds for the launcher to forward what was printed before an abort, on which it may drop the rest.
-LAST_WORDS = 0.2
+OUTPUT_DELAY = 0.2
 #: Seconds for the launcher to end this rank: MPICH's Abort returns before that.
-TIME_TO_DIE = 1.0
+KILL_DELAY = 1.0
 
 
 def loaded() -> Library:
+    """The MPI library that mpi4py has loaded."""
     return Library.loaded(MPI.Get_library_version())
 
 
@@ -48,7 +50,7 @@ def survives() -> bool:
 
 
 @contextmanager
-def ends_at_once() -> Iterator[None]:
+def _default_sigint() -> Iterator[None]:
     """Ctrl-C ends the process: Python would not notice it before MPI has started, which may wait for ranks that ended.
 
     Only the main thread can change that, and not if others than Python handle the signal.
@@ -64,23 +66,23 @@ def ends_at_once() -> Iterator[None]:
         signal.signal(signal.SIGINT, before)
 
 
-def start_with_all_ranks() -> None:
+def _init_mpi() -> None:
     """Initialise MPI. With ULFM, faulthandler ends this process if that takes too long, since nothing else would."""
     level = getattr(MPI, f"THREAD_{_THREAD_LEVEL.upper()}")
     detach_from_srun_shell()
     if survives():
-        faulthandler.dump_traceback_later(LONGEST_START, exit=True, file=STDERR)
-    with ends_at_once():
+        faulthandler.dump_traceback_later(START_TIMEOUT, exit=True, file=STDERR)
+    with _default_sigint():
         MPI.Init_thread(level)
     if survives():
         faulthandler.cancel_dump_traceback_later()
 
 
 if not MPI.Is_initialized():
-    check_before(loaded())
+    check_before_init(loaded())
     with warnings.catch_warnings():  # check_company() detects the launcher of another MPI more reliably
         warnings.simplefilter("ignore", RuntimeWarning)
-        start_with_all_ranks()
+        _init_mpi()
 
 
 def check_company() -> None:
@@ -98,19 +100,19 @@ def abort() -> NoReturn:
     sys.stdout.flush()
     sys.stderr.flush()
     if survives():
-        for _ in range(LOOKS):
+        for _ in range(PROBES):
             MPI.COMM_SELF.Iprobe()
         if MPI.COMM_WORLD.Is_revoked():
-            time.sleep(TIME_TO_DIE)  # the launcher's exit code is that of the first to end
+            time.sleep(KILL_DELAY)  # the launcher's exit code is that of the first to end
             os.kill(os.getpid(), signal.SIGKILL)
         MPI.COMM_WORLD.Revoke()
-    time.sleep(LAST_WORDS)
+    time.sleep(OUTPUT_DELAY)
     MPI.COMM_WORLD.Abort(1)
-    time.sleep(TIME_TO_DIE)
+    time.sleep(KILL_DELAY)
     os._exit(1)
 
 
-def end_all(code: int) -> None:
+def abort_with_code(code: int) -> None:
     """End all ranks with exit code `code`, since the launcher would wait for one that hangs."""
     MPI.COMM_WORLD.Abort(code)
-    time.sleep(TIME_TO_DIE)
+    time.sleep(KILL_DELAY)

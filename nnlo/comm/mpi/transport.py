@@ -13,14 +13,15 @@ from torch import Tensor
 
 from nnlo.comm.background import BackgroundExecutor, ThreadTask
 from nnlo.comm.base import Averaging, Channel, Neighbourhood, Task, Transport, Waitable
-from nnlo.comm.mpi.channel import MpiChannel, MpiGroup
-from nnlo.comm.mpi.collectives import CollectiveLog, MpiNeighbourhood, gathered, settle
+from nnlo.comm.mpi.blocking import all_gather_variable, wait_for_request
+from nnlo.comm.mpi.channel import MpiChannel
+from nnlo.comm.mpi.collectives import CollectiveLog, MpiGroup, MpiNeighbourhood
 from nnlo.comm.mpi.ft_allgather import FaultTolerantAllGather
-from nnlo.comm.mpi.lifecycle import MPI, end_all
+from nnlo.comm.mpi.lifecycle import MPI, abort_with_code
 from nnlo.comm.mpi.progress import ProgressEngine
 from nnlo.comm.shm.channel import SharedChannel
 from nnlo.comm.shm.group import SharedGroup, SharedNeighbourhood
-from nnlo.comm.shm.host import SMALL, SharedDoorbell, channel_name
+from nnlo.comm.shm.host import MAX_INLINE_BYTES, SharedDoorbell, channel_name
 from nnlo.comm.shm.mutex import Mutex
 from nnlo.comm.shutdown import end_without_mpi
 from nnlo.errors import PeerLost
@@ -41,30 +42,35 @@ class MpiTransport(Transport):
         comm: MPI.Intracomm,
         peers: tuple[int, ...],
         spin: bool,
-        motion: ProgressEngine,
+        engine: ProgressEngine,
         name: tuple[object, ...] = (),
     ) -> None:
-        self.comm, self.peers, self.spin = comm, peers, spin
+        self.comm = comm
+        self.peers = peers
+        self.spin = spin
         self.id = peers[comm.rank]
-        self.motion, self.name, self.direct = motion, name, motion.direct
-        self.survives = motion.watch.failures is not None
-        self._aside = BackgroundExecutor()
-        self._tolerant_gather = FaultTolerantAllGather(comm, peers, motion, spin)
+        self.motion = engine
+        self.name = name
+        self.direct = engine.direct
+        self.survives = engine.liveness.failures is not None
+        self._background = BackgroundExecutor()
+        self._tolerant_gather = FaultTolerantAllGather(comm, peers, engine, spin)
         self._channels: list[MpiChannel] = []
         self._groups: list[MpiTransport] = []
-        self._graphs: list[MpiNeighbourhood] = []
+        self._neighbourhoods: list[MpiNeighbourhood] = []
         self._splits = 0
 
     def rank_in_job(self, peer: int) -> int:
-        own, job = self.comm.Get_group(), MPI.COMM_WORLD.Get_group()
+        own = self.comm.Get_group()
+        job = MPI.COMM_WORLD.Get_group()
         return int(own.Translate_ranks([self.peers.index(peer)], job)[0])
 
     def clock(self) -> float:
         return self.motion.clock()
 
     def storage(self, nbytes: int) -> Tensor:
-        node = self.motion.node
-        return zeros(nbytes) if node is None or nbytes <= SMALL else node.storage(nbytes)
+        host = self.motion.node
+        return zeros(nbytes) if host is None or nbytes <= MAX_INLINE_BYTES else host.storage(nbytes)
 
     @property
     def shares(self) -> bool:
@@ -79,15 +85,15 @@ class MpiTransport(Transport):
     def mutex(self, memory: Tensor) -> Mutex:
         return Mutex(memory, creates=self.rank == 0)
 
-    def bell(self, over: Callable[[], bool]) -> SharedDoorbell:
+    def bell(self, condition: Callable[[], bool]) -> SharedDoorbell:
         assert self.motion.node is not None
-        return SharedDoorbell(self.motion.node, self.peers, over)
+        return SharedDoorbell(self.motion.node, self.peers, condition)
 
     def channel(self, peer: int, tag: int, nbytes: int) -> Channel:
-        node = self.motion.node
-        if node is not None and peer in node.peers:
+        host = self.motion.node
+        if host is not None and peer in host.peers:
             name = channel_name(self.name, min(self.id, peer), max(self.id, peer), tag)
-            return SharedChannel(node, self, peer, name, nbytes)
+            return SharedChannel(host, self, peer, name, nbytes)
         channel = MpiChannel(self, self.comm, self.motion, peer, tag, nbytes)
         self._channels.append(channel)
         self.motion.channels.append(channel)
@@ -97,9 +103,9 @@ class MpiTransport(Transport):
         return work()
 
     def offload(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
-        future = self._aside.submit(self.trace.timed(work, name, samples), name)
+        future = self._background.submit(self.trace.timed(work, name, samples), name)
         self.motion.expect(future)
-        return ThreadTask(future, rings=self.motion.node is not None)
+        return ThreadTask(future, wakes=self.motion.node is not None)
 
     async def wait(self, sources: Sequence[Waitable], deadline: float | None = None) -> list[Waitable]:
         return self.motion.wait(sources, deadline, self.spin)
@@ -108,19 +114,19 @@ class MpiTransport(Transport):
         self.motion.progress()
 
     def stay_alert(self) -> None:
-        self.motion.own_core = self.size == MPI.COMM_WORLD.size  # nothing is known of ranks outside this group
+        self.motion.has_own_core = self.size == MPI.COMM_WORLD.size  # nothing is known of ranks outside this group
 
     def look(self) -> None:
-        self.motion.watch.check()
+        self.motion.liveness.check()
 
     @property
-    def _near(self) -> bool:
+    def _is_on_one_host(self) -> bool:
         return self.motion.node is not None and self.motion.node.peers.issuperset(self.peers)
 
     @cached_property
     def _collectives(self) -> SharedGroup | MpiGroup:
         """Collectives through shared memory if the whole group is on this host, otherwise through MPI."""
-        if self.motion.node is not None and self._near:
+        if self.motion.node is not None and self._is_on_one_host:
             return SharedGroup(self.motion.node, self.peers, self.name)
         return MpiGroup(self.comm, self.peers, self.motion, MPI.IN_PLACE)
 
@@ -131,24 +137,24 @@ class MpiTransport(Transport):
     def averaging(self) -> Averaging | None:
         return self._collectives if isinstance(self._collectives, Averaging) else None
 
-    def gather_all(self, mine: Tensor, everyone: Tensor) -> Waitable:
-        return self._collectives.gather_all(mine, everyone)
+    def gather_all(self, local: Tensor, table: Tensor) -> Waitable:
+        return self._collectives.gather_all(local, table)
 
     def broadcast(self, memory: Tensor, root: int) -> Waitable:
         return self._collectives.broadcast(memory, root)
 
-    def neighbourhood(self, heard: Sequence[int], hearers: Sequence[int], nbytes: int) -> Neighbourhood:
+    def neighbourhood(self, sources: Sequence[int], destinations: Sequence[int], nbytes: int) -> Neighbourhood:
         collectives = self._collectives
         if isinstance(collectives, SharedGroup):
-            return SharedNeighbourhood(collectives, heard)
-        graph: Any = self.comm.Create_dist_graph_adjacent(list(heard), list(hearers))
-        self._graphs.append(MpiNeighbourhood(graph, frozenset(self.peers), self.motion, len(heard), nbytes))
-        return self._graphs[-1]
+            return SharedNeighbourhood(collectives, sources)
+        graph: Any = self.comm.Create_dist_graph_adjacent(list(sources), list(destinations))
+        self._neighbourhoods.append(MpiNeighbourhood(graph, frozenset(self.peers), self.motion, len(sources), nbytes))
+        return self._neighbourhoods[-1]
 
     async def allgather(self, data: bytes) -> list[bytes]:
-        if self.motion.watch.failures:
+        if self.motion.liveness.failures:
             return self._tolerant_gather.gather(data)
-        return gathered(self.comm, data, self.motion.watch.check)
+        return all_gather_variable(self.comm, data, self.motion.liveness.check)
 
     async def split(self, color: int | None) -> Transport | None:
         self._splits += 1
@@ -156,19 +162,19 @@ class MpiTransport(Transport):
         group: Any = self.comm.Split(MPI.UNDEFINED if color is None else color, self.comm.rank)
         if color is None:
             return None
-        mine = str(color).encode()
-        peers = tuple(peer for peer, given in zip(self.peers, colors, strict=True) if given == mine)
+        local = str(color).encode()
+        peers = tuple(peer for peer, other in zip(self.peers, colors, strict=True) if other == local)
         name = (*self.name, self._splits, color)
         self._groups.append(MpiTransport(group, peers, self.spin, self.motion, name))
         return self._groups[-1]
 
     def outlive(self, peer: int) -> bool:
-        motion = self.motion
-        if not motion.watch.failures:
+        engine = self.motion
+        if not engine.liveness.failures:
             return False
-        if peer not in motion.watch.lost:
-            motion.left_behind |= motion.node is None or not motion.node.kill(peer)
-            motion.watch.lose(peer)
+        if peer not in engine.liveness.lost:
+            engine.has_stray_rank |= engine.node is None or not engine.node.kill(peer)
+            engine.liveness.lose(peer)
         return True
 
     async def perish(self, reason: str) -> NoReturn:
@@ -176,64 +182,66 @@ class MpiTransport(Transport):
         note_error(text)
         print(text, file=sys.stderr, flush=True)
         os.kill(os.getpid(), signal.SIGKILL)
-        raise AssertionError("the dead go on")
+        raise AssertionError("SIGKILL did not end this process")
 
     async def regroup(self, peers: tuple[int, ...]) -> Transport:
-        self._collectives.give_up()
-        for one in self._graphs:
-            one.give_up()
+        self._collectives.abandon()
+        for neighbourhood in self._neighbourhoods:
+            neighbourhood.abandon()
         comm: Any = self.comm.Shrink()
         ranks = comm.Get_group().Translate_ranks(None, self.comm.Get_group())
-        found = tuple(self.peers[rank] for rank in ranks)
-        if missing := set(peers).difference(found):
+        remaining = tuple(self.peers[rank] for rank in ranks)
+        if missing := set(peers).difference(remaining):
             raise PeerLost(min(missing))
-        self._groups.append(MpiTransport(comm, found, self.spin, self.motion, (*self.name, "left", *found)))
+        self._groups.append(MpiTransport(comm, remaining, self.spin, self.motion, (*self.name, "left", *remaining)))
         return self._groups[-1]
 
     def comms(self) -> list[MPI.Intracomm]:
         """The communicators of this group and of all groups derived from it."""
-        graphs = (one.graph for one in self._graphs)
+        graphs = (neighbourhood.graph for neighbourhood in self._neighbourhoods)
         return [self.comm, *graphs, *(comm for group in self._groups for comm in group.comms())]
 
-    def begun(self) -> dict[str, CollectiveLog]:
-        """The records of MPI collectives of this group and all derived from it, by names that all ranks share."""
-        collectives = None if self._near else self._collectives
-        found = {str(self.name): collectives.begun} if isinstance(collectives, MpiGroup) else {}
-        found |= {f"{self.name} {number}": one.begun for number, one in enumerate(self._graphs)}
+    def collective_logs(self) -> dict[str, CollectiveLog]:
+        """The logs of MPI collectives of this group and all derived from it, by names that all ranks share."""
+        collectives = None if self._is_on_one_host else self._collectives
+        logs = {str(self.name): collectives.log} if isinstance(collectives, MpiGroup) else {}
+        logs |= {
+            f"{self.name} {number}": neighbourhood.log for number, neighbourhood in enumerate(self._neighbourhoods)
+        }
         for group in self._groups:
-            found |= group.begun()
-        return found
+            logs |= group.collective_logs()
+        return logs
 
     def discard(self) -> None:
         """Free all resources after a failed run, cancelling pending receives; every rank of the group calls this."""
-        self._aside.close()
+        self._background.close()
         for group in self._groups:
             group.discard()
         for channel in self._channels:
-            if channel.posted:
+            if channel.is_posted:
                 channel.request.Cancel()
                 channel.request.Wait()
             channel.free()
-        if not self.motion.watch.lost:
-            for one in self._graphs:
-                one.graph.Free()
+        if not self.motion.liveness.lost:
+            for neighbourhood in self._neighbourhoods:
+                neighbourhood.graph.Free()
             self.comm.Free()
 
     def close(self) -> None:
         """Complete pending sends and collectives, then free all resources; every rank of the group calls this."""
-        self._aside.close()
+        self._background.close()
         for group in self._groups:
             group.close()
         self.motion.flush(self.spin)
-        if self.motion.watch.failures:
+        if self.motion.liveness.failures:
             if not self.name:
                 self._tolerant_gather.leave()
-                whole = self.size == MPI.COMM_WORLD.size
-                end_without_mpi(end_all if self.motion.left_behind and whole else None)
+                is_whole_job = self.size == MPI.COMM_WORLD.size
+                end_without_mpi(abort_with_code if self.motion.has_stray_rank and is_whole_job else None)
             return
-        settle(self.comm.Ibarrier())
+        wait_for_request(self.comm.Ibarrier())
         for channel in self._channels:
             channel.free()
-        for one in self._graphs:
-            one.graph.Free()
+        for neighbourhood in self._neighbourhoods:
+            neighbourhood.graph.Free()
         self.comm.Free()

@@ -18,7 +18,8 @@ from nnlo.comm.agreement import all_gather_object, attempt
 from nnlo.comm.backoff import Backoff
 from nnlo.comm.base import Main
 from nnlo.comm.liveness import LivenessMonitor
-from nnlo.comm.mpi.collectives import CollectiveLog, gathered
+from nnlo.comm.mpi.blocking import all_gather_variable
+from nnlo.comm.mpi.collectives import CollectiveLog
 from nnlo.comm.mpi.large_messages import call_mpi
 from nnlo.comm.mpi.lifecycle import MPI, survives
 from nnlo.comm.mpi.progress import MpiCollective, ProgressEngine
@@ -33,7 +34,7 @@ R = TypeVar("R")
 #: Errors after which a rank cannot continue, not even with another training.
 FATAL = (LauncherLost, StrandedError, PeerLost)
 #: Run numbers start again after this many: they serve as MPI tags, of which there are at least as many.
-MOST_RUNS = 30_000
+MAX_RUN_NUMBER = 30_000
 
 
 class TrialAborted(NnloError):
@@ -49,10 +50,13 @@ class TrialWorld(MpiWorld):
 
     def __init__(self, comm: MPI.Intracomm) -> None:
         super().__init__(comm)
-        self._control, self._number = comm.Dup(), 0
-        between = comm.Dup()
-        failures = MpiFailures(between) if survives() else None
-        self._between = MpiTransport(between, tuple(range(self.size)), False, ProgressEngine(None, between, failures))
+        self._control = comm.Dup()
+        self._number = 0
+        setup_comm = comm.Dup()
+        failures = MpiFailures(setup_comm) if survives() else None
+        self._setup_transport = MpiTransport(
+            setup_comm, tuple(range(self.size)), False, ProgressEngine(None, setup_comm, failures)
+        )
         self.lost = False
 
     def run(self, main: Main[T]) -> T | None:
@@ -60,30 +64,32 @@ class TrialWorld(MpiWorld):
 
         Raises PeerLost if this rank cannot continue without one that has died.
         """
-        transport, found, error = self.open(), None, None
-        self._number = self._number % MOST_RUNS + 1
-        transport.motion.watch.alarm = partial(self._heed, transport.motion.watch)
+        transport = self.open()
+        result = None
+        error = None
+        self._number = self._number % MAX_RUN_NUMBER + 1
+        transport.motion.liveness.alarm = partial(self._raise_if_alarmed, transport.motion.liveness)
         try:
-            found = drive(main(transport))
+            result = drive(main(transport))
         except FATAL as fault:
-            if transport.motion.watch.failures and isinstance(fault, PeerLost):
+            if transport.motion.liveness.failures and isinstance(fault, PeerLost):
                 transport.motion.close()
                 raise
             self.abort(fault)
         except (Exception, SystemExit) as caught:
             error = caught
-        transport.motion.watch.alarm = lambda: None
-        failed = self._together(transport, error)
-        self.lost |= bool(transport.motion.watch.lost)
+        transport.motion.liveness.alarm = lambda: None
+        failed = self._synchronise(transport, error)
+        self.lost |= bool(transport.motion.liveness.lost)
         if failed:
-            self._hush(transport.motion.watch)
+            self._discard_alarms(transport.motion.liveness)
             transport.discard()
             transport.motion.close()
             raise TrialFailed(failed) from error
         self.close(transport)
         if error is not None:
             raise error
-        return found if self.comm.rank == 0 else None
+        return result if self.comm.rank == 0 else None
 
     def everywhere(self, work: Callable[[], R], undo: Callable[[R], None]) -> R:
         """Run `work` on every rank and return this rank's result. Raises TrialFailed on all ranks if it fails on one.
@@ -95,108 +101,109 @@ class TrialWorld(MpiWorld):
         if error is not None:
             text = str(error) if isinstance(error, NnloError) else f"rank {self.comm.rank} failed: {located(error)}"
         try:
-            self._check(text)
+            self._raise_if_any_failed(text)
         except NnloError as fault:
             for result in results:
                 undo(result)
             raise fault from error
         return results[0]
 
-    def _check(self, complaint: str | None) -> None:
-        """Raise TrialFailed on all ranks if one of them has a complaint or has died."""
+    def _raise_if_any_failed(self, failure: str | None) -> None:
+        """Raise TrialFailed on all ranks if one of them reports a failure or has died."""
         try:
-            told = drive(all_gather_object(self._between, complaint))
+            reports = drive(all_gather_object(self._setup_transport, failure))
         except LauncherLost as fault:
             self.abort(fault)
-        if len(told) < self.size:
+        if len(reports) < self.size:
             self.lost = True
-            told.append("a rank has died")
-        if failed := list(dict.fromkeys(filter(None, told))):
+            reports.append("a rank has died")
+        if failed := list(dict.fromkeys(filter(None, reports))):
             raise TrialFailed("; ".join(failed))
 
-    def _alarmed(self, watch: LivenessMonitor) -> bool:
+    def _has_alarm(self, liveness: LivenessMonitor) -> bool:
         """Whether another rank has sent an alarm. Probes one by one: MPI refuses ANY_SOURCE once a rank has died."""
-        with suppress(*watch.errors):
-            return any(self._control.Iprobe(rank, self._number) for rank in self._others(watch))
+        with suppress(*liveness.errors):
+            return any(self._control.Iprobe(rank, self._number) for rank in self._others(liveness))
         return False
 
-    def _others(self, watch: LivenessMonitor) -> list[int]:
-        return [rank for rank in range(self.comm.size) if rank != self.comm.rank and rank not in watch.lost]
+    def _others(self, liveness: LivenessMonitor) -> list[int]:
+        return [rank for rank in range(self.comm.size) if rank != self.comm.rank and rank not in liveness.lost]
 
-    def _heed(self, watch: LivenessMonitor) -> None:
-        if self._alarmed(watch):
+    def _raise_if_alarmed(self, liveness: LivenessMonitor) -> None:
+        if self._has_alarm(liveness):
             raise TrialAborted
 
-    def _together(self, transport: MpiTransport, error: BaseException | None) -> str | None:
+    def _synchronise(self, transport: MpiTransport, error: BaseException | None) -> str | None:
         """Wait until all ranks have left the run; returns the messages of those that failed, or None if none has."""
         failed = error is not None and not isinstance(error, TrialAborted) and not getattr(error, "agreed", False)
         if error is not None and failed:
-            if transport.motion.watch.failures and transport.motion.goes_out:
+            if transport.motion.liveness.failures and transport.motion.uses_mpi:
                 self.abort(error)
             note_error("".join(traceback.format_exception(error)).rstrip())
-            self._alarm(transport)
+            self._send_alarm(transport)
         text = f"rank {self.comm.rank} failed: {located(error)}" if error is not None and failed else None
-        mine = transport.begun()
-        told = self._told(
-            transport, json.dumps([text, {name: one.count for name, one in mine.items()}]).encode(), failed
-        )
-        texts, counts = zip(*map(json.loads, told), strict=True)
-        if any(texts) and not transport.motion.watch.failures:
-            self._finish(transport, mine, counts)
+        logs = transport.collective_logs()
+        status = json.dumps([text, {name: log.count for name, log in logs.items()}]).encode()
+        reports = self._all_gather(transport, status, failed)
+        texts, counts = zip(*map(json.loads, reports), strict=True)
+        if any(texts) and not transport.motion.liveness.failures:
+            self._complete_collectives(transport, logs, counts)
         return "; ".join(filter(None, texts)) or None
 
-    def _finish(
-        self, transport: MpiTransport, begun: Mapping[str, CollectiveLog], everyone: Sequence[Mapping[str, int]]
+    def _complete_collectives(
+        self, transport: MpiTransport, logs: Mapping[str, CollectiveLog], all_counts: Sequence[Mapping[str, int]]
     ) -> None:
         """Complete all pending MPI collectives: none can be cancelled, so ranks that have not started one join it.
 
-        everyone: for each rank, how many collectives it has started on each communicator.
+        all_counts: for each rank, how many collectives it has started on each communicator.
         """
-        least = {name: min(counts.get(name, 0) for counts in everyone if name in counts) for name in begun}
-        forms = {name: one.after(least[name]) for name, one in begun.items()}
-        told = map(json.loads, gathered(self._control, json.dumps(forms).encode(), lambda: None))
-        others = list(told)
-        for name, one in begun.items():
-            most = max((forms.get(name, []) for forms in others), key=len)
-            one.join(most[one.count - least[name] :])
-        patience = Backoff(spin=False)
-        while any(isinstance(item, MpiCollective) for item in transport.motion.under_way):
-            patience.pause()
+        fewest = {name: min(counts.get(name, 0) for counts in all_counts if name in counts) for name in logs}
+        signatures = {name: log.signatures_after(fewest[name]) for name, log in logs.items()}
+        others = [
+            json.loads(text)
+            for text in all_gather_variable(self._control, json.dumps(signatures).encode(), lambda: None)
+        ]
+        for name, log in logs.items():
+            most = max((signatures.get(name, []) for signatures in others), key=len)
+            log.join(most[log.count - fewest[name] :])
+        backoff = Backoff(spin=False)
+        while any(isinstance(item, MpiCollective) for item in transport.motion.pending):
+            backoff.pause()
             self._drain(transport, True)
             transport.motion.progress()
 
-    def _told(self, transport: MpiTransport, own: bytes, failed: bool) -> list[bytes]:
+    def _all_gather(self, transport: MpiTransport, own: bytes, failed: bool) -> list[bytes]:
         """An allgather of `own` among the remaining ranks. Raises PeerLost if the first one is lost."""
-        if transport.motion.watch.failures:
+        if transport.motion.liveness.failures:
             parts: list[bytes] = drive(transport.allgather(own))
             return parts
-        return gathered(self._control, own, lambda: self._drain(transport, failed))
+        return all_gather_variable(self._control, own, lambda: self._drain(transport, failed))
 
-    def _alarm(self, transport: MpiTransport) -> None:
+    def _send_alarm(self, transport: MpiTransport) -> None:
         """Send an alarm to the other ranks, and wait until it and all earlier messages have been sent."""
-        others = self._others(transport.motion.watch)
+        others = self._others(transport.motion.liveness)
         alarms = [self._control.Isend([b"", MPI.BYTE], rank, self._number) for rank in others]
-        sends = [item.request for item in transport.motion.under_way if not isinstance(item, MpiCollective)]
-        patience = Backoff(spin=False)
+        sends = [item.request for item in transport.motion.pending if not isinstance(item, MpiCollective)]
+        backoff = Backoff(spin=False)
         while not all(request.Test() for request in [*alarms, *sends]):
-            patience.pause()
+            backoff.pause()
             self._drain(transport, True)
 
-    def _hush(self, watch: LivenessMonitor) -> None:
+    def _discard_alarms(self, liveness: LivenessMonitor) -> None:
         """Receive and discard alarms that have not been received yet."""
-        for rank in self._others(watch):
-            with suppress(*watch.errors):
+        for rank in self._others(liveness):
+            with suppress(*liveness.errors):
                 while self._control.Iprobe(rank, self._number):
                     self._control.Recv([bytearray(1), 0, MPI.BYTE], rank, self._number)
 
     def _drain(self, transport: MpiTransport, failed: bool) -> None:
         """If a rank has failed, receive and discard pending messages, so that their senders can continue.
 
-        Not if ranks can survive the loss of others: then `_told` uses the same communicators, and needs its messages.
+        Not if ranks can survive the loss of others: then `_all_gather` sends its messages on these communicators.
         """
         if transport.motion.node is not None:
             transport.motion.node.wait(0)
-        if transport.motion.watch.failures or not (failed or self._alarmed(transport.motion.watch)):
+        if transport.motion.liveness.failures or not (failed or self._has_alarm(transport.motion.liveness)):
             return
         status = MPI.Status()
         for comm in transport.comms():

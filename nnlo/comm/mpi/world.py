@@ -1,7 +1,4 @@
-"""Connects the ranks of a host through shared memory, if they can share any.
-
-The ranks of an MPI communicator: each runs its role, and an error on one of them ends the job.
-"""
+"""The ranks of an MPI communicator: each runs its role, and an error on one of them ends the job."""
 
 from __future__ import annotations
 
@@ -13,20 +10,29 @@ import traceback
 from typing import Any, NoReturn, TypeVar
 
 from nnlo.comm import excepthook
-from nnlo.comm.backoff import sharpen_timer
+from nnlo.comm.backoff import reduce_timer_slack
 from nnlo.comm.base import Main, World
-from nnlo.comm.mpi.collectives import settle
-from nnlo.comm.mpi.lifecycle import LOOKS, MPI, abort, survives
+from nnlo.comm.mpi.blocking import wait_for_request
+from nnlo.comm.mpi.lifecycle import MPI, PROBES, abort, survives
 from nnlo.comm.mpi.progress import ProgressEngine
 from nnlo.comm.mpi.transport import MpiTransport
 from nnlo.comm.shm.host import HostEndpoint
 from nnlo.errors import LauncherLost, NnloError, OptionsError
 from nnlo.logs import LOG, note_error
 
+T = TypeVar("T")
+
+#: Seconds that a rank waits per lower rank, and at most, before it prints an error and aborts: if several ranks fail in
+#: the same way, only one of them should report it.
+REPORT_DELAY = 0.4
+MAX_REPORT_DELAY = 2.0
+#: Seconds after which a rank that waits for others to begin says so.
+REMINDER_DELAY = 30.0
+
 _reported: set[str] = set()
 
 
-def node_of(comm: MPI.Intracomm, transport: str) -> HostEndpoint | None:
+def _connect_host(comm: MPI.Intracomm, transport: str) -> HostEndpoint | None:
     """This rank's connections to the others on its host; None if there are no others, or if `transport` is "mpi".
 
     If the ranks of a host cannot share memory, returns None there and warns or, if `transport` is "shm", raises the
@@ -34,25 +40,26 @@ def node_of(comm: MPI.Intracomm, transport: str) -> HostEndpoint | None:
     """
     if transport == "mpi":
         return None
-    host = comm.Split_type(MPI.COMM_TYPE_SHARED)
-    peers, token = host.allgather(comm.rank), host.bcast(os.urandom(8).hex())
-    node = None
+    host_comm = comm.Split_type(MPI.COMM_TYPE_SHARED)
+    peers = host_comm.allgather(comm.rank)
+    token = host_comm.bcast(os.urandom(8).hex())
+    host = None
     obstacle = ""
     try:
-        node = HostEndpoint(token, comm.rank, frozenset(peers)) if len(peers) > 1 else None
+        host = HostEndpoint(token, comm.rank, frozenset(peers)) if len(peers) > 1 else None
     except OSError as error:
         obstacle = str(error)
-    obstacle = _first_obstacle(host, obstacle)  # from here on, all ranks of the host listen
-    if node is not None and not obstacle and not node.reaches(peers[0]):
+    obstacle = _first_obstacle(host_comm, obstacle)  # from here on, all ranks of the host listen
+    if host is not None and not obstacle and not host.can_reach(peers[0]):
         obstacle = "they are in separate containers or network namespaces"
-    obstacle = _first_obstacle(host, obstacle)
-    host.Free()
-    if node is not None and obstacle:
-        node.close()
-        node = None
+    obstacle = _first_obstacle(host_comm, obstacle)
+    host_comm.Free()
+    if host is not None and obstacle:
+        host.close()
+        host = None
     if anywhere := _first_obstacle(comm, obstacle):
-        _report(anywhere, comm.rank, transport)
-    return node
+        _report_no_shared_memory(anywhere, comm.rank, transport)
+    return host
 
 
 def _first_obstacle(comm: MPI.Comm, own: str) -> str:
@@ -61,7 +68,7 @@ def _first_obstacle(comm: MPI.Comm, own: str) -> str:
     return str(comm.bcast(own, first)) if first < comm.size else ""
 
 
-def _report(obstacle: str, rank: int, transport: str) -> None:
+def _report_no_shared_memory(obstacle: str, rank: int, transport: str) -> None:
     """Refuse --transport shm, or warn of the fall-back: once in a job, however many trainings it runs."""
     problem = f"the ranks of a host cannot share memory here ({obstacle})"
     if transport == "shm":
@@ -71,15 +78,6 @@ def _report(obstacle: str, rank: int, transport: str) -> None:
     if rank == 0 and obstacle not in _reported:
         LOG.warning("%s: they exchange MPI messages instead, as with --transport mpi", problem)
     _reported.add(obstacle)
-
-
-T = TypeVar("T")
-
-#: Seconds that a rank waits per lower rank, and at most, before it prints an error and aborts: if several ranks fail in
-#: the same way, only one of them should report it.
-TURN_TO_SPEAK, LONGEST_TURN = 0.4, 2.0
-#: Seconds after which a rank that waits for others to begin says so.
-LONG = 30.0
 
 
 def drive(coroutine: Any) -> Any:
@@ -94,23 +92,30 @@ def drive(coroutine: Any) -> Any:
 class MpiWorld(World):
     """The ranks of an mpi4py communicator.
 
-    spin: whether idle ranks wait without sleeping, which needs a core for each rank. transport: how ranks on the same
-    host communicate, one of TRANSPORTS.
+    Args:
+        comm: The communicator.
+        spin: Whether idle ranks wait without sleeping, which needs a core for each rank.
+        transport: How ranks on the same host communicate, one of TRANSPORTS.
     """
 
     def __init__(self, comm: MPI.Intracomm, spin: bool = False, transport: str = "auto") -> None:
-        self.comm, self.size, self.spin, self.transport = comm, comm.size, spin, transport
+        self.comm = comm
+        self.size = comm.size
+        self.spin = spin
+        self.transport = transport
         if MPI.COMM_WORLD.size > 1:
             excepthook.install()
 
     def open(self) -> MpiTransport:
         """Create this rank's transport to all others; every rank calls this."""
-        sharpen_timer()
-        settle(self.comm.Ibarrier(), Reminder(self.comm.rank))
+        reduce_timer_slack()
+        wait_for_request(self.comm.Ibarrier(), _StartReminder(self.comm.rank))
         comm = self.comm.Dup()
         failures = MpiFailures(comm) if survives() else None
-        motion = ProgressEngine(node_of(self.comm, self.transport), comm, failures, direct=self.transport == "auto")
-        return MpiTransport(comm, tuple(range(self.size)), self.spin, motion)
+        engine = ProgressEngine(
+            _connect_host(self.comm, self.transport), comm, failures, direct=self.transport == "auto"
+        )
+        return MpiTransport(comm, tuple(range(self.size)), self.spin, engine)
 
     def run(self, main: Main[T]) -> T | None:
         try:
@@ -128,6 +133,7 @@ class MpiWorld(World):
         return result if self.comm.rank == 0 else None
 
     def close(self, transport: MpiTransport) -> None:
+        """Free what `open` has created; every rank calls this."""
         transport.close()
         transport.motion.close()
 
@@ -140,14 +146,14 @@ class MpiWorld(World):
         if isinstance(error, LauncherLost):  # MPI cannot abort without it, but every rank notices by itself
             note_error(str(error))
             os._exit(1)
-        time.sleep(min(self.comm.rank * TURN_TO_SPEAK, LONGEST_TURN))
-        text = message(error, f"nnlo: rank {self.comm.rank} on {MPI.Get_processor_name()}")
+        time.sleep(min(self.comm.rank * REPORT_DELAY, MAX_REPORT_DELAY))
+        text = _describe_error(error, f"nnlo: rank {self.comm.rank} on {MPI.Get_processor_name()}")
         note_error(text)
         print(text, file=sys.stderr, flush=True)
         abort()
 
 
-def message(error: BaseException, where: str) -> str:
+def _describe_error(error: BaseException, where: str) -> str:
     """What to print about the error that ends the job; `where` names the rank that raised it."""
     if isinstance(error, KeyboardInterrupt):
         return "nnlo: interrupted: all ranks end, and weights that were not saved are lost"
@@ -158,11 +164,11 @@ def message(error: BaseException, where: str) -> str:
     return f"{where} failed:\n{''.join(traceback.format_exception(error))}"
 
 
-class Reminder:
+class _StartReminder:
     """Called while this rank waits for the others to begin: says after a while what they have to do."""
 
     def __init__(self, rank: int) -> None:
-        self._due = time.monotonic() + LONG if rank < 2 else math.inf  # rank 0, or one that waits for rank 0
+        self._due = time.monotonic() + REMINDER_DELAY if rank < 2 else math.inf  # rank 0, or one that waits for rank 0
 
     def __call__(self) -> None:
         if time.monotonic() > self._due:
@@ -179,11 +185,12 @@ class MpiFailures:
     error = MPI.Exception
 
     def __init__(self, comm: MPI.Intracomm) -> None:
-        self._comm, self._group = comm, comm.Get_group()
+        self._comm = comm
+        self._group = comm.Get_group()
 
-    def found(self) -> list[int]:
+    def dead_ranks(self) -> list[int]:
         """The ranks that are known to be dead; ends this one if another has aborted the job."""
-        for _ in range(LOOKS):
+        for _ in range(PROBES):
             self._comm.Iprobe(self._comm.rank)  # ANY_SOURCE would fail once a rank has died
         if MPI.COMM_WORLD.Is_revoked():
             abort()

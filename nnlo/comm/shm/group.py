@@ -1,9 +1,7 @@
 """Collectives among ranks of one host, through shared memory.
 
 The collectives of a group are numbered as they start, in the same order on all ranks. Each rank puts its data into
-shared memory and shows the others where it lies.
-
-Exchanges with neighbours on one host, through shared memory.
+shared memory and publishes it: it sends the others a notice of where the data lies.
 """
 
 from __future__ import annotations
@@ -11,6 +9,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict, deque
 from collections.abc import Sequence
+from typing import TypeVar
 
 import numpy as np
 import torch
@@ -30,51 +29,56 @@ from nnlo.comm.shm.collectives import (
 )
 from nnlo.comm.shm.host import HostEndpoint, collective_name
 from nnlo.comm.shm.segments import Bytes, Payload
-from nnlo.comm.shm.socket_link import RING
+from nnlo.comm.shm.socket_link import NOTICE
 from nnlo.errors import ProtocolError
 from nnlo.tensors.flat import ALIGNMENT
 
-#: A message carries the number of its collective and, in higher bits, of the first that its sender has not finished.
+C = TypeVar("C", bound=ShmCollective)
+
+#: A notice carries the number of its collective and, in higher bits, of the first that its sender has not finished.
 NUMBER_BITS = 32
-NUMBER = (1 << NUMBER_BITS) - 1
+NUMBER_MASK = (1 << NUMBER_BITS) - 1
 #: An allreduce in which each rank would have to read at most this many bytes of others is done without slices.
 SHORT = 1 << 19
 
 
-class GroupInbox:
-    """Receives the messages of rank `place` of the group."""
+class _GroupInbox:
+    """Receives the notices of one `rank` of the group."""
 
-    def __init__(self, group: SharedGroup, place: int) -> None:
-        self._group, self._place = group, place
+    def __init__(self, group: SharedGroup, rank: int) -> None:
+        self._group = group
+        self._rank = rank
 
-    def opened(self, memory: Bytes) -> None:
+    def on_open(self, memory: Bytes) -> None:
         raise ProtocolError("a group's ranks open no inbox")
 
-    def rung(self, kind: int, payload: Payload, nbytes: int) -> None:
-        self._group.heard(self._place, kind, np.asarray(payload), nbytes & NUMBER, nbytes >> NUMBER_BITS)
+    def on_message(self, kind: int, payload: Payload, nbytes: int) -> None:
+        self._group.on_published(self._rank, kind, np.asarray(payload), nbytes & NUMBER_MASK, nbytes >> NUMBER_BITS)
 
-    def lost(self) -> None:
-        self._group.lost.append(self._group.peers[self._place])
+    def on_loss(self) -> None:
+        self._group.lost.append(self._group.peers[self._rank])
 
 
 class SharedGroup(Averaging):
     """One rank's end of a group of `peers`, all on this host; `name` is the same on all of them."""
 
-    def __init__(self, node: HostEndpoint, peers: Sequence[int], name: tuple[object, ...]) -> None:
-        self.node, self.size, self.rank = node, len(peers), peers.index(node.rank)
+    def __init__(self, host: HostEndpoint, peers: Sequence[int], name: tuple[object, ...]) -> None:
+        self.host = host
+        self.size = len(peers)
+        self.rank = peers.index(host.rank)
         self.peers = tuple(peers)
         self.lost: list[int] = []
-        self._name = collective_name(name, node.rank)
-        self._links = [node.link(peer) for peer in peers if peer != node.rank]
+        self._name = collective_name(name, host.rank)
+        self._links = [host.link(peer) for peer in peers if peer != host.rank]
         self._started = 0
-        self._under_way: dict[int, ShmCollective] = {}
-        self._shown: defaultdict[int, dict[tuple[int, int], Bytes]] = defaultdict(dict)
+        self._pending: dict[int, ShmCollective] = {}
+        self._published: defaultdict[int, dict[tuple[int, int], Bytes]] = defaultdict(dict)
         self._finished_by = [0] * self.size
-        self._lent: deque[tuple[int, Tensor]] = deque()
+        self._borrowed: deque[tuple[int, Tensor]] = deque()
         self._free: defaultdict[tuple[torch.dtype, tuple[int, ...]], list[Tensor]] = defaultdict(list)
-        for place, peer in enumerate(peers):
-            if place != self.rank:
-                node.listen(collective_name(name, peer), GroupInbox(self, place), peer)
+        for rank, peer in enumerate(peers):
+            if rank != self.rank:
+                host.listen(collective_name(name, peer), _GroupInbox(self, rank), peer)
 
     def allreduce(self, memory: Tensor) -> Waitable:
         kind = ShmSum if self.slices(memory.nbytes) else ShmShortSum
@@ -86,90 +90,87 @@ class SharedGroup(Averaging):
     def average(self, memory: Tensor, samples: Sequence[int]) -> Waitable:
         return self._begin(ShmMean(self, self._started, memory, samples))
 
-    def gather_and_average(self, record: Sequence[float], everyone: Tensor, memory: Tensor) -> Waitable:
-        return self._begin(ShmShortMean(self, self._started, record, everyone, memory))
+    def gather_and_average(self, record: Sequence[float], table: Tensor, memory: Tensor) -> Waitable:
+        return self._begin(ShmShortMean(self, self._started, record, table, memory))
 
-    def gather_all(self, mine: Tensor, everyone: Tensor) -> Waitable:
-        return self._begin(ShmAllGather(self, self._started, mine, everyone))
+    def gather_all(self, local: Tensor, table: Tensor) -> Waitable:
+        return self._begin(ShmAllGather(self, self._started, local, table))
 
     def broadcast(self, memory: Tensor, root: int) -> Waitable:
         return self._begin(ShmBroadcast(self, self._started, memory, root))
 
-    def neighbours(self, mine: Tensor, heard: Sequence[int]) -> ShmNeighbourExchange:
-        """Start an exchange with neighbours: this rank gets the `mine` of those in `heard` (ranks in the group)."""
-        neighbours = ShmNeighbourExchange(self, self._started, mine, heard)
-        self._begin(neighbours)
-        return neighbours
+    def neighbours(self, local: Tensor, sources: Sequence[int]) -> ShmNeighbourExchange:
+        """Start an exchange with neighbours: this rank gets the `local` of those in `sources` (ranks in the group)."""
+        return self._begin(ShmNeighbourExchange(self, self._started, local, sources))
 
     def common(self, nbytes: int) -> ShmAllocation:
         """Allocate memory on the first rank for all to use: it is the result's `memory` once that is ready."""
-        common = ShmAllocation(self, self._started, nbytes)
-        self._begin(common)
-        return common
+        return self._begin(ShmAllocation(self, self._started, nbytes))
 
-    def _begin(self, collective: ShmCollective) -> Waitable:
-        self._under_way[collective.number] = collective
+    def _begin(self, collective: C) -> C:
+        self._pending[collective.number] = collective
         self._started += 1
         collective.start()
         self._advance(collective)
         return collective
 
-    def give_up(self) -> None:
+    def abandon(self) -> None:
         """Abandon the collectives in progress, which touch no memory from now on."""
-        self._under_way.clear()
+        self._pending.clear()
 
-    def heard(self, place: int, kind: int, memory: Bytes, number: int, finished: int) -> None:
-        """Rank `place` shows `memory` for collective `number`, and has finished all collectives before `finished`."""
-        self._finished_by[place] = finished
-        if number in self._under_way or number >= self._started:  # otherwise it was finished without this memory
-            self._shown[number][kind, place] = memory
-        if number in self._under_way:
-            self._advance(self._under_way[number])
+    def on_published(self, rank: int, kind: int, memory: Bytes, number: int, finished: int) -> None:
+        """`rank` has published `memory` for collective `number`, and has finished all before `finished`."""
+        self._finished_by[rank] = finished
+        if number in self._pending or number >= self._started:  # otherwise it was finished without this memory
+            self._published[number][kind, rank] = memory
+        if number in self._pending:
+            self._advance(self._pending[number])
 
     def _advance(self, collective: ShmCollective) -> None:
         collective.advance()
         if collective.done:  # `ready` may raise, and this is called in the middle of any wait
-            del self._under_way[collective.number]
-            self._shown.pop(collective.number, None)
+            del self._pending[collective.number]
+            self._published.pop(collective.number, None)
 
     @property
     def _finished(self) -> int:
         """The number of the first collective that is not finished; later ones may be finished already."""
-        return min(self._under_way, default=self._started)
+        return min(self._pending, default=self._started)
 
-    def shown(self, kind: int, number: int) -> dict[int, Bytes]:
-        """The memory that others have shown for a collective, by their ranks in the group."""
-        return {place: memory for (of_kind, place), memory in self._shown[number].items() if of_kind == kind}
+    def published(self, kind: int, number: int) -> dict[int, Bytes]:
+        """The memory that others have published for a collective, by their ranks in the group."""
+        return {rank: memory for (of_kind, rank), memory in self._published[number].items() if of_kind == kind}
 
-    def show(self, kind: int, number: int, memory: Tensor) -> None:
+    def publish(self, kind: int, number: int, memory: Tensor) -> None:
         """Tell all others where to read `memory`, which is shared."""
-        found = self.node.segments.find(memory)
-        assert found is not None
-        segment, start = found
-        words = RING.pack(kind, self._name, segment.number, start, self._finished << NUMBER_BITS | number)
+        location = self.host.segments.find(memory)
+        assert location is not None
+        segment, start = location
+        notice = NOTICE.pack(kind, self._name, segment.number, start, self._finished << NUMBER_BITS | number)
         for link in self._links:
-            link.say(words, segment)
+            link.send_notice(notice, segment)
 
-    def lend(self, number: int, dtype: torch.dtype, shape: tuple[int, ...]) -> Tensor:
+    def borrow(self, number: int, dtype: torch.dtype, shape: tuple[int, ...]) -> Tensor:
         """Shared memory of this type and shape, not reused until all ranks have finished the collective."""
         self._finished_by[self.rank] = self._finished
-        while self._lent and self._lent[0][0] < min(self._finished_by):
-            memory = self._lent.popleft()[1]
+        while self._borrowed and self._borrowed[0][0] < min(self._finished_by):
+            memory = self._borrowed.popleft()[1]
             self._free[memory.dtype, memory.shape].append(memory)
         if free := self._free[dtype, shape]:
             memory = free.pop()
         else:
             nbytes = math.prod(shape) * dtype.itemsize
-            memory = self.node.storage(max(ALIGNMENT, nbytes))[:nbytes].view(dtype).view(shape)
-        self._lent.append((number, memory))
+            memory = self.host.storage(max(ALIGNMENT, nbytes))[:nbytes].view(dtype).view(shape)
+        self._borrowed.append((number, memory))
         return memory
 
 
 class SharedNeighbourhood(Neighbourhood):
-    """All ranks of the group show their data, and each reads that of the neighbours in `heard`."""
+    """All ranks of the group publish their data, and each reads that of the neighbours in `sources`."""
 
-    def __init__(self, group: SharedGroup, heard: Sequence[int]) -> None:
-        self._group, self._heard = group, heard
+    def __init__(self, group: SharedGroup, sources: Sequence[int]) -> None:
+        self._group = group
+        self._sources = sources
 
-    def exchange(self, mine: Tensor) -> Exchange:
-        return self._group.neighbours(mine, self._heard)
+    def exchange(self, local: Tensor) -> Exchange:
+        return self._group.neighbours(local, self._sources)

@@ -2,9 +2,8 @@
 
 Every two ranks that communicate have a socket of their own. A notice on it says where a message lies in memory that
 both have mapped; small messages travel with the notice. A rank that waits sleeps in the kernel until a socket has data,
-or until another rank or thread rings its doorbell, which is quicker but tells nothing.
-
-Wakes ranks of one host that wait for a change in memory that they share.
+or until another rank or thread rings its doorbell, which is quicker but carries no data. The doorbell is an eventfd,
+not a futex, so that one epoll can wait for it and for the sockets; it wakes as fast.
 """
 
 from __future__ import annotations
@@ -22,28 +21,28 @@ from hashlib import blake2b
 from torch import Tensor
 
 from nnlo.comm.base import Doorbell
-from nnlo.comm.shm.segments import Segments, mapped
-from nnlo.comm.shm.socket_link import ELSEWHERE, OPEN, RING, SHOWN, SUMMED, WAKE, Inbox, SocketLink
+from nnlo.comm.shm.segments import Segments, map_segment
+from nnlo.comm.shm.socket_link import ELSEWHERE, NOTICE, OPEN, PUBLISHED, SUMMED, WAKE, Inbox, SocketLink
 from nnlo.errors import ProtocolError
 
 GREETING = struct.Struct("<I")
 #: Seconds within which a rank that connects must say which one it is.
-GREETING_TIME = 1.0
+GREETING_TIMEOUT = 1.0
 CREDENTIALS = struct.Struct("iII")
 DESCRIPTOR = struct.Struct("i")
 TRUNCATED = int(socket.MSG_CTRUNC)  # a plain integer: `&` of the enumeration takes as long as recvmsg()
-ROOM_FOR_ONE = socket.CMSG_SPACE(DESCRIPTOR.size)
+ANCILLARY_BYTES = socket.CMSG_SPACE(DESCRIPTOR.size)
 #: Messages of up to this many bytes travel on the socket.
-SMALL = 1024
-ROOM = RING.size + SMALL
+MAX_INLINE_BYTES = 1024
+MAX_NOTICE_BYTES = NOTICE.size + MAX_INLINE_BYTES
 BACKLOG = 512
 #: The longest sleep in seconds before a rank checks again, since a signal may arrive just before it falls asleep.
-LONGEST_WAIT = 1.0
+MAX_SLEEP = 1.0
 #: The same if there are other hosts: MPI makes progress only when it is called, and may still hold messages that this
 #: rank has sent, or has to forward.
-LONGEST_AWAY = 0.01
+MAX_SLEEP_WITH_MPI = 0.01
 #: Sleeps shorter than this, in seconds, are timed to the microsecond, by select().
-SHORT = 0.01
+PRECISE_SLEEP = 0.01
 #: select() takes only file descriptors below this.
 SELECTABLE = 1024
 
@@ -61,7 +60,9 @@ class HostEndpoint:
 
     def __init__(self, token: str, rank: int, peers: frozenset[int]) -> None:
         check_system()
-        self.rank, self.peers, self._token = rank, peers, token
+        self.rank = rank
+        self.peers = peers
+        self._token = token
         self.segments = Segments()
         self._links: dict[int, SocketLink] = {}
         self._inboxes: dict[int, Inbox] = {}
@@ -69,10 +70,11 @@ class HostEndpoint:
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._listener.bind(self._address(rank))
         self._listener.listen(BACKLOG)
-        self._bell, self._ringing = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK), threading.Lock()
+        self._bell = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        self._wake_lock = threading.Lock()
         self._poll = select.epoll()
-        self.ended: Callable[[int], None] = lambda peer: None
-        self._hear: dict[int, Callable[[], None]] = {self._listener.fileno(): self._accept}
+        self.on_disconnect: Callable[[int], None] = lambda peer: None
+        self._handlers: dict[int, Callable[[], None]] = {self._listener.fileno(): self._accept}
         self._poll.register(self._listener, select.EPOLLIN)
         self._poll.register(self._bell, select.EPOLLIN | select.EPOLLET)  # every ring is an edge, so it is never read
 
@@ -83,17 +85,16 @@ class HostEndpoint:
 
     def wait(self, seconds: float) -> None:
         """Handle what has arrived on the sockets; if nothing has, sleep until something does, for at most `seconds`."""
-        if 0 < seconds < SHORT and self._poll.fileno() < SELECTABLE:  # epoll counts in milliseconds
+        if 0 < seconds < PRECISE_SLEEP and self._poll.fileno() < SELECTABLE:  # epoll counts in milliseconds
             select.select([self._poll], [], [], seconds)
             seconds = 0
         for descriptor, _ in self._poll.poll(seconds):
-            hear = self._hear.get(descriptor)
-            if hear:
-                hear()
+            if handler := self._handlers.get(descriptor):
+                handler()
 
     def wake(self) -> None:
         """End a `wait`; called from other threads of this process."""
-        with self._ringing:
+        with self._wake_lock:
             if not self._poll.closed:
                 os.eventfd_write(self._bell, 1)
 
@@ -111,15 +112,15 @@ class HostEndpoint:
                 connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
                 connection.connect(self._address(peer))
                 connection.send(GREETING.pack(self.rank))
-                self._joined(self._links[peer], connection)
+                self._register(self._links[peer], connection)
         return self._links[peer]
 
-    def reaches(self, peer: int) -> bool:
+    def can_reach(self, peer: int) -> bool:
         """Whether that rank can be connected to: what looks like one host may have separate network namespaces."""
         try:
-            with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as trial:
-                trial.setblocking(False)
-                trial.connect(self._address(peer))
+            with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as probe:
+                probe.setblocking(False)
+                probe.connect(self._address(peer))
         except BlockingIOError:  # it is there, but its backlog is full
             return True
         except OSError:
@@ -128,73 +129,73 @@ class HostEndpoint:
 
     def _accept(self) -> None:
         connection, _ = self._listener.accept()
-        connection.settimeout(GREETING_TIME)
+        connection.settimeout(GREETING_TIMEOUT)
         try:
-            greeting = connection.recv(GREETING.size) if user_of(connection) == os.getuid() else b""
+            greeting = connection.recv(GREETING.size) if _credentials(connection)[1] == os.getuid() else b""
         except OSError:
             greeting = b""
         peer = int(GREETING.unpack(greeting)[0]) if len(greeting) == GREETING.size else -1
         expected = peer in self.peers and peer > self.rank
-        if not expected or self.link(peer).connection is not None:  # a test by `reaches`, or another program
+        if not expected or self.link(peer).connection is not None:  # a test by `can_reach`, or another program
             connection.close()
             return
         connection.settimeout(None)
-        self._joined(self.link(peer), connection)
+        self._register(self.link(peer), connection)
 
-    def _joined(self, link: SocketLink, connection: socket.socket) -> None:
+    def _register(self, link: SocketLink, connection: socket.socket) -> None:
         descriptor = connection.fileno()
-        self._hear[descriptor] = lambda: self._listen(link, connection)
+        self._handlers[descriptor] = lambda: self._read_notice(link, connection)
         self._poll.register(descriptor, select.EPOLLIN)
-        link.connected(connection)
+        link.on_connect(connection)
 
-    def _listen(self, link: SocketLink, connection: socket.socket) -> None:
+    def _read_notice(self, link: SocketLink, connection: socket.socket) -> None:
         try:
-            words, handed, flags, _ = connection.recvmsg(ROOM, ROOM_FOR_ONE)
+            notice, ancillary, flags, _ = connection.recvmsg(MAX_NOTICE_BYTES, ANCILLARY_BYTES)
         except ConnectionResetError:
-            words = b""
-        if not words:
-            self._hang_up(link)
-            self.ended(link.peer)
+            notice = b""
+        if not notice:
+            self._disconnect(link)
+            self.on_disconnect(link.peer)
             return
         if flags & TRUNCATED:
             raise ProtocolError("this process may open no more files: raise the limit (ulimit -n)")
-        self._note(link, words, DESCRIPTOR.unpack(handed[0][2])[0] if handed else None)
+        self._handle_notice(link, notice, DESCRIPTOR.unpack(ancillary[0][2])[0] if ancillary else None)
 
-    def _note(self, link: SocketLink, words: bytes, descriptor: int | None) -> None:
+    def _handle_notice(self, link: SocketLink, notice: bytes, descriptor: int | None) -> None:
         """Act on a notice, and on the descriptor that came with it."""
-        kind, name, number, start, nbytes = RING.unpack_from(words)
+        kind, name, number, start, nbytes = NOTICE.unpack_from(notice)
         if kind == WAKE:
             if descriptor is None:
-                link.hand(self._bell)
+                link.send_doorbell(self._bell)
             else:
                 link.bell = descriptor
             return
         if descriptor is not None:
-            link.segments[number] = mapped(descriptor)
+            link.segments[number] = map_segment(descriptor)
         inbox = self._inboxes.get(name)
         if inbox is None:  # kept until the inbox is there
-            self._early.setdefault(name, []).append(partial(tell, link, kind, words, number, start, nbytes))
+            self._early.setdefault(name, []).append(partial(_dispatch, link, kind, notice, number, start, nbytes))
         else:
-            tell(link, kind, words, number, start, nbytes, inbox)
+            _dispatch(link, kind, notice, number, start, nbytes, inbox)
 
-    def _hang_up(self, link: SocketLink) -> None:
+    def _disconnect(self, link: SocketLink) -> None:
         """Close the connection to a rank that has ended or is lost."""
-        if link.connection is not None and not link.over:
+        if link.connection is not None and not link.is_closed:
             self._poll.unregister(link.connection)
-            del self._hear[link.connection.fileno()]
+            del self._handlers[link.connection.fileno()]
         link.close()
 
     def lose(self, peer: int) -> None:
         """Close the connection to a rank that is lost, and tell its inboxes; this rank continues."""
         link = self._links.get(peer)
         if link is not None:
-            self._hang_up(link)
+            self._disconnect(link)
             link.lose()
 
     def kill(self, peer: int) -> bool:
         """Kill that rank's process; returns False if its process id is unknown."""
         link = self._links.get(peer)
-        process = process_of(link.connection) if link and link.connection else 0
+        process = _credentials(link.connection)[0] if link and link.connection else 0
         if process > 0:
             os.kill(process, signal.SIGKILL)
         return process > 0
@@ -208,21 +209,21 @@ class HostEndpoint:
         """
         if name in self._inboxes:
             raise ProtocolError(f"rank {self.rank} opens a channel to rank {peer} twice")
-        found = self.segments.find(memory)
-        assert found is not None
-        self.link(peer).say(RING.pack(OPEN, name, found[0].number, 0, nbytes), found[0])
+        location = self.segments.find(memory)
+        assert location is not None
+        self.link(peer).send_notice(NOTICE.pack(OPEN, name, location[0].number, 0, nbytes), location[0])
         self.listen(name, inbox, peer)
 
     def listen(self, name: int, inbox: Inbox, peer: int) -> None:
         """Pass all messages of that rank under this name to `inbox`, including those that have already arrived."""
         self._inboxes[name] = inbox
-        for what in self._early.pop(name, []):
-            what(inbox)
-        self.link(peer).listens(inbox)
+        for dispatch in self._early.pop(name, []):
+            dispatch(inbox)
+        self.link(peer).subscribe(inbox)
 
     def close(self) -> None:
         """Close all connections; other threads of this process may still call `wake`."""
-        with self._ringing:
+        with self._wake_lock:
             if self._poll.closed:
                 return
             self._poll.close()
@@ -231,59 +232,49 @@ class HostEndpoint:
         for link in self._links.values():
             link.close()
             link.inboxes.clear()
-        for table in (self._links, self._hear, self._inboxes, self._early):
+        for table in (self._links, self._handlers, self._inboxes, self._early):
             table.clear()
 
 
-def tell(link: SocketLink, kind: int, words: bytes, number: int, start: int, nbytes: int, inbox: Inbox) -> None:
+def _dispatch(link: SocketLink, kind: int, notice: bytes, number: int, start: int, nbytes: int, inbox: Inbox) -> None:
     """Pass a message to the inbox that it is for."""
     if kind == OPEN:
-        inbox.opened(link.segments[number][:nbytes])
+        inbox.on_open(link.segments[number][:nbytes])
     elif kind == ELSEWHERE:
-        inbox.rung(kind, link.segments[number][start : start + nbytes], nbytes)
-    elif kind in (SHOWN, SUMMED):
-        inbox.rung(kind, link.segments[number][start:], nbytes)
+        inbox.on_message(kind, link.segments[number][start : start + nbytes], nbytes)
+    elif kind in (PUBLISHED, SUMMED):
+        inbox.on_message(kind, link.segments[number][start:], nbytes)
     else:
-        inbox.rung(kind, memoryview(words)[RING.size :], nbytes)
+        inbox.on_message(kind, memoryview(notice)[NOTICE.size :], nbytes)
 
 
-def user_of(connection: socket.socket) -> int:
-    """The user id of the process at the other end."""
-    return credentials_of(connection)[1]
-
-
-def process_of(connection: socket.socket) -> int:
-    """The id of the process at the other end; 0 if it is not visible from here."""
-    return credentials_of(connection)[0]
-
-
-def credentials_of(connection: socket.socket) -> tuple[int, ...]:
-    """The ids of the process at the other end, its user and its group."""
+def _credentials(connection: socket.socket) -> tuple[int, ...]:
+    """The ids of the process at the other end (0 if it is not visible from here), of its user and of its group."""
     return CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size))
 
 
 def channel_name(group: tuple[object, ...], low: int, high: int, tag: int) -> int:
     """The name of the channel with this tag between two ranks of a group, the same at both ends."""
-    return hashed(group, low, high, tag)
+    return _hash(group, low, high, tag)
 
 
 def collective_name(group: tuple[object, ...], rank: int) -> int:
     """The name of a rank's messages for the collectives of a group, the same on all ranks of the group."""
-    return hashed(group, "collectives", rank)
+    return _hash(group, "collectives", rank)
 
 
-def hashed(*parts: object) -> int:
+def _hash(*parts: object) -> int:
     return int.from_bytes(blake2b(repr(parts).encode(), digest_size=8).digest(), "little")
 
 
 class SharedDoorbell(Doorbell):
     """One rank's bell, which rings the doorbells of the others among `peers`."""
 
-    rings = True
+    wakes = True
 
-    def __init__(self, node: HostEndpoint, peers: Sequence[int], over: Callable[[], bool]) -> None:
-        super().__init__(over)
-        self._links = {peer: node.link(peer) for peer in peers if peer != node.rank}
+    def __init__(self, host: HostEndpoint, peers: Sequence[int], condition: Callable[[], bool]) -> None:
+        super().__init__(condition)
+        self._links = {peer: host.link(peer) for peer in peers if peer != host.rank}
 
     def ring(self, peers: Iterable[int]) -> None:
         for peer in peers:

@@ -53,7 +53,8 @@ class Segment:
     """A piece of shared memory that this rank has made; `number` is unique among its segments."""
 
     def __init__(self, number: int, nbytes: int) -> None:
-        self.number, self.nbytes = number, nbytes
+        self.number = number
+        self.nbytes = nbytes
         self.descriptor = _create_memory_file(f"nnlo-{number}")
         weakref.finalize(self, os.close, self.descriptor)
         os.ftruncate(self.descriptor, nbytes)
@@ -64,35 +65,35 @@ class Segments:
     """Allocates this rank's shared memory. A segment is reused once no tensor refers to its memory any more."""
 
     def __init__(self) -> None:
-        self._made = 0
+        self._count = 0
         self._free: dict[int, deque[Segment]] = {}
-        self._at: dict[int, Segment] = {}
+        self._by_address: dict[int, Segment] = {}
 
     def storage(self, nbytes: int) -> Tensor:
         """Zeroed uint8 memory of shape (nbytes,), with at least one byte, at the start of a segment."""
         whole = -(-nbytes // PAGE) * PAGE
         free = self._free.setdefault(whole, deque())
-        segment = free.popleft() if free else self._make(whole)
+        segment = free.popleft() if free else self._create(whole)
         view = memoryview(segment.map)
         weakref.finalize(view, free.append, segment).atexit = False
         memory = torch.frombuffer(view, dtype=torch.uint8)
-        self._at[memory.data_ptr()] = segment
+        self._by_address[memory.data_ptr()] = segment
         return memory[:nbytes].zero_()
 
-    def _make(self, nbytes: int) -> Segment:
-        self._made += 1
-        return Segment(self._made, nbytes)
+    def _create(self, nbytes: int) -> Segment:
+        self._count += 1
+        return Segment(self._count, nbytes)
 
     def find(self, memory: Tensor) -> tuple[Segment, int] | None:
         """The segment that `memory` lies in, and its offset there in bytes; None for other memory."""
-        segment = self._at.get(memory.data_ptr())
+        segment = self._by_address.get(memory.data_ptr())
         if segment is not None:
             return segment, 0
-        segment = self._at.get(memory.untyped_storage().data_ptr())
+        segment = self._by_address.get(memory.untyped_storage().data_ptr())
         return None if segment is None else (segment, int(memory.storage_offset()) * memory.element_size())
 
 
-def mapped(descriptor: int) -> Bytes:
+def map_segment(descriptor: int) -> Bytes:
     """Map another rank's segment as a whole, and close its descriptor."""
     try:
         return np.frombuffer(mmap.mmap(descriptor, os.fstat(descriptor).st_size), dtype=np.uint8)

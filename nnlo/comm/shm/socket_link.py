@@ -11,26 +11,26 @@ from typing import Protocol
 from nnlo.comm.shm.segments import Bytes, Payload, Segment
 from nnlo.errors import ProtocolError
 
-#: The start of every message on a socket: its kind, the name of a channel, the number of a segment, and an offset in
+#: The start of every notice on a socket: its kind, the name of a channel, the number of a segment, and an offset in
 #: that and a size, in bytes. For a collective, the name is that of a rank in its group, and its number replaces the
 #: size.
-RING = struct.Struct("<BQQQQ")
+NOTICE = struct.Struct("<BQQQQ")
 #: Kinds: an inbox is open; a message follows, is in the receiver's inbox, or is in a segment of the sender's; a rank
-#: shows its data for a collective, or its slice of the sum; a rank wakes the other, or hands it its doorbell.
-OPEN, INLINE, IN_PLACE, ELSEWHERE, SHOWN, SUMMED, WAKE = range(7)
-WAKE_WORDS = RING.pack(WAKE, 0, 0, 0, 0)
+#: publishes its data for a collective, or its slice of the sum; a rank wakes the other, or hands it its doorbell.
+OPEN, INLINE, IN_PLACE, ELSEWHERE, PUBLISHED, SUMMED, WAKE = range(7)
+WAKE_NOTICE = NOTICE.pack(WAKE, 0, 0, 0, 0)
 
 
 class Inbox(Protocol):
     """What receives the messages under one name, for example an end of a channel."""
 
-    def opened(self, memory: Bytes) -> None:
+    def on_open(self, memory: Bytes) -> None:
         """The other end has opened its inbox, which is `memory`."""
 
-    def rung(self, kind: int, payload: Payload, nbytes: int) -> None:
+    def on_message(self, kind: int, payload: Payload, nbytes: int) -> None:
         """A message of `nbytes` bytes is there: `payload`, which is empty if the message is in the inbox already."""
 
-    def lost(self) -> None:
+    def on_loss(self) -> None:
         """The rank at the other end is lost: no more messages will come."""
 
 
@@ -45,22 +45,24 @@ class SocketLink:
         self.peer = peer
         self.connection: socket.socket | None = None
         self.bell: int | None = None
-        self.over = self.gone = self._handed = False
+        self.is_closed = False
+        self.is_lost = False
+        self._has_sent_doorbell = False
         self.segments: dict[int, Bytes] = {}
         self.inboxes: list[Inbox] = []
         self._waiting: deque[tuple[bytes, Segment | None]] = deque()
-        self._shown: set[int] = set()
+        self._sent_segments: set[int] = set()
 
-    def connected(self, connection: socket.socket) -> None:
+    def on_connect(self, connection: socket.socket) -> None:
         self.connection = connection
         while self._waiting:
-            self.say(*self._waiting.popleft())
+            self.send_notice(*self._waiting.popleft())
 
-    def listens(self, inbox: Inbox) -> None:
+    def subscribe(self, inbox: Inbox) -> None:
         """Tell `inbox` if the other rank is lost, now or later."""
         self.inboxes.append(inbox)
-        if self.gone:
-            inbox.lost()
+        if self.is_lost:
+            inbox.on_loss()
 
     def ring(self) -> None:
         """Wake the other rank, or end its next sleep at once; never waits.
@@ -70,41 +72,41 @@ class SocketLink:
         if self.bell is not None:
             os.eventfd_write(self.bell, 1)
         elif self.connection is not None:
-            self._send(self.connection, WAKE_WORDS, flags=socket.MSG_DONTWAIT)
+            self._send(self.connection, WAKE_NOTICE, flags=socket.MSG_DONTWAIT)
 
-    def hand(self, own_bell: int) -> None:
+    def send_doorbell(self, own_bell: int) -> None:
         """Give the other rank the doorbell of this one, unless it has been sent before."""
-        if self.connection is not None and not self._handed:
-            self._handed = True
-            self._send(self.connection, WAKE_WORDS, own_bell)
+        if self.connection is not None and not self._has_sent_doorbell:
+            self._has_sent_doorbell = True
+            self._send(self.connection, WAKE_NOTICE, own_bell)
 
-    def say(self, words: bytes, segment: Segment | None = None) -> None:
-        """Send `words`, and the descriptor of `segment` if the other rank does not have it yet; nothing once closed."""
+    def send_notice(self, notice: bytes, segment: Segment | None = None) -> None:
+        """Send `notice`, and the descriptor of `segment` unless the other rank has it; does nothing once closed."""
         if self.connection is None:
-            if not self.over:
-                self._waiting.append((words, segment))
-        elif segment is None or segment.number in self._shown:
-            self._send(self.connection, words)
+            if not self.is_closed:
+                self._waiting.append((notice, segment))
+        elif segment is None or segment.number in self._sent_segments:
+            self._send(self.connection, notice)
         else:
-            self._shown.add(segment.number)
-            self._send(self.connection, words, segment.descriptor)
+            self._sent_segments.add(segment.number)
+            self._send(self.connection, notice, segment.descriptor)
 
-    def _send(self, connection: socket.socket, words: bytes, descriptor: int | None = None, flags: int = 0) -> None:
-        if self.over:
+    def _send(self, connection: socket.socket, notice: bytes, descriptor: int | None = None, flags: int = 0) -> None:
+        if self.is_closed:
             return
         try:
             if descriptor is None:
-                connection.send(words, flags)
+                connection.send(notice, flags)
             else:
-                socket.send_fds(connection, [words], [descriptor])
+                socket.send_fds(connection, [notice], [descriptor])
         except (BlockingIOError, BrokenPipeError, ConnectionResetError):
             pass  # a full socket wakes the rank anyway; that it has ended is noticed after its last messages
         except OSError as error:
-            raise ProtocolError(f"rank {self.peer} cannot be told anything ({error.strerror})") from None
+            raise ProtocolError(f"rank {self.peer} cannot be reached ({error.strerror})") from None
 
     def close(self) -> None:
         """Close the connection, and drop the messages that waited for it."""
-        self.over = True
+        self.is_closed = True
         self._waiting.clear()
         if self.connection is not None:
             self.connection.close()
@@ -115,7 +117,7 @@ class SocketLink:
     def lose(self) -> None:
         """The other rank is lost, and this one continues without it."""
         self.close()
-        if not self.gone:
-            self.gone = True
+        if not self.is_lost:
+            self.is_lost = True
             for inbox in self.inboxes:
-                inbox.lost()
+                inbox.on_loss()

@@ -1,7 +1,4 @@
-"""Collectives on the virtual clock: their effect on the ranks' memory, and how long they take.
-
-Exchanges with neighbours on the virtual clock: one message to each, over the links between hosts.
-"""
+"""Collectives and neighbour exchanges on the virtual clock: their effect on memory, and how long they take."""
 
 from __future__ import annotations
 
@@ -59,33 +56,33 @@ class CollectivePart(Done):
 class VirtualCollective:
     """One collective of a group: `work` is applied to the memory of all ranks.
 
-    It takes `steps` messages one after another, and `nbytes` pass each link in all. `what` describes it and must be the
-    same on every rank. `left` counts the ranks that have not finished it; they never will if it is `torn`, that is, if
-    one of the ranks has died meanwhile.
+    It takes `steps` messages one after another, and `nbytes` pass each link in all. `description` must be the same on
+    every rank. `unfinished` counts the ranks that have not finished it; they never will if it `is_interrupted`, that
+    is, if one of the ranks has died meanwhile.
     """
 
     world: Scheduler
     key: tuple[Any, ...]
     group: VirtualGroup
-    what: str
+    description: str
     work: Callable[[Memories], None]
     steps: int
     nbytes: float
     parts: dict[int, tuple[Sequence[Tensor], VirtualProcess, CollectivePart]] = field(default_factory=dict)
-    left: int = 0
-    torn: bool = False
+    unfinished: int = 0
+    is_interrupted: bool = False
 
     def join(self, process: VirtualProcess, memory: Sequence[Tensor], part: CollectivePart) -> None:
         """Add a rank to the collective with this `key`. Raises ProtocolError if others have started a different one."""
         shared = self.world.collectives.setdefault(self.key, self)
         assert isinstance(shared, VirtualCollective)
-        if self.what != shared.what:
-            raise ProtocolError(f"rank {process.id} starts {self.what} where others start {shared.what}")
+        if self.description != shared.description:
+            raise ProtocolError(f"rank {process.id} starts {self.description} where others start {shared.description}")
         shared.parts[process.id] = (memory, process, part)
         shared._advance()
 
     def interrupt(self, peer: int) -> None:
-        self.torn |= peer in self.parts and self.left > 0
+        self.is_interrupted |= peer in self.parts and self.unfinished > 0
 
     def lose(self, peer: int) -> None:
         self._advance()
@@ -96,10 +93,10 @@ class VirtualCollective:
         if lost := world.lost.intersection(self.group.peers):
             for _, process, part in self.parts.values():
                 part.lose(min(lost), world, process)
-        if lost or self.left or len(self.parts) < len(self.group.peers):
+        if lost or self.unfinished or len(self.parts) < len(self.group.peers):
             return
         present = [self.parts[peer] for peer in self.group.peers]
-        self.left = len(present)
+        self.unfinished = len(present)
         self.work([memory for memory, _, _ in present])
         end = self._occupy_links()
         for _, process, part in present:
@@ -116,10 +113,10 @@ class VirtualCollective:
 
     def _finish(self, process: VirtualProcess, part: CollectivePart) -> None:
         """Complete a rank's part, unless one of the ranks has died before all were done."""
-        if not self.torn:
+        if not self.is_interrupted:
             part.finish(self.world, process)
-        self.left -= 1
-        if not (self.left or self.torn):
+        self.unfinished -= 1
+        if not (self.unfinished or self.is_interrupted):
             del self.world.collectives[self.key]
 
 
@@ -139,7 +136,7 @@ def tree_broadcast(size: int, nbytes: int) -> tuple[int, float]:
     return depth, depth * nbytes
 
 
-def add_up(memories: Memories) -> None:
+def sum_all(memories: Memories) -> None:
     """Replace each rank's memory with the sum of all, added in the order of the group."""
     total = memories[0][0].clone()
     for (memory,) in memories[1:]:
@@ -148,15 +145,15 @@ def add_up(memories: Memories) -> None:
         memory.copy_(total)
 
 
-def pass_round(memories: Memories) -> None:
+def gather_into_all(memories: Memories) -> None:
     """Copy the first memory of every rank, in the order of the group, into the second memory of each."""
-    parts = [mine.clone() for mine, _ in memories]
-    for _, everyone in memories:
-        for place, part in zip(everyone, parts, strict=False):
-            place.copy_(part)
+    parts = [local.clone() for local, _ in memories]
+    for _, table in memories:
+        for row, part in zip(table, parts, strict=False):
+            row.copy_(part)
 
 
-def hand_out(root: int) -> Callable[[Memories], None]:
+def broadcast_from(root: int) -> Callable[[Memories], None]:
     def work(memories: Memories) -> None:
         for (memory,) in memories:
             memory.copy_(memories[root][0])
@@ -172,30 +169,33 @@ class VirtualNeighbourhood(Neighbourhood):
         world: Scheduler,
         process: VirtualProcess,
         group: VirtualGroup,
-        heard: Sequence[int],
-        hearers: Sequence[int],
+        sources: Sequence[int],
+        destinations: Sequence[int],
         nbytes: int,
         number: int,
     ) -> None:
-        self._world, self._process, self._peers, self._nbytes = world, process, group.peers, nbytes
+        self._world = world
+        self._process = process
+        self._peers = group.peers
+        self._nbytes = nbytes
         self._key = (group.key, "neighbours", number)
         self._inboxes = [
-            NeighbourInbox(world, (*self._key, group.peers[rank], process.id), self._advance) for rank in heard
+            NeighbourInbox(world, (*self._key, group.peers[rank], process.id), self._advance) for rank in sources
         ]
-        self._hearers = [group.peers[rank] for rank in hearers]
+        self._destinations = [group.peers[rank] for rank in destinations]
         self._pending: VirtualExchange | None = None
         world.neighbourhoods.append(self)
 
-    def exchange(self, mine: Tensor) -> Exchange:
+    def exchange(self, local: Tensor) -> Exchange:
         process = self._process
-        if self._pending is not None or mine.numel() != self._nbytes:
-            raise ProtocolError(f"rank {process.id} exchanges {mine.numel()} bytes within another exchange")
+        if self._pending is not None or local.numel() != self._nbytes:
+            raise ProtocolError(f"rank {process.id} exchanges {local.numel()} bytes within another exchange")
         exchange = self._pending = VirtualExchange(self._inboxes)
-        message = mine.clone()
-        for peer in self._hearers:
+        message = local.clone()
+        for peer in self._destinations:
             key = (*self._key, process.id, peer)
             self._world.charge(process, message)
-            process.debt.pay(partial(self._world.deliver, key, process.id, peer, message, nothing, nothing))
+            process.backlog.pay(partial(self._world.deliver, key, process.id, peer, message, do_nothing, do_nothing))
         self._world.charge(process, message, len(self._inboxes))
         for inbox in self._inboxes:
             inbox.listen()
@@ -223,14 +223,17 @@ class NeighbourInbox:
     """Receives the messages of one neighbour, and calls `on_arrival` after each."""
 
     def __init__(self, world: Scheduler, key: tuple[Any, ...], on_arrival: Callable[[], None]) -> None:
-        self._world, self._key, self._on_arrival = world, key, on_arrival
+        self._world = world
+        self._key = key
+        self._on_arrival = on_arrival
         self.value: Tensor | None = None
         self._is_listening = False
         self.peer: int = key[-2]
         world.endpoints[key] = self
 
     def listen(self) -> None:
-        self.value, self._is_listening = None, True
+        self.value = None
+        self._is_listening = True
 
     def collect(self) -> None:
         """Receive the oldest message that has arrived, if an exchange waits for it."""
@@ -255,5 +258,5 @@ class VirtualExchange(CollectivePart, Exchange):
         return [inbox.value for inbox in self._inboxes if inbox.value is not None]
 
 
-def nothing() -> None:
+def do_nothing() -> None:
     """The action for events that nobody waits for."""

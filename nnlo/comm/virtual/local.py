@@ -32,10 +32,10 @@ class LocalWorld(VirtualWorld):
 
     def _begin(self) -> None:
         self._since = time.perf_counter()
-        self._came = threading.Condition()
+        self._task_ended = threading.Condition()
         self._ended: deque[Callable[[], None]] = deque()
-        self._under_way = 0
-        self._aside: dict[int, BackgroundExecutor] = {}
+        self._running_tasks = 0
+        self._executors: dict[int, BackgroundExecutor] = {}
         super()._begin()
 
     def now(self) -> float:
@@ -45,10 +45,10 @@ class LocalWorld(VirtualWorld):
         try:
             return super().run(main)
         finally:
-            for aside in self._aside.values():
-                aside.close()
+            for executor in self._executors.values():
+                executor.close()
 
-    def _streams(self) -> RandomStates:
+    def _random_states(self) -> RandomStates:
         """One random state for all ranks: threads that read data draw from it too, so it must not be swapped."""
         return SharedRandomState()
 
@@ -61,33 +61,35 @@ class LocalWorld(VirtualWorld):
 
     def _next_event(self) -> Callable[[], None] | None:
         """Sleep until an event is due or a background task has ended, and return its action; None if none is left."""
-        with self._came:
+        with self._task_ended:
             while True:
                 if self._ended:
-                    self._under_way -= 1
+                    self._running_tasks -= 1
                     return self._ended.popleft()
                 wait = self._events[0][0] - self.now() if self._events else None
                 if wait is not None and wait <= 0:
                     return super()._next_event()
-                if wait is None and not self._under_way:
+                if wait is None and not self._running_tasks:
                     return None
-                self._came.wait(wait)
+                self._task_ended.wait(wait)
 
     def start(self, work: Callable[[], T], name: str, process: VirtualProcess) -> Task[T]:
         """Run `work` on a background thread of that rank."""
-        self._under_way += 1
-        future = self._aside.setdefault(process.id, BackgroundExecutor()).submit(work, name)
+        self._running_tasks += 1
+        future = self._executors.setdefault(process.id, BackgroundExecutor()).submit(work, name)
         task = ThreadTask(future)
         future.add_done_callback(lambda _: self._end(partial(self.notify, process, task)))
         return task
 
     def _end(self, action: Callable[[], None]) -> None:
-        with self._came:
+        with self._task_ended:
             self._ended.append(action)
-            self._came.notify()
+            self._task_ended.notify()
 
 
 class LocalTransport(VirtualTransport):
+    """Runs background work on real threads."""
+
     world: LocalWorld
 
     def offload(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:

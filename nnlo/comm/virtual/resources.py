@@ -1,7 +1,4 @@
-"""The cores of a simulated host, shared evenly by the jobs that run on them, and the time that ranks owe them.
-
-The network between simulated hosts: when a message has left, and when it arrives.
-"""
+"""The cores and the network links of simulated hosts, and the core time that ranks owe for their messages."""
 
 from __future__ import annotations
 
@@ -15,6 +12,8 @@ from nnlo.comm.costs import Costs
 
 @dataclass(eq=False)
 class CpuJob:
+    """`remaining` seconds of core time, after which `done` is called."""
+
     remaining: float
     done: Callable[[], None]
 
@@ -26,7 +25,9 @@ class Cpu:
     """
 
     def __init__(self, cores: float, now: Callable[[], float], at: Callable[[float, Callable[[], None]], None]) -> None:
-        self.cores, self._now, self._at = cores, now, at
+        self.cores = cores
+        self._now = now
+        self._at = at
         self._jobs: list[CpuJob] = []
         self._since = 0.0
         self._plan = 0
@@ -49,7 +50,8 @@ class Cpu:
     def _replan(self) -> None:
         self._plan += 1
         if self._jobs:
-            plan, shortest = self._plan, min(job.remaining for job in self._jobs)
+            plan = self._plan
+            shortest = min(job.remaining for job in self._jobs)
             self._at(self._now() + max(0.0, shortest) / self._rate(), lambda: self._finish(plan))
 
     def _finish(self, plan: int) -> None:
@@ -69,7 +71,8 @@ class CpuBacklog:
     """The core time that a rank still owes for messages that it has already handled; it is paid in order."""
 
     def __init__(self, cpu: Cpu) -> None:
-        self._cpu, self._owed = cpu, 0.0
+        self._cpu = cpu
+        self._owed = 0.0
         self._payments: deque[tuple[float, Callable[[], None]]] = deque()
 
     def add(self, seconds: float) -> None:

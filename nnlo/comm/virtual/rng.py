@@ -17,7 +17,7 @@ from numpy.random import MT19937, mtrand
 KEY_WORDS = 624
 
 
-class QuickTwister(MT19937):
+class FastMT19937(MT19937):
     """numpy's default generator, whose state is copied as a whole: word by word, as numpy does it, takes 0.3 ms."""
 
     @cached_property
@@ -26,19 +26,21 @@ class QuickTwister(MT19937):
 
     @property  # type: ignore[override]
     def state(self) -> dict[str, Any]:
-        key, position = self._words[:KEY_WORDS].copy(), int(self._words[KEY_WORDS])
+        key = self._words[:KEY_WORDS].copy()
+        position = int(self._words[KEY_WORDS])
         return {"bit_generator": "MT19937", "state": {"key": key, "pos": position}}
 
     @state.setter
     def state(self, value: dict[str, Any]) -> None:
-        self._words[:KEY_WORDS], self._words[KEY_WORDS] = value["state"]["key"], value["state"]["pos"]
+        self._words[:KEY_WORDS] = value["state"]["key"]
+        self._words[KEY_WORDS] = value["state"]["pos"]
 
 
-def capture() -> tuple[Any, ...]:
+def _get_states() -> tuple[Any, ...]:
     return torch.get_rng_state(), np.random.get_state(), random.getstate()
 
 
-def restore(states: tuple[Any, ...]) -> None:
+def _set_states(states: tuple[Any, ...]) -> None:
     torch.set_rng_state(states[0])
     np.random.set_state(states[1])
     random.setstate(states[2])
@@ -48,24 +50,26 @@ class RandomStates:
     """Swaps the global random states whenever another rank runs, and restores the caller's at the end."""
 
     def __enter__(self) -> RandomStates:
-        self._outside, self._generator = capture(), mtrand.get_bit_generator()
+        self._outside = _get_states()
+        self._generator = mtrand.get_bit_generator()
         if type(self._generator) is MT19937:
-            mtrand.set_bit_generator(QuickTwister())
-            restore(self._outside)
-        self._kept: dict[int, tuple[Any, ...]] = {}
+            mtrand.set_bit_generator(FastMT19937())
+            _set_states(self._outside)
+        self._saved: dict[int, tuple[Any, ...]] = {}
         self._current: int | None = None
         return self
 
     def __exit__(self, *_: object) -> None:
         mtrand.set_bit_generator(self._generator)
-        restore(self._outside)
+        _set_states(self._outside)
 
     @contextmanager
-    def of(self, rank: int) -> Iterator[None]:
+    def use_rank(self, rank: int) -> Iterator[None]:
+        """A context in which the global random states are those of this rank."""
         if rank != self._current:
             if self._current is not None:
-                self._kept[self._current] = capture()
-            restore(self._kept.get(rank, self._outside))
+                self._saved[self._current] = _get_states()
+            _set_states(self._saved.get(rank, self._outside))
             self._current = rank
         yield
 
@@ -74,7 +78,7 @@ class SharedRandomState(RandomStates):
     """All ranks draw from the same global random states; the caller's are restored at the end."""
 
     @contextmanager
-    def of(self, rank: int) -> Iterator[None]:
+    def use_rank(self, rank: int) -> Iterator[None]:
         yield
 
 

@@ -28,15 +28,18 @@ Action: TypeAlias = Callable[[], None]
 
 
 class Wait(Effect[list[Waitable]]):
+    """Suspend the rank until a source is ready, or until `deadline`."""
+
     def __init__(self, sources: Sequence[Waitable], deadline: float | None) -> None:
-        self.sources, self.deadline = sources, deadline
+        self.sources = sources
+        self.deadline = deadline
 
     def ready(self) -> list[Waitable]:
         """The sources that are ready. Raises PeerLost if one of them never will be."""
         return [source for source in self.sources if source.ready]
 
     @property
-    def over(self) -> bool:
+    def is_over(self) -> bool:
         """Whether the wait can end: a source is ready, or one never will be."""
         try:
             return bool(self.ready())
@@ -61,16 +64,16 @@ class Rendezvous(Effect[list[bytes]]):
 
 @dataclass
 class VirtualGroup:
-    """Ranks that communicate. `met` counts their allgathers, and `given` is what they gave to the current one.
+    """Ranks that communicate. `rounds` counts their all-gathers; `contributions` are those to the current one.
 
     Their collectives occupy the links until the time `busy`. `common`: memory that all of them share, by the value of
-    `met` when it was allocated. `bells`: each rank and its doorbell, by its peer id.
+    `rounds` when it was allocated. `bells`: each rank and its doorbell, by its peer id.
     """
 
     key: tuple[Any, ...]
     peers: tuple[int, ...]
-    given: dict[int, bytes] = field(default_factory=dict)
-    met: int = 0
+    contributions: dict[int, bytes] = field(default_factory=dict)
+    rounds: int = 0
     busy: float = 0.0
     common: dict[int, Tensor] = field(default_factory=dict)
     bells: dict[int, tuple[VirtualProcess, Doorbell]] = field(default_factory=dict)
@@ -91,7 +94,7 @@ class VirtualProcess:
     alive: bool = True
 
     def __post_init__(self) -> None:
-        self.debt = CpuBacklog(self.cpu)
+        self.backlog = CpuBacklog(self.cpu)
 
 
 class Endpoint(Protocol):
@@ -125,7 +128,10 @@ class Scheduler:
     def __init__(
         self, size: int, hosts: Sequence[Host], costs: Costs, faults: Sequence[Fault], seed: int, direct: bool
     ) -> None:
-        self.size, self.costs, self.seed, self.direct = size, costs, seed, direct
+        self.size = size
+        self.costs = costs
+        self.seed = seed
+        self.direct = direct
         self.hosts = list(hosts)
         self._random = RandomStates()
         self.host_of = {peer: index for index, host in enumerate(self.hosts) for peer in host.ranks}
@@ -149,7 +155,8 @@ class Scheduler:
         cpus = [Cpu(host.cores, self.now, self.at) for host in self.hosts]
         streams = np.random.SeedSequence(self.seed).spawn(self.size)
         self.processes = [
-            VirtualProcess(i, cpus[self.host_of[i]], np.random.default_rng(streams[i])) for i in range(self.size)
+            VirtualProcess(rank, cpus[self.host_of[rank]], np.random.default_rng(streams[rank]))
+            for rank in range(self.size)
         ]
 
     # The clock.
@@ -183,23 +190,24 @@ class Scheduler:
         if not process.alive or process.coroutine is None:
             return
         process.waiting = None
-        with self._random.of(process.id):
+        with self._random.use_rank(process.id):
             try:
                 effect = process.coroutine.throw(error) if error else process.coroutine.send(value)
             except StopIteration as stop:
-                process.result, process.alive = stop.value, False
+                process.result = stop.value
+                process.alive = False
                 return
         if process.alive:
-            process.debt.pay(partial(self._begin_effect, process, effect))
+            process.backlog.pay(partial(self._begin_effect, process, effect))
 
     def _begin_effect(self, process: VirtualProcess, effect: Effect[Any]) -> None:
         process.waiting = effect
         if isinstance(effect, Delay):
             process.cpu.run(effect.seconds, partial(self._resume, process, None))
         elif isinstance(effect, Rendezvous):
-            self._meet(process, effect)
+            self._join_rendezvous(process, effect)
         elif isinstance(effect, Wait):
-            if effect.over:
+            if effect.is_over:
                 self.at(self.now(), partial(self._wake, process, effect))
             elif effect.deadline is not None:
                 self._set_alarm(process, effect.deadline)
@@ -208,9 +216,9 @@ class Scheduler:
         """Keep one alarm per rank, not one per wait: most waits end long before their deadlines."""
         if deadline < process.alarm:
             process.alarm = deadline
-            self.at(max(self.now(), deadline), partial(self._ring, process))
+            self.at(max(self.now(), deadline), partial(self._on_alarm, process))
 
-    def _ring(self, process: VirtualProcess) -> None:
+    def _on_alarm(self, process: VirtualProcess) -> None:
         process.alarm = math.inf
         wait = process.waiting
         if not isinstance(wait, Wait) or wait.deadline is None:
@@ -225,19 +233,21 @@ class Scheduler:
         if process.waiting is not wait:
             return
         try:
-            value, error = wait.ready(), None
+            value = wait.ready()
+            error = None
         except PeerLost as lost:
-            value, error = [], lost
+            value = []
+            error = lost
         self._resume(process, value, error)
 
-    def wait_for(self, process: VirtualProcess, source: Waitable) -> Wait | None:
+    def pending_wait(self, process: VirtualProcess, source: Waitable) -> Wait | None:
         """What a rank waits for, if this source is among it."""
         wait = process.waiting
         return wait if isinstance(wait, Wait) and source in wait.sources else None
 
     def notify(self, process: VirtualProcess, source: Waitable) -> None:
         """Tell a rank that a source has become ready."""
-        if wait := self.wait_for(process, source):
+        if wait := self.pending_wait(process, source):
             self.at(self.now(), partial(self._wake, process, wait))
 
     # Groups.
@@ -246,27 +256,28 @@ class Scheduler:
         """The group with this key, created on first use."""
         return self.groups.setdefault(key, VirtualGroup(key, peers))
 
-    def _meet(self, process: VirtualProcess, meet: Rendezvous) -> None:
-        meet.group.given[process.id] = meet.data
-        self._close_meeting(meet.group)
+    def _join_rendezvous(self, process: VirtualProcess, rendezvous: Rendezvous) -> None:
+        rendezvous.group.contributions[process.id] = rendezvous.data
+        self._complete_rendezvous(rendezvous.group)
 
-    def _close_meeting(self, group: VirtualGroup) -> None:
+    def _complete_rendezvous(self, group: VirtualGroup) -> None:
         """Once all ranks that are not lost have given their data, give each of them all of it."""
-        if len(group.given) + len(self.lost) < len(group.peers):
+        if len(group.contributions) + len(self.lost) < len(group.peers):
             return
-        present = [peer for peer in group.peers if peer in group.given]
+        present = [peer for peer in group.peers if peer in group.contributions]
         if not present or not self.lost.issuperset(set(group.peers).difference(present)):
             return
-        everything = [group.given[peer] for peer in present]
-        group.given, group.met = {}, group.met + 1
+        parts = [group.contributions[peer] for peer in present]
+        group.contributions = {}
+        group.rounds = group.rounds + 1
         for peer in present:
-            self.at(self.now() + self.costs.latency, partial(self._resume, self.processes[peer], everything))
+            self.at(self.now() + self.costs.latency, partial(self._resume, self.processes[peer], parts))
 
     # Messages.
 
     def charge(self, process: VirtualProcess, message: Tensor, times: int = 1) -> None:
         """Add the core time for sending or receiving this message, `times` times over, to the rank's backlog."""
-        process.debt.add(times * self.costs.handling_seconds(process.id, message))
+        process.backlog.add(times * self.costs.handling_seconds(process.id, message))
 
     def deliver(
         self, key: tuple[Any, ...], source: int, peer: int, message: Tensor, sent: Action, taken: Action
@@ -287,7 +298,7 @@ class Scheduler:
 
     # Faults.
 
-    def strike(self, process: VirtualProcess) -> float:
+    def inject_fault(self, process: VirtualProcess) -> float:
         """Apply the fault that is due at this computation of a rank, if any; returns the seconds that it adds."""
         fault = self.faults.get((process.id, process.steps))
         process.steps += 1
@@ -310,7 +321,7 @@ class Scheduler:
         process.alive = False
         for collective in self.collectives.values():
             collective.interrupt(process.id)
-        process.debt.pay(lambda: self.at(self.now() + self.costs.notice, partial(self._lose, process.id)))
+        process.backlog.pay(lambda: self.at(self.now() + self.costs.notice, partial(self._lose, process.id)))
 
     def _lose(self, peer: int) -> None:
         self.lost.add(peer)
@@ -320,6 +331,6 @@ class Scheduler:
         for neighbourhood in self.neighbourhoods:
             neighbourhood.lose(peer)
         for group in self.groups.values():
-            self._close_meeting(group)
+            self._complete_rendezvous(group)
         for collective in list(self.collectives.values()):
             collective.lose(peer)

@@ -19,12 +19,12 @@ from nnlo.comm.virtual.collectives import (
     Memories,
     VirtualCollective,
     VirtualNeighbourhood,
-    add_up,
-    hand_out,
-    nothing,
-    pass_round,
+    broadcast_from,
+    do_nothing,
+    gather_into_all,
     ring_allreduce,
     ring_gather,
+    sum_all,
     tree_broadcast,
 )
 from nnlo.comm.virtual.scheduler import Delay, Rendezvous, Scheduler, VirtualGroup, VirtualProcess, Wait
@@ -34,11 +34,18 @@ T = TypeVar("T")
 
 
 class VirtualTransport(Transport):
+    """The connection of the simulated rank `process` to `group`."""
+
     def __init__(self, world: Scheduler, process: VirtualProcess, group: VirtualGroup) -> None:
-        self.world, self.process, self.group = world, process, group
-        self.id, self.peers, self.direct = process.id, group.peers, world.direct
+        self.world = world
+        self.process = process
+        self.group = group
+        self.id = process.id
+        self.peers = group.peers
+        self.direct = world.direct
         self._queues: dict[str, deque[VirtualTask[Any]]] = {}
-        self._collectives = self._neighbourhoods = 0
+        self._collectives = 0
+        self._neighbourhoods = 0
 
     def clock(self) -> float:
         return self.world.now()
@@ -51,7 +58,8 @@ class VirtualTransport(Transport):
         return len({self.world.host_of[peer] for peer in self.peers}) == 1
 
     async def common(self, nbytes: int) -> Tensor:
-        turn, common = self.group.met, self.group.common
+        turn = self.group.rounds
+        common = self.group.common
         if turn not in common:
             common[turn] = self.storage(nbytes)
         await self.allgather(b"")
@@ -60,14 +68,14 @@ class VirtualTransport(Transport):
     def mutex(self, memory: Tensor) -> AbstractContextManager[None]:
         return nullcontext()  # ranks take turns only where they await something
 
-    def bell(self, over: Callable[[], bool]) -> Doorbell:
-        return VirtualDoorbell(self, over)
+    def bell(self, condition: Callable[[], bool]) -> Doorbell:
+        return VirtualDoorbell(self, condition)
 
     def channel(self, peer: int, tag: int, nbytes: int) -> Channel:
         return VirtualChannel(self, peer, tag, nbytes)
 
     async def compute(self, work: Callable[[], T], samples: int) -> T:
-        extra = self.world.strike(self.process)
+        extra = self.world.inject_fault(self.process)
         result = work()
         await Delay(extra + self.world.costs.compute_seconds(self.id, samples, self.process.stream))
         return result
@@ -84,14 +92,14 @@ class VirtualTransport(Transport):
         return await Wait(sources, deadline)
 
     def allreduce(self, memory: Tensor) -> Waitable:
-        return self._collective("an allreduce", [memory], add_up, ring_allreduce(self.size, memory.nbytes))
+        return self._collective("an allreduce", [memory], sum_all, ring_allreduce(self.size, memory.nbytes))
 
-    def gather_all(self, mine: Tensor, everyone: Tensor) -> Waitable:
-        return self._collective("a gathering", [mine, everyone], pass_round, ring_gather(self.size, mine.nbytes))
+    def gather_all(self, local: Tensor, table: Tensor) -> Waitable:
+        return self._collective("a gathering", [local, table], gather_into_all, ring_gather(self.size, local.nbytes))
 
     def broadcast(self, memory: Tensor, root: int) -> Waitable:
         return self._collective(
-            f"a broadcast from {root}", [memory], hand_out(root), tree_broadcast(self.size, memory.nbytes)
+            f"a broadcast from {root}", [memory], broadcast_from(root), tree_broadcast(self.size, memory.nbytes)
         )
 
     def _collective(
@@ -99,24 +107,29 @@ class VirtualTransport(Transport):
     ) -> Waitable:
         """Start this rank's next collective of the group. `cost`: its number of steps and the bytes per link."""
         self._collectives += 1
-        source, what = CollectivePart(), f"{kind} of {memory[0].numel()} {memory[0].dtype}"
-        collective = VirtualCollective(self.world, (*self.group.key, self._collectives), self.group, what, work, *cost)
-        self.process.debt.pay(partial(collective.join, self.process, memory, source))
-        return source
+        part = CollectivePart()
+        description = f"{kind} of {memory[0].numel()} {memory[0].dtype}"
+        collective = VirtualCollective(
+            self.world, (*self.group.key, self._collectives), self.group, description, work, *cost
+        )
+        self.process.backlog.pay(partial(collective.join, self.process, memory, part))
+        return part
 
-    def neighbourhood(self, heard: Sequence[int], hearers: Sequence[int], nbytes: int) -> Neighbourhood:
+    def neighbourhood(self, sources: Sequence[int], destinations: Sequence[int], nbytes: int) -> Neighbourhood:
         self._neighbourhoods += 1
-        return VirtualNeighbourhood(self.world, self.process, self.group, heard, hearers, nbytes, self._neighbourhoods)
+        return VirtualNeighbourhood(
+            self.world, self.process, self.group, sources, destinations, nbytes, self._neighbourhoods
+        )
 
     async def allgather(self, data: bytes) -> list[bytes]:
         return await Rendezvous(self.group, data)
 
     async def split(self, color: int | None) -> Transport | None:
-        turn = self.group.met
+        turn = self.group.rounds
         colors = await self.everyone(str(color).encode())
         if color is None:
             return None
-        peers = tuple(peer for peer, given in zip(self.peers, colors, strict=True) if given == str(color).encode())
+        peers = tuple(peer for peer, other in zip(self.peers, colors, strict=True) if other == str(color).encode())
         group = self.world.group((*self.group.key, turn, color), peers)
         return type(self)(self.world, self.process, group)
 
@@ -127,7 +140,7 @@ class VirtualTransport(Transport):
     async def perish(self, reason: str) -> NoReturn:
         self.world.die(self.process)
         await Wait([], None)
-        raise AssertionError("the dead are not woken")
+        raise AssertionError("a dead rank was resumed")
 
     async def regroup(self, peers: tuple[int, ...]) -> Transport:
         return type(self)(self.world, self.process, self.world.group((*self.group.key, "left", *peers), peers))
@@ -137,7 +150,10 @@ class VirtualTask(Task[T]):
     """Background work. It really runs at once, but is ready only after its simulated time on the host's cores."""
 
     def __init__(self, work: Callable[[], T], name: str, samples: int, transport: VirtualTransport) -> None:
-        self._name, self._samples, self._transport, self._done = name, samples, transport, False
+        self._name = name
+        self._samples = samples
+        self._transport = transport
+        self._done = False
         self._seconds = transport.world.costs.offload * samples
         self._value: T | None = None
         self._error: Exception | None = None
@@ -172,9 +188,12 @@ class VirtualTask(Task[T]):
 
 
 class VirtualDoorbell(Doorbell):
-    def __init__(self, transport: VirtualTransport, over: Callable[[], bool]) -> None:
-        super().__init__(over)
-        self._world, self._bells = transport.world, transport.group.bells
+    """A ring reaches the other rank after the latency within a host."""
+
+    def __init__(self, transport: VirtualTransport, condition: Callable[[], bool]) -> None:
+        super().__init__(condition)
+        self._world = transport.world
+        self._bells = transport.group.bells
         self._bells[transport.id] = transport.process, self
 
     def ring(self, peers: Iterable[int]) -> None:
@@ -182,18 +201,22 @@ class VirtualDoorbell(Doorbell):
             self._world.at(self._world.now() + self._world.costs.local_latency, partial(self._wake, *self._bells[peer]))
 
     def _wake(self, process: VirtualProcess, bell: Doorbell) -> None:
-        if self._world.wait_for(process, bell) and bell.ready:
+        if self._world.pending_wait(process, bell) and bell.ready:
             self._world.notify(process, bell)
 
 
 class VirtualChannel(Channel):
+    """One end of a channel over the simulated links."""
+
     def __init__(self, transport: VirtualTransport, peer: int, tag: int, nbytes: int) -> None:
         super().__init__(transport, peer, nbytes)
         self._transport = transport
-        self._posted = self._arrived = False
+        self._posted = False
+        self._arrived = False
         self._lost = peer in transport.world.lost
         key = transport.group.key
-        self._here, self._there = (key, peer, transport.id, tag), (key, transport.id, peer, tag)
+        self._here = (key, peer, transport.id, tag)
+        self._there = (key, transport.id, peer, tag)
         if self._here in transport.world.endpoints:
             raise ProtocolError(f"rank {transport.id} opens its channel {tag} to rank {peer} twice")
         transport.world.endpoints[self._here] = self
@@ -209,12 +232,13 @@ class VirtualChannel(Channel):
         self.collect()
 
     def collect(self) -> None:
-        """Take in the oldest message that has arrived, if `post` has made room for it."""
+        """Receive the oldest message that has arrived, if `post` has made room for it."""
         waiting = self._transport.world.undelivered.get(self._here)
         if self._posted and waiting:
             message, taken = waiting.popleft()
             self.incoming[: message.numel()].copy_(message)
-            self._posted, self._arrived = False, True
+            self._posted = False
+            self._arrived = True
             self._transport.world.notify(self._transport.process, self)
             taken()
 
@@ -234,10 +258,12 @@ class VirtualChannel(Channel):
 
     def send_written(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> SendRequest:
         """Copy the message now, and send it once the core time that the rank owes has passed."""
-        send, message = Done(), memory[:nbytes].clone()
-        world, process = self._transport.world, self._transport.process
+        send = Done()
+        message = memory[:nbytes].clone()
+        world = self._transport.world
+        process = self._transport.process
         finish = partial(send.finish, world, process)
-        left, taken = (nothing, finish) if until_taken else (finish, nothing)
+        left, taken = (do_nothing, finish) if until_taken else (finish, do_nothing)
         world.charge(process, message)
-        process.debt.pay(partial(world.deliver, self._there, process.id, self.peer, message, left, taken))
+        process.backlog.pay(partial(world.deliver, self._there, process.id, self.peer, message, left, taken))
         return send

@@ -49,11 +49,11 @@ class VirtualWorld(Scheduler, World):
 
     def run(self, main: Main[T]) -> T | None:
         self._begin()
-        everyone = self.group((), tuple(range(self.size)))
-        with self._streams() as self._random, self._threads():
+        table = self.group((), tuple(range(self.size)))
+        with self._random_states() as self._random, self._threads():
             try:
                 for process in self.processes:
-                    process.coroutine = main(self._transport(process, everyone))
+                    process.coroutine = main(self._transport(process, table))
                     self.at(0.0, partial(self._resume, process, None))
                 self._loop()
             finally:
@@ -62,7 +62,7 @@ class VirtualWorld(Scheduler, World):
                         process.coroutine.close()
         return self.processes[0].result  # type: ignore[no-any-return]
 
-    def _streams(self) -> RandomStates:
+    def _random_states(self) -> RandomStates:
         """Separate random states for the ranks."""
         return RandomStates()
 

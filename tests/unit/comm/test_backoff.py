@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from nnlo.comm import backoff as patience
+from nnlo.comm import backoff
 from nnlo.comm.backoff import Backoff
 from nnlo.comm.mpi.progress import ProgressEngine
 
@@ -16,7 +16,7 @@ from nnlo.comm.mpi.progress import ProgressEngine
 def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """The seconds that time.perf_counter returns, in a list that can be changed."""
     now = [50.0]
-    monkeypatch.setattr(patience.time, "perf_counter", lambda: now[0])
+    monkeypatch.setattr(backoff.time, "perf_counter", lambda: now[0])
     return now
 
 
@@ -32,7 +32,7 @@ def test_sleeps_are_at_most_a_hundredth_of_the_wait_after_the_first_millisecond(
     assert polls < 1500  # with pauses of a millisecond, there would be 10,000
 
 
-def test_who_is_alert_spins_for_half_a_millisecond_and_then_sleeps_a_hundredth_of_the_wait(clock: list[float]) -> None:
+def test_an_alert_rank_spins_for_half_a_millisecond_and_then_sleeps_a_hundredth_of_the_wait(clock: list[float]) -> None:
     waiting, polls = Backoff(spin=False, alert=True), 0
     clock[0] += 490e-6
     assert waiting.seconds() == 0.0
@@ -55,20 +55,20 @@ def test_a_rank_spins_only_while_nothing_else_needs_its_core(
         done: set[str] = set()
         monkeypatch.setattr("time.sleep", lambda seconds: done.add("sleeps"))
         monkeypatch.setattr("os.sched_yield", lambda: done.add("yields"))
-        motion.wait([], motion.clock() + 400e-6, spin=False)
+        engine.wait([], engine.clock() + 400e-6, spin=False)
         return done
 
-    motion, validation = ProgressEngine(None, SimpleNamespace(rank=0, Iprobe=probe)), Future()
+    engine, validation = ProgressEngine(None, SimpleNamespace(rank=0, Iprobe=probe)), Future()
     assert short_wait() == {"sleeps"}
-    motion.own_core = True
+    engine.has_own_core = True
     assert short_wait() == {"yields"}
-    motion.expect(validation)
+    engine.expect(validation)
     assert short_wait() == {"sleeps"}
     validation.set_result(None)
     assert short_wait() == {"yields"}
 
 
-def test_who_spins_never_sleeps(clock: list[float]) -> None:
+def test_a_spinning_rank_never_sleeps(clock: list[float]) -> None:
     waiting = Backoff(spin=True)
     clock[0] += 10.0
     assert [waiting.seconds() for _ in range(3)] == [0.0] * 3

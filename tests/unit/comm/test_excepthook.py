@@ -1,4 +1,4 @@
-"""What a program does not catch: told as ever, and, where other ranks would wait, the end of all of them."""
+"""An uncaught exception is printed as usual, and aborts the job if other ranks would wait."""
 
 from __future__ import annotations
 
@@ -26,17 +26,19 @@ def end(error: Exception, monkeypatch: pytest.MonkeyPatch, size: int | None, run
     return done
 
 
-def test_with_company_all_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_with_several_ranks_the_job_is_aborted(monkeypatch: pytest.MonkeyPatch) -> None:
     assert end(KeyError("x"), monkeypatch, size=3) == [KeyError, "abort"]
     assert end(OptionsError("x"), monkeypatch, size=3) == [OptionsError, "abort"]
 
 
-def test_what_all_ranks_raise_ends_them_anyway(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_error_that_all_ranks_raise_does_not_abort(monkeypatch: pytest.MonkeyPatch) -> None:
     error = OptionsError("x")
     error.agreed = True
     assert end(error, monkeypatch, size=3) == [OptionsError]
 
 
 @pytest.mark.parametrize(("size", "running"), [(1, True), (None, True), (3, False)])
-def test_alone_it_is_only_told(size: int | None, running: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_with_one_rank_the_error_is_only_printed(
+    size: int | None, running: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert end(KeyError("x"), monkeypatch, size, running) == [KeyError]

@@ -1,4 +1,4 @@
-"""Texts of many ranks as one."""
+"""The all-gather that tolerates lost ranks."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from typing import Any
 import numpy as np
 import pytest
 
-from nnlo.comm.mpi.ft_allgather import FaultTolerantAllGather, framed, unframed
+from nnlo.comm.mpi.ft_allgather import FaultTolerantAllGather, pack_parts, unpack_parts
 from nnlo.comm.mpi.progress import ProgressEngine
 from tests.unit.comm.test_liveness import Failed, Known
 
 
 @pytest.mark.parametrize("parts", [[], [b""], [b"a", b"", b"bc"], [bytes(range(256))] * 3], ids=len)
-def test_texts_come_back(parts: list[bytes]) -> None:
-    assert unframed(framed(parts)) == parts
+def test_packed_parts_are_unpacked(parts: list[bytes]) -> None:
+    assert unpack_parts(pack_parts(parts)) == parts
 
 
 class Size:
@@ -29,7 +29,7 @@ class Size:
 
 
 @pytest.mark.parametrize("before", [0, 1])
-def test_who_dies_while_it_speaks_is_left_out(before: int) -> None:
+def test_a_rank_that_dies_while_sending_is_left_out(before: int) -> None:
     """MPI fails the request for the next message once, and from then on calls it complete."""
     known, sizes = Known(), [Size] * before
     known.dead = [1]

@@ -1,4 +1,4 @@
-"""Ranks of one host, here in one process: who may join, what wakes, what is said of those who are gone."""
+"""Host endpoints, all in one process: who may connect, what wakes a rank, and how disconnects are reported."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from torch import Tensor
 from nnlo.comm.shm.channel import SharedChannel
 from nnlo.comm.shm.host import GREETING, HostEndpoint, channel_name
 from nnlo.comm.shm.segments import Bytes
-from nnlo.comm.shm.socket_link import INLINE, RING
+from nnlo.comm.shm.socket_link import INLINE, NOTICE
 from nnlo.errors import LauncherLost, ProtocolError
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="this system has no memfd_create")
@@ -29,45 +29,45 @@ class Box:
     def __init__(self) -> None:
         self.memory: Bytes | None = None
         self.messages: list[tuple[int, bytes | Tensor, int]] = []
-        self.gone = False
+        self.is_lost = False
 
-    def lost(self) -> None:
-        self.gone = True
+    def on_loss(self) -> None:
+        self.is_lost = True
 
-    def opened(self, memory: Bytes) -> None:
+    def on_open(self, memory: Bytes) -> None:
         self.memory = memory
 
-    def rung(self, kind: int, payload: bytes | Tensor, nbytes: int) -> None:
+    def on_message(self, kind: int, payload: bytes | Tensor, nbytes: int) -> None:
         self.messages.append((kind, payload, nbytes))
 
 
 @pytest.fixture
-def nodes() -> Iterator[tuple[HostEndpoint, HostEndpoint]]:
+def hosts() -> Iterator[tuple[HostEndpoint, HostEndpoint]]:
     token = os.urandom(8).hex()
     pair = HostEndpoint(token, 0, frozenset({0, 1})), HostEndpoint(token, 1, frozenset({0, 1}))
     yield pair
-    for node in pair:
-        node.close()
+    for host in pair:
+        host.close()
 
 
-def opened(nodes: tuple[HostEndpoint, HostEndpoint]) -> tuple[Box, Box]:
+def opened(hosts: tuple[HostEndpoint, HostEndpoint]) -> tuple[Box, Box]:
     """A channel between the two, whose ends know of each other."""
     boxes = Box(), Box()
-    for node, box, peer in zip(nodes, boxes, (1, 0), strict=True):
-        node.open(7, box, peer, node.storage(100).fill_(1 + peer), 100)
+    for host, box, peer in zip(hosts, boxes, (1, 0), strict=True):
+        host.open(7, box, peer, host.storage(100).fill_(1 + peer), 100)
     while not all(box.memory is not None for box in boxes):
-        for node in nodes:
-            node.wait(0.01)
+        for host in hosts:
+            host.wait(0.01)
     return boxes
 
 
-def knock(node: HostEndpoint, words: bytes) -> bool:
+def knock(host: HostEndpoint, notice: bytes) -> bool:
     """Whether who comes and says this is let in."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as stranger:
-        stranger.connect(node._address(node.rank))
-        if words:
-            stranger.send(words)
-        node.wait(0)
+        stranger.connect(host._address(host.rank))
+        if notice:
+            stranger.send(notice)
+        host.wait(0)
         stranger.settimeout(0.05)
         try:
             return stranger.recv(1) != b""
@@ -75,14 +75,14 @@ def knock(node: HostEndpoint, words: bytes) -> bool:
             return True
 
 
-def test_who_waits_for_the_other_end_sees_that_nobody_is_left(nodes: tuple[HostEndpoint, HostEndpoint]) -> None:
+def test_waiting_for_the_other_end_checks_liveness(hosts: tuple[HostEndpoint, HostEndpoint]) -> None:
     """The other rank is there, and never makes its end of the channel."""
 
     class Watched:
         looks = 0
 
         def storage(self, nbytes: int) -> Tensor:
-            return nodes[0].storage(nbytes)
+            return hosts[0].storage(nbytes)
 
         def progress(self) -> None:
             pass
@@ -92,78 +92,78 @@ def test_who_waits_for_the_other_end_sees_that_nobody_is_left(nodes: tuple[HostE
             if self.looks == 3:
                 raise LauncherLost
 
-    channel = SharedChannel(nodes[0], Watched(), 1, 7, 100)  # type: ignore[arg-type]
+    channel = SharedChannel(hosts[0], Watched(), 1, 7, 100)  # type: ignore[arg-type]
     with pytest.raises(LauncherLost):
         channel.slot(100)
 
 
-def test_ends_of_a_channel_see_each_others_memory(nodes: tuple[HostEndpoint, HostEndpoint]) -> None:
-    first, second = opened(nodes)
+def test_ends_of_a_channel_see_each_others_memory(hosts: tuple[HostEndpoint, HostEndpoint]) -> None:
+    first, second = opened(hosts)
     assert first.memory is not None and second.memory is not None
     assert (first.memory == 1).all() and (second.memory == 2).all()
 
 
-def test_a_channel_is_opened_once(nodes: tuple[HostEndpoint, HostEndpoint]) -> None:
-    opened(nodes)
+def test_a_channel_is_opened_once(hosts: tuple[HostEndpoint, HostEndpoint]) -> None:
+    opened(hosts)
     with pytest.raises(ProtocolError, match="rank 0 opens a channel to rank 1 twice"):
-        nodes[0].open(7, Box(), 1, nodes[0].storage(100), 100)
+        hosts[0].open(7, Box(), 1, hosts[0].storage(100), 100)
 
 
 @pytest.mark.parametrize("words", [b"", b"hi", GREETING.pack(5), GREETING.pack(0)])
-def test_strangers_are_not_let_in(words: bytes, nodes: tuple[HostEndpoint, HostEndpoint]) -> None:
+def test_unknown_processes_are_refused(notice: bytes, hosts: tuple[HostEndpoint, HostEndpoint]) -> None:
     began = time.monotonic()
-    assert not knock(nodes[0], words)
+    assert not knock(hosts[0], notice)
     assert time.monotonic() - began < 5
-    opened(nodes)
+    opened(hosts)
 
 
-def test_nobody_comes_twice(nodes: tuple[HostEndpoint, HostEndpoint]) -> None:
-    opened(nodes)
-    assert not knock(nodes[0], GREETING.pack(1))
+def test_a_second_connection_of_a_rank_is_refused(hosts: tuple[HostEndpoint, HostEndpoint]) -> None:
+    opened(hosts)
+    assert not knock(hosts[0], GREETING.pack(1))
 
 
-def test_a_thread_wakes_who_waits(nodes: tuple[HostEndpoint, HostEndpoint]) -> None:
-    threading.Timer(0.05, nodes[0].wake).start()
+def test_a_thread_wakes_a_waiting_rank(hosts: tuple[HostEndpoint, HostEndpoint]) -> None:
+    threading.Timer(0.05, hosts[0].wake).start()
     began = time.monotonic()
-    nodes[0].wait(20.0)
+    hosts[0].wait(20.0)
     assert 0.04 < time.monotonic() - began < 10
-    nodes[0].close()
-    nodes[0].wake()
+    hosts[0].close()
+    hosts[0].wake()
 
 
-def test_who_is_gone_is_told_of_once(nodes: tuple[HostEndpoint, HostEndpoint]) -> None:
-    boxes = opened(nodes)
-    link = nodes[0].link(1)
-    assert link.connection is not None and nodes[1].link(0).connection is not None
-    nodes[1].link(0).connection.close()
+def test_a_disconnect_is_reported_once(hosts: tuple[HostEndpoint, HostEndpoint]) -> None:
+    boxes = opened(hosts)
+    link = hosts[0].link(1)
+    assert link.connection is not None and hosts[1].link(0).connection is not None
+    hosts[1].link(0).connection.close()
     ended: list[int] = []
-    nodes[0].ended = ended.append
+    hosts[0].on_disconnect = ended.append
     for _ in range(3):
-        link.say(b"x")
-        nodes[0].wait(0)
-    assert ended == [1] and not link.gone
-    nodes[0].lose(1)
-    link.say(b"x")
-    assert link.gone and [box.gone for box in boxes] == [True, False]
+        link.send_notice(b"x")
+        hosts[0].wait(0)
+    assert ended == [1] and not link.is_lost
+    hosts[0].lose(1)
+    link.send_notice(b"x")
+    assert link.is_lost and [box.is_lost for box in boxes] == [True, False]
     late = Box()
-    nodes[0].listen(8, late, 1)
-    assert late.gone
+    hosts[0].listen(8, late, 1)
+    assert late.is_lost
 
 
-def test_what_a_rank_said_before_it_died_is_heard_first(nodes: tuple[HostEndpoint, HostEndpoint]) -> None:
-    boxes = opened(nodes)
-    nodes[0].ended = nodes[0].lose
-    nodes[1].link(0).say(RING.pack(INLINE, 7, 0, 0, 4) + b"last")
-    connection = nodes[1].link(0).connection
+def test_a_dead_ranks_last_message_arrives_before_its_loss(hosts: tuple[HostEndpoint, HostEndpoint]) -> None:
+    boxes = opened(hosts)
+    hosts[0].on_disconnect = hosts[0].lose
+    hosts[1].link(0).send_notice(NOTICE.pack(INLINE, 7, 0, 0, 4) + b"last")
+    connection = hosts[1].link(0).connection
     assert connection is not None
     connection.close()
-    nodes[0].wait(1)
-    assert len(boxes[0].messages) == 1 and not boxes[0].gone
-    nodes[0].wait(1)
-    assert boxes[0].gone
+    hosts[0].wait(1)
+    assert len(boxes[0].messages) == 1 and not boxes[0].is_lost
+    hosts[0].wait(1)
+    assert boxes[0].is_lost
 
 
-def test_a_closed_node_gives_its_memory_back() -> None:
+def test_a_closed_endpoint_frees_its_memory() -> None:
     gc.collect()
     gc.disable()
     try:
@@ -174,9 +174,9 @@ def test_a_closed_node_gives_its_memory_back() -> None:
         pair[0].link(1).ring()
         pair[1].wait(1)
         pair[0].wait(1)
-        for node in pair:
-            node.close()
-        del pair, node
+        for host in pair:
+            host.close()
+        del pair, host
         assert len(os.listdir("/proc/self/fd")) == before
     finally:
         gc.enable()
@@ -193,37 +193,37 @@ def test_names_are_of_a_group_two_ranks_and_a_tag() -> None:
     assert torch.iinfo(torch.int64).max * 2 + 1 >= max(names)
 
 
-def slept(node: HostEndpoint, seconds: float) -> bool:
+def slept(host: HostEndpoint, seconds: float) -> bool:
     began = time.monotonic()
-    node.wait(seconds)
+    host.wait(seconds)
     return time.monotonic() - began > 0.9 * seconds
 
 
 @pytest.mark.parametrize("rank", [0, 1])
-def test_every_ring_ends_one_sleep(rank: int, nodes: tuple[HostEndpoint, HostEndpoint]) -> None:
-    opened(nodes)
-    link = nodes[1 - rank].link(rank)
+def test_every_ring_ends_one_sleep(rank: int, hosts: tuple[HostEndpoint, HostEndpoint]) -> None:
+    opened(hosts)
+    link = hosts[1 - rank].link(rank)
     link.ring()
-    nodes[rank].wait(1)
-    nodes[1 - rank].wait(1)
+    hosts[rank].wait(1)
+    hosts[1 - rank].wait(1)
     assert link.bell is not None
     for _ in range(2):
         link.ring()
         link.ring()
-        assert not slept(nodes[rank], 20) and slept(nodes[rank], 0.02)
+        assert not slept(hosts[rank], 20) and slept(hosts[rank], 0.02)
 
 
-def test_who_rings_before_the_doorbell_has_come_is_heard_and_not_held_up(
-    nodes: tuple[HostEndpoint, HostEndpoint],
+def test_ringing_before_the_eventfd_arrives_wakes_and_does_not_block(
+    hosts: tuple[HostEndpoint, HostEndpoint],
 ) -> None:
     """More often than the socket has room for."""
-    link = nodes[1].link(0)
+    link = hosts[1].link(0)
     assert link.connection is not None
     link.connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)
     for _ in range(5000):
         link.ring()
-    while not slept(nodes[0], 0.02):
+    while not slept(hosts[0], 0.02):
         continue
     link.ring()
-    assert link.bell is None and not slept(nodes[0], 20)
-    assert not slept(nodes[1], 20) and link.bell is not None and slept(nodes[1], 0.02)  # it is sent only once
+    assert link.bell is None and not slept(hosts[0], 20)
+    assert not slept(hosts[1], 20) and link.bell is not None and slept(hosts[1], 0.02)  # it is sent only once

@@ -1,4 +1,4 @@
-"""Who is still there: the lost are told of once, and where nobody outlives another a rank does not wait for ever."""
+"""Lost ranks are reported once, and without fault tolerance no rank waits for ever."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Known:
         self.dead: list[int] = []
         self.asked = 0
 
-    def found(self) -> list[int]:
+    def dead_ranks(self) -> list[int]:
         self.asked += 1
         return self.dead
 
@@ -38,43 +38,43 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return Clock(monkeypatch)
 
 
-def test_each_lost_rank_is_told_of_once(clock: Clock) -> None:
+def test_each_lost_rank_is_reported_once(clock: Clock) -> None:
     known, told = Known(), list[int]()
-    watch = LivenessMonitor(known, told.append)
-    watch.check()
+    liveness = LivenessMonitor(known, told.append)
+    liveness.check()
     known.dead = [3, 5]
-    watch.check()
+    liveness.check()
     assert told == [] and known.asked == 1, "MPI is not asked all the time"
     clock.now += INTERVAL
-    watch.check()
-    watch.ended(5)
-    watch.ended(7)
-    assert told == [3, 5, 7] and watch.lost == {3, 5, 7}
-    assert not watch.look()
+    liveness.check()
+    liveness.on_disconnect(5)
+    liveness.on_disconnect(7)
+    assert told == [3, 5, 7] and liveness.lost == {3, 5, 7}
+    assert not liveness.poll_failures()
     known.dead = [3, 5, 8]
-    assert watch.look() and told[-1] == 8
+    assert liveness.poll_failures() and told[-1] == 8
 
 
-def test_where_nobody_outlives_another_the_launcher_has_some_seconds(clock: Clock) -> None:
+def test_without_fault_tolerance_the_launcher_gets_a_grace_period(clock: Clock) -> None:
     told: list[int] = []
-    watch = LivenessMonitor(None, told.append)
-    watch.ended(2)
+    liveness = LivenessMonitor(None, told.append)
+    liveness.on_disconnect(2)
     clock.now += GRACE - 1
-    watch.check()
+    liveness.check()
     clock.now += 2
     with pytest.raises(StrandedError, match="rank 2 is lost: its process has ended"):
-        watch.check()
-    assert told == [] and watch.errors == ()
+        liveness.check()
+    assert told == [] and liveness.errors == ()
 
 
 def test_a_rank_whose_launcher_is_gone_ends(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
-    watch = LivenessMonitor(None, print)
-    watch.check()
+    liveness = LivenessMonitor(None, print)
+    liveness.check()
     monkeypatch.setattr(os, "getppid", lambda: 1)
-    watch.check()
+    liveness.check()
     clock.now += INTERVAL
     with pytest.raises(LauncherLost, match="launcher"):
-        watch.check()
+        liveness.check()
 
 
 class Failed:
@@ -98,17 +98,17 @@ class Comm:
 
 
 @pytest.mark.parametrize("known", [[], [1]])
-def test_what_fails_for_one_who_is_known_to_be_lost_is_over(known: list[int]) -> None:
+def test_a_request_that_fails_after_a_loss_is_complete(known: list[int]) -> None:
     failures = Known()
-    motion = ProgressEngine(None, Comm(), failures)
+    engine = ProgressEngine(None, Comm(), failures)
     failures.dead = known
-    motion.watch.look()
-    message = motion.begin(MpiRequest(Failed()))
+    engine.liveness.poll_failures()
+    message = engine.begin(MpiRequest(Failed()))
     if not known:
         with pytest.raises(ValueError):
-            motion.progress()
+            engine.progress()
         return
-    motion.progress()
+    engine.progress()
     assert not message.ready
-    motion.progress()
-    assert message.ready and motion.requests == []
+    engine.progress()
+    assert message.ready and engine.requests == []

@@ -1,4 +1,4 @@
-"""What a rank says while it waits for others that may never come."""
+"""The warning of a rank that waits long for the others to start."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from nnlo.comm.mpi import world as mpi_world
 def test_a_long_wait_for_others_is_explained_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(mpi_world, "LONG", -1.0)
+    monkeypatch.setattr(mpi_world, "REMINDER_DELAY", -1.0)
     for rank in range(4):
-        remind = mpi_world.Reminder(rank)
+        remind = mpi_world._StartReminder(rank)
         remind()
         remind()
     said = [record.getMessage().partition(";")[0] for record in caplog.records]

@@ -1,4 +1,4 @@
-"""The lock that processes share: one holder at a time, and none that takes it along when it dies."""
+"""The process-shared mutex: one holder at a time, and released if its holder dies."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ import sys
 import pytest
 import torch
 
-from nnlo.comm.shm.segments import PAGE, Segments, mapped
+from nnlo.comm.shm.segments import PAGE, Segments, map_segment
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="this system has no memfd_create")
 
@@ -37,7 +37,7 @@ def test_others_see_what_is_written() -> None:
     segments = Segments()
     memory = segments.storage(100)
     segment, _ = segments.find(memory) or pytest.fail("not found")
-    there = mapped(os.dup(segment.descriptor))
+    there = map_segment(os.dup(segment.descriptor))
     memory[7] = 5
     assert there[7] == 5
     there[8] = 6

@@ -15,15 +15,15 @@ from nnlo.comm.base import SendRequest
 from nnlo.comm.messages import Header, Kind
 from nnlo.comm.mpi.progress import ProgressEngine
 from nnlo.comm.shm import channel as shared
-from nnlo.comm.shm.channel import BROUGHT, SharedChannel
-from nnlo.comm.shm.host import SMALL, HostEndpoint
+from nnlo.comm.shm.channel import MAX_DELIVERED_BYTES, SharedChannel
+from nnlo.comm.shm.host import MAX_INLINE_BYTES, HostEndpoint
 from nnlo.errors import PeerLost, ProtocolError
 from nnlo.tensors.flat import HEADER_BYTES
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="this system has no memfd_create")
 
-ROOM = BROUGHT + 8
-SIZES = (HEADER_BYTES, SMALL, SMALL + 8, BROUGHT, ROOM)
+ROOM = MAX_DELIVERED_BYTES + 8
+SIZES = (HEADER_BYTES, MAX_INLINE_BYTES, MAX_INLINE_BYTES + 8, MAX_DELIVERED_BYTES, ROOM)
 
 
 class Ends:
@@ -31,18 +31,18 @@ class Ends:
 
     def __init__(self) -> None:
         token = os.urandom(8).hex()
-        self.nodes = [HostEndpoint(token, rank, frozenset({0, 1})) for rank in (0, 1)]
+        self.hosts = [HostEndpoint(token, rank, frozenset({0, 1})) for rank in (0, 1)]
         self.sender, self.receiver = (
-            SharedChannel(node, Mock(storage=node.storage), 1 - node.rank, 7, ROOM) for node in self.nodes
+            SharedChannel(host, Mock(storage=host.storage), 1 - host.rank, 7, ROOM) for host in self.hosts
         )
-        for node in self.nodes * 4:
-            node.wait(0)
-        self.nodes[0].link(1).ring()  # which fetches the doorbell
-        for node in self.nodes * 3:
-            node.wait(0)
+        for host in self.hosts * 4:
+            host.wait(0)
+        self.hosts[0].link(1).ring()  # which fetches the doorbell
+        for host in self.hosts * 3:
+            host.wait(0)
 
     def send(self, k: int, nbytes: int, memory: Tensor | None = None) -> SendRequest:
-        memory = self.nodes[0].storage(nbytes) if memory is None else memory
+        memory = self.hosts[0].storage(nbytes) if memory is None else memory
         memory[HEADER_BYTES:nbytes] = k
         return self.sender.send(Header(Kind.UPDATE, version=k, nbytes=nbytes), memory)
 
@@ -57,8 +57,8 @@ def ends(monkeypatch: pytest.MonkeyPatch) -> Iterator[Ends]:
     monkeypatch.setattr(shared, "ORDERED", True)  # as it is for a single thread, on any processor
     made = Ends()
     yield made
-    for node in made.nodes:
-        node.close()
+    for host in made.hosts:
+        host.close()
 
 
 @pytest.mark.parametrize("nbytes", SIZES)
@@ -69,19 +69,19 @@ def test_a_short_message_for_a_free_inbox_needs_no_socket(
     monkeypatch.setattr(shared, "ORDERED", ordered)
     ends.receiver.post()
     sent = ends.send(5, nbytes)
-    assert ends.receiver.ready == (ordered and nbytes <= BROUGHT)
+    assert ends.receiver.ready == (ordered and nbytes <= MAX_DELIVERED_BYTES)
     began = time.monotonic()
-    ends.nodes[1].wait(20)
+    ends.hosts[1].wait(20)
     assert time.monotonic() - began < 10
     assert ends.take() == (5, nbytes) and sent.ready and not ends.receiver.ready
 
 
-def test_a_header_that_is_told_wakes_its_receiver(ends: Ends) -> None:
+def test_a_header_without_payload_wakes_its_receiver(ends: Ends) -> None:
     ends.receiver.post()
     ends.sender.tell(Header(Kind.STOP))
     assert ends.receiver.ready
     began = time.monotonic()
-    ends.nodes[1].wait(20)
+    ends.hosts[1].wait(20)
     assert time.monotonic() - began < 10 and ends.receiver.take() == Header(Kind.STOP)
 
 
@@ -111,22 +111,22 @@ def test_messages_keep_their_order(seed: int, in_place: bool, ends: Ends) -> Non
             taken.append(ends.take())
             posted = False
         elif act > 2:
-            ends.nodes[1].wait(0)
+            ends.hosts[1].wait(0)
     assert len(taken) > 20 and taken == sent[: len(taken)]
 
 
 def test_a_source_that_is_always_ready_does_not_starve_the_socket(ends: Ends) -> None:
-    ends.send(1, SMALL)
+    ends.send(1, MAX_INLINE_BYTES)
     ends.receiver.post()
-    motion, busy = ProgressEngine(ends.nodes[1], Mock(size=2)), Mock(ready=True, rings=True)
-    assert motion.wait([busy, ends.receiver], None, spin=False) == [busy, ends.receiver]
+    engine, busy = ProgressEngine(ends.hosts[1], Mock(size=2)), Mock(ready=True, wakes=True)
+    assert engine.wait([busy, ends.receiver], None, spin=False) == [busy, ends.receiver]
 
 
 def test_what_a_lost_rank_has_delivered_is_taken_first(ends: Ends) -> None:
     ends.receiver.post()
-    ends.send(1, SMALL)
-    ends.nodes[1].lose(0)
-    assert ends.take() == (1, SMALL)
+    ends.send(1, MAX_INLINE_BYTES)
+    ends.hosts[1].lose(0)
+    assert ends.take() == (1, MAX_INLINE_BYTES)
     with pytest.raises(PeerLost):
         ends.receiver.take()
 
@@ -134,14 +134,14 @@ def test_what_a_lost_rank_has_delivered_is_taken_first(ends: Ends) -> None:
 def test_posting_twice_makes_room_for_one_message(ends: Ends) -> None:
     ends.receiver.post()
     ends.receiver.post()
-    ends.send(1, SMALL)
-    ends.send(2, SMALL)
-    assert ends.take() == (1, SMALL)
+    ends.send(1, MAX_INLINE_BYTES)
+    ends.send(2, MAX_INLINE_BYTES)
+    assert ends.take() == (1, MAX_INLINE_BYTES)
 
 
 def test_a_message_is_taken_once(ends: Ends) -> None:
     ends.receiver.post()
-    ends.send(1, SMALL)
+    ends.send(1, MAX_INLINE_BYTES)
     ends.take()
     with pytest.raises(ProtocolError, match="no message from rank 0"):
         ends.receiver.take()

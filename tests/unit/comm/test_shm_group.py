@@ -1,4 +1,4 @@
-"""Collectives in shared memory, between ranks in one process whose messages are taken in when the test says so."""
+"""Collectives in shared memory, between ranks in one process whose notices are read when the test says so."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from torch import Tensor
 
 from nnlo.comm.base import Waitable
 from nnlo.comm.shm import group as shared_group
-from nnlo.comm.shm.collectives import slices
+from nnlo.comm.shm.collectives import slice_bounds
 from nnlo.comm.shm.group import SharedGroup
 from nnlo.comm.shm.host import HostEndpoint
 from nnlo.errors import PeerLost
@@ -26,26 +26,26 @@ RANKS = (0, 1, 2)
 @pytest.fixture
 def groups() -> Iterator[list[SharedGroup]]:
     token = os.urandom(8).hex()
-    nodes = [HostEndpoint(token, rank, frozenset(RANKS)) for rank in RANKS]
-    made = [SharedGroup(node, RANKS, ("group",)) for node in nodes]
+    hosts = [HostEndpoint(token, rank, frozenset(RANKS)) for rank in RANKS]
+    made = [SharedGroup(host, RANKS, ("group",)) for host in hosts]
     for group in made:
         hear(group)
     yield made
-    for node in nodes:
-        node.close()
+    for host in hosts:
+        host.close()
 
 
 def hear(group: SharedGroup) -> None:
     """Take in all that was said to this rank."""
     for _ in range(20):
-        group.node.wait(0)
+        group.host.wait(0)
 
 
 def vector(group: SharedGroup, value: float) -> Tensor:
-    return group.node.storage(64 * 4).view(torch.float32).fill_(value)
+    return group.host.storage(64 * 4).view(torch.float32).fill_(value)
 
 
-def test_a_sum_stays_for_the_slow_though_they_are_done_with_what_came_later(
+def test_a_sum_is_kept_for_ranks_that_finish_a_later_collective_first(
     groups: list[SharedGroup], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Rank 1 has all that it gathers, tells so with its next sum, and has not copied rank 0's part of the first one."""
@@ -88,18 +88,18 @@ def test_memory_is_used_again(groups: list[SharedGroup], short: int, monkeypatch
     monkeypatch.setattr(shared_group, "SHORT", short)
     made = set()
     for _ in range(20):
-        under_way = [group.allreduce(torch.ones(64)) for group in groups]
-        while not all(source.ready for source in under_way):
+        pending = [group.allreduce(torch.ones(64)) for group in groups]
+        while not all(source.ready for source in pending):
             for group in groups:
                 hear(group)
-        made.add(tuple(group.node.segments._made for group in groups))
+        made.add(tuple(group.host.segments._made for group in groups))
     assert len(made) <= 3, "no more is made once a few are there"
 
 
 def test_a_loss_is_raised_only_to_those_who_wait_for_the_collective(groups: list[SharedGroup]) -> None:
     """What the others say of it may come in while the rank waits for something else."""
     source = groups[0].allreduce(torch.ones(64))
-    groups[0].node.lose(2)
+    groups[0].host.lose(2)
     groups[1].allreduce(torch.ones(64))
     hear(groups[0])
     with pytest.raises(PeerLost, match="rank 2"):
@@ -109,7 +109,7 @@ def test_a_loss_is_raised_only_to_those_who_wait_for_the_collective(groups: list
 @pytest.mark.parametrize("ranks", [1, 2, 3, 7])
 @pytest.mark.parametrize("count", [0, 1, 15, 16, 17, 1000])
 def test_slices_make_up_the_vector(count: int, ranks: int) -> None:
-    found = slices(count, ranks)
+    found = slice_bounds(count, ranks)
     assert len(found) == ranks and found[0][0] == 0 and found[-1][1] == count
     assert all(start <= stop for start, stop in found)
     assert all(before[1] == after[0] for before, after in pairwise(found))

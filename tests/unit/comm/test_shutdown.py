@@ -1,4 +1,4 @@
-"""A process that ends without MPI's own end leaves with the code that it would have left with."""
+"""A process that exits without finalising MPI keeps its exit code and flushes its files."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ sys.exit(main())
 """
 
 
-def test_so_is_that_of_a_function_that_trains() -> None:
+def test_the_exit_code_returned_by_main_is_kept() -> None:
     """Python looks up `sys.exit` before it calls the function."""
     env = {**os.environ, SURVIVES: "1"}
     assert subprocess.run([sys.executable, "-c", MAIN], env=env, timeout=60).returncode == 3
 
 
-def test_what_is_open_is_written(tmp_path: Path) -> None:
+def test_open_files_are_flushed(tmp_path: Path) -> None:
     last = f"file = open({str(tmp_path / 'left.txt')!r}, 'w'); print('all of it', file=file)"
     subprocess.run([sys.executable, "-c", PROGRAM.format(last)], check=True, timeout=60)
     assert (tmp_path / "left.txt").read_text() == "all of it\n"

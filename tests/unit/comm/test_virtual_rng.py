@@ -9,7 +9,7 @@ import pytest
 import torch
 from numpy.random import MT19937
 
-from nnlo.comm.virtual.rng import QuickTwister, RandomStates, SharedRandomState
+from nnlo.comm.virtual.rng import FastMT19937, RandomStates, SharedRandomState
 
 
 def draw() -> tuple[float, ...]:
@@ -28,7 +28,7 @@ def test_each_rank_draws_what_it_would_alone() -> None:
     with RandomStates() as states:
         drawn: dict[int, list[tuple[float, ...]]] = {0: [], 1: []}
         for rank in (0, 1, 1, 0, 1, 0):
-            with states.of(rank):
+            with states.use_rank(rank):
                 drawn[rank].append(draw())
     alone = [draw() for _ in range(3)]
     assert drawn == {0: alone, 1: alone}
@@ -38,13 +38,13 @@ def test_ranks_may_share_the_states_and_the_caller_keeps_its_own() -> None:
     with SharedRandomState() as states:
         drawn = []
         for rank in (0, 1, 0):
-            with states.of(rank):
+            with states.use_rank(rank):
                 drawn.append(draw())
     assert drawn == [draw() for _ in range(3)]
 
 
 def test_the_state_is_that_of_numpy() -> None:
-    quick, plain = QuickTwister(5), MT19937(5)
+    quick, plain = FastMT19937(5), MT19937(5)
     for _ in range(2):
         found, expected = quick.state["state"], plain.state["state"]
         assert (found["key"] == expected["key"]).all() and found["pos"] == expected["pos"]

@@ -1,4 +1,4 @@
-"""The virtual clock: what things cost on it, what goes wrong on it, and that ranks share nothing."""
+"""The virtual clock: costs, injected faults, and the isolation of ranks."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_a_sample_costs_its_time() -> None:
     assert times(world, lambda t: worked(t, 4), lambda t: worked(t, 1, 3, 0)) == [[2.0], [0.5, 2.0, 2.0]]
 
 
-def test_ranks_of_unlike_speed() -> None:
+def test_ranks_of_different_speed() -> None:
     world = VirtualWorld(3, costs=Costs(compute=lambda peer, samples: float(samples << peer)))
     assert times(world, *[lambda t: worked(t, 1, 1)] * 3) == [[1.0, 2.0], [2.0, 4.0], [4.0, 8.0]]
 
@@ -88,7 +88,7 @@ def test_one_host_leaves_another_alone() -> None:
     assert times(world, *[lambda t: worked(t, 2)] * 3) == [[4.0], [4.0], [2.0]]
 
 
-def test_work_aside_takes_its_time_on_the_same_cores() -> None:
+def test_background_work_takes_its_time_on_the_same_cores() -> None:
     async def both(transport: Transport) -> tuple[float, float]:
         task = transport.offload(lambda: None, "aside", samples=4)
         await transport.compute(lambda: None, 4)
@@ -101,7 +101,7 @@ def test_work_aside_takes_its_time_on_the_same_cores() -> None:
     assert times(VirtualWorld(1, hosts=[Host((0,), 2)], costs=costs), both) == [(2.0, 4.0)]
 
 
-def test_work_aside_of_one_name_comes_one_after_another() -> None:
+def test_background_tasks_of_one_name_run_in_turn() -> None:
     async def main(transport: Transport) -> list[float]:
         tasks = [transport.offload(lambda: None, name, samples=2) for name in ("one", "one", "two")]
         ends = []
@@ -262,7 +262,7 @@ def test_what_is_sent_at_once_leaves_one_after_another() -> None:
     assert times(world, lambda t: sent(t, 1, [1024, 1024]), lambda t: got(t, 0, 2)) == [[4.0, 5.0], ends]
 
 
-def test_who_takes_is_not_back_before_that_is_paid() -> None:
+def test_a_receiver_continues_after_the_handling_time() -> None:
     """Both messages are there after 1.5; the second is looked for after 4 more, a wait until 3 ends then too."""
 
     async def main(transport: Transport) -> list[float]:
@@ -288,7 +288,7 @@ def test_handling_shares_the_cores_of_the_host() -> None:
     assert times(world, lambda t: sent(t, 1, [1024]), computes_and_gets) == [[4.25], [4.0, 4.5, 4.5 + 2.0 + 1.0]]
 
 
-def test_one_who_owes_joins_a_collective_later() -> None:
+def test_a_rank_with_a_backlog_joins_a_collective_later() -> None:
     """One comes at 2, then two steps of half a second and 1024 bytes on each link."""
 
     async def reduces(transport: Transport) -> float:
@@ -300,7 +300,7 @@ def test_one_who_owes_joins_a_collective_later() -> None:
     assert times(VirtualWorld(2, costs=replace(EXACT, handling=2.0)), reduces, reduces) == [4.0, 4.0]
 
 
-def test_the_dead_have_sent_what_they_sent() -> None:
+def test_messages_sent_before_a_death_arrive() -> None:
     """It leaves at 2, is there at 2 + 1/16 + 0.5, and it is noticed 3 s after 2 that there comes nothing more."""
 
     async def dies(transport: Transport) -> None:
@@ -365,7 +365,7 @@ def test_a_busy_master_sets_the_pace() -> None:
 # Groups.
 
 
-def test_a_meeting_waits_for_the_last() -> None:
+def test_an_all_gather_waits_for_the_last_rank() -> None:
     async def late(transport: Transport) -> float:
         await transport.compute(lambda: None, transport.id)
         await meet(transport)
@@ -394,7 +394,7 @@ async def waited(transport: Transport, sources: Sequence[Waitable]) -> None:
 
 
 @pytest.mark.parametrize("other", ["gather", "longer", "type", "root"])
-def test_ranks_that_start_unlike_collectives_are_told(other: str) -> None:
+def test_mismatched_collectives_raise(other: str) -> None:
     async def main(transport: Transport) -> None:
         odd, memory = transport.rank == 1, torch.ones(4)
         starts = {
@@ -447,7 +447,7 @@ def test_a_rank_that_raises_ends_the_world() -> None:
         times(striking(FaultKind.RAISE, 2), *[lambda t: worked(t, 1, 1, 1)] * 3)
 
 
-def test_the_dead_are_noticed_and_what_they_sent_before_is_read() -> None:
+def test_a_death_is_noticed_after_the_last_messages() -> None:
     async def dies(transport: Transport) -> None:
         channel = transport.channel(0, 1, 64)
         channel.send(Header(Kind.HELLO))
@@ -470,7 +470,7 @@ def test_the_dead_are_noticed_and_what_they_sent_before_is_read() -> None:
 
 
 @pytest.mark.parametrize(("late", "end"), [(1, 3.5), (8, 8.5)])
-def test_nobody_waits_for_the_dead_to_meet(late: int, end: float) -> None:
+def test_an_all_gather_does_not_wait_for_dead_ranks(late: int, end: float) -> None:
     """Whether the last of the others comes before it is known that one is dead, or after."""
 
     async def main(transport: Transport) -> tuple[list[bytes], float]:
@@ -498,7 +498,7 @@ def test_ranks_that_wait_for_ever_are_named() -> None:
         VirtualWorld(3).run(main)
 
 
-def test_a_meeting_that_one_rank_misses_is_reported() -> None:
+def test_an_all_gather_that_one_rank_misses_is_reported() -> None:
     async def main(transport: Transport) -> None:
         if transport.id != 1:
             await meet(transport)

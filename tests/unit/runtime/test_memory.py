@@ -31,7 +31,7 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 
 
 @pytest.mark.parametrize("name", VARIABLES)
-def test_what_the_environment_says_counts(name: str) -> None:
+def test_malloc_settings_of_the_environment_are_kept(name: str) -> None:
     assert not keep_freed_memory({name: "1"})
 
 

@@ -36,11 +36,11 @@ def test_workers_share_the_cores_that_they_may_use(places: list[Place], threads:
         ([("a", [0]), ("b", [0])], [1, 1], [True, True]),
     ],
 )
-def test_who_has_a_core_that_no_other_rank_needs(places: list[Place], threads: list[int], own: list[bool]) -> None:
+def test_which_ranks_have_their_own_core(places: list[Place], threads: list[int], own: list[bool]) -> None:
     assert [has_own_core(rank, places, threads) for rank in range(len(places))] == own
 
 
-def test_masters_between_head_and_workers_need_no_core() -> None:
+def test_aggregators_need_no_core() -> None:
     places = [("a", ALL)] * 5
     assert [fair_threads(rank, places, masters=(0, 1, 3)) for rank in range(5)] == [1, 1, 2, 1, 2]
 
@@ -55,13 +55,13 @@ def test_masters_between_head_and_workers_need_no_core() -> None:
         ([("a", [0]), ("a", [0]), ("b", [0])], 4, None),  # one worker each
     ],
 )
-def test_workers_that_are_held_to_too_few_cores_are_told_of(places: list[Place], cores: int, said: str | None) -> None:
+def test_binding_to_too_few_cores_gives_a_warning(places: list[Place], cores: int, said: str | None) -> None:
     warning = about_binding(0, places, (0,), cores)
     assert warning is None if said is None else warning is not None and warning.startswith(said)
     assert about_binding(1, places, (0,), cores) is None, "one rank a host says it"
 
 
-def test_the_first_rank_of_every_host_tells() -> None:
+def test_the_first_rank_of_every_host_warns() -> None:
     places = [("a", [0, 1]), ("a", [0, 1]), ("b", [3]), ("b", [3])]
     assert about_binding(0, places, (0,), 4) is None
     assert (about_binding(2, places, (0,), 4) or "").startswith("2 workers on b share 1 of its 4 cores")
