@@ -109,7 +109,7 @@ def test_a_channel_is_opened_once(hosts: tuple[HostEndpoint, HostEndpoint]) -> N
         hosts[0].open(7, Box(), 1, hosts[0].storage(100), 100)
 
 
-@pytest.mark.parametrize("words", [b"", b"hi", GREETING.pack(5), GREETING.pack(0)])
+@pytest.mark.parametrize("notice", [b"", b"hi", GREETING.pack(5), GREETING.pack(0)])
 def test_unknown_processes_are_refused(notice: bytes, hosts: tuple[HostEndpoint, HostEndpoint]) -> None:
     began = time.monotonic()
     assert not knock(hosts[0], notice)

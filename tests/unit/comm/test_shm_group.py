@@ -92,7 +92,7 @@ def test_memory_is_used_again(groups: list[SharedGroup], short: int, monkeypatch
         while not all(source.ready for source in pending):
             for group in groups:
                 hear(group)
-        made.add(tuple(group.host.segments._made for group in groups))
+        made.add(tuple(group.host.segments._count for group in groups))
     assert len(made) <= 3, "no more is made once a few are there"
 
 

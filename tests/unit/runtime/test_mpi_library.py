@@ -152,7 +152,7 @@ def test_where_there_is_no_library_both_ways_to_one_are_named(monkeypatch: pytes
     error = RuntimeError("cannot load MPI library\nlibmpi.so: no such file")
     said = describe_missing_library(error)
     assert said.startswith("no MPI library can be loaded (cannot load MPI library): pip install mpich, or load ")
-    assert said.endswith(mpi_library.CLUSTER_WAY) and "\n" not in said
+    assert said.endswith(mpi_library.CLUSTER_ADVICE) and "\n" not in said
     monkeypatch.setenv("MPI4PY_LIBMPI", "/nonexistent")
     assert "(MPI4PY_LIBMPI=/nonexistent cannot be loaded)" in describe_missing_library(error)
 
