@@ -1,4 +1,4 @@
-"""A convolutional network for 32x32 colour pictures: 1,916,266 parameters at its defaults."""
+"""A convolutional network for 32x32 colour images: 1,916,266 parameters at its defaults."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ LARGEST_KERNEL = 8  # the third convolution sees maps of 8x8
 
 
 class Cifar10Net(nn.Module):
-    """Pictures (N, 32, 32, 3) to logits (N, 10): three convolutions, each max-pooled, and two dense layers."""
+    """Images (N, 32, 32, 3) to logits (N, 10): three convolutions, each max-pooled, and two dense layers."""
 
     def __init__(self, widths: Sequence[int], kernel_size: int, dense: Sequence[int], dropout: float) -> None:
         super().__init__()
@@ -30,12 +30,13 @@ class Cifar10Net(nn.Module):
         self.dropout = nn.Dropout(dropout)
         self.output = nn.Linear(dense[1], 10)
 
-    def forward(self, pictures: Tensor) -> Tensor:
-        maps = pictures.permute(0, 3, 1, 2)
+    def forward(self, images: Tensor) -> Tensor:
+        maps = images.permute(0, 3, 1, 2)
         for convolution in self.convolutions:
             maps = F.relu(F.max_pool2d(convolution(maps), 2))  # they commute, and this way ReLU has less to do
         hidden = self.dropout(F.relu(self.dense1(maps.flatten(1))))
-        return self.output(self.dropout(F.relu(self.dense2(hidden))))
+        logits: Tensor = self.output(self.dropout(F.relu(self.dense2(hidden))))
+        return logits
 
 
 def get_model(
@@ -72,10 +73,10 @@ def _parameter_range() -> list[Any]:
     ]
 
 
-get_model.defaults = {
+get_model.defaults = {  # type: ignore[attr-defined]
     "optimizer": "adam",
     "lr": 1e-3,
     "loss": "categorical_crossentropy",
 }
-get_model.parameter_range = _parameter_range
-get_model.data_sets = ("cifar10",)
+get_model.parameter_range = _parameter_range  # type: ignore[attr-defined]
+get_model.data_sets = ("cifar10",)  # type: ignore[attr-defined]

@@ -13,7 +13,8 @@ from torch import Tensor, nn
 from nnlo.models._checks import whole, yes_or_no
 
 SIDE = 28
-MEAN, DEVIATION = 0.1307, 0.3081
+MEAN = 0.1307
+DEVIATION = 0.3081
 LARGEST_KERNEL = 27  # one of 28 leaves nothing for the max-pool
 
 
@@ -22,7 +23,8 @@ class Conv1(nn.Module):
 
     def __init__(self, num_filters: int, kernel_size: int, linear_width: int, normalize: bool) -> None:
         super().__init__()
-        self.mean, self.deviation = (MEAN, DEVIATION) if normalize else (0.0, 1.0)
+        self.mean = MEAN if normalize else 0.0
+        self.deviation = DEVIATION if normalize else 1.0
         side = (SIDE - kernel_size + 1) // 2
         self.conv = nn.Conv2d(1, num_filters, kernel_size)
         self.dense = nn.Linear(num_filters * side * side, linear_width)
@@ -31,7 +33,8 @@ class Conv1(nn.Module):
     def forward(self, images: Tensor) -> Tensor:
         pixels = (images.permute(0, 3, 1, 2) - self.mean) / self.deviation
         maps = F.max_pool2d(F.relu(self.conv(pixels)), 2)
-        return self.output(F.relu(self.dense(maps.flatten(1))))
+        logits: Tensor = self.output(F.relu(self.dense(maps.flatten(1))))
+        return logits
 
 
 def get_model(num_filters: int = 3, kernel_size: int = 5, linear_width: int = 64, normalize: bool = False) -> nn.Module:
@@ -55,6 +58,10 @@ def _parameter_range() -> list[Any]:
     ]
 
 
-get_model.defaults = {"optimizer": "adam", "lr": 2e-3, "loss": "categorical_crossentropy"}
-get_model.parameter_range = _parameter_range
-get_model.data_sets = ("mnist", "digits")
+get_model.defaults = {  # type: ignore[attr-defined]
+    "optimizer": "adam",
+    "lr": 2e-3,
+    "loss": "categorical_crossentropy",
+}
+get_model.parameter_range = _parameter_range  # type: ignore[attr-defined]
+get_model.data_sets = ("mnist", "digits")  # type: ignore[attr-defined]

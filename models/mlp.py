@@ -14,12 +14,13 @@ def get_model(hidden: int = 64, layers: int = 1, inputs: int = 784, classes: int
 
     There are `layers` hidden layers of `hidden` units; without any, this is softmax regression.
     """
-    units, width = whole("mlp", "hidden", hidden, 1), whole("mlp", "inputs", inputs, 1)
-    parts: list[nn.Module] = [nn.Flatten()]
+    units = whole("mlp", "hidden", hidden, 1)
+    width = whole("mlp", "inputs", inputs, 1)
+    modules: list[nn.Module] = [nn.Flatten()]
     for _ in range(whole("mlp", "layers", layers, 0)):
-        parts += [nn.Linear(width, units), nn.ReLU()]
+        modules += [nn.Linear(width, units), nn.ReLU()]
         width = units
-    return nn.Sequential(*parts, nn.Linear(width, whole("mlp", "classes", classes, 1)))
+    return nn.Sequential(*modules, nn.Linear(width, whole("mlp", "classes", classes, 1)))
 
 
 def _parameter_range() -> list[Any]:
@@ -28,12 +29,12 @@ def _parameter_range() -> list[Any]:
     return [Integer(8, 512, name="hidden"), Integer(0, 4, name="layers")]
 
 
-get_model.defaults = {
+get_model.defaults = {  # type: ignore[attr-defined]
     "optimizer": "adam",
     "lr": 1e-3,
     "batch": 100,
     "epochs": 3,
     "loss": "categorical_crossentropy",
 }
-get_model.parameter_range = _parameter_range
-get_model.data_sets = ("mnist", "digits")
+get_model.parameter_range = _parameter_range  # type: ignore[attr-defined]
+get_model.data_sets = ("mnist", "digits")  # type: ignore[attr-defined]

@@ -32,7 +32,8 @@ class MnistNet(nn.Module):
         maps = F.relu(F.max_pool2d(self.conv1(images.permute(0, 3, 1, 2)), 2))
         maps = F.relu(F.max_pool2d(self.conv2(maps), 2))
         hidden = F.relu(self.dense(maps.flatten(1)))
-        return self.output(self.dropout(hidden))
+        logits: Tensor = self.output(self.dropout(hidden))
+        return logits
 
 
 def get_model(kernel_size: int = 5, dropout: float = 0.5, dense: int = 50) -> nn.Module:
@@ -47,10 +48,10 @@ def _parameter_range() -> list[Any]:
     return [Integer(2, 7, name="kernel_size"), Real(0.0, 0.8, name="dropout"), Integer(10, 200, name="dense")]
 
 
-get_model.defaults = {
+get_model.defaults = {  # type: ignore[attr-defined]
     "optimizer": "adam",
     "lr": 2e-3,
     "loss": "categorical_crossentropy",
 }
-get_model.parameter_range = _parameter_range
-get_model.data_sets = ("mnist", "digits")
+get_model.parameter_range = _parameter_range  # type: ignore[attr-defined]
+get_model.data_sets = ("mnist", "digits")  # type: ignore[attr-defined]
