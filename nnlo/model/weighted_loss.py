@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -140,6 +141,7 @@ class ModuleWeightedLoss(WeightedLoss):
         labels = self.plain_labels(output, target)
         assert isinstance(labels, Tensor)
         counts = None
+        total = None
         weight = samples  # torch divides by the number of labels if they are probabilities
         if not target.is_floating_point():
             counts = (target.long() != self.function.ignore_index).unsqueeze(1).double()
@@ -147,7 +149,10 @@ class ModuleWeightedLoss(WeightedLoss):
             weight = (counts if table is None else counts * table[labels.long()].unsqueeze(1)).sum()
             if weight == 0:  # torch gives 0 / 0
                 value = output.clamp(0, 0).sum() * 0
-        terms = [(value.double() * weight, weight)]
+                summing = copy.copy(self.function)  # with label smoothing, labels without weight add to the total
+                summing.reduction = "sum"
+                total = summing(output.detach(), target).double()
+        terms = [(value.double() * weight if total is None else total, weight)]
         for metric in metrics:
             if counts is None or isinstance(metric, OwnMetric):
                 terms.append((metric(output.detach(), target).to(samples), samples))

@@ -14,6 +14,7 @@ from enum import Enum, auto
 from typing import Any
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor
 
 from nnlo.errors import OptionsError
@@ -116,12 +117,14 @@ class LabelForm:
         classes: the number of classes.
         dims: the number of dimensions of the output.
         ignore_label: the value of labels that do not count, or None.
+        has_class_weights: whether the classes have weights.
     """
 
     kind: LabelKind
     classes: int
     dims: int
     ignore_label: int | None
+    has_class_weights: bool
 
     @classmethod
     def of(cls, loss: Loss, weighting: Weighting, output: Tensor, target: Tensor) -> LabelForm:
@@ -132,7 +135,7 @@ class LabelForm:
         """
         kind = _kind_of(loss, output, target)
         classes = output.shape[1] if kind in (LabelKind.NUMBER, LabelKind.ONE_HOT) else 1 + (kind is LabelKind.BINARY)
-        form = cls(kind, classes, output.dim(), weighting.ignore_label)
+        form = cls(kind, classes, output.dim(), weighting.ignore_label, weighting.class_weights is not None)
         if classes > 1 or kind is not LabelKind.NUMBER:  # the loss itself reports a single output
             form._check(loss.name, weighting)
         return form
@@ -196,11 +199,14 @@ class LabelForm:
         return weights if samples is None else weights * samples.to(dtype).reshape(-1, *[1] * (self.dims - 1))
 
     def class_totals(self, target: Tensor, samples: Tensor | None) -> Tensor:
-        """The number of labels of each class that count, or their total weight by `samples`; float64, shape (K,)."""
+        """The number of labels of each class that count, or their total weight by `samples`; float64, shape (K,).
+
+        Where classes make no difference to the weights, all labels may be counted as class 0.
+        """
         target = _widened(target).nan_to_num(0.0, 0.0, 0.0)  # such labels are reported where they are trained on
         labels = self._aligned(target)
-        if self.kind is LabelKind.ONE_HOT:
-            shares = labels.double().reshape(len(labels), self.classes, -1).sum(2)
+        if self.kind is LabelKind.ONE_HOT and (self.has_class_weights or self.ignore_label is not None):
+            shares = _class_shares(labels.double()).reshape(len(labels), self.classes, -1).sum(2)
             totals = shares.sum(0) if samples is None else samples.double() @ shares
             return self._without_ignored(totals)
         weights = self.weights(target, samples, None, torch.float64)
@@ -209,7 +215,7 @@ class LabelForm:
         if self.kind is LabelKind.BINARY:
             second = labels.double().clamp(0, 1)
             return torch.stack([(weights * (1 - second)).sum(), (weights * second).sum()])
-        return weights.sum().reshape(1)
+        return F.pad(weights.sum().reshape(1), (0, self.classes - 1))
 
     def _aligned(self, target: Tensor) -> Tensor:
         """The labels with the dimensions of the output; they may be stored with other trailing ones of size 1."""
@@ -224,7 +230,7 @@ class LabelForm:
         if table is None and self.ignore_label is None:
             return torch.ones_like(labels[:, :1])
         table = self._without_ignored(labels.new_ones(self.classes) if table is None else table)
-        return (labels * table.reshape(-1, *[1] * (self.dims - 2))).sum(1, keepdim=True)
+        return (_class_shares(labels) * table.reshape(-1, *[1] * (self.dims - 2))).sum(1, keepdim=True)
 
     def _without_ignored(self, by_class: Tensor) -> Tensor:
         if self.ignore_label is None:
@@ -239,6 +245,12 @@ def _kind_of(loss: Loss, output: Tensor, target: Tensor) -> LabelKind:
     if isinstance(rule, ElementLabels) and (rule.rows or rule.dtype is not None):
         return LabelKind.ONE_HOT if loss.classifies and output.dim() == 2 else LabelKind.VECTOR
     return LabelKind.BINARY if loss.classifies or isinstance(rule, ShareLabels) else LabelKind.VALUE
+
+
+def _class_shares(labels: Tensor) -> Tensor:
+    """Labels (N, K, *) scaled to add up to 1 over the classes; a label of only zeros has no class and stays 0."""
+    totals = labels.sum(1, keepdim=True)
+    return labels / totals.masked_fill(totals == 0, 1)
 
 
 def _widened(target: Tensor) -> Tensor:

@@ -153,3 +153,23 @@ def test_invalid_class_weights_are_refused(given):
 def test_weights_that_do_not_apply_are_refused(loss, options, message):
     with pytest.raises(OptionsError, match=message):
         figures(loss, torch.zeros(3, 3), torch.eye(3), **options)
+
+
+@pytest.mark.parametrize(("class_weights", "expected"), [(None, [1, 1, 1, 1]), ("1,2,6", [1, 4, 0, 1.5])])
+def test_labels_that_do_not_add_up_to_one_have_the_same_weight_in_batches_and_in_the_total(class_weights, expected):
+    y = torch.tensor([[1, 0, 0], [0, 1, 1], [0, 0, 0], [0.25, 0.25, 0]], dtype=torch.float64)
+    samples = torch.tensor([1.0, 2.0, 3.0, 4.0], dtype=torch.float64)
+    weighting = Weighting.of(True, class_weights, None)
+    table = weighting.given_class_weights()
+    form = LabelForm.of(get_loss("categorical_crossentropy"), weighting, torch.zeros(4, 3), y)
+    weights = samples * torch.tensor(expected)
+    assert form.weights(y, samples, table, torch.float64).flatten().tolist() == weights.tolist()
+    totals = form.class_totals(y, samples)
+    assert (totals.sum() if table is None else totals @ table) == weights.sum()
+
+
+def test_label_smoothing_counts_in_a_batch_without_weight():
+    module = nn.CrossEntropyLoss(torch.tensor([0.0, 1.0, 2.0]), label_smoothing=0.3)
+    output = torch.randn(5, 3)
+    y = torch.tensor([0, 0, 1, 2, 0])
+    assert figures(Loss("own", module, None), output, y)["loss"] == pytest.approx(float(module(output, y)))
