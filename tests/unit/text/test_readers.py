@@ -18,7 +18,6 @@ from nnlo.experiments.yaml_document import Document
 from nnlo.optimize.space_file import space_of_file
 from nnlo.text.decoding import MAX_LIST_BYTES
 from nnlo.text.yaml_reader import convert_untyped, format_yaml, read_yaml
-from nnlo.topology import graphs as shapes
 from nnlo.topology.graphs import GraphOptions
 
 COMMAND = TrainingDriver.command()
@@ -45,7 +44,7 @@ def read_experiment(path):
 
 
 def read_graph(path):
-    (mixing,) = shapes.file(3, GraphOptions(graph="file", graph_file=path))
+    (mixing,) = GraphOptions(graph="file", graph_file=path).mixings(3)
     return [sorted(set(mixing.heard_by(node)) - {node}) for node in range(3)]
 
 
