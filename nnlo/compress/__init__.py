@@ -1,4 +1,4 @@
-"""The registry of codecs, one line each."""
+"""Compression of updates: the codecs, their registry, and error feedback."""
 
 from nnlo.compress.base import CODECS, Codec, CodecSpec, Reduction
 from nnlo.compress.bins import Bins
@@ -6,12 +6,12 @@ from nnlo.compress.compressor import Compressor
 from nnlo.compress.half import Bf16, Fp16
 from nnlo.compress.powersgd import Powersgd
 from nnlo.compress.qsgd import Qsgd
-from nnlo.compress.sign import Sign
+from nnlo.compress.sign import ScaledSign
 from nnlo.compress.topk import Topk
 
 CODECS.register("fp16", Fp16)
 CODECS.register("bf16", Bf16)
-CODECS.register("sign", Sign)
+CODECS.register("sign", ScaledSign)
 CODECS.register("bins", Bins)
 CODECS.register("topk", Topk)
 CODECS.register("qsgd", Qsgd)

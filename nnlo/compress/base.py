@@ -25,14 +25,17 @@ from nnlo.registry import Registry
 from nnlo.tensors.flat import Layout
 
 State: TypeAlias = "dict[str, Any]"
-S = TypeVar("S", bound=Options)
+SettingsT = TypeVar("S", bound=Options)
 
 
-class Codec(ABC, Generic[S]):
+class Codec(ABC, Generic[SettingsT]):
     """Encodes vectors of shape (layout.numel,) and type layout.dtype as exactly `nbytes` bytes, and decodes them.
 
-    `needs_feedback`: whether error feedback is used unless the user says otherwise. `types`: the types of vectors that
-    it accepts.
+    Attributes:
+        Settings: the class of its settings.
+        needs_feedback: whether error feedback is used unless the user says otherwise.
+        types: the types of vectors that it accepts.
+        nbytes: the size of an encoded vector.
     """
 
     Settings: ClassVar[type[Options]] = Options
@@ -40,11 +43,12 @@ class Codec(ABC, Generic[S]):
     types: ClassVar[tuple[torch.dtype, ...]] = (torch.float32, torch.float64)
     nbytes: int
 
-    def __init__(self, settings: S, layout: Layout) -> None:
+    def __init__(self, settings: SettingsT, layout: Layout) -> None:
         """Raises OptionsError for settings that do not go with the layout."""
         if layout.dtype not in self.types:
             raise OptionsError(f"weights of {layout.dtype} cannot be compressed: build the model in float32 or float64")
-        self.settings, self.layout = settings, layout
+        self.settings = settings
+        self.layout = layout
 
     def init(self, seed: int, feedback: bool = False) -> State:
         """The initial state of one sender; `seed` is for the sender's own random stream.
@@ -58,7 +62,7 @@ class Codec(ABC, Generic[S]):
         """Encode `vector`, finite and left unchanged, into `memory`, uint8 of shape (nbytes,) aligned to 8 bytes."""
 
     def room(self) -> Tensor:
-        """Memory for a decoded vector, shape (n,), of the type that suits it best."""
+        """Allocate memory for a decoded vector, shape (n,), of the type that suits it best."""
         return torch.empty(self.layout.numel, dtype=self.layout.dtype)
 
     @abstractmethod
@@ -66,7 +70,7 @@ class Codec(ABC, Generic[S]):
         """Decode `memory` into `out`, shape (n,), of the type of the layout or of `room`."""
 
 
-class Reduction(Codec[S]):
+class Reduction(Codec[SettingsT]):
     """A codec whose compressed form can be summed in transit, so that collectives compress the sum itself."""
 
     @abstractmethod

@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from nnlo.compress.base import State
-from nnlo.compress.norms import largest, mean_abs
+from nnlo.compress.norms import max_abs, mean_abs
 from nnlo.compress.packing import pack
-from nnlo.compress.scaled import ScaledLevels, keep
+from nnlo.compress.scaled import ScaledLevels, store_codes
 from nnlo.options import Options, option
 from nnlo.tensors.flat import Layout
 
@@ -36,13 +36,13 @@ class Bins(ScaledLevels[BinsOptions]):
 
     def __init__(self, settings: BinsOptions, layout: Layout) -> None:
         super().__init__(settings, layout, settings.bits, half=max(1, 2**settings.bits - 2) / 2)
-        self._scale = mean_abs if settings.bits == 1 else largest
+        self._scale = mean_abs if settings.bits == 1 else max_abs
 
     def encode(self, vector: Tensor, memory: Tensor, state: State) -> None:
-        scales, packed = self.parts(memory)
-        for index, part in self.tensors(vector):
+        scales, packed = self._split_message(memory)
+        for index, part in self._tensors(vector):
             scales[index] = scale = self._scale(part)
-            for block, codes in self.coded(index, part):
+            for block, codes in self._blocks_with_codes(index, part):
                 nearest = block.div(scale or 1.0).mul_(self.half).add_(self.half + 0.5)
-                keep(nearest.clamp_(0, 2 * self.half), codes)
+                store_codes(nearest.clamp_(0, 2 * self.half), codes)
         pack(self._codes, self.bits, packed)

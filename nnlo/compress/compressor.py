@@ -27,30 +27,40 @@ from nnlo.tensors.flat import finite
 class Compressor:
     """Encodes one sender's vectors; `state` holds the residual (None without feedback) and the codec's own state.
 
-    `tells`: keep in `sent`, shape (n,), the last vector as its receivers decode it, which takes another pass, for a
-    sender whose next vector contains what this one has left out. Feedback needs that as well.
+    Args:
+        codec: the codec.
+        feedback: whether to use error feedback.
+        seed: the seed of the sender's random stream.
+        tells: keep in `sent`, shape (n,), the last vector as its receivers decode it, which takes another pass. It is
+            for a sender whose next vector contains what this one has left out; `feedback` implies it.
     """
 
     def __init__(self, codec: Codec[Any], feedback: bool, seed: int, tells: bool = False) -> None:
         self.codec = codec
-        self._tells, self._seed = feedback or tells, seed
-        self.sent = torch.zeros(codec.layout.numel if self._tells else 0, dtype=codec.layout.dtype)
+        self._keeps_sent = feedback or tells
+        self._seed = seed
+        self.sent = torch.zeros(codec.layout.numel if self._keeps_sent else 0, dtype=codec.layout.dtype)
         residual = torch.zeros_like(self.sent) if feedback else None
-        self.state: State = {"residual": residual, "codec": codec.init(seed, self._tells), "unit": 1.0, "waits": False}
+        self.state: State = {
+            "residual": residual,
+            "codec": codec.init(seed, self._keeps_sent),
+            "unit": 1.0,
+            "waits": False,
+        }
 
     def encode(self, vector: Tensor, memory: Tensor) -> bool:
         """Encode `vector`, which must be finite, into `memory`; returns whether there is anything to send.
 
         There is nothing if the sum of vector and residual overflows the type: both are dropped then.
         """
-        residual = self._left
+        residual = self._active_residual
         if residual is not None:
             vector = residual.add_(vector)
             if not finite(vector):
                 residual.zero_()
                 return False
         self.codec.encode(vector, memory, self.state["codec"])
-        if self._tells:
+        if self._keeps_sent:
             self.codec.decode(memory, self.sent)
         if residual is not None:
             residual.sub_(self.sent)
@@ -63,9 +73,9 @@ class Compressor:
         `share` is this rank's weight; those of all ranks add up to 1. Raises TypeError if the codec is no Reduction.
         """
         if not isinstance(self.codec, Reduction):
-            raise TypeError(f"{type(self.codec).__name__} cannot be summed on its way")
+            raise TypeError(f"{type(self.codec).__name__} cannot be summed in transit")
         vector.mul_(share)
-        residual = self._left
+        residual = self._active_residual
         if residual is None:
             yield from self.codec.reduce(vector, None, self.state["codec"])
             return
@@ -78,7 +88,7 @@ class Compressor:
         residual = self.state["residual"]
         if residual is not None:
             residual.zero_()
-        self.state["codec"] = self.codec.init(self._seed, self._tells)
+        self.state["codec"] = self.codec.init(self._seed, self._keeps_sent)
 
     def scale(self, factor: float) -> None:
         """Set the factor of the learning rate that vectors are applied with; the residual keeps its effect.
@@ -91,7 +101,7 @@ class Compressor:
             self.state["unit"] = factor
 
     @property
-    def _left(self) -> Tensor | None:
+    def _active_residual(self) -> Tensor | None:
         """The residual to add to the next vector; None if there is none, or if it is held back."""
         residual: Tensor | None = self.state["residual"]
         return None if self.state["waits"] else residual

@@ -24,9 +24,9 @@ class Half(Codec[Options]):
         self.nbytes = 2 * layout.numel
 
     def encode(self, vector: Tensor, memory: Tensor, state: State) -> None:
-        most = torch.finfo(self.narrow).max
-        for part, place in blocks(vector, memory.view(self.narrow)):
-            place.copy_(part.clamp(-most, most))
+        limit = torch.finfo(self.narrow).max
+        for part, target in blocks(vector, memory.view(self.narrow)):
+            target.copy_(part.clamp(-limit, limit))
 
     def decode(self, memory: Tensor, out: Tensor) -> None:
         out.copy_(memory.view(self.narrow))

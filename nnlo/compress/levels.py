@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from nnlo.compress.base import Codec, State
-from nnlo.compress.packing import Table, pack, packed_bytes, unpack
+from nnlo.compress.packing import LookupDecoder, pack, packed_bytes, unpack
 from nnlo.errors import OptionsError
 from nnlo.options import Options, option
 from nnlo.tensors.flat import Layout
@@ -19,7 +19,7 @@ from nnlo.tensors.fused import fused
 from nnlo.tensors.ops import blocks
 
 #: Types of integers, the smallest first.
-WHOLE = (torch.int8, torch.int16, torch.int32, torch.int64)
+_INTEGER_TYPES = (torch.int8, torch.int16, torch.int32, torch.int64)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,18 +48,18 @@ class Levels(Codec[LevelSettings]):
             raise OptionsError(f"{layout.dtype} cannot count levels beyond 1: build the model in float32 or float64")
         self.nbytes = packed_bytes(layout.numel, settings.bits)
         self._codes = torch.empty(layout.numel, dtype=torch.uint8 if settings.bits <= 8 else torch.int32)
-        self._kind = whole_type(settings.most)
+        self._integer_type = whole_type(settings.most)
         self._tables = {}
         if 8 % settings.bits == 0:
-            levels = self._levels(torch.arange(1 << settings.bits))
-            self._tables = {kind: Table(levels.to(kind)) for kind in (self._kind, layout.dtype)}
+            levels = self._decode_codes(torch.arange(1 << settings.bits))
+            self._tables = {dtype: LookupDecoder(levels.to(dtype)) for dtype in (self._integer_type, layout.dtype)}
 
     def room(self) -> Tensor:
-        return torch.empty(self.layout.numel, dtype=self._kind)
+        return torch.empty(self.layout.numel, dtype=self._integer_type)
 
     def encode(self, vector: Tensor, memory: Tensor, state: State) -> None:
         """Level l has code l + K; without zero, the codes of positive levels are one lower."""
-        if self._fused("pack", vector, memory):
+        if self._run_fused("pack", vector, memory):
             return
         if self.settings.bits == 1:
             pack(torch.gt(vector, 0), 1, memory)
@@ -72,27 +72,29 @@ class Levels(Codec[LevelSettings]):
         pack(self._codes, self.settings.bits, memory)
 
     def decode(self, memory: Tensor, out: Tensor) -> None:
-        if self._fused("unpack", out, memory) or self._fused("unpack_small", out, memory):
+        if self._run_fused("unpack", out, memory) or self._run_fused("unpack_small", out, memory):
             return
         if self._tables:
             self._tables[out.dtype].read(memory, out)
             return
         unpack(memory, self.settings.bits, self._codes)
-        for codes, place in blocks(self._codes, out):
-            place.copy_(self._levels(codes.to(self._kind)))
+        for codes, target in blocks(self._codes, out):
+            target.copy_(self._decode_codes(codes.to(self._integer_type)))
 
-    def _fused(self, name: str, levels: Tensor, memory: Tensor) -> bool:
-        bits, most, zeros = self.settings.bits, self.settings.most, self.settings.zeros
+    def _run_fused(self, name: str, levels: Tensor, memory: Tensor) -> bool:
+        bits = self.settings.bits
+        most = self.settings.most
+        zeros = self.settings.zeros
         return most < 128 and fused(name, (levels, memory), bits, most, zeros)
 
-    def _levels(self, codes: Tensor) -> Tensor:
+    def _decode_codes(self, codes: Tensor) -> Tensor:
         """Turn codes into the levels that they stand for, in place."""
         levels = codes.sub_(self.settings.most)
         return levels if self.settings.zeros else levels.add_(torch.ge(levels, 0))
 
 
 class WholeLevels(Codec[LevelSettings]):
-    """The same levels, each as an integer of its own, for memory in which others read them."""
+    """The same levels, not packed: one integer each, for shared memory, where other ranks read them in place."""
 
     Settings = LevelSettings
     needs_feedback = False
@@ -100,15 +102,15 @@ class WholeLevels(Codec[LevelSettings]):
 
     def __init__(self, settings: LevelSettings, layout: Layout) -> None:
         super().__init__(settings, layout)
-        self._kind = whole_type(settings.most)
-        self.nbytes = layout.numel * self._kind.itemsize
+        self._integer_type = whole_type(settings.most)
+        self.nbytes = layout.numel * self._integer_type.itemsize
 
     def levels(self, memory: Tensor) -> Tensor:
         """The levels, shape (n,), in the same memory."""
-        return memory.view(self._kind)
+        return memory.view(self._integer_type)
 
     def room(self) -> Tensor:
-        return torch.empty(self.layout.numel, dtype=self._kind)
+        return torch.empty(self.layout.numel, dtype=self._integer_type)
 
     def encode(self, vector: Tensor, memory: Tensor, state: State) -> None:
         self.levels(memory).copy_(vector)
@@ -118,5 +120,5 @@ class WholeLevels(Codec[LevelSettings]):
 
 
 def whole_type(most: int) -> torch.dtype:
-    """The smallest type of integers from -most to most."""
-    return next(kind for kind in WHOLE if torch.iinfo(kind).max >= most)
+    """The smallest integer type that holds -most to most."""
+    return next(dtype for dtype in _INTEGER_TYPES if torch.iinfo(dtype).max >= most)

@@ -13,28 +13,29 @@ from torch import Tensor
 from nnlo.tensors.ops import blocks
 
 
-def largest(part: Tensor) -> float:
+def max_abs(vector: Tensor) -> float:
     """max |x|."""
-    if len(part) == 0:
+    if len(vector) == 0:
         return 0.0
-    low, high = torch.aminmax(part)
+    low, high = torch.aminmax(vector)
     return max(-low.item(), high.item())
 
 
-def mean_abs(part: Tensor) -> float:
+def mean_abs(vector: Tensor) -> float:
     """sum |x| / n."""
-    total = sum(block.abs().sum().item() for (block,) in blocks(part))
-    if total == math.inf and (most := largest(part)) < math.inf:
-        return most * mean_abs(part / most)
-    return total / max(1, len(part))
+    total = sum(block.abs().sum().item() for (block,) in blocks(vector))
+    if total == math.inf and (maximum := max_abs(vector)) < math.inf:
+        return maximum * mean_abs(vector / maximum)
+    return total / max(1, len(vector))
 
 
-def norm(part: Tensor) -> float:
+def l2_norm(vector: Tensor) -> float:
     """sqrt(sum x^2), at least max |x| and at most the largest number of the type."""
-    info, squares = torch.finfo(part.dtype), torch.dot(part, part).item()
+    info = torch.finfo(vector.dtype)
+    squares = torch.dot(vector, vector).item()
     if info.tiny / info.eps < squares < math.inf:
         return math.sqrt(squares)
-    if not 0.0 < (most := largest(part)) < math.inf:
-        return most
-    scaled = part / most
-    return min(most * math.sqrt(torch.dot(scaled, scaled).item()), info.max)
+    if not 0.0 < (maximum := max_abs(vector)) < math.inf:
+        return maximum
+    scaled = vector / maximum
+    return min(maximum * math.sqrt(torch.dot(scaled, scaled).item()), info.max)

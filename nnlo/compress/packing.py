@@ -20,11 +20,11 @@ from torch import Tensor
 Array: TypeAlias = "np.ndarray[Any, Any]"
 #: Codes that are packed at a time, so that intermediate results stay in the cache.
 BLOCK = 1 << 18
-#: Bytes that `Table` reads at a time, for the same reason.
-READ = 1 << 14
-#: Widths in bits of the halves that `gathered` joins, step by step.
-HALVES = (8, 16, 32)
-WORD = np.dtype("<u8")
+#: Bytes that `LookupDecoder` reads at a time, for the same reason.
+_LOOKUP_BLOCK = 1 << 14
+#: Widths in bits of the halves that `_compact_bits` joins, step by step.
+_HALF_WIDTHS = (8, 16, 32)
+_WORD = np.dtype("<u8")
 
 
 def packed_bytes(n: int, bits: int) -> int:
@@ -37,24 +37,26 @@ def pack(codes: Tensor, bits: int, memory: Tensor) -> None:
 
     `codes` may be of any integer type that holds them, or bool.
     """
-    source, target = codes.numpy(), memory.numpy()
-    for block, shift, width, part in pieces(len(source), bits):
-        write(source[block] >> shift if shift else source[block], width, target[part])
+    source = codes.numpy()
+    target = memory.numpy()
+    for block, shift, width, part in _planes(len(source), bits):
+        _pack_plane(source[block] >> shift if shift else source[block], width, target[part])
 
 
 def unpack(memory: Tensor, bits: int, out: Tensor) -> None:
     """Write the codes that `pack` was given to `out`, shape (n,), of any type that holds them."""
-    source, target = memory.numpy(), out.numpy()
-    for block, shift, width, part in pieces(len(target), bits):
+    source = memory.numpy()
+    target = out.numpy()
+    for block, shift, width, part in _planes(len(target), bits):
         if shift == 0:
-            read(source[part], width, target[block])
+            _unpack_plane(source[part], width, target[block])
         else:
             above = np.empty(block.stop - block.start, np.int32)
-            read(source[part], width, above)
+            _unpack_plane(source[part], width, above)
             np.add(target[block], above << shift, out=target[block], casting="unsafe")
 
 
-def pieces(n: int, bits: int) -> Iterator[tuple[slice, int, int, slice]]:
+def _planes(n: int, bits: int) -> Iterator[tuple[slice, int, int, slice]]:
     """For each block and plane of n codes: which codes, their lowest bit, how many bits, and which bytes."""
     for first in range(0, n, BLOCK):
         count = min(BLOCK, n - first)
@@ -63,36 +65,37 @@ def pieces(n: int, bits: int) -> Iterator[tuple[slice, int, int, slice]]:
             width = next(width for width in (16, 8, bits - shift) if width <= bits - shift)
             begin = start + first * width // 8
             yield slice(first, first + count), shift, width, slice(begin, begin + packed_bytes(count, width))
-            shift, start = shift + width, start + packed_bytes(n, width)
+            shift = shift + width
+            start = start + packed_bytes(n, width)
 
 
-def write(codes: Array, width: int, memory: Array) -> None:
+def _pack_plane(codes: Array, width: int, memory: Array) -> None:
     """Pack one plane of a block."""
     if width == 1:
         memory[:] = np.packbits(codes.astype(np.bool_, copy=False), bitorder="little")
     elif width in (8, 16):
         np.copyto(memory.view(f"<u{width // 8}"), codes, casting="unsafe")
     else:
-        words = np.zeros(-(-len(codes) // 8), WORD)
+        words = np.zeros(-(-len(codes) // 8), _WORD)
         np.copyto(words.view(np.uint8)[: len(codes)], codes, casting="unsafe")
         if 8 % width == 0:
-            memory[:] = joined(words, width)[: len(memory)]
+            memory[:] = _join_codes(words, width)[: len(memory)]
         else:
-            write_lower(gathered(words, width), width, memory)
+            _write_low_bytes(_compact_bits(words, width), width, memory)
 
 
-def read(memory: Array, width: int, out: Array) -> None:
+def _unpack_plane(memory: Array, width: int, out: Array) -> None:
     """Unpack one plane of a block."""
     if width == 1:
         out[:] = np.unpackbits(memory, count=len(out), bitorder="little")
     elif width in (8, 16):
         out[:] = memory.view(f"<u{width // 8}")
     else:
-        words = read_lower(memory, width, -(-len(out) // 8))
-        out[:] = spread(words, width).view(np.uint8)[: len(out)]
+        words = _read_low_bytes(memory, width, -(-len(out) // 8))
+        out[:] = _spread_bits(words, width).view(np.uint8)[: len(out)]
 
 
-def joined(codes: Array, width: int) -> Array:
+def _join_codes(codes: Array, width: int) -> Array:
     """The bytes that codes of 2 or 4 bits fill, given one in each byte of `codes`."""
     count = 8 // width
     words = codes.view(f"<u{count}")
@@ -101,51 +104,54 @@ def joined(codes: Array, width: int) -> Array:
     return words.astype(np.uint8)
 
 
-def gathered(words: Array, bits: int) -> Array:
+def _compact_bits(words: Array, bits: int) -> Array:
     """Join the `bits` low bits of all bytes of a word at its lower end, two halves at a time; overwrites `words`."""
-    for half in HALVES:
-        held = half * bits // 8
-        upper = words >> np.uint64(half - held) & lanes(half, held, at=held)
-        words &= lanes(half, held)
+    for half in _HALF_WIDTHS:
+        used_bits = half * bits // 8
+        upper = words >> np.uint64(half - used_bits) & _lane_mask(half, used_bits, at=used_bits)
+        words &= _lane_mask(half, used_bits)
         words |= upper
     return words
 
 
-def spread(words: Array, bits: int) -> Array:
-    """The inverse of `gathered`; overwrites `words`."""
-    for half in reversed(HALVES):
-        held = half * bits // 8
-        upper = words << np.uint64(half - held) & lanes(half, held, at=half)
-        words &= lanes(half, held)
+def _spread_bits(words: Array, bits: int) -> Array:
+    """The inverse of `_compact_bits`; overwrites `words`."""
+    for half in reversed(_HALF_WIDTHS):
+        used_bits = half * bits // 8
+        upper = words << np.uint64(half - used_bits) & _lane_mask(half, used_bits, at=half)
+        words &= _lane_mask(half, used_bits)
         words |= upper
     return words
 
 
-def lanes(half: int, held: int, at: int = 0) -> np.uint64:
+def _lane_mask(half: int, used_bits: int, at: int = 0) -> np.uint64:
     """A mask with `held` bits set, from bit `at` on, in each lane of two halves of a word."""
-    return np.uint64(sum((1 << held) - 1 << at + lane for lane in range(0, 64, 2 * half)))
+    return np.uint64(sum((1 << used_bits) - 1 << at + lane for lane in range(0, 64, 2 * half)))
 
 
-def write_lower(words: Array, bits: int, memory: Array) -> None:
+def _write_low_bytes(words: Array, bits: int, memory: Array) -> None:
     """Write the lower `bits` bytes of each word, one after another, as far as `memory` reaches."""
     whole = len(memory) // bits
-    rows, target = words.view(np.uint8).reshape(-1, 8), memory[: whole * bits].reshape(-1, bits)
+    rows = words.view(np.uint8).reshape(-1, 8)
+    target = memory[: whole * bits].reshape(-1, bits)
     for column in range(bits):
         target[:, column] = rows[:whole, column]
     memory[whole * bits :] = rows[whole:].ravel()[: len(memory) - whole * bits]
 
 
-def read_lower(memory: Array, bits: int, count: int) -> Array:
-    """Read what `write_lower` has written, as `count` words."""
-    whole, words = len(memory) // bits, np.zeros(count, WORD)
-    rows, source = words.view(np.uint8).reshape(-1, 8), memory[: whole * bits].reshape(-1, bits)
+def _read_low_bytes(memory: Array, bits: int, count: int) -> Array:
+    """Read what `_write_low_bytes` has written, as `count` words."""
+    whole = len(memory) // bits
+    words = np.zeros(count, _WORD)
+    rows = words.view(np.uint8).reshape(-1, 8)
+    source = memory[: whole * bits].reshape(-1, bits)
     for column in range(bits):
         rows[:whole, column] = source[:, column]
     rows[whole:].ravel()[: len(memory) - whole * bits] = memory[whole * bits :]
     return words
 
 
-class Table:
+class LookupDecoder:
     """Unpacks codes of 1, 2 or 4 bits, byte by byte, as the values that they stand for.
 
     values: shape (2**bits,), one for each code.
@@ -159,11 +165,14 @@ class Table:
 
     def read(self, memory: Tensor, out: Tensor) -> None:
         """Write the values of the codes in `memory` to `out`, shape (n,), of the type of `values`."""
-        source, target = memory.numpy(), out.view(torch.uint8).numpy()
-        whole, size = len(out) // self._count, self._rows.shape[1]
-        rows, rest = target[: whole * size].reshape(whole, size), target[whole * size :]
-        for start in range(0, whole, READ):
-            part = slice(start, min(start + READ, whole))
+        source = memory.numpy()
+        target = out.view(torch.uint8).numpy()
+        whole = len(out) // self._count
+        size = self._rows.shape[1]
+        rows = target[: whole * size].reshape(whole, size)
+        rest = target[whole * size :]
+        for start in range(0, whole, _LOOKUP_BLOCK):
+            part = slice(start, min(start + _LOOKUP_BLOCK, whole))
             np.take(self._rows, source[part], axis=0, out=rows[part], mode="clip")
         if len(rest):
             rest[:] = self._rows[source[whole]][: len(rest)]

@@ -46,14 +46,15 @@ class Powersgd(Reduction[PowersgdOptions]):
 
     def __init__(self, settings: PowersgdOptions, layout: Layout) -> None:
         super().__init__(settings, layout)
-        self._matrices = [slot for slot in layout.parameters if is_matrix(slot)]
-        self._others = [slot for slot in layout.parameters if not is_matrix(slot)]
-        check_rank(settings.rank, self._matrices)
+        self._matrices = [slot for slot in layout.parameters if _is_matrix(slot)]
+        self._dense_slots = [slot for slot in layout.parameters if not _is_matrix(slot)]
+        _check_rank(settings.rank, self._matrices)
         self._first = torch.zeros(
-            settings.rank * sum(slot.shape[0] for slot in self._matrices) + sum(slot.size for slot in self._others),
+            settings.rank * sum(slot.shape[0] for slot in self._matrices)
+            + sum(slot.size for slot in self._dense_slots),
             dtype=layout.dtype,
         )
-        self._second_numel = settings.rank * sum(width(slot) for slot in self._matrices)
+        self._second_numel = settings.rank * sum(_count_columns(slot) for slot in self._matrices)
         self.nbytes = (len(self._first) + self._second_numel) * layout.dtype.itemsize
 
     def init(self, seed: int, feedback: bool = False) -> State:
@@ -62,82 +63,90 @@ class Powersgd(Reduction[PowersgdOptions]):
         return {"q": torch.randn(self._second_numel, generator=generator, dtype=self.layout.dtype)}
 
     def reduce(self, vector: Tensor, own: Tensor | None, state: State) -> Iterator[Tensor]:
-        first, second = self._first, state["q"]
-        for a, p, q in self.factors(vector, first, second):
-            torch.mm(a, orthonormal(q), out=p)
-        for part, dense in self.others(vector, first):
+        first = self._first
+        second = state["q"]
+        for a, p, q in self._factors(vector, first, second):
+            torch.mm(a, _orthonormalize(q), out=p)
+        for part, dense in self._dense_tensors(vector, first):
             dense.copy_(part)
         yield first
-        for a, p, q in self.factors(vector, first, second):
-            torch.mm(a.T, p.copy_(orthonormal(p)), out=q)
+        for a, p, q in self._factors(vector, first, second):
+            torch.mm(a.T, p.copy_(_orthonormalize(p)), out=q)
         if own is not None:
             own.copy_(vector)
-            self.multiply(first, second, own)
+            self._reconstruct(first, second, own)
         yield second
-        self.multiply(first, second, vector)
-        for part, dense in self.others(vector, first):
+        self._reconstruct(first, second, vector)
+        for part, dense in self._dense_tensors(vector, first):
             part.copy_(dense)
 
     def encode(self, vector: Tensor, memory: Tensor, state: State) -> None:
-        for part, place in zip(self.reduce(vector.clone(), None, state), self.halves(memory), strict=True):
-            place.copy_(part)
+        for part, target in zip(self.reduce(vector.clone(), None, state), self._split_message(memory), strict=True):
+            target.copy_(part)
 
     def decode(self, memory: Tensor, out: Tensor) -> None:
-        first, second = self.halves(memory)
-        for a, p, q in self.factors(out, first, second):
-            torch.mm(orthonormal(p), q.T, out=a)
-        for part, dense in self.others(out, first):
+        first, second = self._split_message(memory)
+        for a, p, q in self._factors(out, first, second):
+            torch.mm(_orthonormalize(p), q.T, out=a)
+        for part, dense in self._dense_tensors(out, first):
             part.copy_(dense)
 
-    def halves(self, memory: Tensor) -> tuple[Tensor, Tensor]:
+    def _split_message(self, memory: Tensor) -> tuple[Tensor, Tensor]:
         """The parts of a single sender's message that hold the first and the second sum."""
-        values, end = memory.view(self.layout.dtype), len(self._first)
+        values = memory.view(self.layout.dtype)
+        end = len(self._first)
         return values[:end], values[end:]
 
-    def multiply(self, first: Tensor, second: Tensor, out: Tensor) -> None:
+    def _reconstruct(self, first: Tensor, second: Tensor, out: Tensor) -> None:
         """Set the matrices of `out` to P Q^T."""
-        for a, p, q in self.factors(out, first, second):
+        for a, p, q in self._factors(out, first, second):
             torch.mm(p, q.T, out=a)
 
-    def factors(self, vector: Tensor, first: Tensor, second: Tensor) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
+    def _factors(self, vector: Tensor, first: Tensor, second: Tensor) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
         """A, P and Q of each matrix, of shapes (p, q), (p, r) and (q, r)."""
-        rank, left, right = self.settings.rank, 0, 0
+        rank = self.settings.rank
+        left = 0
+        right = 0
         for slot in self._matrices:
-            rows, columns = slot.shape[0], width(slot)
+            rows = slot.shape[0]
+            columns = _count_columns(slot)
             yield (
                 slot.view(vector).view(rows, columns),
                 first[left : left + rows * rank].view(rows, rank),
                 second[right : right + columns * rank].view(columns, rank),
             )
-            left, right = left + rows * rank, right + columns * rank
+            left += rows * rank
+            right += columns * rank
 
-    def others(self, vector: Tensor, first: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        """Each other tensor, flattened to shape (n,), and its place in the first sum."""
+    def _dense_tensors(self, vector: Tensor, first: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+        """Each uncompressed tensor, flattened to shape (n,), and its place in the first sum."""
         start = self.settings.rank * sum(slot.shape[0] for slot in self._matrices)
-        for slot in self._others:
+        for slot in self._dense_slots:
             yield slot.view(vector).view(-1), first[start : start + slot.size].view(-1)
             start += slot.size
 
 
-def is_matrix(slot: Slot) -> bool:
+def _is_matrix(slot: Slot) -> bool:
     return len(slot.shape) >= 2 and slot.size > 0
 
 
-def width(slot: Slot) -> int:
+def _count_columns(slot: Slot) -> int:
     """The number of columns of a tensor seen as a matrix with as many rows as its first dimension."""
     return slot.size // slot.shape[0]
 
 
-def check_rank(rank: int, matrices: Sequence[Slot]) -> None:
+def _check_rank(rank: int, matrices: Sequence[Slot]) -> None:
     """Raises OptionsError if a matrix has a dimension smaller than `rank`."""
-    dimensions = [(min(slot.shape[0], width(slot)), slot) for slot in matrices]
-    most, slot = min(dimensions, key=itemgetter(0), default=(rank, None))
-    if slot is not None and rank > most:
+    dimensions = [(min(slot.shape[0], _count_columns(slot)), slot) for slot in matrices]
+    max_rank, slot = min(dimensions, key=itemgetter(0), default=(rank, None))
+    if slot is not None and rank > max_rank:
         shape = " x ".join(map(str, slot.shape))
-        raise OptionsError(f"rank {rank} is too large for '{slot.name}' of shape {shape}: the largest is rank={most}")
+        raise OptionsError(
+            f"rank {rank} is too large for '{slot.name}' of shape {shape}: the largest is rank={max_rank}"
+        )
 
 
-def orthonormal(columns: Tensor) -> Tensor:
+def _orthonormalize(columns: Tensor) -> Tensor:
     """Orthonormal columns whose span includes that of `columns`, shape (p, r) with r <= p, which may be dependent."""
     basis: Tensor = torch.linalg.qr(columns).Q
     return basis

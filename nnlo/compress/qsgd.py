@@ -19,9 +19,9 @@ import torch
 from torch import Tensor
 
 from nnlo.compress.base import State
-from nnlo.compress.norms import norm
+from nnlo.compress.norms import l2_norm
 from nnlo.compress.packing import pack
-from nnlo.compress.scaled import ScaledLevels, keep
+from nnlo.compress.scaled import ScaledLevels, store_codes
 from nnlo.options import Options, option
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.ops import blocks
@@ -50,28 +50,28 @@ class Qsgd(ScaledLevels[QsgdOptions]):
         return {"seed": seed, "step": 0, "feedback": feedback}
 
     def encode(self, vector: Tensor, memory: Tensor, state: State) -> None:
-        scales, packed = self.parts(memory)
+        scales, packed = self._split_message(memory)
         random = np.random.default_rng((state["seed"], state["step"]))
         state["step"] += 1
-        for index, part in self.tensors(vector):
-            scales[index] = norm(part)
+        for index, part in self._tensors(vector):
+            scales[index] = l2_norm(part)
             scale = scales[index].item() or 1.0
-            for block, codes in self.coded(index, part):
-                self.round(block, scale, codes, random)
+            for block, codes in self._blocks_with_codes(index, part):
+                self._round(block, scale, codes, random)
             if state["feedback"]:
-                scales[index] /= 1 + sum(self.spread(block, scale) for (block,) in blocks(part)) / self.half**2
+                scales[index] /= 1 + sum(self._variance(block, scale) for (block,) in blocks(part)) / self.half**2
         pack(self._codes, self.bits, packed)
 
-    def round(self, block: Tensor, scale: float, codes: Tensor, random: np.random.Generator) -> None:
+    def _round(self, block: Tensor, scale: float, codes: Tensor, random: np.random.Generator) -> None:
         """Write the codes of one block, `half` for 0; |x| <= `half`, as a norm is at least the largest element."""
         x = block.div(scale).mul_(self.half)
-        whole = torch.floor(x)
+        lower = torch.floor(x)
         draws = torch.empty_like(x)
         random.random(dtype=draws.numpy().dtype, out=draws.numpy())
-        one_more = x.sub_(whole).sub_(draws).ceil_()
-        keep(whole.add_(one_more).add_(self.half), codes)
+        one_more = x.sub_(lower).sub_(draws).ceil_()
+        store_codes(lower.add_(one_more).add_(self.half), codes)
 
-    def spread(self, block: Tensor, scale: float) -> float:
+    def _variance(self, block: Tensor, scale: float) -> float:
         """sum f (1 - f): the variance of the rounding of x."""
         fraction = block.div(scale).mul_(self.half)
         fraction.sub_(torch.floor(fraction))

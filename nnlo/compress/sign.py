@@ -19,14 +19,14 @@ from nnlo.options import Options
 from nnlo.tensors.flat import Layout
 
 
-class Sign(ScaledLevels[Options]):
+class ScaledSign(ScaledLevels[Options]):
     """The two levels -scale and scale."""
 
     def __init__(self, settings: Options, layout: Layout) -> None:
         super().__init__(settings, layout, bits=1, half=0.5)
 
     def encode(self, vector: Tensor, memory: Tensor, state: State) -> None:
-        scales, packed = self.parts(memory)
-        for index, part in self.tensors(vector):
+        scales, packed = self._split_message(memory)
+        for index, part in self._tensors(vector):
             scales[index] = mean_abs(part)
         pack(torch.from_numpy(np.greater_equal(vector.numpy(), 0)), self.bits, packed)

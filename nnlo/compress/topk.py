@@ -19,7 +19,7 @@ from nnlo.options import Options, option
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.ops import BLOCK
 
-INDEX = torch.int32
+_INDEX_TYPE = torch.int32
 #: The distance between the elements of a sample: a prime, so that it does not follow a column of a layer's weights.
 STRIDE = 251
 
@@ -41,60 +41,64 @@ class Topk(Codec[TopkOptions]):
 
     def __init__(self, settings: TopkOptions, layout: Layout) -> None:
         super().__init__(settings, layout)
-        if layout.numel > torch.iinfo(INDEX).max:
+        if layout.numel > torch.iinfo(_INDEX_TYPE).max:
             raise OptionsError(f"{layout.numel} parameters are more than its indices of 32 bits can tell")
         self.k = max(1, round(settings.ratio * layout.numel))
-        self.nbytes = self.k * (layout.dtype.itemsize + INDEX.itemsize)
+        self.nbytes = self.k * (layout.dtype.itemsize + _INDEX_TYPE.itemsize)
 
-    def parts(self, memory: Tensor) -> tuple[Tensor, Tensor]:
+    def _split_message(self, memory: Tensor) -> tuple[Tensor, Tensor]:
         """Values and indices, shape (k,) each, in the order of the indices."""
         end = self.k * self.layout.dtype.itemsize
-        return memory[:end].view(self.layout.dtype), memory[end:].view(INDEX)
+        return memory[:end].view(self.layout.dtype), memory[end:].view(_INDEX_TYPE)
 
     def encode(self, vector: Tensor, memory: Tensor, state: State) -> None:
-        values, indices = self.parts(memory)
-        chosen = self.chosen(vector)
+        values, indices = self._split_message(memory)
+        chosen = self.select_indices(vector)
         indices.copy_(chosen)
         torch.index_select(vector, 0, chosen, out=values)
 
-    def chosen(self, vector: Tensor) -> Tensor:
-        """The indices to send, int64 of shape (k,). Only time depends on how good the estimate is."""
+    def select_indices(self, vector: Tensor) -> Tensor:
+        """The indices to send, int64 of shape (k,). Only the time depends on the estimated threshold."""
+        # Preselecting by a sampled threshold pays for long vectors at small ratios, above all where most elements are
+        # 0. It is slower at ratios near 0.5 and on short vectors.
         values = vector.numpy()
-        found = candidates(values, estimate(values, self.k), self.k)
-        if len(found) < self.k:
-            found = candidates(values, 0.0, self.k)
-        return torch.from_numpy(found[largest(np.abs(values[found]), self.k)])
+        indices = _find_candidates(values, _estimate_threshold(values, self.k), self.k)
+        if len(indices) < self.k:
+            indices = _find_candidates(values, 0.0, self.k)
+        return torch.from_numpy(indices[_select_largest(np.abs(values[indices]), self.k)])
 
     def decode(self, memory: Tensor, out: Tensor) -> None:
-        values, indices = self.parts(memory)
+        values, indices = self._split_message(memory)
         out.zero_().index_copy_(0, indices.long(), values)
 
 
-def estimate(values: Values, k: int) -> float:
+def _estimate_threshold(values: Values, k: int) -> float:
     """A magnitude that a few more than `k` elements reach, unless a sample is off by four standard deviations."""
-    sample, expected = np.sort(np.abs(values[::STRIDE])), k / STRIDE
+    sample = np.sort(np.abs(values[::STRIDE]))
+    expected = k / STRIDE
     rank = round(expected + 4 * expected**0.5 + 4)
     return float(sample[-rank]) if rank <= len(sample) else 0.0
 
 
-def candidates(values: Values, bound: float, k: int) -> Indices:
+def _find_candidates(values: Values, bound: float, k: int) -> Indices:
     """The rising indices of all magnitudes above `bound`, and of the first `k` or more that equal it.
 
     The other equal ones are left out: a sparse vector has millions of zeros.
     """
-    found, ties = [], 0
+    indices = []
+    ties = 0
     for start in range(0, len(values), BLOCK):
         magnitudes = np.abs(values[start : start + BLOCK])
         taken = np.flatnonzero(~(magnitudes < bound if ties < k else magnitudes <= bound))  # takes nan as well
         ties += int(np.count_nonzero(magnitudes[taken] == bound))
-        found.append(start + taken)
-    return np.concatenate(found)
+        indices.append(start + taken)
+    return np.concatenate(indices)
 
 
-def largest(magnitudes: Values, k: int) -> Indices:
+def _select_largest(magnitudes: Values, k: int) -> Indices:
     """The rising indices of the `k` largest; of equal ones the first."""
     least = np.sort(magnitudes)[-k]  # not by partition, which is slow if many are equal
-    found = np.flatnonzero(~(magnitudes < least))
-    above: NDArray[np.bool_] = magnitudes[found] > least
+    indices = np.flatnonzero(~(magnitudes < least))
+    above: NDArray[np.bool_] = magnitudes[indices] > least
     above[np.flatnonzero(~above)[: k - np.count_nonzero(above)]] = True
-    return found[above]
+    return indices[above]

@@ -45,11 +45,15 @@ class ModelBuilder:
 class ModelPytorch(ModelBuilder):
     """Builds a ready-made model, or that of a .py file.
 
-    source: the name of a ready-made model, such as "mnist", or the path of a .py file with get_model().
-    weights: the weights to start from, a .safetensors file or a state_dict written by torch.save.
-    params: the parameters for get_model().
+    Args:
+        comm: kept as the attribute `comm`; may be None.
+        source: the name of a ready-made model, such as "mnist", or the path of a .py file with get_model().
+        weights: the weights to start from, a .safetensors file or a state_dict written by torch.save.
+        **params: the arguments of get_model().
 
-    Raises OptionsError for an unknown model or parameter, DataError for weights that are missing or do not fit.
+    Raises:
+        OptionsError: for an unknown model or parameter.
+        DataError: from `build_model`, for weights that are missing or do not fit.
     """
 
     def __init__(
@@ -72,5 +76,5 @@ class ModelPytorch(ModelBuilder):
         return model
 
     def param_groups(self, model: nn.Module) -> Iterable[Mapping[str, Any]] | None:
-        found: Iterable[Mapping[str, Any]] | None = self.source.param_groups(model)
-        return found
+        groups: Iterable[Mapping[str, Any]] | None = self.source.param_groups(model)
+        return groups

@@ -3,11 +3,12 @@
 Torch adds to `parameter.grad` if there is one, and otherwise assigns a new tensor. For a small parameter, `grad` is a
 view of the vector, zeroed before each pass. For a large one it is None, and a hook copies the new tensor into the
 vector. That takes one pass over the memory instead of two, since nothing is zeroed first and read back. The gradient of
-a huge linear layer is not even copied, where it can be computed in the vector (products.py).
+a huge linear layer is not even copied, where it can be computed in the vector (linear_grad.py).
 """
 
 from __future__ import annotations
 
+import os
 from functools import partial
 
 import torch
@@ -22,51 +23,58 @@ LARGE = 1 << 16
 #: From this number on, the graph is searched for a linear layer's weight.
 HUGE = 1 << 20
 #: Searching one node of a graph takes about as long as copying this many elements.
-NODE = 1 << 12
+NODE_COST = 1 << 12
+#: The environment variable that, set to 0, leaves the gradients of all linear layers to torch.
+DIRECT_LINEAR_GRAD = "NNLO_DIRECT_LINEAR_GRAD"
 
 
 class FlatGradients:
-    """The gradients of the parameters of `layout` in `vector`, shape (layout.numel,); 0 where a pass gives none."""
+    """Collects the gradients of `module` in `vector`, shape (layout.numel,); they are 0 where a pass gives none.
+
+    Call `begin`, `backward` and `end` for each batch.
+    """
 
     def __init__(self, module: nn.Module, layout: Layout, vector: Tensor) -> None:
         self.vector = vector
-        self._cleared: list[Tensor] = []
-        self._copied: list[Tensor] = []
-        self._arrived: set[int] = set()
+        self._small_views: list[Tensor] = []
+        self._large_views: list[Tensor] = []
+        self._written: set[int] = set()
         self._hooks: list[RemovableHandle] = []
         self._parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
-        self._linear: dict[int, Tensor] = {}
+        self._direct_candidates: dict[int, Tensor] = {}
+        allows_direct = vector.is_cpu and os.environ.get(DIRECT_LINEAR_GRAD) != "0"
         for parameter, slot in zip(self._parameters, layout.parameters, strict=True):
-            place = slot.view(vector)
+            view = slot.view(vector)
             if slot.size < LARGE:
-                parameter.grad = place
-                self._cleared.append(place)
+                parameter.grad = view
+                self._small_views.append(view)
             else:
                 parameter.grad = None
-                arrived = partial(self._take, len(self._copied))
-                self._hooks.append(parameter.register_post_accumulate_grad_hook(arrived))  # type: ignore[no-untyped-call]
-                if slot.size >= HUGE and parameter.dim() == 2 and vector.is_cpu:
-                    self._linear[len(self._copied)] = parameter
-                self._copied.append(place)
+                hook = partial(self._store_gradient, len(self._large_views))
+                self._hooks.append(parameter.register_post_accumulate_grad_hook(hook))  # type: ignore[no-untyped-call]
+                if slot.size >= HUGE and parameter.dim() == 2 and allows_direct:
+                    self._direct_candidates[len(self._large_views)] = parameter
+                self._large_views.append(view)
 
     def begin(self) -> None:
         """Prepare for a backward pass."""
-        if self._cleared and hasattr(torch, "_foreach_zero_"):  # private, but one call for all of them
-            torch._foreach_zero_(self._cleared)
+        if self._small_views and hasattr(torch, "_foreach_zero_"):  # private, but one call for all of them
+            torch._foreach_zero_(self._small_views)
         else:
-            for place in self._cleared:
-                place.zero_()
-        self._arrived.clear()
+            for view in self._small_views:
+                view.zero_()
+        self._written.clear()
 
     def backward(self, loss: Tensor) -> None:
         """As `loss.backward()`, but huge linear layers write their gradients straight into the vector."""
-        torch.autograd.backward(loss, inputs=self._divert(AutogradGraph(loss)) if self._linear else None)
+        leaves = self._register_direct_hooks(AutogradGraph(loss)) if self._direct_candidates else None
+        torch.autograd.backward(loss, inputs=leaves)
 
     def end(self) -> None:
         """Finish a backward pass: zero the gradients of large parameters that got none."""
-        for k, place in enumerate(self._copied):
-            if k not in self._arrived:
-                place.zero_()
+        for index, view in enumerate(self._large_views):
+            if index not in self._written:
+                view.zero_()
 
     def close(self) -> None:
         """Remove the hooks and give `parameter.grad` back to torch."""
@@ -75,40 +83,51 @@ class FlatGradients:
         for parameter in self._parameters:
             parameter.grad = None
 
-    def _divert(self, graph: AutogradGraph) -> list[Tensor] | None:
-        """Have hooks compute what they can; returns the leaves that are left to torch, or None for all.
+    def _register_direct_hooks(self, graph: AutogradGraph) -> list[Tensor] | None:
+        """Register hooks that compute gradients in place; returns the leaves that are left to torch, or None for all.
 
         If that saves less than the search has cost, later graphs are not searched.
         """
-        diverted = set()
-        for k, weight in self._linear.items() if graph.plain else ():
-            # No hook but `_take` may expect torch's gradient.
-            alone = len(getattr(weight, "_post_accumulate_grad_hooks", ())) == 1
-            if alone and (found := graph.product(weight)):
-                node, x = found
-                node.register_prehook(partial(self._multiply, k, [x]))
-                diverted.add(weight)
-        if sum(weight.numel() for weight in diverted) < NODE * len(graph):
-            self._linear.clear()
-        return [leaf for leaf in graph.leaves if leaf not in diverted] if diverted else None
+        direct = set()
+        for index, weight in self._direct_candidates.items() if graph.has_known_leaves else ():
+            # No hook but `_store_gradient` may expect torch's gradient.
+            has_no_other_hook = len(getattr(weight, "_post_accumulate_grad_hooks", ())) == 1
+            if has_no_other_hook and (product := graph.find_product(weight)):
+                node, x = product
+                node.register_prehook(partial(self._compute_directly, index, [x]))
+                direct.add(weight)
+        if sum(weight.numel() for weight in direct) < NODE_COST * len(graph):
+            self._direct_candidates.clear()
+        return [leaf for leaf in graph.leaves if leaf not in direct] if direct else None
 
-    def _multiply(self, k: int, held: list[Tensor], gradients: tuple[Tensor | None]) -> None:
-        """Compute a weight's gradient from that of its layer's output; `held` gives up the input, which frees it."""
-        (dy,), x, place = gradients, held.pop(), self._copied[k]
-        if dy is not None:
-            place.add_(dy.t().mm(x)) if k in self._arrived else torch.mm(dy.t(), x, out=place)
-            self._arrived.add(k)
+    def _compute_directly(self, index: int, inputs: list[Tensor], gradients: tuple[Tensor | None]) -> None:
+        """Compute a weight's gradient from that of its layer's output; popping `inputs` frees the layer's input."""
+        (dy,) = gradients
+        x = inputs.pop()
+        view = self._large_views[index]
+        if dy is None:
+            return
+        if index in self._written:
+            view.add_(dy.t().mm(x))
+        else:
+            torch.mm(dy.t(), x, out=view)
+            self._written.add(index)
 
-    def _take(self, k: int, parameter: Tensor) -> None:
+    def _store_gradient(self, index: int, parameter: Tensor) -> None:
         """Store a large parameter's gradient, or add to it: some kinds of checkpointing deliver it in several parts.
 
         A user's own autograd function may return None, which counts as zeros.
         """
-        given, place = parameter.grad, self._copied[k]
+        gradient = parameter.grad
+        view = self._large_views[index]
         parameter.grad = None
-        if k not in self._arrived and (given is None or given.is_sparse):
-            place.zero_()
-            self._arrived.add(k)
-        if given is not None:
-            place.add_(given) if k in self._arrived else place.copy_(given)
-            self._arrived.add(k)
+        if index not in self._written and (gradient is None or gradient.is_sparse):
+            view.zero_()
+            self._written.add(index)
+        if gradient is None:
+            return
+        if index in self._written:
+            view.add_(gradient)
+        else:
+            view.copy_(gradient)
+            self._written.add(index)

@@ -15,17 +15,31 @@ from nnlo.model.metrics import Metric
 from nnlo.model.precision import ScaledStep
 from nnlo.model.replica import Replica
 from nnlo.model.step import GradientStep, sum_names
-from nnlo.tensors.flat import Flat, Layout, total
+from nnlo.tensors.flat import Flat, Layout, count_elements
 from nnlo.tensors.staging import CudaStream, Staging, Stream
 
 
 class BatchGradient:
-    """Writes the gradient of a batch's mean loss to `gradient`, shape (layout.numel,); see GradientStep."""
+    """Computes the gradient of a batch's mean loss into a flat vector.
+
+    Args:
+        module: the model.
+        layout: its layout.
+        gradient: where each call writes the gradient, shape (layout.numel,).
+        loss: the loss.
+        metrics: the metrics that are summed along with it.
+        amp: the 16-bit type for mixed precision, or None.
+    """
 
     def __init__(
-        self, module: nn.Module, layout: Layout, gradient: Tensor, loss: Loss, metrics: Sequence[Metric] = (),
+        self,
+        module: nn.Module,
+        layout: Layout,
+        gradient: Tensor,
+        loss: Loss,
+        metrics: Sequence[Metric] = (),
         amp: torch.dtype | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._gradients = FlatGradients(module, layout, gradient)
         step = GradientStep(module, loss, metrics, amp, self._gradients.backward)
         self._step = ScaledStep(step, gradient) if amp is torch.float16 else step
@@ -50,39 +64,50 @@ class BatchGradient:
 
 
 class RemoteGradient(BatchGradient):
-    """The same computed by a replica on a GPU: the weights and buffers of `flat` are copied there, the results back."""
+    """A BatchGradient on a GPU: the weights and buffers of `flat` are copied to `replica`, and the results back."""
 
     def __init__(
-        self, replica: Replica, flat: Flat, gradient: Tensor, loss: Loss, metrics: Sequence[Metric] = (),
-        amp: torch.dtype | None = None, stream: Stream | None = None,
-    ) -> None:  # fmt: skip
-        layout, device = flat.layout, replica.device
+        self,
+        replica: Replica,
+        flat: Flat,
+        gradient: Tensor,
+        loss: Loss,
+        metrics: Sequence[Metric] = (),
+        amp: torch.dtype | None = None,
+        stream: Stream | None = None,
+    ) -> None:
+        layout = flat.layout
+        device = replica.device
         stream = stream or CudaStream(device)
-        weights, own = (torch.zeros(layout.numel, dtype=layout.dtype, device=device) for _ in range(2))
-        super().__init__(replica.module, layout, own, loss, metrics, amp)
-        self._replica, self._flat, self._gradient = replica, flat, gradient
-        self._there = Flat(replica.module, layout, weights, flat.buffers.to(device, copy=True))
-        self._counters = torch.zeros(total(layout.counters), dtype=torch.int64)
+        weights = torch.zeros(layout.numel, dtype=layout.dtype, device=device)
+        device_gradient = torch.zeros_like(weights)
+        super().__init__(replica.module, layout, device_gradient, loss, metrics, amp)
+        self._replica = replica
+        self._flat = flat
+        self._gradient = gradient
+        self._device_flat = Flat(replica.module, layout, weights, flat.buffers.to(device, copy=True))
+        self._counters = torch.zeros(count_elements(layout.counters), dtype=torch.int64)
         self._sums = torch.zeros(len(sum_names(loss, metrics)), dtype=torch.float64, device=device)
-        self._weights, self._own = Staging(weights, stream), Staging(own, stream)
+        self._weights_staging = Staging(weights, stream)
+        self._gradient_staging = Staging(device_gradient, stream)
 
     def __call__(self, x: Tensors, y: Tensors, sums: Tensor) -> None:
-        self._put()
+        self._upload_state()
         super().__call__(self._replica.moved(x), self._replica.moved(y), self._sums.zero_())
-        self._own.get(self._gradient)
+        self._gradient_staging.get(self._gradient)
         sums.add_(self._sums.to(sums.device))
-        self._get_buffers()
+        self._download_buffers()
 
-    def _put(self) -> None:
+    def _upload_state(self) -> None:
         """Copy the current weights and buffers to the replica."""
-        self._weights.put(self._flat.vector)
-        self._there.buffers.copy_(self._flat.buffers)
+        self._weights_staging.put(self._flat.vector)
+        self._device_flat.buffers.copy_(self._flat.buffers)
         self._flat.gather(self._counters)
-        self._there.write_counters(self._counters.to(self._replica.device))
+        self._device_flat.write_counters(self._counters.to(self._replica.device))
 
-    def _get_buffers(self) -> None:
+    def _download_buffers(self) -> None:
         """Copy the buffers back, which the forward pass may have changed."""
         counters = self._counters.to(self._replica.device, copy=True)
-        self._there.gather(counters)
-        self._flat.buffers.copy_(self._there.buffers)
+        self._device_flat.gather(counters)
+        self._flat.buffers.copy_(self._device_flat.buffers)
         self._flat.write_counters(counters.to(self._counters.device))

@@ -16,13 +16,13 @@ from nnlo.errors import OptionsError
 Tensors = Tensor | Sequence[Tensor]
 """One tensor, or a list of tensors for several inputs or outputs."""
 
-FIX = "change the model's last layer, the labels (--labels-name) or --loss"
+LABELS_ADVICE = "change the model's last layer, the labels (--labels-name) or --loss"
 
 
 class LabelsError(OptionsError):
-    """Labels that a loss or metric cannot use; `fault` says why, and the message adds `fix`, how to go on."""
+    """Labels that a loss or metric cannot use; the message is `fault`, the reason, followed by `fix`."""
 
-    fix = FIX
+    fix = LABELS_ADVICE
 
     def __init__(self, fault: str) -> None:
         super().__init__(fault)
@@ -32,7 +32,7 @@ class LabelsError(OptionsError):
         return f"{self.fault}; {self.fix}"
 
 
-class ValuesError(LabelsError):
+class LabelValueError(LabelsError):
     """Labels with values that a loss or metric cannot use, which may turn up in any batch."""
 
     def __str__(self) -> str:
@@ -46,11 +46,11 @@ class LabelRule(Protocol):
         """The labels in the form that the loss or metric needs, copied only if they have to be converted.
 
         Raises OptionsError if their shape does not fit the output's, or for values that would train nonsense. On a GPU,
-        which looking at values would wait for, that is left to `inspect`.
+        values are left to `check_values`, since reading them would wait for the device.
         """
         ...
 
-    def inspect(self, output: Tensor, target: Tensor) -> None:
+    def check_values(self, output: Tensor, target: Tensor) -> None:
         """Check the values of labels that `prepare` accepts; meant for a first batch, not for every one.
 
         Raises OptionsError for invalid values.
@@ -58,12 +58,12 @@ class LabelRule(Protocol):
         ...
 
 
-def first(tensors: Tensors) -> Tensor:
+def first_tensor(tensors: Tensors) -> Tensor:
     """The tensor itself, or the first of several."""
     return tensors if isinstance(tensors, Tensor) else tensors[0]
 
 
-def pairs(output: Tensors, target: Tensors) -> list[tuple[Tensor, Tensor]]:
+def pair_outputs(output: Tensors, target: Tensors) -> list[tuple[Tensor, Tensor]]:
     """Each output with its labels. Raises OptionsError if there are more of one than of the other."""
     outputs = [output] if isinstance(output, Tensor) else list(output)
     targets = [target] if isinstance(target, Tensor) else list(target)
@@ -72,24 +72,19 @@ def pairs(output: Tensors, target: Tensors) -> list[tuple[Tensor, Tensor]]:
     return list(zip(outputs, targets, strict=True))
 
 
-def shapes(tensors: Tensors) -> str:
+def format_shapes(tensors: Tensors) -> str:
     """The shape or shapes, for a message: "(2, 10)"."""
     if isinstance(tensors, Tensor):
         return str(tuple(tensors.shape))
-    return ", ".join(shapes(tensor) for tensor in tensors)
+    return ", ".join(format_shapes(tensor) for tensor in tensors)
 
 
-def misfit(output: Tensors, target: Tensors, wanted: str) -> LabelsError:
-    """The error for an output and labels whose shapes do not match; `wanted` says what would."""
-    return LabelsError(f"model output {shapes(output)} does not fit labels {shapes(target)}: {wanted}")
+def _shape_error(output: Tensors, target: Tensors, expected: str) -> LabelsError:
+    """The error for an output and labels whose shapes do not match; `expected` says what would."""
+    return LabelsError(f"model output {format_shapes(output)} does not fit labels {format_shapes(target)}: {expected}")
 
 
-def at_hand(target: Tensor) -> bool:
-    """Whether values can be looked at without waiting for a device."""
-    return target.is_cpu
-
-
-def single_logit(output: Tensor) -> bool:
+def is_single_logit(output: Tensor) -> bool:
     """Whether the output has one value per sample, (N,) or (N, 1, *), and so distinguishes two classes at most."""
     return output.dim() < 2 or output.shape[1] == 1
 
@@ -97,45 +92,54 @@ def single_logit(output: Tensor) -> bool:
 class ClassLabels:
     """Several classes, output (N, K, *): class numbers (N, *) or (N, *, 1) of any dtype, or one-hot labels (N, K, *).
 
-    `numbers=True` converts one-hot labels to class numbers; otherwise they are kept, and may be soft labels. With
+    `as_indices=True` converts one-hot labels to class numbers; otherwise they are kept, and may be soft labels. With
     `soft=True` too, soft labels stand for their most likely class.
     """
 
-    def __init__(self, numbers: bool = False, soft: bool = False) -> None:
-        self.numbers, self.soft = numbers, soft
+    def __init__(self, as_indices: bool = False, soft: bool = False) -> None:
+        self.as_indices = as_indices
+        self.soft = soft
 
     def prepare(self, output: Tensor, target: Tensor) -> Tensor:
-        if single_logit(output):
-            raise misfit(output, target, "several outputs, one a class, are wanted (for one, binary_crossentropy)")
+        if is_single_logit(output):
+            raise _shape_error(
+                output, target, "several outputs, one a class, are wanted (for one, binary_crossentropy)"
+            )
         if target.shape == output.shape:
-            if self.numbers and at_hand(target) and int(target.count_nonzero()) != target.numel() // target.shape[1]:
-                self.inspect(output, target)  # not one label for each sample
+            if self.as_indices and target.is_cpu and int(target.count_nonzero()) != target.numel() // target.shape[1]:
+                self.check_values(output, target)  # not one label for each sample
             onehot = target.to(output.dtype)
-            return onehot.argmax(1) if self.numbers else onehot
-        flat = (output.shape[0], *output.shape[2:])
-        if target.shape == (*flat, 1):
+            return onehot.argmax(1) if self.as_indices else onehot
+        index_shape = (output.shape[0], *output.shape[2:])
+        if target.shape == (*index_shape, 1):
             target = target.squeeze(-1)
-        if target.shape != flat:
-            raise misfit(output, target, f"one-hot labels {tuple(output.shape)} or class numbers {flat} are wanted")
-        numbers = target.long()
-        if target.is_floating_point() and at_hand(target) and not torch.equal(numbers.to(target.dtype), target):
-            self.inspect(output, target)
-        return numbers
+        if target.shape != index_shape:
+            raise _shape_error(
+                output, target, f"one-hot labels {tuple(output.shape)} or class numbers {index_shape} are wanted"
+            )
+        indices = target.long()
+        if target.is_floating_point() and target.is_cpu and not torch.equal(indices.to(target.dtype), target):
+            self.check_values(output, target)
+        return indices
 
-    def inspect(self, output: Tensor, target: Tensor) -> None:
+    def check_values(self, output: Tensor, target: Tensor) -> None:
         classes = output.shape[1]
         if target.shape == output.shape:
-            if self.numbers and not (bool(((target != 0).sum(1) == 1).all()) or (self.soft and shares(target))):
+            if self.as_indices and not (
+                bool(((target != 0).sum(1) == 1).all()) or (self.soft and _is_distribution(target))
+            ):
                 several = "for several, binary_crossentropy and binary_acc"
-                raise LabelsError(f"labels {shapes(target)} are not one-hot: one class a sample is wanted ({several})")
+                raise LabelsError(
+                    f"labels {format_shapes(target)} are not one-hot: one class a sample is wanted ({several})"
+                )
             return
-        numbers = target if target.is_floating_point() else target.long()  # uint8 cannot be compared with 256
-        wrong = (numbers < 0) | (numbers >= classes)
+        indices = target if target.is_floating_point() else target.long()  # uint8 cannot be compared with 256
+        invalid = (indices < 0) | (indices >= classes)
         if target.is_floating_point():
-            wrong |= target != target.floor()
-        if bool(wrong.any()):
-            value = target[wrong][0].item()
-            raise ValuesError(f"labels hold {value:g}, the model has the classes 0 to {classes - 1}")
+            invalid |= target != target.floor()
+        if bool(invalid.any()):
+            value = target[invalid][0].item()
+            raise LabelValueError(f"labels hold {value:g}, the model has the classes 0 to {classes - 1}")
 
 
 class ElementLabels:
@@ -151,18 +155,18 @@ class ElementLabels:
 
     def prepare(self, output: Tensor, target: Tensor) -> Tensor:
         if self.rows and (output.dim() < 2 or output.shape[-1] == 1):
-            raise misfit(output, target, "an output of several numbers a sample is wanted")
+            raise _shape_error(output, target, "an output of several numbers a sample is wanted")
         if target.shape != output.shape:
-            if trimmed(target) != trimmed(output):
-                raise misfit(output, target, f"labels {tuple(output.shape)} are wanted")
+            if squeezed_shape(target) != squeezed_shape(output):
+                raise _shape_error(output, target, f"labels {tuple(output.shape)} are wanted")
             target = target.reshape(output.shape)
         return target.to(self.dtype or output.dtype)
 
-    def inspect(self, output: Tensor, target: Tensor) -> None:
+    def check_values(self, output: Tensor, target: Tensor) -> None:
         """Every value is valid."""
 
 
-class ShareLabels(ElementLabels):
+class ProbabilityLabels(ElementLabels):
     """Labels of the output's shape from 0 to 1, for the loss that is called `name`."""
 
     def __init__(self, name: str) -> None:
@@ -171,52 +175,52 @@ class ShareLabels(ElementLabels):
 
     def prepare(self, output: Tensor, target: Tensor) -> Tensor:
         target = super().prepare(output, target)
-        if at_hand(target):
-            self.inspect(output, target)
+        if target.is_cpu:
+            self.check_values(output, target)
         return target
 
-    def inspect(self, output: Tensor, target: Tensor) -> None:
-        wrong = (target < 0) | (target > 1)
-        if bool(wrong.any()):
-            raise ValuesError(f"labels hold {target[wrong][0].item():g}, {self.name} wants 0 to 1")
+    def check_values(self, output: Tensor, target: Tensor) -> None:
+        invalid = (target < 0) | (target > 1)
+        if bool(invalid.any()):
+            raise LabelValueError(f"labels hold {target[invalid][0].item():g}, {self.name} wants 0 to 1")
 
 
-class BestLabels(ClassLabels):
-    """Class numbers for a top-k metric with k = `best`; the model must have more than k classes."""
+class TopKLabels(ClassLabels):
+    """Class numbers for a top-k metric; the model must have more than k classes."""
 
-    def __init__(self, best: int) -> None:
-        super().__init__(numbers=True, soft=True)
-        self.best = best
+    def __init__(self, k: int) -> None:
+        super().__init__(as_indices=True, soft=True)
+        self.k = k
 
-    def inspect(self, output: Tensor, target: Tensor) -> None:
-        super().inspect(output, target)
-        if output.shape[1] <= self.best:
-            raise LabelsError(f"of {output.shape[1]} classes, the right one is always among the best {self.best}")
+    def check_values(self, output: Tensor, target: Tensor) -> None:
+        super().check_values(output, target)
+        if output.shape[1] <= self.k:
+            raise LabelsError(f"of {output.shape[1]} classes, the right one is always among the best {self.k}")
 
 
-class AnyClassLabels:
+class AccuracyLabels:
     """Labels for accuracy: class numbers, one-hot or soft labels; for a single logit, 0 and 1 (or -1 and 1)."""
 
-    several = ClassLabels(numbers=True, soft=True)
-    single = ElementLabels()
+    _multiclass = ClassLabels(as_indices=True, soft=True)
+    _binary = ElementLabels()
 
     def prepare(self, output: Tensor, target: Tensor) -> Tensor:
-        return (self.single if single_logit(output) else self.several).prepare(output, target)
+        return (self._binary if is_single_logit(output) else self._multiclass).prepare(output, target)
 
-    def inspect(self, output: Tensor, target: Tensor) -> None:
-        if not single_logit(output):
-            self.several.inspect(output, target)
+    def check_values(self, output: Tensor, target: Tensor) -> None:
+        if not is_single_logit(output):
+            self._multiclass.check_values(output, target)
         elif not bool(((target == 0) | (target.to(output.dtype).abs() == 1)).all()):
-            raise LabelsError(f"labels {shapes(target)} of a single output are not 0 or 1, as two classes are")
+            raise LabelsError(f"labels {format_shapes(target)} of a single output are not 0 or 1, as two classes are")
 
 
-def shares(target: Tensor) -> bool:
-    """Whether labels (N, K, *) are soft: shares of K classes that add up to 1, but for rounding."""
+def _is_distribution(target: Tensor) -> bool:
+    """Whether labels (N, K, *) are soft: probabilities of K classes that add up to 1, but for rounding."""
     sums = target.double().sum(1)
     return bool((target >= 0).all()) and torch.allclose(sums, torch.ones_like(sums), atol=0.01)
 
 
-def trimmed(tensor: Tensor) -> tuple[int, ...]:
+def squeezed_shape(tensor: Tensor) -> tuple[int, ...]:
     """The shape without trailing dimensions of size 1; the samples' axis is always kept."""
     shape = tuple(tensor.shape)
     while len(shape) > 1 and shape[-1] == 1:

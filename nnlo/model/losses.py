@@ -17,8 +17,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from nnlo.errors import DataError, OptionsError
-from nnlo.model.labels import ClassLabels, ElementLabels, LabelRule, ShareLabels, Tensors, pairs
-from nnlo.model.user_code import check_name, own_function
+from nnlo.model.labels import ClassLabels, ElementLabels, LabelRule, ProbabilityLabels, Tensors, pair_outputs
+from nnlo.model.user_code import check_name, load_function
 from nnlo.registry import Registry, nearest
 
 _EPSILON = 1e-7
@@ -30,10 +30,14 @@ _IGNORE_NONE = torch.iinfo(torch.int64).min
 class Loss:
     """A loss function: (output, labels) -> scalar tensor, the mean over the samples, summed over several outputs.
 
-    `labels` converts and checks the labels; if it is None, `function` gets them unchanged, lists included.
-    `classifies` says whether accuracy is meaningful. A single output above `threshold` means the second of two classes.
-    `unreduced` is `function` without the mean: a value for each element, or for each label where that spans the
-    classes. Only a loss that has it can be weighted.
+    Attributes:
+        name: the name in messages and histories.
+        function: computes the mean loss of one output.
+        labels: converts and checks the labels; if None, `function` gets them unchanged, lists included.
+        classifies: whether accuracy is meaningful.
+        threshold: a single output above it means the second of two classes.
+        unreduced: `function` without the mean: a value for each element, or for each label where that spans the
+            classes. Only a loss that has it can be weighted.
     """
 
     name: str
@@ -48,44 +52,51 @@ class Loss:
             return self.function(output, target)
         if isinstance(output, Tensor) and isinstance(target, Tensor):
             return self.function(output, self.labels.prepare(output, target))
-        terms = [self.function(one, self.labels.prepare(one, labels)) for one, labels in pairs(output, target)]
+        terms = [
+            self.function(logits, self.labels.prepare(logits, labels))
+            for logits, labels in pair_outputs(output, target)
+        ]
         return torch.stack(terms).sum()
 
-    def sum_names(self, figures: tuple[str, ...]) -> tuple[str, ...]:
-        """The names of the sums behind these figures, "loss" and the metrics; see `nnlo.model.sums`."""
-        return figures
+    def sum_names(self, metric_names: tuple[str, ...]) -> tuple[str, ...]:
+        """The names of the sums behind these metrics, the first of which is "loss"; see `nnlo.model.sums`."""
+        return metric_names
 
 
 LOSSES: Registry[Loss] = Registry("loss", "--loss")
-_NUMBERS, _CLASSES = ClassLabels(numbers=True), ClassLabels()
-_ELEMENTS, _ROWS = ElementLabels(), ElementLabels(rows=True)
+_INDICES = ClassLabels(as_indices=True)
+_CLASSES = ClassLabels()
+_ELEMENTS = ElementLabels()
+_ROWS = ElementLabels(rows=True)
 
 
-def _keras(
+def _register(
     name: str, labels: LabelRule, *aliases: str, classifies: bool = False
 ) -> Callable[..., Callable[..., Tensor]]:
-    def enter(function: Callable[..., Tensor]) -> Callable[..., Tensor]:
+    def decorate(function: Callable[..., Tensor]) -> Callable[..., Tensor]:
         unreduced = partial(function, reduction="none")
         loss = Loss(name, function, labels, classifies, _threshold(labels, classifies), unreduced)
         LOSSES.register(name, loss, aliases)
         return function
 
-    return enter
+    return decorate
 
 
 def _threshold(labels: LabelRule, classifies: bool) -> float:
-    """Between two classes that a loss for numbers takes for the numbers 0 and 1; otherwise outputs are logits."""
+    """The decision threshold of a single output: 0.5 if a regression loss fits the labels 0 and 1; 0 for logits."""
     return 0.5 if labels is _ELEMENTS and not classifies else 0.0
 
 
-_keras("mean_squared_error", _ELEMENTS, "mse")(F.mse_loss)
-_keras("mean_absolute_error", _ELEMENTS, "mae")(F.l1_loss)
-_keras("huber", _ELEMENTS)(F.huber_loss)
-_keras("binary_crossentropy", ShareLabels("binary_crossentropy"), classifies=True)(F.binary_cross_entropy_with_logits)
+_register("mean_squared_error", _ELEMENTS, "mse")(F.mse_loss)
+_register("mean_absolute_error", _ELEMENTS, "mae")(F.l1_loss)
+_register("huber", _ELEMENTS)(F.huber_loss)
+_register("binary_crossentropy", ProbabilityLabels("binary_crossentropy"), classifies=True)(
+    F.binary_cross_entropy_with_logits
+)
 
 
-@_keras("sparse_categorical_crossentropy", _NUMBERS, classifies=True)
-@_keras("categorical_crossentropy", _CLASSES, classifies=True)
+@_register("sparse_categorical_crossentropy", _INDICES, classifies=True)
+@_register("categorical_crossentropy", _CLASSES, classifies=True)
 def _categorical_crossentropy(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
     """Cross entropy of logits."""
     try:
@@ -97,39 +108,39 @@ def _categorical_crossentropy(output: Tensor, target: Tensor, reduction: str = "
         ) from None
 
 
-@_keras("mean_absolute_percentage_error", _ELEMENTS, "mape")
+@_register("mean_absolute_percentage_error", _ELEMENTS, "mape")
 def _percentage_error(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
-    return 100.0 * _reduced((target - output).abs() / target.abs().clamp_min(_EPSILON), reduction)
+    return 100.0 * _reduce((target - output).abs() / target.abs().clamp_min(_EPSILON), reduction)
 
 
-@_keras("mean_squared_logarithmic_error", _ELEMENTS, "msle")
+@_register("mean_squared_logarithmic_error", _ELEMENTS, "msle")
 def _logarithmic_error(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
     return F.mse_loss(output.clamp_min(_EPSILON).log1p(), target.clamp_min(_EPSILON).log1p(), reduction=reduction)
 
 
-@_keras("log_cosh", _ELEMENTS, "logcosh")
+@_register("log_cosh", _ELEMENTS, "logcosh")
 def _log_cosh(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
     error = output - target
-    return _reduced(error + F.softplus(-2.0 * error), reduction) - math.log(2.0)
+    return _reduce(error + F.softplus(-2.0 * error), reduction) - math.log(2.0)
 
 
-@_keras("poisson", _ELEMENTS)
+@_register("poisson", _ELEMENTS)
 def _poisson(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
-    return _reduced(output - target * (output + _EPSILON).log(), reduction)
+    return _reduce(output - target * (output + _EPSILON).log(), reduction)
 
 
-@_keras("hinge", _ELEMENTS, classifies=True)
+@_register("hinge", _ELEMENTS, classifies=True)
 def _hinge(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
     """Labels -1 and 1, or 0 and 1."""
-    return _reduced(_margins(output, target), reduction)
+    return _reduce(_margins(output, target), reduction)
 
 
-@_keras("squared_hinge", _ELEMENTS, classifies=True)
+@_register("squared_hinge", _ELEMENTS, classifies=True)
 def _squared_hinge(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
-    return _reduced(_margins(output, target).square(), reduction)
+    return _reduce(_margins(output, target).square(), reduction)
 
 
-@_keras("kl_divergence", _ROWS, "kullback_leibler_divergence", "kld", classifies=True)
+@_register("kl_divergence", _ROWS, "kullback_leibler_divergence", "kld", classifies=True)
 def _kl_divergence(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
     """KL(labels || softmax(output)), along the last axis."""
     if reduction == "none":
@@ -138,13 +149,13 @@ def _kl_divergence(output: Tensor, target: Tensor, reduction: str = "mean") -> T
     return total * (output.shape[-1] / output.numel())
 
 
-@_keras("cosine_similarity", _ROWS)
+@_register("cosine_similarity", _ROWS)
 def _cosine(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
     """The negative cosine similarity along the last axis: -1 is best."""
-    return -_reduced(F.cosine_similarity(output, target, dim=-1).unsqueeze(-1), reduction)
+    return -_reduce(F.cosine_similarity(output, target, dim=-1).unsqueeze(-1), reduction)
 
 
-def _reduced(values: Tensor, reduction: str) -> Tensor:
+def _reduce(values: Tensor, reduction: str) -> Tensor:
     return values if reduction == "none" else values.mean()
 
 
@@ -160,7 +171,7 @@ def _soft_margin(output: Tensor, target: Tensor, reduction: str = "mean") -> Ten
     return F.soft_margin_loss(output, _signs(target), reduction=reduction)
 
 
-def _share_crossentropy(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
+def _probability_crossentropy(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
     try:
         return F.binary_cross_entropy(output, target, reduction=reduction)
     except RuntimeError as error:
@@ -176,13 +187,13 @@ def _unreduced_kl_div(output: Tensor, target: Tensor) -> Tensor:
     return F.kl_div(output, target, reduction="none") * output[0].numel()
 
 
-#: What stands for a class of torch.
-_INSTEAD = {"BCELoss": _share_crossentropy, "SoftMarginLoss": _soft_margin}
-#: What stands for a class of torch with reduction="none", where that is not a value for each label.
+#: Functions that are used in place of a class of torch.
+_REPLACEMENTS = {"BCELoss": _probability_crossentropy, "SoftMarginLoss": _soft_margin}
+#: Functions that are used in place of a class of torch with reduction="none", where that is not a value for each label.
 _UNREDUCED: dict[str, Callable[..., Tensor]] = {
     "KLDivLoss": _unreduced_kl_div,
     "MultiLabelSoftMarginLoss": partial(F.binary_cross_entropy_with_logits, reduction="none"),
-    **{name: partial(function, reduction="none") for name, function in _INSTEAD.items()},
+    **{name: partial(function, reduction="none") for name, function in _REPLACEMENTS.items()},
 }
 _TORCH_OPTIONS: dict[str, dict[str, object]] = {
     "CrossEntropyLoss": {"ignore_index": _IGNORE_NONE},
@@ -191,10 +202,10 @@ _TORCH_OPTIONS: dict[str, dict[str, object]] = {
 }
 _TORCH_LABELS: dict[str, LabelRule] = {
     "CrossEntropyLoss": _CLASSES,
-    "NLLLoss": _NUMBERS,
-    "MultiMarginLoss": _NUMBERS,
+    "NLLLoss": _INDICES,
+    "MultiMarginLoss": _INDICES,
     "MultiLabelMarginLoss": ElementLabels(dtype=torch.int64),
-    **{name: ShareLabels(name) for name in ("BCELoss", "BCEWithLogitsLoss", "MultiLabelSoftMarginLoss")},
+    **{name: ProbabilityLabels(name) for name in ("BCELoss", "BCEWithLogitsLoss", "MultiLabelSoftMarginLoss")},
 }
 _TORCH_CLASSIFIERS = {
     "CrossEntropyLoss",
@@ -209,35 +220,43 @@ _TORCH_CLASSIFIERS = {
 @cache
 def torch_losses() -> dict[str, type[nn.Module]]:
     """torch's loss classes that can be made without arguments and take (output, labels), by name."""
-    found = {name: getattr(nn, name) for name in sorted(dir(nn)) if name.endswith("Loss")}
-    return {name: one for name, one in found.items() if _required(one.forward) == 3 and _required(one.__init__) == 1}
+    classes = {name: getattr(nn, name) for name in sorted(dir(nn)) if name.endswith("Loss")}
+    return {
+        name: cls
+        for name, cls in classes.items()
+        if _count_required_arguments(cls.forward) == 3 and _count_required_arguments(cls.__init__) == 1
+    }
 
 
-def _required(function: Callable[..., object]) -> int:
+def _count_required_arguments(function: Callable[..., object]) -> int:
     """The number of arguments without a default, including self."""
-    return sum(one.default is one.empty for one in inspect.signature(function).parameters.values())
+    return sum(parameter.default is parameter.empty for parameter in inspect.signature(function).parameters.values())
 
 
 def get_loss(spec: str) -> Loss:
     """The loss that `--loss` names.
 
-    Keras' names ("categorical_crossentropy", on logits), torch's classes with or without 'Loss' ("MSE"), or
-    'module:callable' with (output, labels) -> mean over the samples. Raises OptionsError.
+    Args:
+        spec: a Keras name ("categorical_crossentropy", on logits), a class of torch with or without 'Loss' ("MSE"),
+            or 'module:callable' with (output, labels) -> mean over the samples.
+
+    Raises:
+        OptionsError: if there is no such loss, or it has parameters to train.
     """
     check_name("loss", spec)
     if ":" in spec:
-        return Loss(spec, _untrained(spec, own_function(spec, f"loss '{spec}'")), None)
+        return Loss(spec, _require_no_parameters(spec, load_function(spec, f"loss '{spec}'")), None)
     if spec in LOSSES:
         return LOSSES[spec]
     for name in (spec, f"{spec}Loss"):
         if name in torch_losses():
             return _from_torch(name)
-    raise unknown_loss(spec)
+    raise _unknown_loss_error(spec)
 
 
-def _untrained(spec: str, function: Callable[..., Tensor]) -> Callable[..., Tensor]:
-    """The user's function. Raises OptionsError if it has parameters to train."""
-    if isinstance(function, nn.Module) and any(one.requires_grad for one in function.parameters()):
+def _require_no_parameters(spec: str, function: Callable[..., Tensor]) -> Callable[..., Tensor]:
+    """Return the user's function. Raises OptionsError if it has parameters to train."""
+    if isinstance(function, nn.Module) and any(parameter.requires_grad for parameter in function.parameters()):
         raise OptionsError(
             f"loss '{spec}' has parameters, and only the model's are trained: move them into the model, or call"
             " requires_grad_(False) on them"
@@ -245,11 +264,11 @@ def _untrained(spec: str, function: Callable[..., Tensor]) -> Callable[..., Tens
     return function
 
 
-def unknown_loss(spec: str) -> OptionsError:
+def _unknown_loss_error(spec: str) -> OptionsError:
     """The error for an unknown loss; it suggests similar names first, since there are many."""
     classes = [name.removesuffix("Loss") for name in torch_losses()]
-    near = nearest(spec, [*classes, *LOSSES.names], 3)
-    hint = f"did you mean {' or '.join(near)}? Known are" if near else "choose one of"
+    similar = nearest(spec, [*classes, *LOSSES.names], 3)
+    hint = f"did you mean {' or '.join(similar)}? Known are" if similar else "choose one of"
     return OptionsError(
         f"--loss: unknown loss '{spec}': {hint} {', '.join(LOSSES)}, a class of torch.nn with or without 'Loss'"
         f" ({', '.join(classes)}), or module:callable"
@@ -258,8 +277,9 @@ def unknown_loss(spec: str) -> OptionsError:
 
 def _from_torch(name: str) -> Loss:
     make = partial(torch_losses()[name], **_TORCH_OPTIONS.get(name, {}))
-    function = _INSTEAD.get(name) or make()
+    function = _REPLACEMENTS.get(name) or make()
     unreduced = _UNREDUCED.get(name) or make(reduction="none")
-    labels, classifies = _TORCH_LABELS.get(name, _ELEMENTS), name in _TORCH_CLASSIFIERS
+    labels = _TORCH_LABELS.get(name, _ELEMENTS)
+    classifies = name in _TORCH_CLASSIFIERS
     threshold = 0.5 if name == "BCELoss" else _threshold(labels, classifies)
     return Loss(name, function, labels, classifies, threshold, unreduced)

@@ -10,17 +10,17 @@ from torch import Tensor
 
 from nnlo.errors import OptionsError
 from nnlo.model.labels import (
-    AnyClassLabels,
-    BestLabels,
+    AccuracyLabels,
     ElementLabels,
     LabelRule,
     LabelsError,
     Tensors,
-    first,
-    single_logit,
+    TopKLabels,
+    first_tensor,
+    is_single_logit,
 )
 from nnlo.model.losses import Loss
-from nnlo.model.user_code import check_name, own_function
+from nnlo.model.user_code import check_name, load_function
 from nnlo.registry import Registry
 
 
@@ -38,8 +38,8 @@ class Metric:
     threshold: float = 0.0
 
     def __call__(self, output: Tensors, target: Tensors) -> Tensor:
-        labels = first(target)
-        scores = self.scores(first(output), labels)
+        labels = first_tensor(target)
+        scores = self.scores(first_tensor(output), labels)
         total = scores.sum()
         samples = labels.shape[0]
         return total if scores.numel() == samples else total / (scores.numel() // samples)
@@ -49,25 +49,25 @@ class Metric:
         try:
             prepared = self.labels.prepare(output, target)
         except LabelsError as error:
-            error.fix = f"choose other --metrics: {others(self)} (metric '{self.name}')"
+            error.fix = f"choose other --metrics: {format_other_metrics(self)} (metric '{self.name}')"
             raise
         return self.function(output, prepared, self.threshold)
 
 
-class OwnMetric(Metric):
+class CustomMetric(Metric):
     """A user's function: (all outputs, all labels) -> scalar tensor, the mean over the samples."""
 
     def __call__(self, output: Tensors, target: Tensors) -> Tensor:
-        return self.function(output, target) * first(target).shape[0]
+        return self.function(output, target) * first_tensor(target).shape[0]
 
 
-class AnyLabels:
+class _UncheckedLabels:
     """Labels of any form, for a metric that gets them unchanged."""
 
     def prepare(self, output: Tensor, target: Tensor) -> Tensor:
         return target
 
-    def inspect(self, output: Tensor, target: Tensor) -> None:
+    def check_values(self, output: Tensor, target: Tensor) -> None:
         """Every value is valid."""
 
 
@@ -75,14 +75,14 @@ METRICS: Registry[Metric] = Registry("metric", "--metrics")
 
 
 def _accuracy(output: Tensor, target: Tensor, threshold: float) -> Tensor:
-    if single_logit(output):
+    if is_single_logit(output):
         return _binary_accuracy(output, target, threshold)
     return output.argmax(1) == target
 
 
 def _binary_accuracy(output: Tensor, target: Tensor, threshold: float) -> Tensor:
-    between = threshold * (target >= 0).all() if threshold else 0.0  # between -1 and 1, that is 0 for any loss
-    return (output > between) == (target > 0.5)
+    boundary = threshold * (target >= 0).all() if threshold else 0.0  # for the labels -1 and 1, it is always 0
+    return (output > boundary) == (target > 0.5)
 
 
 def _top5(output: Tensor, target: Tensor, threshold: float) -> Tensor:
@@ -102,9 +102,9 @@ def _register(name: str, function: Callable[[Tensor, Tensor, float], Tensor], la
     METRICS.register(name, Metric(name, function, labels), aliases)
 
 
-_register("acc", _accuracy, AnyClassLabels(), "accuracy")
+_register("acc", _accuracy, AccuracyLabels(), "accuracy")
 _register("binary_acc", _binary_accuracy, ElementLabels(), "binary_accuracy")
-_register("top5", _top5, BestLabels(5), "top_k_categorical_accuracy")
+_register("top5", _top5, TopKLabels(5), "top_k_categorical_accuracy")
 _register("mae", _absolute_error, ElementLabels(), "mean_absolute_error")
 _register("mse", _squared_error, ElementLabels(), "mean_squared_error")
 
@@ -116,23 +116,23 @@ def get_metric(name: str, threshold: float = 0.0) -> Metric:
     """
     check_name("metrics", name)
     if ":" in name:
-        return own_metric(name)
+        return _load_custom_metric(name)
     return replace(METRICS[name], threshold=threshold)
 
 
-def others(metric: Metric) -> str:
-    """What there is besides this metric, for a message."""
+def format_other_metrics(metric: Metric) -> str:
+    """The alternatives to this metric, for a message."""
     return f"{', '.join(name for name in METRICS if name != metric.name)} or module:function"
 
 
-def own_metric(spec: str) -> Metric:
+def _load_custom_metric(spec: str) -> Metric:
     """The metric that 'package.module:callable' or 'file.py:callable' names, which is also its name in histories."""
     if spec.startswith("val_"):
-        raise OptionsError(f"metric '{spec}': val_ is for figures of validations: rename it, or give ./{spec}")
-    return OwnMetric(spec, own_function(spec, f"metric '{spec}'"), AnyLabels())
+        raise OptionsError(f"metric '{spec}': val_ is for validation metrics: rename it, or give ./{spec}")
+    return CustomMetric(spec, load_function(spec, f"metric '{spec}'"), _UncheckedLabels())
 
 
 def get_metrics(names: Iterable[str], loss: Loss) -> tuple[Metric, ...]:
     """The metrics of these names, each once, in the order given, with the loss's threshold. Raises OptionsError."""
-    found = [get_metric(name, loss.threshold) for name in names]
-    return tuple({metric.name: metric for metric in found}.values())
+    metrics = [get_metric(name, loss.threshold) for name in names]
+    return tuple({metric.name: metric for metric in metrics}.values())

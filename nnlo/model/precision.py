@@ -18,9 +18,9 @@ AMP: Registry[torch.dtype] = Registry("mixed precision (--amp)")
 AMP.register("bf16", torch.bfloat16, aliases=("bfloat16",))
 AMP.register("fp16", torch.float16, aliases=("float16",))
 
-FIRST_SCALE = 2.0**16
+INITIAL_SCALE = 2.0**16
 #: Batches in a row without an overflow after which the scale is doubled.
-PATIENCE = 2000
+GROWTH_INTERVAL = 2000
 
 
 def get_amp(name: str | None) -> torch.dtype | None:
@@ -37,15 +37,17 @@ class ScaledStep:
     """
 
     def __init__(self, step: GradientStep, gradient: Tensor) -> None:
-        self._step, self._gradient = step, gradient
-        self.scale, self.good = FIRST_SCALE, 0
+        self._step = step
+        self._gradient = gradient
+        self.scale = INITIAL_SCALE
+        self.good = 0
 
     def __call__(self, x: Tensors, y: Tensors, sums: Tensor) -> None:
         before = sums.clone()
         while True:
             loss = self._step(x, y, sums, self.scale)
             self._gradient.div_(self.scale)
-            if self._settled(loss):
+            if self._update_scale(loss):
                 return
             sums.copy_(before)
             self._gradient.zero_()
@@ -54,13 +56,14 @@ class ScaledStep:
         return {"scale": self.scale, "good": self.good}
 
     def load_state_dict(self, state: dict[str, float]) -> None:
-        self.scale, self.good = state["scale"], int(state["good"])
+        self.scale = state["scale"]
+        self.good = int(state["good"])
 
-    def _settled(self, loss: Tensor) -> bool:
-        """Whether to use this gradient; adjusts the scale for the next attempt or batch."""
+    def _update_scale(self, loss: Tensor) -> bool:
+        """Adjust the scale for the next attempt or batch; returns whether to use this gradient."""
         if bool(torch.isfinite(self._gradient).all()):
             self.good += 1
-            if self.good % PATIENCE == 0:
+            if self.good % GROWTH_INTERVAL == 0:
                 self.scale *= 2.0
             return True
         self.good = 0
@@ -78,7 +81,7 @@ def check_amp(step: GradientStep, x: Tensors, y: Tensors) -> None:
         with eval_mode(step.module):
             step.backward(x, y)
     except RuntimeError as error:
-        said = str(error).partition("\n")[0]
-        raise OptionsError(f"--amp: torch cannot compute this model so ({said}): choose another, or none") from error
+        reason = str(error).partition("\n")[0]
+        raise OptionsError(f"--amp: torch cannot compute this model so ({reason}): choose another, or none") from error
     finally:
         step.module.zero_grad(set_to_none=True)

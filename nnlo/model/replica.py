@@ -21,13 +21,14 @@ class Replica:
     """A copy of `module` on `device`. To evaluate another module of the same kind, it takes over that one's weights."""
 
     def __init__(self, module: nn.Module, device: torch.device) -> None:
-        self.module, self.device = copy.deepcopy(module).to(device), device
+        self.module = copy.deepcopy(module).to(device)
+        self.device = device
 
     def moved(self, value: Tensors) -> Tensors:
         """The tensors of a batch, copied to the device."""
         if isinstance(value, Tensor):
             return value.to(self.device)
-        return [one.to(self.device) for one in value]
+        return [tensor.to(self.device) for tensor in value]
 
     def random_state(self) -> Tensor | None:
         """The state of the GPU's random number generator, which dropout uses; None on a CPU."""
@@ -41,12 +42,12 @@ class Replica:
     ) -> dict[str, float]:
         """Like `nnlo.model.evaluate` for `module`, but computed on the device."""
         with torch.no_grad():
-            for own, other in zip(tensors(self.module), tensors(module), strict=True):
-                own.copy_(other)
+            for target, source in zip(_state_tensors(self.module), _state_tensors(module), strict=True):
+                target.copy_(source)
         return evaluate(self.module, ((self.moved(x), self.moved(y)) for x, y in batches), loss, metrics)
 
 
-def tensors(module: nn.Module) -> Iterator[Tensor]:
+def _state_tensors(module: nn.Module) -> Iterator[Tensor]:
     return chain(module.parameters(), module.buffers())
 
 
@@ -69,8 +70,8 @@ def replica_of(
     except OptionsError as error:
         raise OptionsError(f"--device: on {device} {error}") from error
     except Exception as error:
-        said = f"the model cannot be on {device} ({describe(error)})"
+        reason = f"the model cannot be on {device} ({describe(error)})"
         raise OptionsError(
-            f"--device: {said}: use registered buffers and fewer ranks a GPU, or give --device cpu"
+            f"--device: {reason}: use registered buffers and fewer ranks a GPU, or give --device cpu"
         ) from error
     return replica

@@ -14,25 +14,32 @@ from typing import Any
 from torch import nn
 
 from nnlo.errors import OptionsError
-from nnlo.model.user_code import load_file, running_script, user_code
+from nnlo.model.user_code import find_running_script, load_file, user_code
 from nnlo.registry import nearest
 
 
 class ModelSource:
-    """A module that defines `get_model(**params)` and, optionally, `get_name()`, `get_train()`, `get_val()`,
-    `get_features()`, `get_labels()`, `param_groups(model)`, `get_model.defaults`, `get_model.data_sets` and
-    `get_model.parameter_range`.
+    """A model file: a Python module that defines `get_model(**params)`.
 
-    `what` names it in messages. Raises OptionsError if the module lacks get_model or one of the others is invalid.
+    It may also define `get_name()`, `get_train()`, `get_val()`, `get_features()`, `get_labels()`,
+    `param_groups(model)`, `get_model.defaults`, `get_model.data_sets` and `get_model.parameter_range`.
+
+    Args:
+        module: the imported file.
+        name: the model's name, unless the file has `get_name()`.
+        what: what messages call the file.
+
+    Raises:
+        OptionsError: if the module lacks get_model, or its name is invalid.
     """
 
     def __init__(self, module: ModuleType, name: str, what: str) -> None:
         self._module = module
-        self._what = what
+        self._description = what
         self._get_model = getattr(module, "get_model", None)
         if not callable(self._get_model):
             raise OptionsError(f"{what} has no function get_model(**params) that returns a torch module: add one")
-        self.name = self._checked_name(self._call("get_name"), name)
+        self.name = self._resolve_name(self._call_optional("get_name"), name)
 
     def get_model(self, **params: Any) -> nn.Module:
         """A new model. Raises OptionsError for parameters that get_model does not take, and if get_model fails."""
@@ -41,7 +48,9 @@ class ModelSource:
         with self._user_code():
             model = self._get_model(**params)
         if not isinstance(model, nn.Module):
-            raise OptionsError(f"{self._what}: get_model returned {type(model).__name__}, a torch.nn.Module is wanted")
+            raise OptionsError(
+                f"{self._description}: get_model returned {type(model).__name__}, a torch.nn.Module is wanted"
+            )
         return model
 
     @property
@@ -49,15 +58,19 @@ class ModelSource:
         """The names of get_model's parameters, without *args and **kwargs."""
         assert self._get_model is not None
         known = inspect.signature(self._get_model).parameters.values()
-        return [one.name for one in known if one.kind in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY)]
+        return [
+            parameter.name
+            for parameter in known
+            if parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY)
+        ]
 
     @property
     def defaults(self) -> dict[str, object]:
         """Options that suit the model, by flag name: {"optimizer": "adam", "lr": 1e-3}; empty if it has none."""
-        found = getattr(self._get_model, "defaults", None) or {}
-        if not isinstance(found, dict) or not all(isinstance(key, str) for key in found):
-            raise OptionsError(f"{self._what}: get_model.defaults must be a dict of options by name")
-        return dict(found)
+        value = getattr(self._get_model, "defaults", None) or {}
+        if not isinstance(value, dict) or not all(isinstance(key, str) for key in value):
+            raise OptionsError(f"{self._description}: get_model.defaults must be a dict of options by name")
+        return dict(value)
 
     @property
     def data_sets(self) -> tuple[str, ...]:
@@ -65,10 +78,10 @@ class ModelSource:
 
         They come from get_model.data_sets, which is a name or several.
         """
-        found = getattr(self._get_model, "data_sets", ())
-        names = (found,) if isinstance(found, str) else found
+        value = getattr(self._get_model, "data_sets", ())
+        names = (value,) if isinstance(value, str) else value
         if not isinstance(names, (tuple, list)) or not all(isinstance(name, str) for name in names):
-            raise OptionsError(f"{self._what}: get_model.data_sets must be names of data sets, not {found!r}")
+            raise OptionsError(f"{self._description}: get_model.data_sets must be names of data sets, not {value!r}")
         return tuple(names)
 
     @property
@@ -77,29 +90,29 @@ class ModelSource:
 
         The attribute may be a function that returns them, so that skopt is imported only when asked for.
         """
-        found = getattr(self._get_model, "parameter_range", None)
+        value = getattr(self._get_model, "parameter_range", None)
         with self._user_code():
-            return list((found() if callable(found) else found) or [])
+            return list((value() if callable(value) else value) or [])
 
     @property
     def train_list(self) -> Any:
         """What get_train() returns: the list of training files; None where the model names none."""
-        return self._call("get_train")
+        return self._call_optional("get_train")
 
     @property
     def val_list(self) -> Any:
         """What get_val() returns: the list of validation files; None where the model names none."""
-        return self._call("get_val")
+        return self._call_optional("get_val")
 
     @property
     def features(self) -> Any:
         """What get_features() returns: a dataset's name, or (name, adaptor); None where the model names none."""
-        return self._call("get_features")
+        return self._call_optional("get_features")
 
     @property
     def labels(self) -> Any:
         """What get_labels() returns: a dataset's name, or (name, adaptor); None where the model names none."""
-        return self._call("get_labels")
+        return self._call_optional("get_labels")
 
     def param_groups(self, model: nn.Module) -> Any:
         """What param_groups(model) returns: the optimizer's parameter groups; None where the module has none."""
@@ -107,17 +120,19 @@ class ModelSource:
             return getattr(self._module, "param_groups", lambda model: None)(model)
 
     def _user_code(self) -> Any:
-        return user_code(self._what, getattr(self._module, "__file__", None))
+        return user_code(self._description, getattr(self._module, "__file__", None))
 
-    def _call(self, function: str) -> Any:
+    def _call_optional(self, function: str) -> Any:
         """The result of an optional function of the module; None if there is no such function."""
         with self._user_code():
             return getattr(self._module, function, lambda: None)()
 
-    def _checked_name(self, given: Any, default: str) -> str:
-        name = default if given is None else given
+    def _resolve_name(self, custom: Any, default: str) -> str:
+        name = default if custom is None else custom
         if not isinstance(name, str) or not name or "/" in name or os.sep in name:
-            raise OptionsError(f"{self._what}: get_name() returned {name!r}, a name fit for file names is wanted")
+            raise OptionsError(
+                f"{self._description}: get_name() returned {name!r}, a name fit for file names is wanted"
+            )
         return name
 
     def _check_params(self, function: Callable[..., Any], params: dict[str, Any]) -> None:
@@ -126,14 +141,16 @@ class ModelSource:
             return
         unknown = next((key for key in params if key not in known), None)
         if unknown is not None:
-            raise OptionsError(f"--model-params: {self._what} has no parameter '{unknown}': {among(unknown, known)}")
+            raise OptionsError(
+                f"--model-params: {self._description} has no parameter '{unknown}': {_parameter_advice(unknown, known)}"
+            )
 
 
-def among(name: str, known: Iterable[str]) -> str:
+def _parameter_advice(name: str, known: Iterable[str]) -> str:
     """The advice for an unknown parameter name: choose one of `known`."""
-    near = nearest(name, known)
+    similar = nearest(name, known)
     choice = f"choose among {', '.join(known)}" if known else "it has none: drop it"
-    return f"{choice} (did you mean {near[0]}?)" if near else choice
+    return f"{choice} (did you mean {similar[0]}?)" if similar else choice
 
 
 def ready_made() -> list[str]:
@@ -161,4 +178,4 @@ def _from_file(path: Path) -> ModelSource:
     what = f"model file '{path}'"
     if not path.is_file():
         raise OptionsError(f"{what} is not there: give the path of a .py file, or one of {', '.join(ready_made())}")
-    return ModelSource(running_script(str(path)) or load_file(path, what), path.stem, what)
+    return ModelSource(find_running_script(str(path)) or load_file(path, what), path.stem, what)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 
 import torch
 from torch import Tensor, nn
 
 from nnlo.errors import DataError
-from nnlo.model.labels import Tensors, first
+from nnlo.model.labels import Tensors, first_tensor
 from nnlo.model.losses import Loss
 from nnlo.model.metrics import Metric
 from nnlo.model.sums import means_of, weighted_sum_names
@@ -19,19 +19,29 @@ from nnlo.model.weighted_loss import WeightedLoss
 class GradientStep:
     """Forward and backward of one batch; the gradient of its mean loss is ADDED to each parameter's `.grad`.
 
-    The caller has to zero the gradients. Several inputs are passed as the module's positional arguments.
-    `amp` is the 16-bit type for mixed precision; the loss is computed in full precision even then.
-    `differentiate` runs the backward pass of a loss.
+    The caller has to zero the gradients.
+
+    Args:
+        module: the model; several inputs are passed as its positional arguments.
+        loss: the loss.
+        metrics: the metrics that are summed along with it.
+        amp: the 16-bit type for mixed precision; the loss is computed in full precision even then.
+        differentiate: runs the backward pass of a loss.
     """
 
     def __init__(
-        self, module: nn.Module, loss: Loss, metrics: Sequence[Metric] = (), amp: torch.dtype | None = None,
+        self,
+        module: nn.Module,
+        loss: Loss,
+        metrics: Sequence[Metric] = (),
+        amp: torch.dtype | None = None,
         differentiate: Callable[[Tensor], None] = torch.autograd.backward,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.module = module
         self.loss = loss
         self.metrics = tuple(metrics)
-        self._amp, self._differentiate = amp, differentiate
+        self._amp = amp
+        self._differentiate = differentiate
         self._device = next(module.parameters()).device.type
 
     def __call__(self, x: Tensors, y: Tensors, sums: Tensor | None = None, scale: float = 1.0) -> Tensor:
@@ -49,7 +59,7 @@ class GradientStep:
             return value.detach()
         output, value = self.backward(x, y, scale)
         if sums is not None:
-            _count(sums, value, output, y, self.metrics)
+            _add_sums(sums, value, output, y, self.metrics)
         return value.detach()
 
     def backward(self, x: Tensors, y: Tensors, scale: float = 1.0) -> tuple[Tensors, Tensor]:
@@ -64,7 +74,7 @@ class GradientStep:
             return forward(self.module, x)
         with torch.autocast(self._device, self._amp):
             output = forward(self.module, x)
-        return changed(output, Tensor.float)
+        return _map_outputs(output, Tensor.float)
 
 
 def evaluate(
@@ -72,13 +82,16 @@ def evaluate(
 ) -> dict[str, float]:
     """Mean loss and metrics over all samples of the batches, by name: {"loss": 0.1, "acc": 0.98}.
 
-    Runs in eval mode without gradients, and restores every submodule's mode. Raises DataError if there are no samples.
+    Runs in eval mode without gradients, and restores every submodule's mode.
+
+    Raises:
+        DataError: if there are no samples.
     """
     sums: Tensor | None = None
     samples = 0
     with evaluating(module):
         for x, y in batches:
-            labels = first(y)
+            labels = first_tensor(y)
             output = forward(module, x)
             if isinstance(loss, WeightedLoss):
                 _, totals = loss.measure(output, y, metrics)
@@ -86,7 +99,7 @@ def evaluate(
             else:
                 if sums is None:
                     sums = torch.zeros(1 + len(metrics), dtype=torch.float64, device=labels.device)
-                _count(sums, loss(output, y), output, y, metrics)
+                _add_sums(sums, loss(output, y), output, y, metrics)
             samples += labels.shape[0]
     if sums is None or samples == 0:
         raise DataError("there is no sample to evaluate: check the list of validation files (--val-data)")
@@ -103,7 +116,7 @@ def sum_names(loss: Loss, metrics: Sequence[Metric]) -> tuple[str, ...]:
 
 def enter_training(module: nn.Module) -> None:
     """Call `train()` if a module overrides it, which it may do to keep parts of the model in eval mode."""
-    if any(getattr(one.train, "__func__", None) is not nn.Module.train for one in module.modules()):
+    if any(getattr(submodule.train, "__func__", None) is not nn.Module.train for submodule in module.modules()):
         module.train()
 
 
@@ -114,22 +127,20 @@ def evaluating(module: nn.Module) -> Iterator[None]:
         yield
 
 
-@contextmanager
-def eval_mode(module: nn.Module) -> Iterator[None]:
+def eval_mode(module: nn.Module) -> AbstractContextManager[None]:
     """Eval mode; afterwards every submodule's mode is restored."""
-    with in_mode(module, training=False):
-        yield
+    return _in_mode(module, training=False)
 
 
 @contextmanager
-def in_mode(module: nn.Module, training: bool) -> Iterator[None]:
-    modes = [(one, one.training) for one in module.modules()]
+def _in_mode(module: nn.Module, training: bool) -> Iterator[None]:
+    modes = [(submodule, submodule.training) for submodule in module.modules()]
     module.train(training)
     try:
         yield
     finally:
-        for one, before in modes:
-            one.training = before
+        for submodule, was_training in modes:
+            submodule.training = was_training
 
 
 @contextmanager
@@ -137,7 +148,7 @@ def training_mode(module: nn.Module) -> Iterator[None]:
     """Training mode; afterwards modes and buffers, such as BatchNorm's statistics, are as they were."""
     buffers = [(buffer, buffer.clone()) for buffer in module.buffers()]
     try:
-        with in_mode(module, training=True):
+        with _in_mode(module, training=True):
             yield
     finally:
         for buffer, value in buffers:
@@ -150,23 +161,28 @@ def forward(module: nn.Module, x: Tensors) -> Tensors:
     return output
 
 
-def changed(output: Tensors, change: Callable[[Tensor], Tensor]) -> Tensors:
-    """The output with each tensor changed. A named tuple stays one: the user's loss and metrics use its names."""
+def _map_outputs(output: Tensors, function: Callable[[Tensor], Tensor]) -> Tensors:
+    """Apply `function` to each output. A named tuple stays one: the user's loss and metrics use its names."""
     if isinstance(output, Tensor):
-        return change(output)
-    tensors = [change(one) for one in output]
+        return function(output)
+    tensors = [function(tensor) for tensor in output]
     return type(output)(*tensors) if hasattr(output, "_fields") else tensors
 
 
-def _count(sums: Tensor, value: Tensor, output: Tensors, y: Tensors, metrics: Sequence[Metric]) -> None:
-    """Add [loss * N, sum of each metric] to `sums`; on a CPU without torch, which takes far longer for one number."""
-    samples, scored = first(y).shape[0], changed(output, Tensor.detach) if metrics else output
-    if sums.is_cpu:
-        totals = sums.numpy().data.cast("B").cast("d")
-        totals[0] += value.item() * samples
-        for place, metric in enumerate(metrics, 1):
-            totals[place] += float(metric(scored, y))
-    else:
-        sums[0].add_(value.detach(), alpha=samples)
-        for place, metric in enumerate(metrics, 1):
-            sums[place].add_(metric(scored, y))
+def _add_sums(sums: Tensor, value: Tensor, output: Tensors, y: Tensors, metrics: Sequence[Metric]) -> None:
+    """Add [loss * N, sum of each metric] to `sums`; `value` is the mean loss."""
+    detached = _map_outputs(output, Tensor.detach) if metrics else output
+    (_add_sums_on_cpu if sums.is_cpu else _add_sums_on_device)(sums, value, detached, y, metrics)
+
+
+def _add_sums_on_cpu(sums: Tensor, value: Tensor, output: Tensors, y: Tensors, metrics: Sequence[Metric]) -> None:
+    totals = sums.numpy().data.cast("B").cast("d")
+    totals[0] += value.item() * first_tensor(y).shape[0]
+    for index, metric in enumerate(metrics, 1):
+        totals[index] += float(metric(output, y))
+
+
+def _add_sums_on_device(sums: Tensor, value: Tensor, output: Tensors, y: Tensors, metrics: Sequence[Metric]) -> None:
+    sums[0].add_(value.detach(), alpha=first_tensor(y).shape[0])
+    for index, metric in enumerate(metrics, 1):
+        sums[index].add_(metric(output, y))

@@ -13,9 +13,9 @@ _FURTHER_LOSS = "loss of output "
 _WEIGHT = "weight of "
 
 
-def weighted_sum_names(figures: Sequence[str], outputs: int) -> tuple[str, ...]:
-    """The names of the sums behind these weighted figures, "loss" and the metrics, for a model with so many outputs."""
-    terms = (*figures, *(f"{_FURTHER_LOSS}{number}" for number in range(1, outputs)))
+def weighted_sum_names(metric_names: Sequence[str], outputs: int) -> tuple[str, ...]:
+    """The names of the sums behind these weighted metrics, "loss" first, for a model with so many outputs."""
+    terms = (*metric_names, *(f"{_FURTHER_LOSS}{number}" for number in range(1, outputs)))
     return (*terms, *(_WEIGHT + name for name in terms))
 
 
@@ -38,12 +38,12 @@ def means_of(names: Sequence[str], sums: Sequence[float], samples: int) -> dict[
     if not has_weights(names):
         return {name: total / samples if samples else math.nan for name, total in zip(names, sums, strict=True)}
     terms = len(names) // 2
-    parts: dict[str, list[float]] = {}
+    means_by_name: dict[str, list[float]] = {}
     for name, total, weight in zip(names[:terms], sums[:terms], sums[terms:], strict=True):
-        figure = parts.setdefault("loss" if name.startswith(_FURTHER_LOSS) else name, [])
+        output_means = means_by_name.setdefault("loss" if name.startswith(_FURTHER_LOSS) else name, [])
         if weight:
-            figure.append(total / weight)
-    return {name: sum(means) if means else math.nan for name, means in parts.items()}
+            output_means.append(total / weight)
+    return {name: sum(means) if means else math.nan for name, means in means_by_name.items()}
 
 
 def with_unit_weights(names: Sequence[str], sums: Sequence[float], samples: int) -> list[float]:

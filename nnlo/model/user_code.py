@@ -29,12 +29,12 @@ def user_code(what: str, file: str | None = None) -> Iterator[None]:
     except NnloError:
         raise
     except (Exception, SystemExit) as error:
-        line = _line_in(file, error)
-        place = f"{what}, line {line}" if line else what
-        raise OptionsError(f"{place}: {located(error, file)}") from error
+        line = _error_line(file, error)
+        location = f"{what}, line {line}" if line else what
+        raise OptionsError(f"{location}: {located(error, file)}") from error
 
 
-class FreshLoader(importlib.machinery.SourceFileLoader):
+class _UncachedLoader(importlib.machinery.SourceFileLoader):
     """Compiles the source each time, without a cached .pyc.
 
     Python recognises an outdated .pyc by the size of the source and the second in which it was modified, and a
@@ -51,12 +51,12 @@ def load_file(path: Path, what: str) -> ModuleType:
     The file's folder and the current one are added to the import path. Raises OptionsError.
     """
     path = path.resolve()
-    importable(Path.cwd())
-    importable(path.parent)
+    _add_to_import_path(Path.cwd())
+    _add_to_import_path(path.parent)
     name = f"_nnlo_{path.stem}_{hashlib.sha256(str(path).encode()).hexdigest()[:8]}"
     if path.suffix != ".py":
         raise OptionsError(f"{what} is no Python source: give the path of a .py file")
-    loader = FreshLoader(name, str(path))
+    loader = _UncachedLoader(name, str(path))
     module = importlib.util.module_from_spec(importlib.machinery.ModuleSpec(name, loader, origin=str(path)))
     module.__file__ = str(path)
     sys.modules[name] = module
@@ -70,72 +70,78 @@ def load_file(path: Path, what: str) -> ModuleType:
 
 
 def named_object(spec: str, what: str, kind: str, fits: Callable[[Any], bool]) -> Any:
-    """The object that 'package.module:name' or 'file.py:name' names; `what` and `kind` ("class") are for messages.
+    """Import the object that a user names. The script that is being run may name its own objects.
 
-    The script that is being run may name its own objects. Raises OptionsError if the module cannot be loaded, or if it
-    has no such object for which `fits` is true.
+    Args:
+        spec: 'package.module:name' or 'file.py:name'.
+        what: what messages call the object.
+        kind: what it must be, for messages: "class".
+        fits: whether an object is of that kind.
+
+    Raises:
+        OptionsError: if the module cannot be loaded, or has no such object.
     """
-    place, _, name = spec.rpartition(":")
+    source, _, name = spec.rpartition(":")
     forms = f"give module:{kind} or file.py:{kind}"
-    if not place or not name:
+    if not source or not name:
         raise OptionsError(f"{what}: {forms}")
-    importable(Path.cwd())
-    if place.endswith(".py") and not Path(place).is_file():
-        raise OptionsError(f"{what}: file '{place}' is not there, {forms}")
+    _add_to_import_path(Path.cwd())
+    if source.endswith(".py") and not Path(source).is_file():
+        raise OptionsError(f"{what}: file '{source}' is not there, {forms}")
     with user_code(what):
-        module = running_script(place) or (
-            load_file(Path(place), what) if place.endswith(".py") else importlib.import_module(place)
+        module = find_running_script(source) or (
+            load_file(Path(source), what) if source.endswith(".py") else importlib.import_module(source)
         )
-        found = getattr(module, name, None)
-    if not fits(found):
+        target = getattr(module, name, None)
+    if not fits(target):
         advice = f"define it before it is named, or {forms}" if module is sys.modules["__main__"] else forms
-        raise OptionsError(f"{what}: '{place}' has no {kind} '{name}', {advice}")
-    return found
+        raise OptionsError(f"{what}: '{source}' has no {kind} '{name}', {advice}")
+    return target
 
 
-def own_function(spec: str, what: str) -> Callable[..., Any]:
+def load_function(spec: str, what: str) -> Callable[..., Any]:
     """The user's function of (output, labels) that 'package.module:callable' or 'file.py:callable' names.
 
     A class is instantiated. Raises OptionsError.
     """
-    found = named_object(spec, what, "callable", fits=callable)
+    target = named_object(spec, what, "callable", fits=callable)
     with user_code(what):
-        function = found() if isinstance(found, type) else found
+        function = target() if isinstance(target, type) else target
     if not callable(function):
-        raise OptionsError(f"{what}: a {found.__name__} cannot be called, give its class __call__(output, labels)")
+        raise OptionsError(f"{what}: a {target.__name__} cannot be called, give its class __call__(output, labels)")
     return function  # type: ignore[no-any-return]
 
 
-def running_script(place: str) -> ModuleType | None:
+def find_running_script(source: str) -> ModuleType | None:
     """The script that Python was started with, if `place` is its path or module: loading it would run it once more."""
     script = sys.modules["__main__"]
-    own = getattr(script, "__file__", None)
-    if own is None or place in sys.modules:
+    script_path = getattr(script, "__file__", None)
+    if script_path is None or source in sys.modules:
         return None
-    if not (place.endswith(".py") or os.path.isfile(place)):
-        spec = importlib.util.find_spec(place)
-        place = (spec and spec.origin) or ""
-    return script if os.path.realpath(place) == os.path.realpath(own) else None
+    if not (source.endswith(".py") or os.path.isfile(source)):
+        spec = importlib.util.find_spec(source)
+        source = (spec and spec.origin) or ""
+    return script if os.path.realpath(source) == os.path.realpath(script_path) else None
 
 
-def check_name(what: str, given: object) -> None:
+def check_name(what: str, value: object) -> None:
     """Raises OptionsError if `given` is not a name but, for example, the function itself."""
-    if isinstance(given, str):
+    if isinstance(value, str):
         return
-    if callable(given):
-        name = getattr(given, "__name__", type(given).__name__)
+    if callable(value):
+        name = getattr(value, "__name__", type(value).__name__)
         raise OptionsError(f"{what} must be a name: give 'FILE.py:{name}' or 'module:{name}', not the function itself")
-    raise OptionsError(f"{what} must be a name, not {given!r}")
+    raise OptionsError(f"{what} must be a name, not {value!r}")
 
 
-def importable(folder: Path) -> None:
+def _add_to_import_path(folder: Path) -> None:
     """Put the folder at the front of the import path, as Python does for a script, unless it is already on it."""
     entry = str(folder)
     if entry not in sys.path:
         sys.path.insert(0, entry)
 
 
-def _line_in(file: str | None, error: BaseException) -> int | None:
+def _error_line(file: str | None, error: BaseException) -> int | None:
     """The innermost line of `file` in the exception's traceback, or the line of its syntax error."""
     if isinstance(error, SyntaxError) and error.filename == file:
         return error.lineno

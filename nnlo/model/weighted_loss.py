@@ -11,9 +11,9 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
-from nnlo.model.labels import Tensors, pairs
+from nnlo.model.labels import Tensors, pair_outputs
 from nnlo.model.losses import Loss
-from nnlo.model.metrics import METRICS, Metric, OwnMetric
+from nnlo.model.metrics import METRICS, CustomMetric, Metric
 from nnlo.model.sums import weighted_sum_names
 from nnlo.model.weighting import LabelForm, Weighting
 
@@ -46,8 +46,8 @@ class WeightedLoss(Loss, ABC):
     def __call__(self, output: Tensors, target: Tensors) -> Tensor:
         return self.measure(output, target, ())[0]
 
-    def sum_names(self, figures: tuple[str, ...]) -> tuple[str, ...]:
-        return weighted_sum_names(figures, self._outputs)
+    def sum_names(self, metric_names: tuple[str, ...]) -> tuple[str, ...]:
+        return weighted_sum_names(metric_names, self._outputs)
 
     @abstractmethod
     def plain_labels(self, output: Tensors, target: Tensors) -> Tensors:
@@ -67,8 +67,8 @@ class LabelWeightedLoss(WeightedLoss):
 
     Args:
         unweighted: the named loss.
-        weighting: the weights that are asked for.
-        scales: what the training labels of each output have shown. Without them, the loss can be tried out and,
+        weighting: the weighting options.
+        scales: for each output, from the training labels. Without them, the loss can be checked and,
             unless its class weights are balanced, evaluated.
     """
 
@@ -85,7 +85,7 @@ class LabelWeightedLoss(WeightedLoss):
             OptionsError: if the weights do not apply to them, or the numbers of outputs and label arrays differ.
         """
         labels, _ = self.weighting.split(target)
-        return [LabelForm.of(self, self.weighting, *pair) for pair in pairs(output, labels)]
+        return [LabelForm.of(self, self.weighting, *pair) for pair in pair_outputs(output, labels)]
 
     def plain_labels(self, output: Tensors, target: Tensors) -> Tensors:
         labels, _ = self.weighting.split(target)
@@ -97,17 +97,19 @@ class LabelWeightedLoss(WeightedLoss):
         arrays, samples = self.weighting.split(target)
         values = []
         terms = []
-        for number, (logits, stored) in enumerate(pairs(output, arrays)):
+        for position, (logits, stored) in enumerate(pair_outputs(output, arrays)):
             form = LabelForm.of(self, self.weighting, logits, stored)
             labels = form.valid_labels(stored)
             losses = self.unweighted.unreduced(logits, self.labels.prepare(logits, labels))
             dtype = torch.promote_types(logits.dtype, torch.float32)
-            table, mean_weight = self._scales[number] if self._scales else self._default_scale
-            weights = form.weights(stored, samples, None if table is None else table.to(logits.device, dtype), dtype)
+            class_weights, mean_weight = self._scales[position] if self._scales else self._default_scale
+            weights = form.weights(
+                stored, samples, None if class_weights is None else class_weights.to(logits.device, dtype), dtype
+            )
             total, weight = _weighted_term(losses, weights)
             values.append((total / (len(logits) * mean_weight)).to(dtype))
             terms.append((total, weight))
-            if number == 0:
+            if position == 0:
                 terms += [_weighted_term(metric.scores(logits.detach(), labels), weights) for metric in metrics]
         return torch.stack(values).sum(), _as_sums(terms)
 
@@ -145,8 +147,8 @@ class ModuleWeightedLoss(WeightedLoss):
         weight = samples  # torch divides by the number of labels if they are probabilities
         if not target.is_floating_point():
             counts = (target.long() != self.function.ignore_index).unsqueeze(1).double()
-            table = self.function.weight
-            weight = (counts if table is None else counts * table[labels.long()].unsqueeze(1)).sum()
+            class_weights = self.function.weight
+            weight = (counts if class_weights is None else counts * class_weights[labels.long()].unsqueeze(1)).sum()
             if weight == 0:  # torch gives 0 / 0
                 value = output.clamp(0, 0).sum() * 0
                 summing = copy.copy(self.function)  # with label smoothing, labels without weight add to the total
@@ -154,7 +156,7 @@ class ModuleWeightedLoss(WeightedLoss):
                 total = summing(output.detach(), target).double()
         terms = [(value.double() * weight if total is None else total, weight)]
         for metric in metrics:
-            if counts is None or isinstance(metric, OwnMetric):
+            if counts is None or isinstance(metric, CustomMetric):
                 terms.append((metric(output.detach(), target).to(samples), samples))
             else:
                 terms.append(_weighted_term(metric.scores(output.detach(), labels), counts))
@@ -175,7 +177,7 @@ def with_weights(loss: Loss, metrics: Sequence[Metric], weighting: Weighting) ->
             "such as categorical_crossentropy or mse"
         )
     for metric in metrics:
-        if isinstance(metric, OwnMetric):
+        if isinstance(metric, CustomMetric):
             raise OptionsError(
                 f"{weighting.flags}: metric '{metric.name}' gives a mean that cannot be weighted: choose --metrics "
                 f"from {', '.join(METRICS)}"

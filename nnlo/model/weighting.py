@@ -18,7 +18,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from nnlo.errors import OptionsError
-from nnlo.model.labels import ClassLabels, ElementLabels, ShareLabels, Tensors
+from nnlo.model.labels import ClassLabels, ElementLabels, ProbabilityLabels, Tensors
 from nnlo.model.losses import Loss
 from nnlo.options import plain, split_words
 
@@ -77,17 +77,17 @@ class Weighting:
         return (arrays[:-1], arrays[-1]) if self.has_sample_weights else (arrays, None)
 
 
-def _parse_class_weights(given: Any) -> tuple[float, ...] | str | None:
-    if given is None:
+def _parse_class_weights(value: Any) -> tuple[float, ...] | str | None:
+    if value is None:
         return None
     error = OptionsError(
         f"--class-weights must be {BALANCED} or a number for each class, at least 0 and not all 0, such as 1,2.5; "
-        f"not {given!r}"
+        f"not {value!r}"
     )
-    if isinstance(given, (Mapping, set)):
+    if isinstance(value, (Mapping, set)):
         raise error
     try:
-        words = split_words(given) if isinstance(given, str) else list(given)
+        words = split_words(value) if isinstance(value, str) else list(value)
         if [str(word).lower() for word in words] == [BALANCED]:
             return BALANCED
         weights = tuple(float(word) for word in words)
@@ -169,10 +169,12 @@ class LabelForm:
         """The labels with 0 in place of those that are ignored; one-hot labels are valid as they are."""
         if self.ignore_label is None or self.kind is LabelKind.ONE_HOT:
             return target
-        target = _widened(target)
+        target = _widen(target)
         return target.masked_fill(target == self.ignore_label, 0)
 
-    def weights(self, target: Tensor, samples: Tensor | None, table: Tensor | None, dtype: torch.dtype) -> Tensor:
+    def weights(
+        self, target: Tensor, samples: Tensor | None, class_weights: Tensor | None, dtype: torch.dtype
+    ) -> Tensor:
         """The weight of each label.
 
         Args:
@@ -183,17 +185,17 @@ class LabelForm:
         """
         labels = self._aligned(target)
         if self.kind is LabelKind.ONE_HOT:
-            weights = self._one_hot_weights(labels.to(dtype), table)
+            weights = self._one_hot_weights(labels.to(dtype), class_weights)
         elif self.kind is LabelKind.VECTOR:
             weights = torch.ones_like(labels[..., :1], dtype=dtype)
         else:
-            if table is None:
+            if class_weights is None:
                 weights = torch.ones_like(labels, dtype=dtype)
             elif self.kind is LabelKind.NUMBER:
-                weights = table[self._numbers(labels)]
+                weights = class_weights[self._numbers(labels)]
             else:
                 second = labels.to(dtype).clamp(0, 1)
-                weights = table[0] * (1 - second) + table[1] * second
+                weights = class_weights[0] * (1 - second) + class_weights[1] * second
             if self.ignore_label is not None:
                 weights = weights.masked_fill(labels == self.ignore_label, 0)
         return weights if samples is None else weights * samples.to(dtype).reshape(-1, *[1] * (self.dims - 1))
@@ -203,7 +205,7 @@ class LabelForm:
 
         Where classes make no difference to the weights, all labels may be counted as class 0.
         """
-        target = _widened(target).nan_to_num(0.0, 0.0, 0.0)  # such labels are reported where they are trained on
+        target = _widen(target).nan_to_num(0.0, 0.0, 0.0)  # such labels are reported where they are trained on
         labels = self._aligned(target)
         if self.kind is LabelKind.ONE_HOT and (self.has_class_weights or self.ignore_label is not None):
             shares = _class_shares(labels.double()).reshape(len(labels), self.classes, -1).sum(2)
@@ -219,18 +221,18 @@ class LabelForm:
 
     def _aligned(self, target: Tensor) -> Tensor:
         """The labels with the dimensions of the output; they may be stored with other trailing ones of size 1."""
-        labels = _widened(target.unsqueeze(1) if self.kind is LabelKind.NUMBER else target)
+        labels = _widen(target.unsqueeze(1) if self.kind is LabelKind.NUMBER else target)
         return labels.reshape((*labels.shape, *[1] * self.dims)[: self.dims])
 
     def _numbers(self, labels: Tensor) -> Tensor:
         """Class numbers to index by; the loss reports those that are out of range."""
         return labels.long().clamp(0, self.classes - 1)
 
-    def _one_hot_weights(self, labels: Tensor, table: Tensor | None) -> Tensor:
-        if table is None and self.ignore_label is None:
+    def _one_hot_weights(self, labels: Tensor, class_weights: Tensor | None) -> Tensor:
+        if class_weights is None and self.ignore_label is None:
             return torch.ones_like(labels[:, :1])
-        table = self._without_ignored(labels.new_ones(self.classes) if table is None else table)
-        return (_class_shares(labels) * table.reshape(-1, *[1] * (self.dims - 2))).sum(1, keepdim=True)
+        class_weights = self._without_ignored(labels.new_ones(self.classes) if class_weights is None else class_weights)
+        return (_class_shares(labels) * class_weights.reshape(-1, *[1] * (self.dims - 2))).sum(1, keepdim=True)
 
     def _without_ignored(self, by_class: Tensor) -> Tensor:
         if self.ignore_label is None:
@@ -244,7 +246,7 @@ def _kind_of(loss: Loss, output: Tensor, target: Tensor) -> LabelKind:
         return LabelKind.ONE_HOT if target.shape[1:] == output.shape[1:] else LabelKind.NUMBER
     if isinstance(rule, ElementLabels) and (rule.rows or rule.dtype is not None):
         return LabelKind.ONE_HOT if loss.classifies and output.dim() == 2 else LabelKind.VECTOR
-    return LabelKind.BINARY if loss.classifies or isinstance(rule, ShareLabels) else LabelKind.VALUE
+    return LabelKind.BINARY if loss.classifies or isinstance(rule, ProbabilityLabels) else LabelKind.VALUE
 
 
 def _class_shares(labels: Tensor) -> Tensor:
@@ -253,7 +255,7 @@ def _class_shares(labels: Tensor) -> Tensor:
     return labels / totals.masked_fill(totals == 0, 1)
 
 
-def _widened(target: Tensor) -> Tensor:
+def _widen(target: Tensor) -> Tensor:
     """Labels that compare correctly with any number: in uint8, 255 equals -1."""
     return target if target.is_floating_point() else target.long()
 

@@ -19,46 +19,49 @@ from nnlo.logs import LOG
 from nnlo.runtime.launcher import launched_rank
 
 #: The most tensors named in one error.
-NAMED_TENSORS = 5
+_MAX_LISTED = 5
 #: Usual endings of weights files; a file with another ending is read too if its content is of that kind.
-ENDINGS = (".safetensors", ".pt", ".pth", ".bin")
-FLAGS = "--weights, --evaluate"
-FIT = f"give weights of this model ({FLAGS}), or the --model-params that they were made with"
-WRITE = "write it with torch.save(model.state_dict(), ...)"
+_SUFFIXES = (".safetensors", ".pt", ".pth", ".bin")
+_FLAGS = "--weights, --evaluate"
+_MISMATCH_ADVICE = f"give weights of this model ({_FLAGS}), or the --model-params that they were made with"
+_SAVE_ADVICE = "write it with torch.save(model.state_dict(), ...)"
 
 
 def load_weights(model: nn.Module, path: Path) -> None:
     """Load the model's weights from a .safetensors file, or from a state_dict that torch.save wrote.
 
-    Every tensor must be in the file with the right shape; tied tensors may be stored once. Raises DataError, naming the
-    tensors that do not fit.
+    Every tensor must be in the file with the right shape; tied tensors may be stored once.
+
+    Raises:
+        DataError: if the file cannot be read, or naming the tensors that do not fit.
     """
-    state, own = read_state(path), model.state_dict()
-    state.update(absent_twins(own, state))
-    if faults := misfits(own, state):
-        more = [f"and {len(faults) - NAMED_TENSORS} more"] if len(faults) > NAMED_TENSORS else []
-        listed = "; ".join(faults[:NAMED_TENSORS] + more)
-        raise DataError(f"weights file '{path}' does not fit the model: {listed}: {FIT}")
+    state = _read_state_dict(path)
+    model_state = model.state_dict()
+    state.update(_missing_tied_tensors(model_state, state))
+    if mismatches := _list_mismatches(model_state, state):
+        more = [f"and {len(mismatches) - _MAX_LISTED} more"] if len(mismatches) > _MAX_LISTED else []
+        listed = "; ".join(mismatches[:_MAX_LISTED] + more)
+        raise DataError(f"weights file '{path}' does not fit the model: {listed}: {_MISMATCH_ADVICE}")
     try:
         model.load_state_dict(state)
     except Exception as error:  # from the module's own load_state_dict hooks
         reason = textwrap.shorten(str(error) or describe(error), width=400)
-        raise DataError(f"weights file '{path}' does not fit the model: {reason}: {FIT}") from error
+        raise DataError(f"weights file '{path}' does not fit the model: {reason}: {_MISMATCH_ADVICE}") from error
 
 
-def read_state(path: Path) -> MutableMapping[str, Any]:
+def _read_state_dict(path: Path) -> MutableMapping[str, Any]:
     """The tensors of a file by name, on the CPU. From torch 2.10 on, runs no code from the file. Raises DataError."""
     if not path.is_file():
-        raise DataError(f"weights file '{path}' is not there: give a .safetensors or .pt file ({FLAGS})")
+        raise DataError(f"weights file '{path}' is not there: give a .safetensors or .pt file ({_FLAGS})")
     try:
         if path.suffix == ".safetensors":
             return load_file(path)
         _warn_of_unsafe_torch(path)
         state = torch.load(path, map_location="cpu", weights_only=True)
     except Exception as error:
-        raise unreadable(path, error) from error
+        raise _unreadable_error(path, error) from error
     if not isinstance(state, MutableMapping) or not all(isinstance(name, str) for name in state):
-        raise DataError(f"weights file '{path}' holds no state_dict: {WRITE}")
+        raise DataError(f"weights file '{path}' holds no state_dict: {_SAVE_ADVICE}")
     return state
 
 
@@ -74,41 +77,49 @@ def _warn_of_unsafe_torch(path: Path) -> None:
         )
 
 
-def unreadable(path: Path, error: Exception) -> DataError:
+def _unreadable_error(path: Path, error: Exception) -> DataError:
     """The error for a file that cannot be read, without torch's advice to unpickle it, which would run its code."""
-    if path.suffix not in ENDINGS:
-        return DataError(f"'{path}' is no .safetensors or .pt file of weights: give one ({FLAGS})")
+    if path.suffix not in _SUFFIXES:
+        return DataError(f"'{path}' is no .safetensors or .pt file of weights: give one ({_FLAGS})")
     if "TorchScript" in str(error):
-        return DataError(f"'{path}' is a whole model in TorchScript: give the file of its weights ({FLAGS})")
-    said = "" if isinstance(error, pickle.UnpicklingError) else f" ({describe(error)})"
-    return DataError(f"weights file '{path}' is damaged, or holds more than tensors{said}: {WRITE} ({FLAGS})")
+        return DataError(f"'{path}' is a whole model in TorchScript: give the file of its weights ({_FLAGS})")
+    detail = "" if isinstance(error, pickle.UnpicklingError) else f" ({describe(error)})"
+    return DataError(f"weights file '{path}' is damaged, or holds more than tensors{detail}: {_SAVE_ADVICE} ({_FLAGS})")
 
 
-def absent_twins(own: Mapping[str, Any], state: Mapping[str, Any]) -> dict[str, Tensor]:
+def _missing_tied_tensors(model_state: Mapping[str, Any], state: Mapping[str, Any]) -> dict[str, Tensor]:
     """The tensors that `state` lacks because it stores tied ones under one name only, as safetensors files do."""
-    present = {place(own[name]): value for name, value in state.items() if isinstance(own.get(name), Tensor)}
-    missing = [name for name, value in own.items() if name not in state and isinstance(value, Tensor)]
-    return {name: present[place(own[name])] for name in missing if own[name].numel() and place(own[name]) in present}
+    present = {
+        _memory_key(model_state[name]): value
+        for name, value in state.items()
+        if isinstance(model_state.get(name), Tensor)
+    }
+    missing = [name for name, value in model_state.items() if name not in state and isinstance(value, Tensor)]
+    return {
+        name: present[_memory_key(model_state[name])]
+        for name in missing
+        if model_state[name].numel() and _memory_key(model_state[name]) in present
+    }
 
 
-def place(tensor: Tensor) -> tuple[object, ...]:
+def _memory_key(tensor: Tensor) -> tuple[object, ...]:
     """A key that is equal for tensors that view the same memory in the same way."""
     return tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
 
 
-def misfits(own: Mapping[str, Any], state: Mapping[str, Any]) -> list[str]:
+def _list_mismatches(model_state: Mapping[str, Any], state: Mapping[str, Any]) -> list[str]:
     """A short text for each tensor that is missing, unknown or of another shape."""
     return [
-        *(f"it lacks {name}" for name in own if name not in state),
-        *(f"the model has no {name}" for name in state if name not in own),
+        *(f"it lacks {name}" for name in model_state if name not in state),
+        *(f"the model has no {name}" for name in state if name not in model_state),
         *(
-            f"{name} is {size(state[name])} there, {size(value)} in the model"
-            for name, value in own.items()
-            if name in state and size(state[name]) != size(value)
+            f"{name} is {_format_shape(state[name])} there, {_format_shape(value)} in the model"
+            for name, value in model_state.items()
+            if name in state and _format_shape(state[name]) != _format_shape(value)
         ),
     ]
 
 
-def size(value: Any) -> str:
+def _format_shape(value: Any) -> str:
     """The shape of a tensor, the type of another value."""
     return str(tuple(value.shape)) if isinstance(value, Tensor) else type(value).__name__

@@ -13,7 +13,7 @@ from nnlo.errors import OptionsError
 
 @dataclass(frozen=True)
 class Clip:
-    """Limits of a gradient: first of each element's magnitude (`value`), then of the norm (`norm`); None for no limit.
+    """Gradient clipping: first of each element's magnitude (`value`), then of the norm (`norm`); None for no limit.
 
     The norm is that of the whole gradient, as in Pascanu et al. 2013, arXiv 1211.5063, algorithm 1.
     """

@@ -1,10 +1,9 @@
 """Optimizers by name: torch's own classes, with torch's definitions, on a flat parameter vector.
 
-Direct calls of torch's fused steps: the same arithmetic on the same state, without torch's overhead around them.
-
-On 1e4 elements, that overhead is 73 of the 86 us of a step of Adam. A kernel needs the state that an ordinary torch
-step has created. These functions of torch are private, so a kernel is used only after it has given the same bits as
-torch's own step on a small example (flat_optimizer.py).
+A kernel is a direct call of one of torch's fused steps: the same arithmetic on the same state, without the overhead of
+`Optimizer.step`, which is most of the time of a step on a small model. It needs the state that an ordinary step has
+created. These functions of torch are private, so a kernel is used only after it has given the same bits as torch's own
+step on a small example.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from torch import Tensor
 
 from nnlo.errors import OptionsError
 from nnlo.optim.clip import NO_CLIP, Clip
-from nnlo.optim.groups import WHERE, Group
+from nnlo.optim.groups import GROUPS_SOURCE, Group
 from nnlo.options import flag_of, unboxed
 from nnlo.registry import Registry
 from nnlo.runtime.scoped import skip_compiler_import
@@ -32,35 +31,55 @@ from nnlo.tensors.fused import fused
 Kernel: TypeAlias = "Callable[[Tensor, Tensor, dict[str, Any], dict[str, Any]], None]"
 
 
-def sgd(x: Tensor, gradient: Tensor, state: dict[str, Any], group: dict[str, Any]) -> None:
+def _sgd_kernel(x: Tensor, gradient: Tensor, state: dict[str, Any], group: dict[str, Any]) -> None:
     torch._fused_sgd_(
-        [x], [gradient], [state["momentum_buffer"]] if group["momentum"] else [],
-        weight_decay=group["weight_decay"], momentum=group["momentum"], lr=group["lr"], dampening=group["dampening"],
-        nesterov=group["nesterov"], maximize=False, is_first_step=False,
-    )  # fmt: skip
+        [x],
+        [gradient],
+        [state["momentum_buffer"]] if group["momentum"] else [],
+        weight_decay=group["weight_decay"],
+        momentum=group["momentum"],
+        lr=group["lr"],
+        dampening=group["dampening"],
+        nesterov=group["nesterov"],
+        maximize=False,
+        is_first_step=False,
+    )
 
 
-def adam(x: Tensor, gradient: Tensor, state: dict[str, Any], group: dict[str, Any], decoupled: bool = False) -> None:
+def _adam_kernel(
+    x: Tensor, gradient: Tensor, state: dict[str, Any], group: dict[str, Any], decoupled: bool = False
+) -> None:
     state["step"] += 1
     # Before torch 2.7, only the class tells whether the weight decay is decoupled.
     step = torch._fused_adamw_ if group.get("decoupled_weight_decay", decoupled) else torch._fused_adam_
     step(
-        [x], [gradient], [state["exp_avg"]], [state["exp_avg_sq"]],
-        [state["max_exp_avg_sq"]] if group["amsgrad"] else [], [state["step"]],
-        amsgrad=group["amsgrad"], lr=group["lr"], beta1=group["betas"][0], beta2=group["betas"][1],
-        weight_decay=group["weight_decay"], eps=group["eps"], maximize=False,
-    )  # fmt: skip
+        [x],
+        [gradient],
+        [state["exp_avg"]],
+        [state["exp_avg_sq"]],
+        [state["max_exp_avg_sq"]] if group["amsgrad"] else [],
+        [state["step"]],
+        amsgrad=group["amsgrad"],
+        lr=group["lr"],
+        beta1=group["betas"][0],
+        beta2=group["betas"][1],
+        weight_decay=group["weight_decay"],
+        eps=group["eps"],
+        maximize=False,
+    )
 
 
 KERNELS: Mapping[type[torch.optim.Optimizer], Kernel] = {
-    torch.optim.SGD: sgd, torch.optim.Adam: adam, torch.optim.AdamW: partial(adam, decoupled=True),
-}  # fmt: skip
+    torch.optim.SGD: _sgd_kernel,
+    torch.optim.Adam: _adam_kernel,
+    torch.optim.AdamW: partial(_adam_kernel, decoupled=True),
+}
 
 
 #: Arguments that say how torch runs a step; users cannot set them.
-INTERNAL = {"params", "foreach", "fused", "capturable", "differentiable", "maximize"}
+_INTERNAL_ARGUMENTS = {"params", "foreach", "fused", "capturable", "differentiable", "maximize"}
 ALIASES = {"learning_rate": "lr", "epsilon": "eps"}
-#: Only these are fused: torch 2.13's fused SGD on the CPU leaves most elements of narrower vectors unchanged.
+#: Only these types are fused: torch 2.13's fused SGD on the CPU leaves most elements of narrower vectors unchanged.
 FUSED_TYPES = (torch.float32, torch.float64)
 #: Settings that have a command-line flag of their own.
 WITH_FLAG = {"lr", "momentum", "weight_decay"}
@@ -82,7 +101,7 @@ class OptimizerKind:
 
     def parameters(self) -> list[str]:
         """The keywords that a user may set."""
-        return [name for name in self.arguments if name not in INTERNAL | {"self", *self.fixed}]
+        return [name for name in self.arguments if name not in _INTERNAL_ARGUMENTS | {"self", *self.fixed}]
 
     @cached_property
     def has_fused(self) -> bool:
@@ -94,14 +113,14 @@ class OptimizerKind:
     def kernel(self) -> Kernel | None:
         """The direct call of the fused step; None unless it does what the public `step()` of this torch does."""
         kernel = KERNELS.get(self.torch_class)
-        found = self._try_fused_steps(kernel) if kernel else None
-        return kernel if found is not None and found == self._try_fused_steps(None) else None
+        result = self._try_fused_steps(kernel) if kernel else None
+        return kernel if result is not None and result == self._try_fused_steps(None) else None
 
     @skip_compiler_import()
     def _try_fused_steps(self, kernel: Kernel | None) -> list[float] | None:
         """A small vector after three fused steps, by `kernel` or by torch's class; None if they fail."""
         vector = torch.linspace(-1, 2, 19, dtype=torch.float32, device="cpu")
-        part = Part(torch.nn.Parameter(vector), 0, 0, len(vector), whole=True)
+        part = ParameterSlice(torch.nn.Parameter(vector), 0, 0, len(vector), is_whole=True)
         settings: dict[str, Any] = {**self.defaults, **self.fixed, "lr": 0.1, "weight_decay": 0.1, "fused": True}
         try:
             optimizer = FlatOptimizer(self.torch_class([part.parameter], **settings), [part], NO_CLIP, kernel)
@@ -136,9 +155,19 @@ class OptimizerSpec:
 
     @classmethod
     def of(cls, name: str, settings: Mapping[str, Any], fused: bool = True, clip: Clip = NO_CLIP) -> OptimizerSpec:
-        """Check name and settings (`lr` or `learning_rate`, `momentum`, ...); raises OptionsError."""
+        """Check an optimizer's name and settings.
+
+        Args:
+            name: a name in OPTIMIZERS, in any case.
+            settings: arguments of torch's class: `lr` or `learning_rate`, `momentum`, ...
+            fused: whether to use torch's fused step where there is one.
+            clip: the clipping before each step.
+
+        Raises:
+            OptionsError: for an unknown name, or an unknown or invalid setting.
+        """
         name = OPTIMIZERS.canonical(name.lower())
-        spec = cls(name, {**OPTIMIZERS[name].defaults, **checked_settings(name, settings)}, fused, clip)
+        spec = cls(name, {**OPTIMIZERS[name].defaults, **_normalize_settings(name, settings)}, fused, clip)
         spec.build(torch.zeros(1))
         return spec
 
@@ -147,17 +176,17 @@ class OptimizerSpec:
         """An optimizer for `vector`, shape (n,); `groups`, if there are any, cover all of it. Raises OptionsError."""
         kind = OPTIMIZERS[self.name]
         fused = self.fused and vector.dtype in FUSED_TYPES and kind.has_fused
-        how: dict[str, Any] = {"fused": True} if fused else {"foreach": False}
-        parts, described = laid_out(self.name, vector, groups)
+        implementation: dict[str, Any] = {"fused": True} if fused else {"foreach": False}
+        parts, param_groups = _make_param_groups(self.name, vector, groups)
         try:
-            optimizer = kind.torch_class(described, **kind.fixed, **self.settings, **how)
+            optimizer = kind.torch_class(param_groups, **kind.fixed, **self.settings, **implementation)
         except (ValueError, TypeError, LookupError, OverflowError) as error:
-            where = f" ({WHERE})" if groups else ""
+            where = f" ({GROUPS_SOURCE})" if groups else ""
             raise OptionsError(f"optimizer '{self.name}'{where}: {str(error).splitlines()[0]}") from None
         return FlatOptimizer(optimizer, parts, self.clip, kind.kernel if fused else None)
 
 
-def checked_settings(name: str, settings: Mapping[str, Any]) -> dict[str, Any]:
+def _normalize_settings(name: str, settings: Mapping[str, Any]) -> dict[str, Any]:
     """Settings of the optimizer `name` by torch's names. Raises OptionsError for those that it does not have."""
     known = OPTIMIZERS[name].parameters()
     for alias, setting in ALIASES.items():
@@ -170,51 +199,55 @@ def checked_settings(name: str, settings: Mapping[str, Any]) -> dict[str, Any]:
     if unknown := sorted(set(renamed) - set(known)):
         flag = f" ({flag_of(unknown[0])})" if unknown[0] in WITH_FLAG else ""
         raise OptionsError(f"optimizer '{name}' has no setting '{unknown[0]}'{flag}: it has {', '.join(known)}")
-    check_numbers(name, renamed)
+    _check_numbers(name, renamed)
     return renamed
 
 
-def check_numbers(name: str, settings: Mapping[str, Any]) -> None:
+def _check_numbers(name: str, settings: Mapping[str, Any]) -> None:
     """Raises OptionsError for a value that is no number if torch's default is one."""
     defaults = OPTIMIZERS[name].arguments
     for key, value in settings.items():
-        if is_number(defaults[key]) and not is_number(value):
+        if _is_number(defaults[key]) and not _is_number(value):
             raise OptionsError(f"optimizer '{name}': {key} must be a number, not {value!r}")
 
 
-def is_number(value: object) -> bool:
+def _is_number(value: object) -> bool:
     return isinstance(value, Real) and not isinstance(value, bool)
 
 
 @dataclass(frozen=True)
-class Part:
+class ParameterSlice:
     """The range [start, stop) of a flat vector that torch sees as one parameter, and the number of its group.
 
-    `whole`: it is the whole vector.
+    `is_whole` says that the range is the whole vector, which saves slicing it in each step.
     """
 
     parameter: torch.nn.Parameter
     group: int
     start: int
     stop: int
-    whole: bool
+    is_whole: bool
 
-    def of(self, vector: Tensor) -> Tensor:
-        return vector if self.whole else vector[self.start : self.stop]
+    def view(self, vector: Tensor) -> Tensor:
+        return vector if self.is_whole else vector[self.start : self.stop]
 
 
-def laid_out(name: str, vector: Tensor, groups: Sequence[Group]) -> tuple[list[Part], list[dict[str, Any]]]:
-    """The parts of the vector, and its parameter groups in torch's format."""
-    parts: list[Part] = []
-    described: list[dict[str, Any]] = []
-    for place, group in enumerate(groups or [Group({}, ((0, len(vector)),))]):
-        own = [
-            Part(torch.nn.Parameter(vector[start:stop]), place, start, stop, stop - start == len(vector))
+def _make_param_groups(
+    name: str, vector: Tensor, groups: Sequence[Group]
+) -> tuple[list[ParameterSlice], list[dict[str, Any]]]:
+    """The slices of the vector, and its parameter groups in torch's format."""
+    parts: list[ParameterSlice] = []
+    param_groups: list[dict[str, Any]] = []
+    for index, group in enumerate(groups or [Group({}, ((0, len(vector)),))]):
+        group_slices = [
+            ParameterSlice(torch.nn.Parameter(vector[start:stop]), index, start, stop, stop - start == len(vector))
             for start, stop in group.runs
         ]
-        described.append({"params": [part.parameter for part in own], **checked_settings(name, group.settings)})
-        parts += own
-    return parts, described
+        param_groups.append(
+            {"params": [part.parameter for part in group_slices], **_normalize_settings(name, group.settings)}
+        )
+        parts += group_slices
+    return parts, param_groups
 
 
 class FlatOptimizer:
@@ -224,22 +257,30 @@ class FlatOptimizer:
     """
 
     def __init__(
-        self, optimizer: torch.optim.Optimizer, parts: Sequence[Part], clip: Clip, kernel: Kernel | None = None
+        self,
+        optimizer: torch.optim.Optimizer,
+        parts: Sequence[ParameterSlice],
+        clip: Clip,
+        kernel: Kernel | None = None,
     ) -> None:
-        self.optimizer, self._parts, self._clip, self._kernel = optimizer, tuple(parts), clip, kernel
-        self._begun = False
-        self._rates = [group["lr"] for group in optimizer.param_groups]
+        self.optimizer = optimizer
+        self._slices = tuple(parts)
+        self._clip = clip
+        self._kernel = kernel
+        self._has_state = False
+        self._initial_rates = [group["lr"] for group in optimizer.param_groups]
         self.factor = 1.0
         # torch wraps step() for hooks, profiler and compiler: that loads the compiler and doubles a small step's time.
-        self._step = inspect.unwrap(type(optimizer).step)
+        self._unwrapped_step = inspect.unwrap(type(optimizer).step)
 
     def step(self, vector: Tensor, gradient: Tensor) -> None:
         """`vector` <- Opt(vector, gradient), both of shape (n,); clipping overwrites `gradient`."""
         self._clip(gradient)
-        if self._kernel and self._begun:
-            groups, state = self.optimizer.param_groups, self.optimizer.state
-            for part in self._parts:
-                self._kernel(part.of(vector), part.of(gradient), state[part.parameter], groups[part.group])
+        if self._kernel and self._has_state:
+            groups = self.optimizer.param_groups
+            state = self.optimizer.state
+            for part in self._slices:
+                self._kernel(part.view(vector), part.view(gradient), state[part.parameter], groups[part.group])
         else:
             self._torch_step(vector, gradient)
 
@@ -249,36 +290,38 @@ class FlatOptimizer:
         It is for plain SGD: x <- x - lr g.
         """
         groups = self.optimizer.param_groups
-        plain = self._kernel is sgd and self._begun and self._clip == NO_CLIP
+        plain = self._kernel is _sgd_kernel and self._has_state and self._clip == NO_CLIP
         if not plain or any(group["momentum"] or group["weight_decay"] for group in groups):
             return False
-        pieces = [(part.of(vector), part.of(gradient), groups[part.group]["lr"]) for part in self._parts]
+        pieces = [(part.view(vector), part.view(gradient), groups[part.group]["lr"]) for part in self._slices]
         return all(fused("descend", piece, rate) for *piece, rate in pieces)
 
     def _torch_step(self, vector: Tensor, gradient: Tensor) -> None:
         """Take the step with torch's own code, which also creates the state."""
-        for part in self._parts:
-            part.parameter.data, part.parameter.grad = part.of(vector), part.of(gradient)
+        for part in self._slices:
+            part.parameter.data = part.view(vector)
+            part.parameter.grad = part.view(gradient)
         with torch.no_grad():
-            self._step(self.optimizer)
-        for part in self._parts:
+            self._unwrapped_step(self.optimizer)
+        for part in self._slices:
             part.parameter.grad = None
-        self._begun = True
+        self._has_state = True
 
     def begin(self) -> None:
-        """Create the state now, unless there is one, and not in the first step: the same but for SGD with dampening."""
-        self._begun = True
+        """Create the state now if there is none. This changes results only for SGD with dampening."""
+        self._has_state = True
         if self.optimizer.state:
             return
-        widest = max(part.stop - part.start for part in self._parts)
-        zeros = torch.zeros(widest, dtype=self._parts[0].parameter.dtype)
-        held = [part.parameter.data for part in self._parts]
-        for part in self._parts:
+        widest = max(part.stop - part.start for part in self._slices)
+        zeros = torch.zeros(widest, dtype=self._slices[0].parameter.dtype)
+        originals = [part.parameter.data for part in self._slices]
+        for part in self._slices:
             part.parameter.data = part.parameter.grad = zeros[: part.stop - part.start]
         with torch.no_grad():
-            self._step(self.optimizer)
-        for part, data in zip(self._parts, held, strict=True):
-            part.parameter.data, part.parameter.grad = data, None
+            self._unwrapped_step(self.optimizer)
+        for part, data in zip(self._slices, originals, strict=True):
+            part.parameter.data = data
+            part.parameter.grad = None
             for value in self.optimizer.state[part.parameter].values():
                 if isinstance(value, Tensor):
                     value.zero_()
@@ -289,7 +332,7 @@ class FlatOptimizer:
         if isinstance(self.optimizer, torch.optim.Adagrad):  # in torch 2.6, only its constructor creates the state
             groups = [dict(group) for group in self.optimizer.param_groups]
             self.optimizer.state.update(torch.optim.Adagrad(groups, **self.optimizer.defaults).state)
-        self._begun = False
+        self._has_state = False
 
     def scale(self, factor: float) -> None:
         """Set the learning rate of each group to `factor` times its initial one."""
@@ -298,7 +341,7 @@ class FlatOptimizer:
 
     def _set_rates(self, factor: float) -> None:
         self.factor = factor
-        for group, rate in zip(self.optimizer.param_groups, self._rates, strict=True):
+        for group, rate in zip(self.optimizer.param_groups, self._initial_rates, strict=True):
             group["lr"] = rate * factor
 
     @property
@@ -311,12 +354,13 @@ class FlatOptimizer:
         return {**self.optimizer.state_dict(), "factor": self.factor}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue from that state as far as it fits this optimizer, whose settings stay as they are."""
+        """Load those tensors of `state` that this optimizer has too; its settings stay as they are."""
         if state["state"]:
             self.begin()
-        for place, part in enumerate(self._parts):
-            own, saved = self.optimizer.state.get(part.parameter, {}), state["state"].get(place, {})
-            for name in own.keys() & saved.keys():
-                if isinstance(own[name], Tensor) and isinstance(saved[name], Tensor):
-                    own[name].copy_(saved[name])
+        for index, part in enumerate(self._slices):
+            current = self.optimizer.state.get(part.parameter, {})
+            saved = state["state"].get(index, {})
+            for name in current.keys() & saved.keys():
+                if isinstance(current[name], Tensor) and isinstance(saved[name], Tensor):
+                    current[name].copy_(saved[name])
         self._set_rates(state["factor"])

@@ -1,10 +1,10 @@
-"""Learning-rate schedules: a factor of the learning rate as a function of the epoch on the master's clock.
+"""Learning-rate schedules: a factor of the learning rate as a function of the epoch.
 
     from nnlo.optim import Schedule
     Schedule.of("cosine", {"end": 0.01}, warmup=0.5).factor(epoch=3.2, epochs=10)
 
-Epochs are fractional: the number of samples applied to the centre, divided by the number of training samples. A
-schedule therefore means the same with any number of workers and any batch size.
+Epochs are fractional: the number of samples applied to the centre weights, divided by the number of training samples.
+A schedule therefore means the same with any number of workers and any batch size.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from nnlo.registry import Registry
 Function: TypeAlias = "Callable[[float], float]"
 
 #: The number of points at which a schedule is checked before training.
-LOOKED_AT = 1000
+_CHECKED_POINTS = 1000
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,13 +42,13 @@ class Schedule(Options):
         if isinstance(what, Schedule) or (callable(what) and not isinstance(what, str)):
             if params or warmup:
                 raise OptionsError("schedule: parameters and warm-up go with the name of a schedule")
-            return what if isinstance(what, Schedule) else ByFunction(function=what)
+            return what if isinstance(what, Schedule) else FunctionSchedule(function=what)
         if not isinstance(what, str | None):
             raise OptionsError(f"schedule must be a name, a Schedule or a function of the epoch, not {what!r}")
         kind = SCHEDULES[what or "constant"]
         known = parameters(what or "constant")
         if unknown := sorted(set(params or {}) - set(known)):
-            raise unknown_parameter(what or "constant", unknown[0], known)
+            raise _unknown_parameter_error(what or "constant", unknown[0], known)
         if warmup < 0:
             raise OptionsError(f"--warmup must be at least 0, not {warmup:g}")
         try:
@@ -73,9 +73,9 @@ class Schedule(Options):
         """
         if self.warmup > epochs:
             raise OptionsError(f"--warmup {self.warmup:g} is longer than --epochs {epochs:g}: warm up for less")
-        for point in range(LOOKED_AT):  # the last step is taken before the end
-            epoch = epochs * point / LOOKED_AT
-            factor = self._attempt(epoch, epochs)
+        for point in range(_CHECKED_POINTS):  # the last step is taken before the end
+            epoch = epochs * point / _CHECKED_POINTS
+            factor = self._factor_or_inf(epoch, epochs)
             if not (math.isfinite(factor) and factor >= 0):
                 raise OptionsError(
                     f"--schedule: in epoch {epoch:.3g} the learning rate would be multiplied by {factor:g}: "
@@ -87,7 +87,7 @@ class Schedule(Options):
         names = [name for name in SCHEDULES if SCHEDULES[name] is type(self)]
         return {"name": names[0] if names else type(self).__name__, **super().recorded()}
 
-    def _attempt(self, epoch: float, epochs: float) -> float:
+    def _factor_or_inf(self, epoch: float, epochs: float) -> float:
         try:
             return float(self.factor(epoch, epochs))
         except OverflowError:
@@ -130,7 +130,7 @@ class Linear(Schedule):
     end: float = option(0.0, help="the share of the rate that is left at the end", at_least=0)
 
     def decay(self, epoch: float, epochs: float) -> float:
-        return 1.0 + (self.end - 1.0) * share(epoch, epochs)
+        return 1.0 + (self.end - 1.0) * _progress(epoch, epochs)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -140,7 +140,7 @@ class Log(Schedule):
     end: float = option(0.1, help="the share of the rate that is left at the end", above=0)
 
     def decay(self, epoch: float, epochs: float) -> float:
-        return float(self.end ** share(epoch, epochs))
+        return float(self.end ** _progress(epoch, epochs))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -153,11 +153,11 @@ class Cosine(Schedule):
     end: float = option(0.0, help="the share of the rate that is left at the end", at_least=0)
 
     def decay(self, epoch: float, epochs: float) -> float:
-        return self.end + (1.0 - self.end) * 0.5 * (1.0 + math.cos(math.pi * share(epoch, epochs)))
+        return self.end + (1.0 - self.end) * 0.5 * (1.0 + math.cos(math.pi * _progress(epoch, epochs)))
 
 
 @dataclass(frozen=True, kw_only=True)
-class ByFunction(Schedule):
+class FunctionSchedule(Schedule):
     """A user's own function from the epoch, a float, to the factor of the learning rate."""
 
     function: Callable[[float], float] = option(None, help="a function of the epoch")
@@ -184,7 +184,7 @@ SCHEDULES.register("linear", Linear)
 SCHEDULES.register("log", Log)
 
 
-def share(epoch: float, epochs: float) -> float:
+def _progress(epoch: float, epochs: float) -> float:
     """The fraction of the epochs that is over, at most 1."""
     return min(1.0, epoch / epochs) if epochs > 0 else 1.0
 
@@ -199,7 +199,7 @@ def having(parameter: str) -> list[str]:
     return [name for name in SCHEDULES if parameter in parameters(name)]
 
 
-def unknown_parameter(schedule: str, name: str, known: Sequence[str]) -> OptionsError:
+def _unknown_parameter_error(schedule: str, name: str, known: Sequence[str]) -> OptionsError:
     """The error for a parameter that the schedule does not have; it names the schedules that do."""
     others = having(name)
     fix = f"name a --schedule that has it: {', '.join(others)}" if others else "drop it or name another --schedule"

@@ -16,7 +16,7 @@ def can_share(optimizer: FlatOptimizer) -> bool:
     return not any(group.get("dampening") for group in optimizer.optimizer.param_groups)
 
 
-def tensors(optimizer: FlatOptimizer) -> Iterator[tuple[dict[str, Any], str, Tensor]]:
+def _state_tensors(optimizer: FlatOptimizer) -> Iterator[tuple[dict[str, Any], str, Tensor]]:
     """The tensors of the state, and where torch looks for them, in an order that is the same in all processes."""
     for state in optimizer.optimizer.state.values():
         for name in sorted(state):
@@ -25,14 +25,20 @@ def tensors(optimizer: FlatOptimizer) -> Iterator[tuple[dict[str, Any], str, Ten
 
 
 def state_bytes(optimizer: FlatOptimizer) -> int:
-    """The memory that `share` needs, in bytes. The optimizer must have begun."""
-    return sum(aligned(value.nbytes) for _, _, value in tensors(optimizer))
+    """The memory that `share` needs, in bytes. The optimizer's state must exist."""
+    return sum(aligned(value.nbytes) for _, _, value in _state_tensors(optimizer))
 
 
 def share(optimizer: FlatOptimizer, memory: Tensor, keeps: bool) -> None:
-    """Move the state into `memory`, uint8. keeps: with its values, which other processes then find there."""
+    """Move the optimizer's state into shared memory.
+
+    Args:
+        optimizer: an optimizer whose state exists.
+        memory: uint8, of `state_bytes` bytes.
+        keeps: whether to copy this optimizer's values there; otherwise it adopts those in `memory`.
+    """
     start = 0
-    for state, name, value in list(tensors(optimizer)):
-        place = memory[start : start + value.nbytes].view(value.dtype).view(value.shape)
-        state[name] = place.copy_(value) if keeps else place
+    for state, name, value in list(_state_tensors(optimizer)):
+        view = memory[start : start + value.nbytes].view(value.dtype).view(value.shape)
+        state[name] = view.copy_(value) if keeps else view
         start += aligned(value.nbytes)

@@ -43,7 +43,12 @@ class Slot:
 class Layout:
     """Names, shapes and offsets of everything that a message carries; the same on every rank of a job.
 
-    `buffers` are the float buffers, `counters` the integer ones.
+    Attributes:
+        dtype: the type of the parameters and float buffers.
+        parameters: the trainable parameters.
+        buffers: the float buffers.
+        counters: the integer buffers.
+        digest: a hash that differs between ranks that built different models.
     """
 
     dtype: torch.dtype
@@ -55,14 +60,15 @@ class Layout:
     @property
     def numel(self) -> int:
         """The number of trainable parameters."""
-        return total(self.parameters)
+        return count_elements(self.parameters)
 
     @classmethod
     def of(cls, module: nn.Module) -> Layout:
         """The layout of a module. Tied parameters appear once, frozen ones are left out.
 
-        Raises OptionsError if there is nothing to train, if a tensor is uninitialised (lazy), or if the trainable
-        parameters and float buffers do not share one real float type.
+        Raises:
+            OptionsError: if there is nothing to train, if a tensor is uninitialised (lazy), or if the trainable
+                parameters and float buffers do not share one real float type.
         """
         trained = [(n, p) for n, p in module.named_parameters() if p.requires_grad]
         if not trained:
@@ -70,14 +76,14 @@ class Layout:
         dtype = trained[0][1].dtype
         floats = [(n, b) for n, b in module.named_buffers() if b.is_floating_point() or b.is_complex()]
         for name, tensor in [*trained, *floats]:
-            check_tensor(name, tensor, dtype)
-        check_ties(trained)
+            _check_tensor(name, tensor, dtype)
+        _check_ties(trained)
         counters = [(n, b) for n, b in module.named_buffers() if not b.is_floating_point()]
-        slots = (slots_of(trained), slots_of(floats), slots_of(counters))
-        return cls(dtype, *slots, digest(dtype, slots, module))
+        slots = (_make_slots(trained), _make_slots(floats), _make_slots(counters))
+        return cls(dtype, *slots, _compute_digest(dtype, slots, module))
 
 
-def check_tensor(name: str, tensor: Tensor, dtype: torch.dtype) -> None:
+def _check_tensor(name: str, tensor: Tensor, dtype: torch.dtype) -> None:
     if isinstance(tensor, (nn.parameter.UninitializedParameter, nn.parameter.UninitializedBuffer)):
         raise OptionsError(f"'{name}' of the model has no shape yet: run one batch through it in build_model()")
     if not tensor.is_floating_point():
@@ -86,8 +92,8 @@ def check_tensor(name: str, tensor: Tensor, dtype: torch.dtype) -> None:
         raise OptionsError(f"'{name}' of the model is {tensor.dtype}, others are {dtype}: use one float type for all")
 
 
-def check_ties(trained: Sequence[tuple[str, Tensor]]) -> None:
-    """Raises OptionsError if two parameters share memory, which would end here."""
+def _check_ties(trained: Sequence[tuple[str, Tensor]]) -> None:
+    """Raises OptionsError if two parameters share memory, as they would not in the flat vector."""
     names: dict[int, str] = {}
     for name, tensor in trained:
         if tensor.numel() and (other := names.setdefault(tensor.data_ptr(), name)) != name:
@@ -96,19 +102,21 @@ def check_ties(trained: Sequence[tuple[str, Tensor]]) -> None:
             )
 
 
-def slots_of(tensors: Sequence[tuple[str, Tensor]]) -> tuple[Slot, ...]:
-    slots, offset = [], 0
+def _make_slots(tensors: Sequence[tuple[str, Tensor]]) -> tuple[Slot, ...]:
+    slots = []
+    offset = 0
     for name, tensor in tensors:
         slots.append(Slot(name, tuple(tensor.shape), offset))
         offset += tensor.numel()
     return tuple(slots)
 
 
-def total(slots: tuple[Slot, ...]) -> int:
+def count_elements(slots: tuple[Slot, ...]) -> int:
+    """The length of the vector that holds these slots."""
     return slots[-1].offset + slots[-1].size if slots else 0
 
 
-def digest(dtype: torch.dtype, slots: tuple[tuple[Slot, ...], ...], module: nn.Module) -> str:
+def _compute_digest(dtype: torch.dtype, slots: tuple[tuple[Slot, ...], ...], module: nn.Module) -> str:
     """A fingerprint of type, names, shapes and frozen values: ranks whose digests differ built different models."""
     names = [[(s.name, s.shape) for s in group] for group in slots]
     state = hashlib.sha256(json.dumps([str(dtype), names]).encode())
@@ -121,25 +129,32 @@ def digest(dtype: torch.dtype, slots: tuple[tuple[Slot, ...], ...], module: nn.M
 
 
 class Arena:
-    """One message laid out over `storage`, a uint8 tensor of `Arena.nbytes(layout, sums, encoded)` bytes.
+    """The sections of one message, as views of its memory: `header`, `sums`, `counters`, `buffers` and `vector`.
 
-    `sums` is the number of float64 sums. `payload` are the bytes of the vector or, if `encoded` is given, that many
-    bytes of compressed data; there is no `vector` then.
+    `payload` are the bytes of the vector, or the compressed data.
+
+    Args:
+        layout: the model's layout.
+        sums: the number of float64 sums.
+        storage: uint8, of `Arena.nbytes(layout, sums, encoded)` bytes.
+        encoded: the size of compressed data in bytes, which then take the place of `vector`; None without compression.
     """
 
     vector: Tensor
 
     def __init__(self, layout: Layout, sums: int, storage: Tensor, encoded: int | None = None) -> None:
-        self.layout, self.storage = layout, storage
+        self.layout = layout
+        self.storage = storage
         self.header = storage[:HEADER_BYTES]
         views = [
             storage[start : start + count * dtype.itemsize].view(dtype)
-            for start, count, dtype in sections(layout, sums, encoded)
+            for start, count, dtype in _sections(layout, sums, encoded)
         ]
         self.sums, self.counters, self.buffers, self.payload = views
         self.has_buffers = bool(self.buffers.numel() or self.counters.numel())
         if encoded is None:
-            self.vector, self.payload = self.payload, self.payload.view(torch.uint8)
+            self.vector = self.payload
+            self.payload = self.vector.view(torch.uint8)
 
     @cached_property
     def memory(self) -> memoryview:
@@ -153,7 +168,8 @@ class Arena:
 
     @staticmethod
     def nbytes(layout: Layout, sums: int, encoded: int | None = None) -> int:
-        start, count, dtype = list(sections(layout, sums, encoded))[-1]
+        """The size in bytes of an arena with these arguments."""
+        start, count, dtype = list(_sections(layout, sums, encoded))[-1]
         return start + aligned(count * dtype.itemsize)
 
     @staticmethod
@@ -171,42 +187,53 @@ class Arena:
         self.storage[HEADER_BYTES:].copy_(other.storage[HEADER_BYTES:])
 
 
-def sections(layout: Layout, sums: int, encoded: int | None) -> Iterator[tuple[int, int, torch.dtype]]:
+def _sections(layout: Layout, sums: int, encoded: int | None) -> Iterator[tuple[int, int, torch.dtype]]:
     """Start in bytes, number of elements and type of each of the four sections after the header."""
     start = HEADER_BYTES
     last = (layout.numel, layout.dtype) if encoded is None else (encoded, torch.uint8)
-    parts = ((sums, torch.float64), (total(layout.counters), torch.int64), (total(layout.buffers), layout.dtype), last)
+    parts = (
+        (sums, torch.float64),
+        (count_elements(layout.counters), torch.int64),
+        (count_elements(layout.buffers), layout.dtype),
+        last,
+    )
     for count, dtype in parts:
         yield start, count, dtype
         start += aligned(count * dtype.itemsize)
 
 
 def aligned(nbytes: int) -> int:
+    """`nbytes` rounded up to a multiple of ALIGNMENT."""
     return -(-nbytes // ALIGNMENT) * ALIGNMENT
 
 
 class Flat:
-    """A module whose parameters and float buffers are views of the memory given.
+    """Turns the parameters and float buffers of a module into views of two flat vectors, which get their values.
 
-    `vector` has `layout.numel` elements, `buffers` as many as the module's float buffers; both may be parts of an
-    arena. They take over the module's values. With `adopts`, for a vector that other ranks use as well, the module
-    takes over the vector's values instead.
+    Args:
+        module: the model.
+        layout: its layout.
+        vector: memory for the parameters, shape (layout.numel,); may be part of an arena.
+        buffers: memory for the float buffers; may be part of an arena.
+        adopts: the module takes over the values in `vector` instead, for a vector that other ranks use as well.
     """
 
     def __init__(
         self, module: nn.Module, layout: Layout, vector: Tensor, buffers: Tensor, adopts: bool = False
     ) -> None:
-        self.module, self.layout = module, layout
-        self.vector, self.buffers = vector, buffers
-        self._floats = [(*owner_of(module, slot.name), slot.view(buffers)) for slot in layout.buffers]
-        self._counters = [(*owner_of(module, slot.name), slot) for slot in layout.counters]
+        self.module = module
+        self.layout = layout
+        self.vector = vector
+        self.buffers = buffers
+        self._float_buffers = [(*_buffer_owner(module, slot.name), slot.view(buffers)) for slot in layout.buffers]
+        self._integer_buffers = [(*_buffer_owner(module, slot.name), slot) for slot in layout.counters]
         parameters = [p for _, p in module.named_parameters() if p.requires_grad]
         for parameter, slot in zip(parameters, layout.parameters, strict=True):
-            parameter.data = slot.view(vector) if adopts else placed(parameter.data, slot.view(vector))
-        for owner, name, place in self._floats:
+            parameter.data = slot.view(vector) if adopts else slot.view(vector).copy_(parameter.data)
+        for owner, name, view in self._float_buffers:
             buffer = getattr(owner, name)
-            buffer.data = placed(buffer.data, place)
-        for owner, name, _ in self._counters:
+            buffer.data = view.copy_(buffer.data)
+        for owner, name, _ in self._integer_buffers:
             buffer = getattr(owner, name)
             buffer.data = buffer.data.contiguous()  # what expand() returns cannot be written to
 
@@ -216,15 +243,16 @@ class Flat:
         Most modules update a buffer in place. If one has assigned a new tensor instead, its values are copied to
         `buffers`.
         """
-        for owner, name, slot in self._counters:
+        for owner, name, slot in self._integer_buffers:
             slot.view(counters).copy_(getattr(owner, name))
-        for owner, name, place in self._floats:
+        for owner, name, view in self._float_buffers:
             current = getattr(owner, name)
-            if current.data_ptr() != place.data_ptr():
-                setattr(owner, name, placed(current.detach(), place))
+            if current.data_ptr() != view.data_ptr():
+                setattr(owner, name, view.copy_(current.detach()))
 
     def write_counters(self, counters: Tensor) -> None:
-        for owner, name, slot in self._counters:
+        """Set the module's integer buffers to `counters` (int64)."""
+        for owner, name, slot in self._integer_buffers:
             getattr(owner, name).copy_(slot.view(counters))
 
     def load(self, vector: Tensor, buffers: Tensor, counters: Tensor) -> None:
@@ -234,7 +262,7 @@ class Flat:
         self.write_counters(counters)
 
 
-def owner_of(module: nn.Module, name: str) -> tuple[nn.Module, str]:
+def _buffer_owner(module: nn.Module, name: str) -> tuple[nn.Module, str]:
     """The submodule that holds a buffer, and the buffer's name there."""
     path, _, leaf = name.rpartition(".")
     return module.get_submodule(path), leaf
@@ -245,7 +273,3 @@ def finite(vector: Tensor) -> bool:
     if not (vector.is_floating_point() and vector.numel()):
         return True
     return math.isfinite(vector.sum().item()) or bool(torch.isfinite(vector).all())
-
-
-def placed(value: Tensor, place: Tensor) -> Tensor:
-    return place.copy_(value)

@@ -135,7 +135,7 @@ void descend(size_t n, float *x, const int8_t *gradient, float rate)
         x[i] = fmaf(-gradient[i], rate, x[i]);
 }
 
-/* The mean of vectors, weighted; see weighing.py. `out` and `copy` may be among the vectors. */
+/* The mean of vectors, weighted; see ops.py. `out` and `copy` may be among the vectors. */
 void average(size_t n, float *out, float *copy, const float *const *vectors, const float *weights, size_t count,
              float total)
 {

@@ -1,4 +1,4 @@
-"""Loops in C for long vectors, which replace chains of torch calls and find the same numbers.
+"""Loops in C for long vectors, which replace chains of torch calls and give the same results.
 
     if not fused("bin", (levels, gradient, upper, lower), 0.3, 0.3, 4):
         ...  # the same with torch
@@ -21,19 +21,22 @@ from torch import Tensor
 
 #: What setup.py compiles. If a loop's arguments change, so must the number: what was compiled before is not used then.
 MODULE = "nnlo.tensors._fused4"
-FLOAT, SMALL, BYTE = torch.float32, torch.int8, torch.uint8
-NUMBER, WHOLE = ctypes.c_float, ctypes.c_int
+_FLOAT32 = torch.float32
+_INT8 = torch.int8
+_UINT8 = torch.uint8
+_C_FLOAT = ctypes.c_float
+_C_INT = ctypes.c_int
 #: For each loop, the types of its vectors and those of the numbers that follow them.
 LOOPS: Mapping[str, tuple[Sequence[torch.dtype], Sequence[Any]]] = {
-    "elastic": ([FLOAT] * 2, [NUMBER]),
-    "gem": ([FLOAT] * 5, [*[NUMBER] * 4, WHOLE, WHOLE]),
-    "bin": ([SMALL, *[FLOAT] * 3], [NUMBER] * 3),
-    "pack": ([SMALL, BYTE], [WHOLE] * 3),
-    "unpack": ([FLOAT, BYTE], [WHOLE] * 3),
-    "unpack_small": ([SMALL, BYTE], [WHOLE] * 3),
-    "mean": ([SMALL], [ctypes.c_void_p, ctypes.c_size_t, NUMBER]),
-    "descend": ([FLOAT, SMALL], [NUMBER]),
-    "average": ([FLOAT, FLOAT], [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t, NUMBER]),
+    "elastic": ([_FLOAT32] * 2, [_C_FLOAT]),
+    "gem": ([_FLOAT32] * 5, [*[_C_FLOAT] * 4, _C_INT, _C_INT]),
+    "bin": ([_INT8, *[_FLOAT32] * 3], [_C_FLOAT] * 3),
+    "pack": ([_INT8, _UINT8], [_C_INT] * 3),
+    "unpack": ([_FLOAT32, _UINT8], [_C_INT] * 3),
+    "unpack_small": ([_INT8, _UINT8], [_C_INT] * 3),
+    "mean": ([_INT8], [ctypes.c_void_p, ctypes.c_size_t, _C_FLOAT]),
+    "descend": ([_FLOAT32, _INT8], [_C_FLOAT]),
+    "average": ([_FLOAT32, _FLOAT32], [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t, _C_FLOAT]),
 }
 
 
@@ -42,22 +45,23 @@ def suits() -> bool:
     return platform.machine() == "x86_64" and torch.backends.cpu.get_cpu_capability() in ("AVX2", "AVX512")
 
 
-def load() -> ctypes.CDLL | None:
+def _load_library() -> ctypes.CDLL | None:
     """The compiled loops, if there are any that can be used."""
-    found = find_spec(MODULE)
-    if found is None or found.origin is None or not suits():
+    spec = find_spec(MODULE)
+    if spec is None or spec.origin is None or not suits():
         return None
     try:
-        library = ctypes.CDLL(found.origin)
+        library = ctypes.CDLL(spec.origin)
         for name, (vectors, numbers) in LOOPS.items():
             loop = getattr(library, name)
-            loop.argtypes, loop.restype = [ctypes.c_size_t, *[ctypes.c_void_p] * len(vectors), *numbers], None
+            loop.argtypes = [ctypes.c_size_t, *[ctypes.c_void_p] * len(vectors), *numbers]
+            loop.restype = None
     except (OSError, AttributeError):
         return None
     return library
 
 
-LIBRARY = load()
+LIBRARY = _load_library()
 
 
 def fused(name: str, vectors: Sequence[Tensor], *numbers: Any) -> bool:
@@ -65,18 +69,18 @@ def fused(name: str, vectors: Sequence[Tensor], *numbers: Any) -> bool:
 
     Returns False if the loops were not compiled, or if this one is not for vectors of these types.
     """
-    kinds, _ = LOOPS[name]
-    if LIBRARY is None or any(vector.dtype is not kind for vector, kind in zip(vectors, kinds, strict=True)):
+    dtypes, _ = LOOPS[name]
+    if LIBRARY is None or any(vector.dtype is not dtype for vector, dtype in zip(vectors, dtypes, strict=True)):
         return False
     getattr(LIBRARY, name)(vectors[0].numel(), *(vector.data_ptr() for vector in vectors), *numbers)
     return True
 
 
 def pointers(vectors: Sequence[Tensor]) -> ctypes.Array[ctypes.c_void_p]:
-    """Where any number of vectors lie, for a loop that takes them as one argument."""
+    """The addresses of any number of vectors, for a loop that takes them as one argument."""
     return (ctypes.c_void_p * len(vectors))(*(vector.data_ptr() for vector in vectors))
 
 
-def floats(values: Sequence[float]) -> ctypes.Array[ctypes.c_float]:
+def float_array(values: Sequence[float]) -> ctypes.Array[ctypes.c_float]:
     """Any number of floats, for a loop that takes them as one argument."""
-    return (NUMBER * len(values))(*values)
+    return (_C_FLOAT * len(values))(*values)

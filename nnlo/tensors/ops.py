@@ -1,13 +1,9 @@
-"""Long vectors in blocks that fit into the cache, so that a chain of operations is one pass over memory.
+"""Operations on long vectors: iteration in cache-sized blocks, and means weighted by numbers of samples.
 
-Otherwise each operation streams a vector of, say, 10 million elements through memory, and each temporary tensor takes
-memory that the system has to zero first.
+In blocks, a chain of operations is one pass over memory, and its temporary tensors are small.
 
-Means weighted by samples, formed by summing vectors that are each multiplied by their number of samples.
-
-    v = sum b_i v_i / sum b_i
-
-In float16, whose largest number is 65,504, samples are counted in units of 256, so that the sum does not overflow.
+The mean of vectors v_i of b_i samples each is sum b_i v_i / sum b_i. In float16, whose largest number is 65,504,
+samples are counted in units of 256, so that the sum does not overflow.
 """
 
 from __future__ import annotations
@@ -17,10 +13,11 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
-from nnlo.tensors.fused import floats, fused, pointers
+from nnlo.tensors.fused import float_array, fused, pointers
 
 #: Elements per block: 256 KiB of float32.
 BLOCK = 1 << 16
+_FLOAT16_UNIT = 256
 
 
 def blocks(*vectors: Tensor) -> Iterator[tuple[Tensor, ...]]:
@@ -28,9 +25,6 @@ def blocks(*vectors: Tensor) -> Iterator[tuple[Tensor, ...]]:
     if all(vector.numel() <= BLOCK for vector in vectors):
         return iter([vectors])
     return zip(*(torch.split(vector, BLOCK) for vector in vectors), strict=True)
-
-
-UNIT = 256
 
 
 def weighted(vector: Tensor, samples: int) -> Tensor:
@@ -44,22 +38,22 @@ def mean_of(summed: Tensor, samples: int) -> Tensor:
 
 
 def average(vectors: Sequence[Tensor], samples: Sequence[int], out: Tensor, copy: Tensor) -> None:
-    """Write the same mean of `vectors`, each of shape (n,), to `out` and `copy`, which may be among them.
+    """Write the weighted mean of `vectors`, each of shape (n,), to `out` and `copy`, which may be among them.
 
     Vectors without samples are left out; there must be one that has some.
     """
     vectors = [vector for vector, count in zip(vectors, samples, strict=True) if count]
     weights = [count / unit(out) for count in samples if count]
     total = sum(samples) / unit(out)
-    if fused("average", (out, copy), pointers(vectors), floats(weights), len(weights), total):
+    if fused("average", (out, copy), pointers(vectors), float_array(weights), len(weights), total):
         return
-    for piece, other, *parts in blocks(out, copy, *vectors):
+    for out_block, copy_block, *parts in blocks(out, copy, *vectors):
         summed = parts[0] * weights[0]
         for part, weight in zip(parts[1:], weights[1:], strict=True):
             summed.add_(part * weight)
-        other.copy_(piece.copy_(summed.div_(total)))
+        copy_block.copy_(out_block.copy_(summed.div_(total)))
 
 
 def unit(vector: Tensor) -> int:
     """The number of samples whose weight is 1."""
-    return UNIT if vector.dtype is torch.float16 else 1
+    return _FLOAT16_UNIT if vector.dtype is torch.float16 else 1

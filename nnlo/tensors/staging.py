@@ -49,30 +49,32 @@ class CudaStream:
 
 
 class Staging:
-    """Copies host vectors to `there`, a vector on a GPU, and back; all have shape (n,)."""
+    """Copies host vectors to `device_vector`, on a GPU, and back; all have shape (n,)."""
 
-    def __init__(self, there: Tensor, stream: Stream) -> None:
-        self._there, self._stream, self._locked = there, stream, stream.locked(there)
-        self._done: Callable[[], None] = lambda: None
+    def __init__(self, device_vector: Tensor, stream: Stream) -> None:
+        self._device_vector = device_vector
+        self._stream = stream
+        self._pinned = stream.locked(device_vector)
+        self._wait_for_upload: Callable[[], None] = lambda: None
 
-    def put(self, here: Tensor) -> None:
-        """Copy `here` to `there`. `here` may change after the call; GPU work queued after it sees the new values."""
-        self._done()  # the buffer may still be in use by an earlier `put`
-        for source, locked, there in self._pieces(here):
-            locked.copy_(source)
-            self._stream.copy(there, locked)
-        self._done = self._stream.mark()
+    def put(self, host: Tensor) -> None:
+        """Copy `host` to the GPU. It may change after the call; GPU work queued after the call sees the new values."""
+        self._wait_for_upload()  # the buffer may still be in use by an earlier `put`
+        for source, pinned, device in self._pieces(host):
+            pinned.copy_(source)
+            self._stream.copy(device, pinned)
+        self._wait_for_upload = self._stream.mark()
 
-    def get(self, here: Tensor) -> None:
-        """Copy `there` to `here` after all GPU work queued before, and wait until that is done."""
-        self._done()
+    def get(self, host: Tensor) -> None:
+        """Copy the GPU's vector to `host` after all GPU work queued before, and wait until that is done."""
+        self._wait_for_upload()
         arrivals = []
-        for target, locked, there in self._pieces(here):
-            self._stream.copy(locked, there)
-            arrivals.append((self._stream.mark(), target, locked))
-        for arrived, target, locked in arrivals:
+        for target, pinned, device in self._pieces(host):
+            self._stream.copy(pinned, device)
+            arrivals.append((self._stream.mark(), target, pinned))
+        for arrived, target, pinned in arrivals:
             arrived()
-            target.copy_(locked)
+            target.copy_(pinned)
 
-    def _pieces(self, here: Tensor) -> Iterator[tuple[Tensor, ...]]:
-        return zip(*(torch.split(vector, PIECE) for vector in (here, self._locked, self._there)), strict=True)
+    def _pieces(self, host: Tensor) -> Iterator[tuple[Tensor, ...]]:
+        return zip(*(torch.split(vector, PIECE) for vector in (host, self._pinned, self._device_vector)), strict=True)

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from nnlo.errors import OptionsError
 
-FLAG = "--block-size"
+_FLAG = "--block-size"
 LEAST = 2
 """Ranks of the smallest block: a master and a worker."""
 
@@ -28,13 +28,13 @@ class Blocks:
     def of(cls, ranks: int, size: int) -> Blocks:
         """The blocks of `size` among `ranks`. Raises OptionsError, with numbers of ranks that fit, if these do not."""
         if size < LEAST:
-            raise OptionsError(f"{FLAG} must be at least {LEAST}, a master and a worker, not {size}")
-        count, over = divmod(ranks - 1, size)
-        if over or not count:
+            raise OptionsError(f"{_FLAG} must be at least {LEAST}, a master and a worker, not {size}")
+        count, remainder = divmod(ranks - 1, size)
+        if remainder or not count:
             below = 1 + max(1, count) * size
             what = "1 rank is" if ranks == 1 else f"{ranks} ranks are"
             sizes = f"start {below} or {below + size} (every {size} more will do)"
-            raise OptionsError(f"{FLAG} {size}: {what} not a coordinator and blocks of {size}: {sizes}")
+            raise OptionsError(f"{_FLAG} {size}: {what} not a coordinator and blocks of {size}: {sizes}")
         return cls(count, size)
 
     def block(self, rank: int) -> int:

@@ -34,7 +34,9 @@ class Mixing:
 
     def hearers(self, node: int) -> list[int]:
         """The nodes that receive the values of `node`."""
-        return [other for other, row in enumerate(self.rows) if other != node and any(one == node for one, _ in row)]
+        return [
+            other for other, row in enumerate(self.rows) if other != node and any(source == node for source, _ in row)
+        ]
 
     @cached_property
     def matrix(self) -> NDArray[np.float64]:
@@ -78,9 +80,9 @@ def metropolis(graph: nx.Graph) -> Mixing:
     return Mixing(tuple(rows))
 
 
-def hop(nodes: int, length: int) -> Mixing:
+def shift_mixing(nodes: int, length: int) -> Mixing:
     """Each node takes the mean of itself and the node `length` places before it on a circle."""
     if length % nodes == 0:
         return Mixing(tuple(((node, 1.0),) for node in range(nodes)))
     pairs = (sorted((node, (node - length) % nodes)) for node in range(nodes))
-    return Mixing(tuple(tuple((one, 0.5) for one in pair) for pair in pairs))
+    return Mixing(tuple(tuple((source, 0.5) for source in pair) for pair in pairs))

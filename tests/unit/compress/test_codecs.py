@@ -129,7 +129,7 @@ def test_the_size_of_vectors_does_not_matter(text: str, exponent: int, dtype: to
 @each_type
 @each_codec
 @pytest.mark.parametrize("feedback", [False, True])
-def test_goes_on_from_a_saved_state(feedback: bool, text: str, dtype: torch.dtype) -> None:
+def test_resumes_from_a_saved_state(feedback: bool, text: str, dtype: torch.dtype) -> None:
     layout = layout_of(dtype=dtype)
     whole, first, second = (compressor_of(text, layout, feedback) for _ in range(3))
     memory = torch.zeros(whole.codec.nbytes, dtype=torch.uint8)

@@ -50,7 +50,7 @@ def test_nothing_is_lost(text: str) -> None:
 
 
 @each_codec
-def test_what_is_left_stays_bounded(text: str) -> None:
+def test_the_residual_stays_bounded(text: str) -> None:
     layout = layout_of(dtype=torch.float64)
     compressor = compressor_of(text, layout)
     memory = torch.zeros(compressor.codec.nbytes, dtype=torch.uint8)
@@ -86,7 +86,7 @@ def test_differences_sent_again_and_again_come_to_nothing(text: str) -> None:
 
 
 @each_codec
-def test_what_adds_up_to_more_than_the_type_holds_is_dropped(text: str) -> None:
+def test_an_overflowing_residual_is_dropped(text: str) -> None:
     layout = layout_of()
     compressor, new = compressor_of(text, layout), compressor_of(text, layout)
     memory, most = torch.zeros(new.codec.nbytes, dtype=torch.uint8), torch.finfo(torch.float32).max
@@ -99,7 +99,7 @@ def test_what_adds_up_to_more_than_the_type_holds_is_dropped(text: str) -> None:
 
 
 @each_codec
-def test_begins_anew(text: str) -> None:
+def test_reset_clears_the_state(text: str) -> None:
     layout = layout_of()
     compressor, new = compressor_of(text, layout), compressor_of(text, layout)
     memory = torch.zeros(new.codec.nbytes, dtype=torch.uint8)
@@ -134,7 +134,7 @@ def test_the_residual_is_what_was_left_out() -> None:
     assert compressor.state["residual"].tolist() == [0, 0, 0, 0]
 
 
-def test_what_is_left_keeps_its_worth() -> None:
+def test_the_residual_is_rescaled_with_the_learning_rate() -> None:
     """Half of (1, -4) is sent; 1 at a rate of 1 is 4 at a quarter, which a rate of 0 does not use up."""
     compressor = compressor_of("topk:ratio=0.5", layout_of([(2,)]))
     memory = torch.zeros(compressor.codec.nbytes, dtype=torch.uint8)

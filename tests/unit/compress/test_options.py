@@ -61,14 +61,14 @@ def test_bad_settings_are_refused(options: type[DownpourOptions | AllreduceOptio
         ("top", "--compress-down: unknown codec 'top': choose one of bf16, "),
     ],
 )
-def test_what_the_way_down_cannot_be(text: str, message: str) -> None:
+def test_invalid_codecs_for_replies_are_refused(text: str, message: str) -> None:
     with pytest.raises(OptionsError) as caught:
         DownpourOptions(compress_down=text)
     assert str(caught.value).startswith(message)
 
 
 @pytest.mark.parametrize("text", ["top:ratio=0.1", "bins3", ""])
-def test_unknown_codecs_are_answered_with_the_known(text: str) -> None:
+def test_an_unknown_codec_lists_the_known_ones(text: str) -> None:
     with pytest.raises(OptionsError, match=r"--compress: unknown codec '.*': choose one of bf16, bins, fp16, .*topk"):
         DownpourOptions(compress=text)
 
@@ -100,7 +100,7 @@ def test_feedback_without_a_codec_is_refused(asked: bool) -> None:
         DownpourOptions(error_feedback=asked)
 
 
-def test_what_the_model_does_not_go_with_is_refused_before_training() -> None:
+def test_a_codec_that_does_not_fit_the_model_is_refused_before_training() -> None:
     algorithm = AllreduceOptions(compress="powersgd:rank=3")
     assert algorithm.codec is not None
     with pytest.raises(OptionsError, match=r"^--compress powersgd: rank 3 is too large for '0' of shape 2 x 9"):

@@ -37,7 +37,7 @@ def bit_stream(codes: Tensor, bits: int) -> list[int]:
 
 @pytest.mark.parametrize("bits", ALL_BITS)
 @pytest.mark.parametrize("n", COUNTS)
-def test_what_is_packed_comes_out_again(n: int, bits: int) -> None:
+def test_pack_and_unpack_round_trip(n: int, bits: int) -> None:
     codes = codes_of(n, bits)
     out = torch.full_like(codes, -1)
     unpack(packed(codes, bits), bits, out)

@@ -139,7 +139,7 @@ def test_the_bytes_that_are_summed_are_those_stated(rank: int, dtype: torch.dtyp
     assert reduced([compressor], [random_vector(layout)], [1.0])[1] == expected
 
 
-def test_other_tensors_are_the_mean_and_leave_nothing() -> None:
+def test_uncompressed_tensors_are_averaged_without_a_residual() -> None:
     layout = layout_of([(4, 3), (5,), ()])
     ranks = [compressor_of("powersgd:rank=1", layout) for _ in range(2)]
     vectors = [torch.arange(18.0), 3 * torch.arange(18.0)]
@@ -150,7 +150,7 @@ def test_other_tensors_are_the_mean_and_leave_nothing() -> None:
 
 @each_type
 @pytest.mark.parametrize("shares", [(0.5, 0.5), (0.75, 0.25)], ids=str)
-def test_what_was_sent_and_what_is_left_is_all_there_was(shares: tuple[float, ...], dtype: torch.dtype) -> None:
+def test_sent_values_and_residual_add_up_to_the_input(shares: tuple[float, ...], dtype: torch.dtype) -> None:
     layout = layout_of(dtype=dtype)
     ranks = [compressor_of("powersgd:rank=1", layout) for _ in shares]
     given, got = torch.zeros(layout.numel, dtype=dtype), torch.zeros(layout.numel, dtype=dtype)
@@ -189,7 +189,7 @@ def test_as_the_message_of_one_sender_it_is_the_reduction_of_one_rank(dtype: tor
         close(through(sender, vector, state), reduced([rank], [vector], [1.0])[0])
 
 
-def test_goes_on_from_a_saved_state() -> None:
+def test_resumes_from_a_saved_state() -> None:
     layout = layout_of()
     whole, first, second = (compressor_of("powersgd:rank=2", layout) for _ in range(3))
     for step in range(3):
@@ -221,8 +221,8 @@ def test_a_rank_above_the_smallest_dimension_is_refused(
     codec_of(f"powersgd:rank={most}", layout)
 
 
-def test_others_cannot_be_summed_on_their_way() -> None:
+def test_other_codecs_cannot_be_summed_in_transit() -> None:
     layout = layout_of()
-    with pytest.raises(TypeError, match="Sign cannot be summed on its way"):
+    with pytest.raises(TypeError, match="Sign cannot be summed in transit"):
         next(compressor_of("sign", layout).reduce(random_vector(layout), 1.0))
     assert isinstance(codec_of("powersgd:rank=1", layout), Powersgd)

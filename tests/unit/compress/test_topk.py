@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from nnlo.compress.topk import STRIDE, Topk, TopkOptions, candidates, estimate
+from nnlo.compress.topk import STRIDE, Topk, TopkOptions, _estimate_threshold, _find_candidates
 from nnlo.errors import OptionsError
 from nnlo.tensors.flat import Layout, Slot
 from nnlo.tensors.ops import BLOCK
@@ -51,19 +51,19 @@ SHAPED = {
 def test_long_vectors_of_any_shape(shape: str, ratio: float) -> None:
     vector = SHAPED[shape](torch.randn(LONG, generator=torch.Generator().manual_seed(0)))
     kept = vector.abs().sort(descending=True, stable=True).indices[: round(ratio * LONG)]
-    assert torch.equal(codec_of(f"topk:ratio={ratio}", layout_of([(LONG,)])).chosen(vector), kept.sort().values)
+    assert torch.equal(codec_of(f"topk:ratio={ratio}", layout_of([(LONG,)])).select_indices(vector), kept.sort().values)
 
 
 @pytest.mark.parametrize(("shape", "most"), [("normal", 6_000), ("sparse", BLOCK + 2_000)])
 def test_few_elements_are_sorted(shape: str, most: int) -> None:
     values = SHAPED[shape](torch.randn(LONG, generator=torch.Generator().manual_seed(0))).numpy()
-    assert 2_000 <= len(candidates(values, estimate(values, 2_000), 2_000)) <= most
+    assert 2_000 <= len(_find_candidates(values, _estimate_threshold(values, 2_000), 2_000)) <= most
 
 
 @pytest.mark.parametrize("every", [1, 2, 1000])
 def test_nan_does_not_change_the_number_of_indices(every: int) -> None:
     vector = torch.where(PLACES % every == 0, torch.nan, PLACES.float())
-    chosen = codec_of("topk:ratio=0.01", layout_of([(LONG,)])).chosen(vector)
+    chosen = codec_of("topk:ratio=0.01", layout_of([(LONG,)])).select_indices(vector)
     assert len(chosen) == len(chosen.unique()) == round(0.01 * LONG)
 
 
@@ -87,7 +87,7 @@ def test_values_come_before_indices_which_rise() -> None:
     assert memory[8:].view(torch.int32).tolist() == [1, 4]
 
 
-def test_more_elements_than_an_index_tells_are_refused() -> None:
+def test_more_elements_than_int32_can_index_are_refused() -> None:
     layout = Layout(torch.float32, (Slot("w", (2**31,), 0),), (), (), "")
     with pytest.raises(OptionsError, match="2147483648 parameters are more than its indices of 32 bits can tell"):
         Topk(TopkOptions(), layout)

@@ -61,7 +61,7 @@ def test_gradients_are_torchs_pass_after_pass(twice: bool) -> None:
         torch.testing.assert_close(gradients.vector, expected(module, x))
 
 
-def test_no_pass_gives_zeros() -> None:
+def test_gradients_are_zero_without_a_backward_pass() -> None:
     module = nn.Linear(LARGE, 1)
     layout = Layout.of(module)
     gradients = FlatGradients(module, layout, torch.full((layout.numel,), torch.nan))
@@ -82,7 +82,7 @@ class Silent(torch.autograd.Function):
         return None, gradients[0]
 
 
-def test_a_function_that_gives_no_gradient_gives_zeros_when_its_turn_comes() -> None:
+def test_a_none_gradient_is_zeroed_during_the_backward_pass() -> None:
     """Not at the end of the pass alone: what is summed on its way begins to leave before."""
     module = nn.Linear(LARGE, 1, bias=False)
     gradients = FlatGradients(module, Layout.of(module), torch.full((LARGE,), torch.nan))
@@ -95,7 +95,7 @@ def test_a_function_that_gives_no_gradient_gives_zeros_when_its_turn_comes() -> 
     assert not gradients.vector.any()
 
 
-def test_what_was_handed_over_is_not_kept_and_a_closed_one_leaves_the_module_to_torch() -> None:
+def test_copied_gradients_are_freed_and_close_removes_the_hooks() -> None:
     module = nn.Linear(LARGE, 1)
     gradients = FlatGradients(module, Layout.of(module), torch.zeros(LARGE + 1))
     module(torch.ones(1, LARGE)).sum().backward()

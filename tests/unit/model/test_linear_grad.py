@@ -26,8 +26,10 @@ needs_hooks = pytest.mark.skipif(not SHOWS_HOOKS, reason="this torch computes al
 def copied(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The numbers of the layers whose gradients torch has computed; small layers count as huge."""
     found: list[int] = []
-    take = FlatGradients._take
-    monkeypatch.setattr(FlatGradients, "_take", lambda self, k, given: found.append(k) or take(self, k, given))
+    take = FlatGradients._store_gradient
+    monkeypatch.setattr(
+        FlatGradients, "_store_gradient", lambda self, k, given: found.append(k) or take(self, k, given)
+    )
     monkeypatch.setattr(gradients, "HUGE", gradients.LARGE)
     return found
 
@@ -126,7 +128,7 @@ def ignore(*_: Any) -> None:
 
 @pytest.mark.filterwarnings("ignore:Using a non-full backward hook")
 @pytest.mark.parametrize("name", USES)
-def test_they_are_torchs_bit_for_bit(name: str, copied: list[int]) -> None:
+def test_gradients_equal_torchs_bit_for_bit(name: str, copied: list[int]) -> None:
     (use, left), module = USES[name], layers()
     plain, ours = deepcopy(module), collected(module)
     for x in torch.randn(2, 6, WIDE):
@@ -162,9 +164,11 @@ def test_the_input_of_a_layer_is_freed_during_the_pass() -> None:
 
 
 @needs_hooks
-def test_workers_compute_them_so(copied: list[int]) -> None:
+@pytest.mark.parametrize(("switch", "by_torch"), [("", [0]), ("0", [1, 0])])
+def test_workers_compute_gradients_in_place_unless_switched_off(switch, by_torch, copied, monkeypatch) -> None:
+    monkeypatch.setenv("NNLO_DIRECT_LINEAR_GRAD", switch)
     module, x = layers(), torch.ones(2, WIDE)
     layout = Layout.of(module)
     vector = torch.zeros(layout.numel)
     BatchGradient(module, layout, vector, nn.MSELoss())(x, x, torch.zeros(1, dtype=torch.float64))
-    assert vector.all() and copied == [0]
+    assert vector.all() and copied == by_torch

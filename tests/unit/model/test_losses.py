@@ -335,7 +335,7 @@ def test_a_loss_that_is_not_named_is_refused(given, message):
         ("decimal:Decimal", "loss 'decimal:Decimal': a Decimal cannot be called"),
     ],
 )
-def test_a_callable_that_cannot_be_had_is_one_line(spec, message, in_folder):
+def test_a_callable_that_cannot_be_loaded_is_a_one_line_error(spec, message, in_folder):
     (in_folder / "bad.py").write_text("a = 0\nb = 1 / a\n")
     with pytest.raises(OptionsError) as caught:
         get_loss(spec)
@@ -365,6 +365,6 @@ def test_a_loss_with_parameters_is_refused_as_they_would_not_be_trained(in_folde
     assert get_loss("learns.py:Frozen")(torch.ones(2), torch.zeros(2)) == 1
 
 
-def test_bce_without_a_sigmoid_is_told_of_one():
+def test_bce_without_a_sigmoid_suggests_one():
     with pytest.raises(OptionsError, match="'BCELoss' takes outputs from 0 to 1: end the model with a sigmoid, or"):
         get_loss("BCELoss")(torch.tensor([0.5, 1.5]), torch.tensor([0.0, 1.0]))

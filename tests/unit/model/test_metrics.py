@@ -169,10 +169,10 @@ def both(output, labels):
         (error, "metrics must be a name: give 'FILE.py:error' or 'module:error', not the function itself"),
         ([error], "metrics must be a name: give 'FILE.py:error' or 'module:error', not the function itself"),
         (["math:no_such"], "metric 'math:no_such': 'math' has no callable 'no_such', "),
-        (["val_own.py:error"], "metric 'val_own.py:error': val_ is for figures of validations: rename it, or give ./"),
+        (["val_own.py:error"], "metric 'val_own.py:error': val_ is for validation metrics: rename it, or give ./"),
     ],
 )
-def test_a_function_that_cannot_be_had_is_one_line(metrics, message):
+def test_a_function_that_cannot_be_loaded_is_a_one_line_error(metrics, message):
     with pytest.raises(OptionsError) as caught:
         Algo(metrics=metrics)
     assert str(caught.value).startswith(message)

@@ -14,7 +14,7 @@ from nnlo import Algo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.model import GradientStep, ScaledStep, check_amp, get_amp, get_loss
-from nnlo.model.precision import FIRST_SCALE, PATIENCE
+from nnlo.model.precision import GROWTH_INTERVAL, INITIAL_SCALE
 from tests.support.jobs import Rows, labelled, train_here
 
 CE = get_loss("sparse_categorical_crossentropy")
@@ -68,24 +68,24 @@ def scaled(size: float, limit: float, loss: float = 1.0) -> tuple[ScaledStep, Ov
 
 
 def test_an_overflow_is_computed_again_with_half_the_scale_and_counted_once() -> None:
-    step, inner, gradient, sums = scaled(size=0.5, limit=FIRST_SCALE / 8)
+    step, inner, gradient, sums = scaled(size=0.5, limit=INITIAL_SCALE / 8)
     step(None, None, sums)  # type: ignore[arg-type]
-    assert inner.scales == [FIRST_SCALE / 2**n for n in range(4)]
+    assert inner.scales == [INITIAL_SCALE / 2**n for n in range(4)]
     assert gradient.tolist() == [0.5] * 3 and sums.item() == 1.0
     gradient.zero_()
     step(None, None, sums)  # type: ignore[arg-type]
-    assert len(inner.scales) == 5 and inner.scales[-1] == FIRST_SCALE / 8, "the scale that worked stays"
+    assert len(inner.scales) == 5 and inner.scales[-1] == INITIAL_SCALE / 8, "the scale that worked stays"
 
 
 def test_the_scale_is_doubled_after_enough_good_batches() -> None:
     step, inner, gradient, sums = scaled(size=1e-6, limit=1e30)
-    for _ in range(PATIENCE + 1):
+    for _ in range(GROWTH_INTERVAL + 1):
         gradient.zero_()
         step(None, None, sums)  # type: ignore[arg-type]
-    assert inner.scales[:-1] == [FIRST_SCALE] * PATIENCE and inner.scales[-1] == 2 * FIRST_SCALE
+    assert inner.scales[:-1] == [INITIAL_SCALE] * GROWTH_INTERVAL and inner.scales[-1] == 2 * INITIAL_SCALE
 
 
-def test_a_loss_that_is_not_finite_is_no_matter_of_scale() -> None:
+def test_a_non_finite_loss_does_not_lower_the_scale() -> None:
     step, inner, gradient, sums = scaled(size=math.inf, limit=1.0, loss=math.nan)
     step(None, None, sums)  # type: ignore[arg-type]
     assert len(inner.scales) == 1 and not torch.isfinite(gradient).any() and math.isnan(sums.item())
@@ -98,7 +98,7 @@ def test_an_overflow_at_every_scale_ends() -> None:
 
 
 @pytest.mark.parametrize("amp", ["bf16", "fp16"])
-def test_training_goes_another_way_and_learns(amp: str) -> None:
+def test_mixed_precision_changes_the_results_and_still_learns(amp: str) -> None:
     x, y = labelled(160)
 
     def final(amp: str | None) -> Any:
@@ -132,7 +132,7 @@ def test_nan_in_the_data_still_ends_the_job() -> None:
         train_here(VirtualWorld(2), Rows(x, y, 8), algo, perceptron, epochs=2)
 
 
-def test_what_cannot_be_narrow_is_refused_before_training() -> None:
+def test_a_model_that_cannot_use_amp_is_refused_before_training() -> None:
     x, y = labelled(16)
     algo = Algo("sgd", amp="bf16", loss="sparse_categorical_crossentropy")
     with pytest.raises(OptionsError, match="--amp needs a model of float32"):
@@ -154,7 +154,7 @@ def test_what_cannot_be_narrow_is_refused_before_training() -> None:
         check_amp(GradientStep(NoHalf(), CE, amp=torch.float16), *batch())
 
 
-def test_the_look_before_leaves_no_trace() -> None:
+def test_check_amp_has_no_side_effects() -> None:
     module, (x, y) = perceptron(), batch(1)  # in training BatchNorm would refuse a single sample
     before = {name: value.clone() for name, value in module.state_dict().items()}
     check_amp(GradientStep(module, CE, amp=torch.bfloat16), x, y)

@@ -120,7 +120,7 @@ def test_topclass_drops_after_each_dense_layer() -> None:
 def test_topclass_keeps_a_pixel() -> None:
     source = load_model("topclass")
     assert source.get_model(conv_layers=3, **SMALL)(torch.rand(1, 16, 12, 2)).shape == (1, 3)
-    with pytest.raises(OptionsError, match=r"16x12 pictures after 4 max-pools: give conv_layers 3 or fewer"):
+    with pytest.raises(OptionsError, match=r"16x12 images after 4 max-pools: give conv_layers 3 or fewer"):
         source.get_model(conv_layers=4, **SMALL)
 
 

@@ -1,4 +1,4 @@
-"""Models by name and by file, their builders, and the lines for those that cannot be had."""
+"""Models by name and by file, their builders, and the errors for those that cannot be loaded."""
 
 import os
 import subprocess
@@ -154,7 +154,7 @@ def test_a_file_may_import_later_too(folder):
     assert load_model("../models/own.py" if write(folder, lazily) else "").get_model().in_features == 5
 
 
-def test_what_a_file_says_of_itself(folder):
+def test_optional_definitions_of_a_model_file(folder):
     bare = load_model(write(folder, "def get_model(): ...\n", "bare"))
     assert (bare.name, bare.train_list, bare.val_list, bare.features, bare.labels) == ("bare", None, None, None, None)
     assert (bare.defaults, bare.parameter_range) == ({}, [])
@@ -232,7 +232,7 @@ def test_get_model_that_fails_is_one_line(body, params, end, folder):
     assert refusal(load_model(path).get_model, **params) == f"model file '{path}'{end}"
 
 
-def test_an_unknown_parameter_is_told_with_the_known(folder):
+def test_an_unknown_parameter_lists_the_known_ones(folder):
     path = write(folder, "def get_model(width=1):\n    return 3\n")
     start = f"--model-params: model file '{path}' has no parameter"
     assert refusal(load_model(path).get_model, depth=2) == f"{start} 'depth': choose among width"

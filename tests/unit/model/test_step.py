@@ -184,13 +184,13 @@ def test_evaluation_and_check_record_no_gradients(module, batch):
     assert recorded == [False, False]
 
 
-def test_nothing_to_evaluate_is_said(module):
+def test_evaluating_no_samples_is_an_error(module):
     for batches in ([], [(torch.zeros(0, 6), torch.zeros(0, dtype=torch.int64))]):
         with pytest.raises(DataError, match="no sample to evaluate"):
             evaluate(module, batches, get_loss("mse") if not batches else CE)
 
 
-def test_a_fit_passes_and_leaves_no_trace(module, batch):
+def test_check_fit_has_no_side_effects(module, batch):
     state = {name: tensor.clone() for name, tensor in module.state_dict().items()}
     check_fit(module, *batch, CE, ACC)
     check_fit(module, batch[0], torch.eye(3)[batch[1]], CE, ACC)
@@ -330,7 +330,7 @@ def test_a_parameter_that_is_replaced_is_refused_as_it_would_not_be_trained():
 
 
 @pytest.mark.parametrize("how", ["always", "in training", None])
-def test_a_model_that_changes_its_weights_is_found_out(module, how):
+def test_a_model_that_changes_its_weights_is_detected(module, how):
     before, state = torch.get_rng_state(), [buffer.clone() for buffer in module.buffers()]
     x = torch.rand(4, 6, generator=torch.Generator())
     assert changes_itself(Constrained(how) if how else module, x) is (how is not None)
@@ -358,7 +358,7 @@ def test_a_loss_may_subtract_labels_of_the_outputs_shape():
     check_fit(nn.Linear(6, 1), X, torch.tensor([[0.0], [1.0]]), Loss("own", lambda a, b: (a - b).square().mean(), None))
 
 
-def test_an_error_in_the_users_code_is_told_with_its_line(tmp_path, monkeypatch):
+def test_an_error_in_user_code_is_reported_with_its_line(tmp_path, monkeypatch):
     """The innermost that is not in a library."""
     (tmp_path / "helper.py").write_text("import torch\n\n\ndef gain(x):\n    return torch.cat([x, x[:, :3]], 2)\n")
     monkeypatch.syspath_prepend(tmp_path)

@@ -19,5 +19,5 @@ def test_a_pickled_file_warns_once_below_torch_2_10(version, name, warnings, tmp
     monkeypatch.setattr(torch, "__version__", version)
     with patch.object(weights, "LOG") as log:
         for _ in range(2):
-            assert weights.read_state(tmp_path / name)["weight"].tolist() == [1, 1]
+            assert weights._read_state_dict(tmp_path / name)["weight"].tolist() == [1, 1]
     assert log.warning.call_count == warnings

@@ -182,7 +182,7 @@ def test_training_starts_from_the_weights(folder: Path, capsys: pytest.CaptureFi
     assert json.loads(Path("mlp_t_history.json").read_text())["arguments"]["weights"] == "w.pt"
 
 
-def test_evaluating_prints_the_figures_and_leaves_nothing(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_evaluating_prints_the_metrics_and_writes_no_files(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     before = sorted(folder.rglob("*"))
     code, out, err = left(capsys, "--evaluate", "w.pt", "--val-data", "val.list")
     found = wanted(network())

@@ -104,7 +104,7 @@ def test_steps_are_bit_for_bit_those_of_torchs_fused_class(
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_steps_go_on_from_a_state_dict(name: str) -> None:
+def test_steps_resume_from_a_state_dict(name: str) -> None:
     spec = OptimizerSpec.of(name, {})
     w, copied = torch.ones(7), torch.ones(7)
     whole, first, second = spec.build(w), spec.build(copied), spec.build(torch.zeros(7))
@@ -200,7 +200,7 @@ def test_steps_clip_the_gradient_first() -> None:
 
 
 @pytest.mark.parametrize("limits", [{"norm": 0}, {"value": -1.0}, {"norm": float("nan")}, {"value": "one"}])
-def test_limits_that_make_no_sense_are_refused(limits: dict[str, Any]) -> None:
+def test_invalid_clipping_limits_are_refused(limits: dict[str, Any]) -> None:
     with pytest.raises(OptionsError, match=f"--clip-{min(limits)} must be a finite number above 0"):
         Clip(**limits)
 
@@ -246,7 +246,7 @@ def test_groups_step_as_torch_steps_them(name: str) -> None:
         assert torch.equal(slot.view(vector), parameter)
 
 
-def test_groups_pass_over_frozen_parameters_and_join_neighbours() -> None:
+def test_groups_skip_frozen_parameters_and_merge_adjacent_ranges() -> None:
     module = network()
     module[0].weight.requires_grad_(False)
     layout = Layout.of(module)  # 4 biases, then 8 weights and 2 biases
@@ -267,7 +267,7 @@ def test_groups_pass_over_frozen_parameters_and_join_neighbours() -> None:
         (lambda m: [{"params": m[0].weight}, {"params": m.parameters()}], "is in two groups"),
     ],
 )
-def test_groups_that_are_none(wanted: Any, said: str) -> None:
+def test_invalid_groups_are_refused(wanted: Any, said: str) -> None:
     module = network()
     with pytest.raises(OptionsError, match=said):
         groups_of(module, Layout.of(module), wanted(module))
@@ -304,7 +304,7 @@ def test_dampening_needs_a_first_step() -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.float32])
 @pytest.mark.parametrize("name", NAMES)
-def test_a_state_from_before_the_first_step_is_no_number_to_fear(name: str, dtype: torch.dtype) -> None:
+def test_a_state_from_before_the_first_step_can_be_loaded(name: str, dtype: torch.dtype) -> None:
     """eps rounds to 0 in float16, so that a step with a gradient of 0 would leave 0 / 0."""
     w = torch.ones(10, dtype=dtype)
     groups = (Group({}, ((0, 5),)), Group({"lr": 0.1}, ((5, 10),)))
@@ -320,7 +320,7 @@ def test_a_state_from_before_the_first_step_is_no_number_to_fear(name: str, dtyp
     [("adam", {}, {"amsgrad": True}), ("adam", {"amsgrad": True}, {}), ("sgd", {}, {"momentum": 0.9}),
      ("rmsprop", {}, {"momentum": 0.5}), ("rmsprop", {"momentum": 0.5, "centered": True}, {})],
 )  # fmt: skip
-def test_a_state_is_taken_over_as_far_as_it_fits_new_settings(
+def test_a_state_is_loaded_as_far_as_it_fits_new_settings(
     name: str, before: dict[str, Any], after: dict[str, Any]
 ) -> None:
     w = torch.ones(10)

@@ -1,4 +1,4 @@
-"""Schedules against their formulas, and what is refused of them."""
+"""Schedules against their formulas, and invalid schedules."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_cosine_goes_from_one_to_its_end() -> None:
     assert factors(cosine, [0, 2, 8, 9]) == pytest.approx([1.0, 0.2 + 0.8 * (1 + math.cos(math.pi / 4)) / 2, 0.2, 0.2])
 
 
-def test_lines_of_the_rate_and_of_its_logarithm_lead_to_their_ends() -> None:
+def test_linear_and_log_schedules_reach_their_end_values() -> None:
     line, log = Schedule.of("linear", {"end": 0.5}), Schedule.of("log", {"end": 0.01})
     assert factors(line, [0, 2, 4, 8, 9]) == [1.0, 0.875, 0.75, 0.5, 0.5]
     assert factors(log, [0, 2, 4, 8, 9]) == pytest.approx([1.0, 10**-0.5, 0.1, 0.01, 0.01])
@@ -51,7 +51,7 @@ def test_lines_of_the_rate_and_of_its_logarithm_lead_to_their_ends() -> None:
     ("name", "params"),
     [("constant", {}), ("step", {"every": 2, "by": 0.5}), ("cosine", {}), ("linear", {}), ("log", {})],
 )
-def test_a_warm_up_goes_before_any_of_them(name: str, params: dict[str, float]) -> None:
+def test_warm_up_precedes_every_schedule(name: str, params: dict[str, float]) -> None:
     warm, plain = Schedule.of(name, params, warmup=2), Schedule.of(name, params)
     assert factors(warm, [0, 0.5, 1, 1.5]) == [0.0, 0.25, 0.5, 0.75]
     assert factors(warm, [2, 4.5, 7]) == factors(plain, [0, 2.5, 5], epochs=6)
@@ -78,7 +78,9 @@ def test_a_function_of_the_epoch() -> None:
         ("constant", {}, 51, ["--warmup 51", "--epochs 50"]),
     ],
 )
-def test_what_never_ends_well_is_refused(name: str, params: dict[str, float], warmup: float, parts: list[str]) -> None:
+def test_invalid_schedule_settings_are_refused(
+    name: str, params: dict[str, float], warmup: float, parts: list[str]
+) -> None:
     with pytest.raises(OptionsError) as refused:
         Schedule.of(name, params, warmup).checked(50)
     assert all(part in str(refused.value) for part in parts), str(refused.value)
@@ -103,7 +105,7 @@ def test_a_function_that_goes_wrong_late_is_refused_before_training(wrong: float
         schedule.checked(50)
 
 
-def test_a_function_need_not_know_the_end() -> None:
+def test_a_function_is_not_called_at_the_last_epoch() -> None:
     """The last step is taken before it."""
     rates = [1.0, 0.5, 0.25]
     Schedule.of(lambda epoch: rates[int(epoch)]).checked(3)

@@ -51,13 +51,13 @@ def normalised() -> nn.Module:
 # The layout.
 
 
-def test_tied_parameters_lie_there_once_and_frozen_ones_not_at_all() -> None:
+def test_the_layout_has_tied_parameters_once_and_no_frozen_ones() -> None:
     layout = Layout.of(Tied())
     assert layout.parameters == (Slot("first.weight", (4, 4), 0), Slot("first.bias", (4,), 16))
     assert layout.numel == 20
 
 
-def test_float_buffers_and_counters_lie_apart() -> None:
+def test_float_and_integer_buffers_are_separate() -> None:
     layout = Layout.of(normalised())
     assert layout.buffers == (Slot("1.running_mean", (3,), 0), Slot("1.running_var", (3,), 3))
     assert layout.counters == (Slot("1.num_batches_tracked", (), 0),)

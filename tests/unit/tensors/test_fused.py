@@ -1,4 +1,4 @@
-"""The loops in C find the same numbers as torch's calls, which the tests of algorithms and codecs check."""
+"""The loops in C give the same results as torch's calls, which the tests of algorithms and codecs check."""
 
 from __future__ import annotations
 

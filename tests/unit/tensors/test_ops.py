@@ -1,4 +1,4 @@
-"""Vectors that are gone through block by block come out as if they were taken whole."""
+"""Processing vectors block by block gives the same results as processing them whole."""
 
 from __future__ import annotations
 

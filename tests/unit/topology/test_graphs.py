@@ -1,7 +1,9 @@
-"""Graphs by name, their mixing weights, and what they are refused for."""
+"""Graphs by name, their mixing weights, and their errors."""
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 
 import networkx as nx
@@ -10,7 +12,7 @@ import pytest
 
 from nnlo.errors import OptionsError
 from nnlo.topology.graphs import GRAPHS, GraphOptions
-from nnlo.topology.mixing import Mixing, hop, metropolis
+from nnlo.topology.mixing import Mixing, metropolis, shift_mixing
 
 NAMES = [name for name in GRAPHS if name not in ("file", "none")]
 FITTING = {"wheel": 4, "grid": 4, "torus": 9}
@@ -18,6 +20,11 @@ FITTING = {"wheel": 4, "grid": 4, "torus": 9}
 
 def mixings(graph: str, nodes: int, **options: object) -> tuple[Mixing, ...]:
     return GraphOptions(graph=graph, **options).mixings(nodes)  # type: ignore[arg-type]
+
+
+def test_graph_options_do_not_import_networkx() -> None:
+    code = "import sys, nnlo.topology.graphs; sys.exit('networkx' in sys.modules)"
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=120)
 
 
 def edges(mixing: Mixing) -> set[tuple[int, int]]:
@@ -80,12 +87,12 @@ def test_metropolis_of_a_path() -> None:
     np.testing.assert_allclose(w, [[2 / 3, 1 / 3, 0], [1 / 3, 1 / 3, 1 / 3], [0, 1 / 3, 2 / 3]])
 
 
-def test_nobody_hears_anybody() -> None:
+def test_the_empty_graph_has_no_neighbours() -> None:
     assert (mixings("none", 3)[0].matrix == np.eye(3)).all()
 
 
-def test_a_hop_around_the_circle_is_none() -> None:
-    assert (hop(4, 4).matrix == np.eye(4)).all()
+def test_a_shift_by_the_whole_circle_is_the_identity() -> None:
+    assert (shift_mixing(4, 4).matrix == np.eye(4)).all()
 
 
 def test_different_seeds_give_different_random_graphs() -> None:
@@ -127,7 +134,7 @@ def test_a_file_of_edges(tmp_path: Path) -> None:
         ("0 0\n", "line 1: an edge from node 0 to itself: drop the line"),
     ],
 )
-def test_a_file_that_is_none(tmp_path: Path, text: str, complaint: str) -> None:
+def test_an_invalid_edge_file_is_refused(tmp_path: Path, text: str, complaint: str) -> None:
     path = tmp_path / "edges.txt"
     path.write_text(text)
     with pytest.raises(OptionsError, match=complaint):

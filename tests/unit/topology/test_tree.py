@@ -129,7 +129,7 @@ def test_eleven_ranks_as_the_module_draws_them() -> None:
     (0, 1, "--n-masters"), (-1, 1, "--n-masters"), (True, 1, "--n-masters"), ("2", 1, "--n-masters"),
     (1, 0, "--n-processes"), (1, 2.0, "--n-processes"), (1, None, "--n-processes"),
 ])  # fmt: skip
-def test_what_is_no_count_is_refused(masters: object, processes: object, flag: str) -> None:
+def test_invalid_counts_are_refused(masters: object, processes: object, flag: str) -> None:
     with pytest.raises(OptionsError, match=f"{flag} must be a whole number, at least 1, not"):
         Topology.of(9, masters, processes)  # type: ignore[arg-type]
 

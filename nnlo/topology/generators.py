@@ -1,0 +1,146 @@
+"""Builds the graphs that `--graph` names, as the mixing weights of successive rounds."""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+
+import networkx as nx
+import numpy as np
+
+from nnlo.errors import OptionsError
+from nnlo.text.decoding import MAX_LIST_BYTES, TextError, read_text
+from nnlo.topology.mixing import Mixing, metropolis, shift_mixing
+
+#: What spreadsheets and pandas write above the edges: Excel's `sep=;`, or the names of the two columns.
+_HEADER = re.compile(r"sep=|[^\W\d]\w* [^\W\d]\w*")
+#: The number of a node, also as `numpy.savetxt` writes it: 1.0e+00.
+_NUMBER = re.compile(r"\d+(\.\d*)?([eE]\+?\d+)?")
+#: The graphs that depend only on the number of nodes, and are the same in every round.
+_STATIC_GRAPHS: Mapping[str, Callable[[int], nx.Graph]] = {
+    "none": nx.empty_graph,
+    "cycle": nx.cycle_graph,
+    "complete": nx.complete_graph,
+    "wheel": lambda nodes: _wheel(nodes),
+    "star": lambda nodes: nx.star_graph(nodes - 1),
+    "grid": lambda nodes: _lattice("grid", nodes, min_side=2),
+    "torus": lambda nodes: _lattice("torus", nodes, min_side=3),
+    # Edges to the nodes 1, 2, 4, ... places further on a circle (Ying et al. 2021, arXiv 2110.13363).
+    "exponential": lambda nodes: nx.circulant_graph(nodes, list(_powers_of_two(nodes))),
+}
+
+
+def named_mixings(name: str, nodes: int, path: Path | None) -> tuple[Mixing, ...]:
+    """The mixing weights of any graph but "random"; `path` is the list of edges for "file".
+
+    Raises:
+        OptionsError: if the graph is impossible for this number of nodes, or the file is invalid.
+    """
+    if nodes == 1:
+        return (metropolis(nx.empty_graph(1)),)
+    if name == "one-peer-exponential":
+        # Each node receives from the one 1, 2, 4, ... places before it, in turn. With 2^m nodes, m rounds give the
+        # exact mean (Assran et al. 2019).
+        return tuple(shift_mixing(nodes, length) for length in _powers_of_two(nodes))
+    return (metropolis(_STATIC_GRAPHS[name](nodes) if path is None else _read_graph(nodes, path)),)
+
+
+def random_mixings(nodes: int, count: int, probability: float, attempts: int, seed: int) -> tuple[Mixing, ...]:
+    """The mixing weights of `count` connected random graphs, which take turns.
+
+    Raises:
+        OptionsError: if a graph is still not connected after `attempts` further draws.
+    """
+    seeds = _attempt_seeds(seed)
+    return tuple(
+        metropolis(_draw_connected(nodes, probability, attempts, seeds)) for _ in range(count if nodes > 1 else 1)
+    )
+
+
+def _wheel(nodes: int) -> nx.Graph:
+    """A hub, node 0, and a cycle of the others."""
+    if nodes < 4:
+        raise OptionsError(f"--graph wheel needs at least 4 nodes, not {nodes}: start more ranks, or choose cycle")
+    return nx.wheel_graph(nodes)
+
+
+def _lattice(name: str, nodes: int, min_side: int) -> nx.Graph:
+    """A rectangular grid, as square as possible; a torus wraps around."""
+    if not (sides := _rectangle_sides(nodes, min_side)):
+        below = [size for size in range(nodes - 1, 0, -1) if _rectangle_sides(size, min_side)][:1]
+        above = next(size for size in itertools.count(nodes + 1) if _rectangle_sides(size, min_side))
+        raise OptionsError(
+            f"--graph {name} needs a rectangle of {min_side} by {min_side} nodes or more, and {nodes} nodes make none: "
+            f"take {' or '.join(map(str, [*below, above]))} workers"
+        )
+    graph = nx.grid_2d_graph(*sides, periodic=name == "torus")
+    return nx.convert_node_labels_to_integers(graph, ordering="sorted")
+
+
+def _rectangle_sides(nodes: int, min_side: int) -> tuple[int, int] | None:
+    """The sides of the most nearly square rectangle of so many nodes, the shorter one first; None if there is none."""
+    for side in range(int(nodes**0.5), min_side - 1, -1):
+        if nodes % side == 0:
+            return side, nodes // side
+    return None
+
+
+def _powers_of_two(nodes: int) -> Iterator[int]:
+    """The powers of 2 below `nodes`."""
+    return (1 << power for power in range((nodes - 1).bit_length()))
+
+
+def _attempt_seeds(seed: int) -> Iterator[int]:
+    """The seeds of successive attempts; apart from the first, none is that of another `seed`."""
+    yield seed
+    for attempt in itertools.count(1):
+        yield int(np.random.SeedSequence([seed, attempt]).generate_state(1)[0])
+
+
+def _draw_connected(nodes: int, probability: float, attempts: int, seeds: Iterator[int]) -> nx.Graph:
+    """An Erdos-Renyi graph, drawn again until it is connected. Raises OptionsError after too many attempts."""
+    for seed in itertools.islice(seeds, 1 + attempts):
+        graph = nx.gnp_random_graph(nodes, probability, seed=seed)
+        if nx.is_connected(graph):
+            return graph
+    raise OptionsError(
+        f"--graph random: none of {1 + attempts} graphs of {nodes} nodes was connected: "
+        f"raise --graph-p (now {probability:g}) or --graph-attempts"
+    )
+
+
+def _read_graph(nodes: int, path: Path) -> nx.Graph:
+    """The graph of a file with one edge per line; the rest of a line after # is a comment."""
+    flag = f"--graph-file {path}"
+    graph = nx.empty_graph(nodes)
+    try:
+        lines = read_text(path, MAX_LIST_BYTES).splitlines()
+    except TextError as error:
+        raise OptionsError(f"{flag}: cannot be read: {error.describe('give a file with one edge a line')}") from None
+    for number, line in enumerate(lines, 1):
+        cells = re.findall(r"""[^\s,;"']+""", line.partition("#")[0])
+        is_header = not graph.number_of_edges() and _HEADER.fullmatch(" ".join(cells))
+        if cells and not is_header:
+            graph.add_edge(*_parse_edge(cells, nodes, f"{flag}, line {number}"))
+    if not nx.is_connected(graph):
+        isolated = min(nx.connected_components(graph), key=len)
+        raise OptionsError(
+            f"{flag}: no edge leads from nodes {', '.join(map(str, sorted(isolated)))} to the others: add one"
+        )
+    return graph
+
+
+def _parse_edge(ends: Sequence[str], nodes: int, where: str) -> tuple[int, int]:
+    """The two nodes of an edge, which must differ. Raises OptionsError."""
+    if len(ends) != 2 or not all(_NUMBER.fullmatch(end) and float(end).is_integer() for end in ends):
+        raise OptionsError(f"{where}: must be two numbers of nodes, such as 0 1, not {' '.join(ends)!r}")
+    first, second = (int(float(end)) for end in ends)
+    if max(first, second) >= nodes:
+        raise OptionsError(
+            f"{where}: there is no node {max(first, second)}: {nodes} workers are nodes 0 to {nodes - 1}"
+        )
+    if first == second:
+        raise OptionsError(f"{where}: an edge from node {first} to itself: drop the line")
+    return first, second
