@@ -25,7 +25,7 @@ from nnlo.registry import Registry
 from nnlo.tensors.flat import Layout
 
 State: TypeAlias = "dict[str, Any]"
-SettingsT = TypeVar("S", bound=Options)
+SettingsT = TypeVar("SettingsT", bound=Options)
 
 
 class Codec(ABC, Generic[SettingsT]):
