@@ -170,19 +170,15 @@ def _map_outputs(output: Tensors, function: Callable[[Tensor], Tensor]) -> Tenso
 
 
 def _add_sums(sums: Tensor, value: Tensor, output: Tensors, y: Tensors, metrics: Sequence[Metric]) -> None:
-    """Add [loss * N, sum of each metric] to `sums`; `value` is the mean loss."""
+    """Add [loss * N, sum of each metric] to `sums`; on a CPU without torch, which takes far longer for one number."""
+    samples = first_tensor(y).shape[0]
     detached = _map_outputs(output, Tensor.detach) if metrics else output
-    (_add_sums_on_cpu if sums.is_cpu else _add_sums_on_device)(sums, value, detached, y, metrics)
-
-
-def _add_sums_on_cpu(sums: Tensor, value: Tensor, output: Tensors, y: Tensors, metrics: Sequence[Metric]) -> None:
-    totals = sums.numpy().data.cast("B").cast("d")
-    totals[0] += value.item() * first_tensor(y).shape[0]
-    for index, metric in enumerate(metrics, 1):
-        totals[index] += float(metric(output, y))
-
-
-def _add_sums_on_device(sums: Tensor, value: Tensor, output: Tensors, y: Tensors, metrics: Sequence[Metric]) -> None:
-    sums[0].add_(value.detach(), alpha=first_tensor(y).shape[0])
-    for index, metric in enumerate(metrics, 1):
-        sums[index].add_(metric(output, y))
+    if sums.is_cpu:
+        totals = sums.numpy().data.cast("B").cast("d")
+        totals[0] += value.item() * samples
+        for index, metric in enumerate(metrics, 1):
+            totals[index] += float(metric(detached, y))
+    else:
+        sums[0].add_(value.detach(), alpha=samples)
+        for index, metric in enumerate(metrics, 1):
+            sums[index].add_(metric(detached, y))
