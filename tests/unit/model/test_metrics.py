@@ -29,9 +29,9 @@ def test_accuracy_counts_the_right_ones(labels):
 def test_accuracy_takes_the_likeliest_class_of_soft_labels():
     soft = torch.tensor([[0.1, 0.6, 0.3], [0.5, 0.2, 0.3], [0.0, 0.1, 0.9], [0.2, 0.2, 0.6]])
     assert get_metric("acc")(LOGITS, soft) == 3
-    get_metric("acc").labels.inspect(LOGITS, soft)
+    get_metric("acc").labels.check_values(LOGITS, soft)
     with pytest.raises(OptionsError, match="not one-hot"):
-        get_metric("acc").labels.inspect(LOGITS, (soft > 0.25).float())
+        get_metric("acc").labels.check_values(LOGITS, (soft > 0.25).float())
 
 
 @pytest.mark.parametrize("shape", [(4,), (4, 1)])
@@ -189,4 +189,4 @@ def test_a_function_without_a_mean_is_refused_before_training():
 def test_small_types_can_name_every_class(kind, classes):
     """Compared in their own type, 256 would be 0."""
     for name in ("categorical_crossentropy", "NLL"):
-        get_loss(name).labels.inspect(torch.zeros(2, classes), torch.tensor([0, 127], dtype=kind))
+        get_loss(name).labels.check_values(torch.zeros(2, classes), torch.tensor([0, 127], dtype=kind))
