@@ -2,8 +2,8 @@
 
 They are the lines of `history.jsonl`, such as `{"epochs": {...}}`. A checkpoint takes over the file of the last
 checkpoint but one by a hard link, and appends what is new. Its manifest has the size and the hash that the file had
-then, so whatever is appended later, or torn by a kill, does not concern it. Consecutive checkpoints never share a file:
-if one is damaged, the other is intact.
+then, so whatever is appended later, or torn by a kill, does not concern it. Consecutive checkpoints share a file only
+if just one is kept: so if the last is damaged, the one before is intact. A job continues only files that it wrote.
 """
 
 from __future__ import annotations
@@ -12,12 +12,18 @@ import hashlib
 import json
 from collections import deque
 from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from nnlo.training.checkpoint.store import HISTORY, Draft
+from nnlo.training.io.strict_json import strict
 
 #: The lists of a history that grow with every epoch.
-LISTS = ("epochs", "validations")
+_GROWING_LISTS = ("epochs", "validations")
+
+#: The inode, size and modification time of a file; None if it is missing.
+_FileStamp = tuple[int, int, int] | None
 
 
 class HistoryLog:
@@ -30,43 +36,69 @@ class HistoryLog:
 
     def __init__(self, record: str, keep: int) -> None:
         self._record = record
+        self._recent: deque[tuple[Draft, _FileStamp]] = deque(maxlen=min(keep, 2))
+        self._reset()
+
+    def _reset(self) -> None:
         self._lines = bytearray()
         self._digest = hashlib.sha256()
-        self._counts = dict.fromkeys(LISTS, 0)
-        self._recent: deque[tuple[Draft, int]] = deque(maxlen=min(keep, 2))  # each with the size of its file
+        self._logged: dict[str, list[Any]] = {name: [] for name in _GROWING_LISTS}
+        self._recent.clear()
 
-    def write(self, draft: Draft, history: Mapping[str, Any]) -> dict[str, Any]:
-        """Write the epochs and validations to a checkpoint.
+    def write(self, draft: Draft, history: Mapping[str, Any], append_only: bool = False) -> dict[str, Any]:
+        """Write the epochs and validations to a checkpoint; if earlier ones have changed, all are written anew.
 
         Args:
             draft: The checkpoint. Those before it must be finished or discarded.
-            history: The history so far. Entries that an earlier call has seen are not read again.
+            history: The history so far.
+            append_only: No entry has been changed or removed since the last call, so they need not be compared.
 
         Returns:
             The rest of the history in plain values, for the record.
         """
-        for name in LISTS:
-            for entry in history[name][self._counts[name] :]:
-                line = json.dumps({name: entry}, default=_to_plain).encode() + b"\n"
+        if not append_only and self._has_changed(history):
+            self._reset()
+        for name, logged in self._logged.items():
+            for entry in history[name][len(logged) :]:
+                logged.append(strict(entry, keep_non_finite=True))
+                line = json.dumps({name: logged[-1]}).encode() + b"\n"
                 self._lines += line
                 self._digest.update(line)
-            self._counts[name] = len(history[name])
-        linked = self._link_earlier(draft)
-        about = {"bytes": len(self._lines), "sha256": self._digest.hexdigest(), "part_of": self._record}
-        draft.append(HISTORY, bytes(self._lines[linked:]), about)
-        self._recent.append((draft, len(self._lines)))
-        rest = {name: [] if name in LISTS else value for name, value in history.items()}
-        return dict(json.loads(json.dumps(rest, default=_to_plain)))
+        linked_bytes = self._link_earlier(draft)
+        file_info = {"bytes": len(self._lines), "sha256": self._digest.hexdigest(), "part_of": self._record}
+        draft.append(HISTORY, bytes(self._lines[linked_bytes:]), file_info)
+        self._recent.append((draft, _stamp(draft.folder / HISTORY)))
+        rest = {name: [] if name in _GROWING_LISTS else value for name, value in history.items()}
+        return dict(strict(rest, keep_non_finite=True))
+
+    def _has_changed(self, history: Mapping[str, Any]) -> bool:
+        return any(
+            len(history[name]) < len(logged) or not all(map(_is_unchanged, history[name], logged))
+            for name, logged in self._logged.items()
+        )
 
     def _link_earlier(self, draft: Draft) -> int:
         """Give `draft` the file of an earlier checkpoint; returns its size, or 0 if there is none to take over."""
         folders = [earlier.finished for earlier, _ in self._recent if earlier.finished is not None]
         if len(folders) != self._recent.maxlen:
             return 0
-        size = self._recent[0][1]
-        return size if draft.link(folders[0] / HISTORY, size) else 0
+        source = folders[0] / HISTORY
+        stamp = self._recent[0][1]
+        # If anyone else has written to the file, all later checkpoints would inherit the damage.
+        return stamp[1] if stamp is not None and _stamp(source) == stamp and draft.link(source) else 0
 
 
-def _to_plain(value: Any) -> Any:
-    """Convert a value that JSON cannot represent: arrays and tensors to lists or numbers, others to text."""
-    return value.tolist() if hasattr(value, "tolist") else str(value)
+def _is_unchanged(entry: Any, logged: Any) -> bool:
+    """Whether an entry still has the logged values. Most are plain, and compare without being encoded."""
+    with suppress(ValueError, RuntimeError):  # the truth value of an array or a tensor
+        if entry == logged:
+            return True
+    return json.dumps(strict(entry, keep_non_finite=True)) == json.dumps(logged)
+
+
+def _stamp(path: Path) -> _FileStamp:
+    try:
+        status = path.stat()
+    except OSError:
+        return None
+    return status.st_ino, status.st_size, status.st_mtime_ns

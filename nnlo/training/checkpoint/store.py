@@ -87,18 +87,17 @@ class Draft:
 
         self._attempt(end)
 
-    def link(self, source: Path, size: int) -> bool:
+    def link(self, source: Path) -> bool:
         """Take over a file of another checkpoint by a hard link, for `append` to continue.
 
         Args:
             source: The file, which keeps its name.
-            size: The bytes that it should have.
 
         Returns:
-            False if it is gone, has another size or is read-only, or if the file system has no hard links.
+            False if it is gone or read-only, or if the file system has no hard links.
         """
         try:
-            if source.stat().st_size != size or not os.access(source, os.W_OK):
+            if not os.access(source, os.W_OK):
                 return False
             os.link(source, self.folder / source.name)
         except OSError:
@@ -209,6 +208,10 @@ class Store:
             shutil.rmtree(left, ignore_errors=True)
         for left in self.base.glob(f"{SCRATCH}*"):
             discard(left)
+        with suppress(DataError):  # a job may have been killed between finishing its best checkpoint and marking it
+            for name in self.names()[-1:]:
+                if read_manifest(self.base / name).get("is_best"):
+                    self.mark_best(name)
 
     def following(self) -> str:
         """The name for the next checkpoint."""

@@ -8,21 +8,26 @@ from collections.abc import Mapping
 from typing import Any
 
 
-def strict(value: Any) -> Any:
-    """`value` as JSON can represent it: NaN and infinities become None, numpy's and torch's numbers plain ones.
+def strict(value: Any, keep_non_finite: bool = False) -> Any:
+    """Convert a value to the types of JSON.
 
-    Anything else becomes text.
+    Args:
+        value: Anything. Arrays and tensors become lists or numbers; keys and values of other types become text.
+        keep_non_finite: Keep NaN and infinities, which only Python's parser reads. By default they become None.
+
+    Returns:
+        A copy that shares no list or dictionary with `value`.
     """
-    if isinstance(value, Mapping):
-        return {str(key): strict(one) for key, one in value.items()}
-    if isinstance(value, (list, tuple)):
-        return [strict(one) for one in value]
     if isinstance(value, float):
-        return float(value) if math.isfinite(value) else None
-    if value is None or isinstance(value, (bool, int, str)):
+        return float(value) if keep_non_finite or math.isfinite(value) else None
+    if value is None or isinstance(value, (int, str)):
         return value
+    if isinstance(value, Mapping):
+        return {str(key): strict(item, keep_non_finite) for key, item in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [strict(item, keep_non_finite) for item in value]
     if hasattr(value, "tolist"):
-        return strict(value.tolist())
+        return strict(value.tolist(), keep_non_finite)
     return str(value)
 
 

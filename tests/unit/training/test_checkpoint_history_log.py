@@ -1,5 +1,6 @@
 """The history in checkpoints: each has all of it, and writes only what is new."""
 
+import copy
 import errno
 import math
 import os
@@ -8,7 +9,7 @@ import shutil
 import numpy as np
 import pytest
 
-from nnlo import Algo
+from nnlo import Algo, Callback
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.training.checkpoint import store as store_module
 from nnlo.training.checkpoint.contents import RECORD
@@ -123,3 +124,78 @@ def test_values_that_strict_json_lacks_are_kept(tmp_path):
     entry = {"loss": math.inf, "acc": math.nan, "own": np.arange(2), "note": "a\nb\u2028c"}
     path = Writer(tmp_path).draft({"epochs": [entry], "validations": []}).finish({}, "000001")
     np.testing.assert_equal(Saved(path).tree(RECORD)["history"]["epochs"], [{**entry, "own": [0, 1]}])
+
+
+@pytest.mark.parametrize("keep", [1, 2])
+def test_later_checkpoints_do_not_inherit_damage_that_keeps_the_size(keep, tmp_path):
+    writer = Writer(tmp_path, keep)
+    damaged = writer.save(1, 2, 3) / HISTORY
+    with open(damaged, "r+b") as file:
+        file.write(b"damage")
+    os.utime(damaged, (0, damaged.stat().st_mtime + 1))  # the file system's clock may not have ticked yet
+    for epoch in (4, 5, 6):
+        assert_whole(writer.save(epoch))
+
+
+CHANGES = {
+    "added": lambda content: content["epochs"][0].update(note="best so far"),
+    "nested": lambda content: content["epochs"][0]["staleness"]["histogram"].append(7),
+    "array": lambda content: content["epochs"][1]["own"].fill(5),
+    "removed": lambda content: content["validations"].pop(0),
+    "cleared": lambda content: content["validations"].clear(),
+}
+
+
+@pytest.mark.parametrize("keep", [1, 99])
+@pytest.mark.parametrize("change", CHANGES)
+def test_changes_to_earlier_entries_reach_later_checkpoints_only(change, keep, tmp_path):
+    writer = Writer(tmp_path, keep)
+    content = copy.deepcopy(history(2, points=2))
+    content["epochs"][1]["own"] = np.arange(3)
+    expected = {}
+    for number in range(1, 7):
+        if number == 4:
+            CHANGES[change](content)
+        content["validations"].append({"samples": number, "val_loss": math.nan})
+        expected[writer.draft(content).finish({}, f"{number:06d}")] = copy.deepcopy(content)
+    for path, written_content in expected.items():
+        np.testing.assert_equal(Saved(path).tree(RECORD)["history"], written_content)
+
+
+def test_a_callback_may_change_earlier_epochs(tmp_path):
+    class Annotate(Callback):
+        previous = None
+
+        def on_epoch_end(self, epoch, logs):
+            if self.previous:
+                self.previous["next_loss"] = logs["loss"]
+            self.previous = logs
+
+    options = {"checkpoint": tmp_path, "checkpoint_interval": 1, "callbacks": [Annotate()]}
+    train_here(VirtualWorld(2), Rows(*labelled(8), 8), Algo("sgd"), network, epochs=4, **options)
+    epochs = newest(tmp_path).tree(RECORD)["history"]["epochs"]
+    assert [entry["next_loss"] for entry in epochs[:-1]] == [entry["loss"] for entry in epochs[1:]]
+
+
+def test_jobs_that_resume_in_a_folder_or_its_linked_copy_leave_its_files_alone(tmp_path):
+    Writer(tmp_path / "first", keep=99).save(1, 2, 3, 4)
+    shutil.copytree(tmp_path / "first", tmp_path / "copy", copy_function=os.link)
+    before = {path: path.read_bytes() for path in tmp_path.glob(f"*/*/{HISTORY}")}
+    for folder in ("first", "copy"):
+        writer = Writer(tmp_path / folder, keep=99)
+        for epochs in (2, 3, 4, 5):  # from the first checkpoint on
+            path = writer.draft(history(epochs)).finish({}, writer.store.following())
+            assert Saved(path).tree(RECORD)["history"] == history(epochs)
+    assert before == {path: path.read_bytes() for path in before}
+
+
+@pytest.mark.parametrize("is_best", [True, False])
+def test_the_best_checkpoint_is_marked_after_a_kill_just_before_that(is_best, tmp_path):
+    writer = Writer(tmp_path, keep=1)
+    writer.store.mark_best(writer.save(1).name)
+    writer.draft(history(2, points=2)).finish({"is_best": is_best}, "000002")
+    resumed = Writer(tmp_path, keep=1)
+    resumed.store.open()
+    resumed.save(3, 4)
+    assert resumed.store.names() == ["000002" if is_best else "000001", "000004"]
+    assert_whole(tmp_path / resumed.store.best())
