@@ -192,8 +192,10 @@ class Checkpointer:
         if self._draft is None:
             return
         best = self._is_best()
-        self._add(RECORD, self._record(self._log.write(self._draft, self._history)))
-        write = partial(self._write, self._draft, self._about, best)
+        # Only a user's callbacks can change earlier entries of the history.
+        append_only = all(type(callback).__module__.startswith("nnlo.") for callback in self._owner.callbacks)
+        self._add(RECORD, self._record(self._log.write(self._draft, self._history, append_only)))
+        write = partial(self._write, self._draft, {**self._about, "is_best": best}, best)
         self._draft = None
         self._task = self._transport.offload(write, "checkpoint")
 
