@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -25,6 +26,8 @@ from nnlo.tensors.flat import Arena, Layout
 from nnlo.training.callbacks import Callbacks
 from nnlo.training.history import History
 from nnlo.training.job import Job
+
+_PROGRESS_COUNTS = ("samples", "updates", "refused", "bytes_up", "bytes_down")
 
 
 class NodeSnapshot:
@@ -121,6 +124,8 @@ class GossipCoordinator(PeerCoordinator):
     ) -> None:
         super().__init__(transport, job, context, callbacks, stop_request, history)
         self._history = history
+        self._totals: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        self._totalled_epochs = 0
         self._snapshots = {peer: NodeSnapshot(transport, peer, context.layout) for peer in self._workers}
         self._own_batches = _count_own_batches(self._pools, self._workers)
         self._nodes = NodeEvaluator(context, job.gossip.graph.pairwise)
@@ -135,6 +140,7 @@ class GossipCoordinator(PeerCoordinator):
         await super()._on_snapshot(header, worker_signalled)
 
     async def _run_sync_point(self, finished: bool) -> bool:
+        self._update_totals()
         self._nodes.progress = {peer: self._node_progress(peer) for peer in self._nodes.arenas}
         return await super()._run_sync_point(finished)
 
@@ -166,15 +172,21 @@ class GossipCoordinator(PeerCoordinator):
             getattr(arena, name).copy_(state[name])
         return arena
 
+    def _update_totals(self) -> None:
+        """Add the history's new epochs to the totals of each node; after a restore, all of them are new."""
+        for entry in self._history["epochs"][self._totalled_epochs :]:
+            for rank, counts in entry["ranks"].items():
+                self._totals[rank].update({name: counts.get(name, 0) for name in _PROGRESS_COUNTS})
+        self._totalled_epochs = len(self._history["epochs"])
+
     def _node_progress(self, peer: int) -> dict[str, float]:
         """How far a node has come: `forward_passes` in samples, `bytes` sent and received, `own_epochs` of its data.
 
         The last is left out if the size of the node's data is unknown.
         """
-        entries = [entry["ranks"].get(str(peer), {}) for entry in self._history["epochs"]]
-        entries.append(self.recorder.so_far(peer))
-        names = ("samples", "updates", "refused", "bytes_up", "bytes_down")
-        samples, updates, refused, up, down = (sum(entry.get(name, 0) for entry in entries) for name in names)
+        totals = self._totals[str(peer)]
+        current = self.recorder.so_far(peer)
+        samples, updates, refused, up, down = (totals[name] + current[name] for name in _PROGRESS_COUNTS)
         batches = (updates + refused) * self.plan.sync_every
         epochs = {"own_epochs": batches / self._own_batches[peer]} if peer in self._own_batches else {}
         return {"forward_passes": samples, **epochs, "bytes": up + down}
