@@ -16,8 +16,8 @@ class Callback:
     """Base of all callbacks: subclass it and override what you need.
 
     All hooks run on rank 0. `self.manager` is set before `check` is called. `self.manager.stop_training = True` stops
-    training at the next validation point. In `on_epoch_end` and `on_test_end`, `self.manager.model` is the module with
-    the weights that were just validated. An exception in a hook ends the job; its message names callback and hook.
+    training at the next synchronisation point. In `on_epoch_end` and `on_test_end`, `self.manager.model` has the
+    weights that were just validated. An exception in a hook ends the job; its message names callback and hook.
 
     Keras' `on_train_batch_begin` and `on_test_batch_*` do not exist, since batches are computed on other ranks or
     another thread, nor does `on_predict_*`. `check`, `close`, `state_dict` and `load_state_dict` are not part of Keras.
@@ -51,7 +51,7 @@ class Callback:
         """Called after the last validation; `logs` is the last epoch's history entry."""
 
     def on_epoch_begin(self, epoch: int, logs: Logs) -> None:
-        """Called when the master's clock reaches `epoch`, counted from 0; `logs` is empty."""
+        """Called when training reaches `epoch`, counted from 0; `logs` is empty."""
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
         """Called once `epoch`, counted from 0, is validated; `logs` is its history entry, with any val_ metrics.
@@ -60,10 +60,10 @@ class Callback:
         """
 
     def on_train_batch_end(self, batch: int, logs: Logs) -> None:
-        """Called after update number `batch`, counted from 0, is applied to the centre: thousands of times a second.
+        """Called after update number `batch`, counted from 0, is applied: up to thousands of times a second.
 
-        `logs` holds samples (the master's clock), epoch (with a fraction), staleness (in centre steps), and the loss
-        and metrics of the update.
+        `logs` holds samples (trained on so far), epoch (with a fraction), staleness (in steps), and the loss and
+        metrics of the update.
         """
 
     def on_test_begin(self, logs: Logs) -> None:
@@ -81,20 +81,23 @@ class Callbacks:
 
     def __init__(self, callbacks: Iterable[Callback] = ()) -> None:
         self.callbacks = list(callbacks)
-        check_callbacks(self.callbacks)
-        self._train_begin = self._overridden("on_train_begin")
-        self._train_end = self._overridden("on_train_end")
-        self._epoch_begin = self._overridden("on_epoch_begin")
-        self._epoch_end = self._overridden("on_epoch_end")
-        self._train_batch_end = self._overridden("on_train_batch_end")
-        self._test_begin = self._overridden("on_test_begin")
-        self._test_end = self._overridden("on_test_end")
+        _check_callbacks(self.callbacks)
+        self._train_begin = self._find_overrides("on_train_begin")
+        self._train_end = self._find_overrides("on_train_end")
+        self._epoch_begin = self._find_overrides("on_epoch_begin")
+        self._epoch_end = self._find_overrides("on_epoch_end")
+        self._train_batch_end = self._find_overrides("on_train_batch_end")
+        self._test_begin = self._find_overrides("on_test_begin")
+        self._test_end = self._find_overrides("on_test_end")
 
-    def _overridden(self, hook: str) -> tuple[Callable[..., None], ...]:
+    def _find_overrides(self, hook: str) -> tuple[Callable[..., None], ...]:
         """The hooks of that name that callbacks override, in order."""
-        empty = getattr(Callback, hook)
-        wanted = [one for one in self.callbacks if getattr(getattr(one, hook), "__func__", None) is not empty]
-        return tuple(guarded(callback, hook) for callback in wanted)
+        default = getattr(Callback, hook)
+        return tuple(
+            _wrap_hook(callback, hook)
+            for callback in self.callbacks
+            if getattr(getattr(callback, hook), "__func__", None) is not default
+        )
 
     @property
     def wants_updates(self) -> bool:
@@ -115,14 +118,14 @@ class Callbacks:
         """Close all callbacks, even if closing one of them fails."""
         with ExitStack() as stack:
             for callback in reversed(self.callbacks):
-                stack.callback(guarded(callback, "close"))
+                stack.callback(_wrap_hook(callback, "close"))
 
     def retell(self, history: Mapping[str, Any]) -> None:
         """Call on_test_end and on_epoch_end again for all entries of a history, in their original order."""
-        points = [(entry["samples"], 0, entry) for entry in history["validations"]]
-        points += [(entry["samples"], 1, entry) for entry in history["epochs"]]
-        for _, ends, entry in sorted(points, key=lambda point: point[:2]):
-            if ends:
+        events = [(entry["samples"], 0, entry) for entry in history["validations"]]
+        events += [(entry["samples"], 1, entry) for entry in history["epochs"]]
+        for _, is_epoch, entry in sorted(events, key=lambda event: event[:2]):
+            if is_epoch:
                 self.on_epoch_end(entry["epoch"] - 1, entry)
             else:
                 self.on_test_end(entry)
@@ -156,12 +159,13 @@ class Callbacks:
             hook(logs)
 
 
-def guarded(callback: Callback, hook: str) -> Callable[..., None]:
+def _wrap_hook(callback: Callback, hook: str) -> Callable[..., None]:
     """The hook, wrapped so that its exceptions name it and the callback.
 
     Errors of this library become TrainingErrors, since by then they are not usage errors any more.
     """
-    function, name = getattr(callback, hook), type(callback).__name__
+    function = getattr(callback, hook)
+    name = type(callback).__name__
 
     def call(*args: Any) -> None:
         try:
@@ -177,7 +181,7 @@ def guarded(callback: Callback, hook: str) -> Callable[..., None]:
     return call
 
 
-def check_callbacks(callbacks: Iterable[object]) -> None:
+def _check_callbacks(callbacks: Iterable[object]) -> None:
     """Raises OptionsError for anything that is not an instance of Callback."""
     for callback in callbacks:
         if isinstance(callback, type) and issubclass(callback, Callback):

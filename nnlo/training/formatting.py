@@ -1,40 +1,59 @@
-"""Formats numbers for readers, with a sensible number of digits and a unit."""
+"""Formats numbers and times for people: in full for reports and summaries, and short for lines of progress."""
 
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterable
 
+#: Stands for unknown values.
 DASH = "–"  # noqa: RUF001
-"""Stands for unknown values."""
 
-UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
+_SIZE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 
 
-def known(value: object) -> bool:
+def is_finite_number(value: object) -> bool:
     return isinstance(value, (int, float)) and not isinstance(value, bool) and math.isfinite(value)
 
 
-def figure(value: float) -> str:
-    """A loss or metric: 0.1850, 12.35, 1.2e-05."""
-    if not known(value):
+def format_metric(value: float) -> str:
+    """A loss or metric: 0.1850, 12.35, 1.20e-05."""
+    if not is_finite_number(value):
         return DASH
-    size = abs(value)
-    return f"{value:.2e}" if size >= 1e5 or 0 < size < 1e-3 else f"{value:#.4g}".rstrip(".")
+    magnitude = abs(value)
+    return f"{value:.2e}" if magnitude >= 1e5 or 0 < magnitude < 1e-3 else f"{value:#.4g}".rstrip(".")
 
 
-def count(value: float) -> str:
-    return f"{value:,.0f}" if known(value) else DASH
+def figure(value: float) -> str:
+    """A loss or metric in about six characters: 0.1234, 12.345, 1.2e-05, nan."""
+    magnitude = abs(value)
+    if magnitude >= 1000 or 0 < magnitude < 0.001:
+        return f"{value:.1e}"
+    return f"{value:.4f}" if magnitude < 10 else f"{value:.5g}"
 
 
-def rate(value: float) -> str:
+def format_count(value: float) -> str:
+    return f"{value:,.0f}" if is_finite_number(value) else DASH
+
+
+def format_rate(value: float) -> str:
     """A number per second, without the unit: 11,646 or 3.2."""
-    return DASH if not known(value) else f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+    if not is_finite_number(value):
+        return DASH
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+
+
+def format_rate_short(rate: float) -> str:
+    """A number per second, with a fixed width: 21.4k/s."""
+    factor, prefix = (1e6, "M") if rate >= 1e6 else (1e3, "k") if rate >= 1e3 else (1.0, "")
+    scaled = rate / factor
+    text = "?" if math.isnan(rate) else f"{scaled:.0f}{prefix}" if scaled >= 100 else f"{scaled:.1f}{prefix}"
+    return f"{text:>5}/s"
 
 
 def seconds(value: float) -> str:
-    """0.66 s, 12.3 s, 4 min 05 s, 2 h 03 min."""
-    if not known(value):
+    """A duration in seconds, with units: 0.66 s, 12.3 s, 4 min 05 s, 2 h 03 min."""
+    if not is_finite_number(value):
         return DASH
     if value < 100:
         return f"{value:.2f} s" if value < 10 else f"{value:.1f} s"
@@ -42,9 +61,18 @@ def seconds(value: float) -> str:
     return f"{minutes} min {rest:02d} s" if minutes < 60 else f"{minutes // 60:,} h {minutes % 60:02d} min"
 
 
+def format_duration_short(value: float) -> str:
+    """A duration in seconds, as on a clock: 1:05, 2:03:04, or ? if it is unknown."""
+    if not math.isfinite(value):
+        return "?"
+    minutes, rest = divmod(round(max(0.0, value)), 60)
+    hours, minutes = divmod(minutes, 60)
+    return f"{hours}:{minutes:02d}:{rest:02d}" if hours else f"{minutes}:{rest:02d}"
+
+
 def size(value: float) -> str:
-    """640 B, 2.42 MiB."""
-    if not known(value):
+    """A number of bytes: 640 B, 2.42 MiB."""
+    if not is_finite_number(value):
         return DASH
     name, unit = size_unit(value)
     return f"{value:.0f} B" if unit == 1 else f"{value / unit:.3g} {name}"
@@ -53,23 +81,23 @@ def size(value: float) -> str:
 def size_unit(value: float) -> tuple[str, int]:
     """The unit for a size of `value` bytes and its length in bytes, for example KiB and 1024."""
     power = 0
-    while abs(value) >= 1000 * 1024**power and power < len(UNITS) - 1:
+    while abs(value) >= 1000 * 1024**power and power < len(_SIZE_UNITS) - 1:
         power += 1
-    return UNITS[power], 1024**power
+    return _SIZE_UNITS[power], 1024**power
 
 
-def percent(part: float, whole: float) -> str:
-    return f"{100 * part / whole:.0f} %" if known(part) and known(whole) and whole > 0 else DASH
+def percent(part: float, total: float) -> str:
+    is_defined = is_finite_number(part) and is_finite_number(total) and total > 0
+    return f"{100 * part / total:.0f} %" if is_defined else DASH
 
 
-def times(names: Iterable[object]) -> str:
+def format_occurrences(names: Iterable[object]) -> str:
     """The different names, with the count of those that occur more than once: a, b (3 times)."""
-    counts: dict[str, int] = {}
-    for name in names:
-        counts[str(name)] = counts.get(str(name), 0) + 1
-    return ", ".join(f"{name} ({number} times)" if number > 1 else name for name, number in counts.items())
+    counts = Counter(map(str, names))
+    return ", ".join(f"{name} ({count} times)" if count > 1 else name for name, count in counts.items())
 
 
-def plural(number: int, word: str) -> str:
-    ending = "es" if word.endswith("tch") else "s"
-    return f"{number:,} {word}{ending * (number != 1)}"
+def plural(count: int, noun: str) -> str:
+    """A count with its noun: 1 epoch, 1,200 batches."""
+    ending = "es" if noun.endswith("tch") else "s"
+    return f"{count:,} {noun}{ending * (count != 1)}"

@@ -1,4 +1,4 @@
-"""The history of a run: its circumstances at the start and its outcome at the end."""
+"""The history of a run: its setting at the start and its outcome at the end."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ History = dict[str, Any]
 PREEMPTED = "preempted"
 
 
-def begin_history(resumed: Mapping[str, Any] | None = None, **circumstances: Any) -> History:
-    """A new history with the `circumstances` of this job, and with the epochs of the `resumed` run, if any."""
+def begin_history(resumed: Mapping[str, Any] | None = None, **details: Any) -> History:
+    """A new history with the `details` of this job, and with the epochs of the `resumed` run, if any."""
     return {
         "nnlo": __version__,
         "versions": versions(),
         "started": datetime.now(UTC).isoformat(timespec="seconds"),
-        **circumstances,
+        **details,
         "epochs": [],
         "validations": [],
         "lost": [],
@@ -39,10 +39,10 @@ def begin_history(resumed: Mapping[str, Any] | None = None, **circumstances: Any
 
 def versions() -> dict[str, str]:
     """The versions of Python, of the packages that results depend on, and of the MPI library if one is in use."""
-    found = {"python": platform.python_version(), "torch": torch.__version__, "numpy": np.__version__}
+    packages = {"python": platform.python_version(), "torch": torch.__version__, "numpy": np.__version__}
     mpi = sys.modules.get("mpi4py.MPI")
     library = {"mpi": mpi.Get_library_version().splitlines()[0].strip(" \x00")} if mpi else {}
-    return {**found, "h5py": h5py.__version__, **library}
+    return {**packages, "h5py": h5py.__version__, **library}
 
 
 def named(files: FileList) -> str | list[str] | None:
@@ -53,6 +53,7 @@ def named(files: FileList) -> str | list[str] | None:
 
 
 def outcome(failure: NnloError | None, stopped: bool) -> str:
+    """How a run ended, as its history says it: done, stopped, preempted, or failed with the reason."""
     if isinstance(failure, Preempted):
         return PREEMPTED
     if failure is not None:

@@ -11,7 +11,7 @@ from nnlo.model import METRICS
 
 LESS_IS_BETTER = ("loss", "mae", "mse")
 MORE_IS_BETTER = ("acc", "binary_acc", "top5")
-MODES = ("min", "max")
+_MODES = ("min", "max")
 
 
 @dataclass(frozen=True)
@@ -28,34 +28,42 @@ class MetricMonitor:
 
     def better(self, value: float, best: float) -> bool:
         """Whether `value` is finite and better than `best`; any finite value is better than NaN."""
-        ahead = value < best if self.mode == "min" else value > best
-        return math.isfinite(value) and (ahead or math.isnan(best))
+        is_ahead = value < best if self.mode == "min" else value > best
+        return math.isfinite(value) and (is_ahead or math.isnan(best))
 
 
 def check_mode(mode: str | None, flag: str) -> None:
-    if mode is not None and mode not in MODES:
-        raise OptionsError(f"{flag}: unknown direction {mode!r}: choose one of {', '.join(MODES)}")
+    if mode is not None and mode not in _MODES:
+        raise OptionsError(f"{flag}: unknown direction {mode!r}: choose one of {', '.join(_MODES)}")
 
 
 def monitor_of(name: str, mode: str | None, measured: Collection[str], flag: str) -> MetricMonitor:
-    """The monitor of a loss or metric among those `measured`. If `mode` is None, the kind of metric determines it.
+    """Create the monitor of a loss or metric.
 
-    Raises OptionsError, naming `flag`, if it is not measured, or if its kind does not determine the mode.
+    Args:
+        name: Its name, as the user wrote it.
+        mode: "min" or "max"; None if the kind of metric determines it.
+        measured: The names of all that are measured.
+        flag: The option to name in an error.
+
+    Raises:
+        OptionsError: If it is not measured, or if its kind does not determine the mode.
     """
-    known = measured_figure(name, measured, flag)
-    return MetricMonitor(known, mode or direction(known, flag))
+    canonical_name = measured_figure(name, measured, flag)
+    return MetricMonitor(canonical_name, mode or direction(canonical_name, flag))
 
 
 def measured_figure(name: str, measured: Collection[str], flag: str) -> str:
     """The name of a loss or metric in histories. Raises OptionsError, naming `flag`, if it is not measured."""
-    known = canonical(name)
-    if known not in measured:
-        hint = "; val_ figures need --val-data" if not any(one.startswith("val_") for one in measured) else ""
+    canonical_name = canonical(name)
+    if canonical_name not in measured:
+        hint = "; val_ metrics need --val-data" if not any(key.startswith("val_") for key in measured) else ""
         raise OptionsError(f"{flag} {name}: not measured: choose one of {', '.join(measured)}{hint}")
-    return known
+    return canonical_name
 
 
 def direction(name: str, flag: str) -> str:
+    """The mode, "min" or "max", of a built-in metric. Raises OptionsError, naming `flag`, for any other."""
     kind = name.removeprefix("val_")
     if kind in (*LESS_IS_BETTER, *MORE_IS_BETTER):
         return "min" if kind in LESS_IS_BETTER else "max"

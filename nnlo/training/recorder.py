@@ -12,21 +12,27 @@ from nnlo.model.sums import has_weights, means_of, with_unit_weights
 
 Entry = dict[str, Any]
 
-COUNTS = ("epoch", "seconds", "samples", "updates", "bytes_up", "bytes_down")
-REFUSED = ("refused", "refused_samples", "late", "late_samples", "skipped", "skipped_samples")
-NOT_FIGURES = frozenset((*COUNTS, *REFUSED, "staleness", "samples_per_second", "lr", "ranks"))
-"""The keys of a history entry that are not its loss or metrics."""
+_COUNT_KEYS = ("epoch", "seconds", "samples", "updates", "bytes_up", "bytes_down")
+_UNAPPLIED_KEYS = ("refused", "refused_samples", "late", "late_samples", "skipped", "skipped_samples")
+#: The keys of a history entry that are not its loss or metrics.
+_NON_METRIC_KEYS = frozenset((*_COUNT_KEYS, *_UNAPPLIED_KEYS, "staleness", "samples_per_second", "lr", "ranks"))
 
 
-class Tally:
+class WorkerTotals:
     """The totals of one worker since the epoch began; `sums` are in the order of the recorder's metric names."""
 
     __slots__ = ("busy_seconds", "bytes_down", "bytes_up", "late", "refused", "samples", "skipped", "sums", "updates")
 
-    def __init__(self, metrics: int) -> None:
-        self.samples = self.updates = self.refused = self.late = self.skipped = self.bytes_up = self.bytes_down = 0
+    def __init__(self, num_sums: int) -> None:
+        self.samples = 0
+        self.updates = 0
+        self.refused = 0
+        self.late = 0
+        self.skipped = 0
+        self.bytes_up = 0
+        self.bytes_down = 0
         self.busy_seconds = 0.0
-        self.sums = [0.0] * metrics
+        self.sums = [0.0] * num_sums
 
 
 class WeightedLogs(dict[str, Any]):
@@ -39,63 +45,81 @@ class WeightedLogs(dict[str, Any]):
 
 
 class Recorder:
-    """Totals of the current epoch, kept as plain Python numbers, since `update` is called for every update.
+    """Totals of the current epoch, kept as plain Python numbers, since they change with every update.
 
-    metric_names: the names of the sums that come with each update, of which the first is "loss".
-    clock: the training clock, in seconds. The first epoch begins when the recorder is created.
+    Args:
+        metric_names: The names of the sums that come with each update, of which the first is "loss".
+        clock: The training time, in seconds. The first epoch begins when the recorder is created.
     """
 
     def __init__(self, metric_names: Sequence[str], clock: Callable[[], float]) -> None:
         self.metric_names = tuple(metric_names)
         self.seconds = clock
-        self._places = range(len(self.metric_names))
+        self._indices = range(len(self.metric_names))
         self._is_weighted = has_weights(self.metric_names)
-        self._begin()
+        self._reset()
 
-    def _begin(self) -> None:
-        self._began = self.seconds()
-        self._tallies: defaultdict[int, Tally] = defaultdict(partial(Tally, len(self.metric_names)))
-        self._delays: dict[int, int] = {}
-        self._steps = self._refused_samples = self._late_samples = self._skipped_samples = 0
+    def _reset(self) -> None:
+        self._start_time = self.seconds()
+        self._totals_by_worker: defaultdict[int, WorkerTotals] = defaultdict(
+            partial(WorkerTotals, len(self.metric_names))
+        )
+        self._staleness_counts: dict[int, int] = {}
+        self._steps = 0
+        self._refused_samples = 0
+        self._late_samples = 0
+        self._skipped_samples = 0
 
     def state_dict(self) -> Entry:
         """The totals of the current epoch."""
         tallies = {
-            worker: {name: getattr(tally, name) for name in Tally.__slots__} for worker, tally in self._tallies.items()
+            worker: {name: getattr(tally, name) for name in WorkerTotals.__slots__}
+            for worker, tally in self._totals_by_worker.items()
         }
         return {
-            "began": self._began, "tallies": tallies, "delays": dict(self._delays), "steps": self._steps,
-            "refused_samples": self._refused_samples, "late_samples": self._late_samples,
+            "began": self._start_time,
+            "tallies": tallies,
+            "delays": dict(self._staleness_counts),
+            "steps": self._steps,
+            "refused_samples": self._refused_samples,
+            "late_samples": self._late_samples,
             "skipped_samples": self._skipped_samples,
-        }  # fmt: skip
+        }
 
     def load_state_dict(self, state: Entry) -> None:
-        """Continue that epoch."""
-        self._begin()
-        self._began, self._steps, self._delays = state["began"], state["steps"], dict(state["delays"])
-        self._refused_samples, self._late_samples = state["refused_samples"], state["late_samples"]
+        """Continue the epoch that `state_dict` describes."""
+        self._reset()
+        self._start_time = state["began"]
+        self._steps = state["steps"]
+        self._staleness_counts = dict(state["delays"])
+        self._refused_samples = state["refused_samples"]
+        self._late_samples = state["late_samples"]
         self._skipped_samples = state["skipped_samples"]
         for worker, saved in state["tallies"].items():
-            tally = self._tallies[worker]
+            tally = self._totals_by_worker[worker]
             for name, value in saved.items():
                 setattr(tally, name, value)
             if self._is_weighted and len(tally.sums) <= len(self.metric_names) // 2:  # saved without weights
                 tally.sums = with_unit_weights(self.metric_names, tally.sums, tally.samples)
 
     def update(self, worker: int, samples: int, sums: Sequence[float], delay: int, busy_seconds: float) -> None:
-        """Count an update of `worker` that was applied; `delay` is its staleness, in centre steps.
+        """Count an update that was applied. Steps are counted separately, since one may combine several updates.
 
-        sums: the loss and each metric, summed over its samples. busy_seconds: the time that the worker computed for it.
-        The step itself is counted by `step`, since one step may combine several updates.
+        Args:
+            worker: Who computed it.
+            samples: The samples that it was computed from.
+            sums: The loss and each metric, summed over these.
+            delay: Its staleness, in steps of the centre weights.
+            busy_seconds: The time that the worker computed for it.
         """
-        tally = self._tallies[worker]
+        tally = self._totals_by_worker[worker]
         tally.samples += samples
         tally.updates += 1
         tally.busy_seconds += busy_seconds
-        own = tally.sums
-        for place in self._places:
-            own[place] += sums[place]
-        delays = self._delays
+        totals = tally.sums
+        for index in self._indices:
+            totals[index] += sums[index]
+        delays = self._staleness_counts
         delays[delay] = delays.get(delay, 0) + 1
 
     def step_logs(self, position: Mapping[str, float], samples: int, sums: Sequence[float]) -> Entry:
@@ -111,7 +135,7 @@ class Recorder:
         return self._steps > 0
 
     def step(self) -> None:
-        """Count a step of the centre, which combines one or more updates."""
+        """Count a step of the centre weights, which combines one or more updates."""
         self._steps += 1
 
     def refused(self, worker: int, samples: int) -> None:
@@ -119,42 +143,48 @@ class Recorder:
 
         Its loss and metrics are ignored.
         """
-        self._tallies[worker].refused += 1
+        self._totals_by_worker[worker].refused += 1
         self._refused_samples += samples
 
     def skipped(self, worker: int, samples: int) -> None:
         """Count a batch of `worker` that could not be read; its samples still count towards the epoch."""
-        self._tallies[worker].skipped += 1
+        self._totals_by_worker[worker].skipped += 1
         self._skipped_samples += samples
 
     def late(self, worker: int, samples: int, busy_seconds: float) -> None:
         """Count an update of `worker` that came too late to be applied; its loss and metrics are ignored."""
-        tally = self._tallies[worker]
+        tally = self._totals_by_worker[worker]
         tally.late += 1
         tally.busy_seconds += busy_seconds
         self._late_samples += samples
 
     def received(self, worker: int, nbytes: int) -> None:
-        """Count a message of `nbytes` bytes from `worker`, or from a master on behalf of it and others."""
-        self._tallies[worker].bytes_up += nbytes
+        """Count a message of `nbytes` bytes from `worker`, or from an aggregator on behalf of it and others."""
+        self._totals_by_worker[worker].bytes_up += nbytes
 
     def replied(self, worker: int, nbytes: int) -> None:
         """Count a message of `nbytes` bytes to `worker`."""
-        self._tallies[worker].bytes_down += nbytes
+        self._totals_by_worker[worker].bytes_down += nbytes
 
     def so_far(self, worker: int) -> Entry:
         """The totals of a worker since the epoch began, as in a history entry."""
-        return self._rank(self._tallies[worker], self.seconds() - self._began)
+        return self._worker_entry(self._totals_by_worker[worker], self.seconds() - self._start_time)
 
     def close_epoch(self, epoch_number: int, clock_samples: int, lr: float | None) -> Entry:
-        """End the epoch and begin the next; returns its history entry, without the val_ metrics.
+        """End the epoch and begin the next.
 
-        epoch_number counts from 1; clock_samples is the master's clock. A mean over nothing is NaN. The ranks' samples
-        per second add up to the epoch's.
+        Args:
+            epoch_number: Its number, from 1.
+            clock_samples: The samples done since training began.
+            lr: The learning rate, if there is one.
+
+        Returns:
+            Its history entry, without the val_ metrics. A mean over nothing is NaN. The ranks' samples per second add
+            up to the epoch's.
         """
         seconds = self.seconds()
-        elapsed = seconds - self._began
-        tallies = [tally for _, tally in sorted(self._tallies.items())]
+        elapsed = seconds - self._start_time
+        tallies = [tally for _, tally in sorted(self._totals_by_worker.items())]
         entry = {
             "epoch": epoch_number,
             "seconds": seconds,
@@ -167,23 +197,26 @@ class Recorder:
             "skipped": sum(tally.skipped for tally in tallies),
             "skipped_samples": self._skipped_samples,
             **self._means(tallies),
-            "staleness": staleness(self._delays),
+            "staleness": _summarize_staleness(self._staleness_counts),
             "bytes_up": sum(tally.bytes_up for tally in tallies),
             "bytes_down": sum(tally.bytes_down for tally in tallies),
-            "samples_per_second": ratio(sum(tally.samples for tally in tallies), elapsed),
+            "samples_per_second": _ratio(sum(tally.samples for tally in tallies), elapsed),
             "lr": lr,
-            "ranks": {str(worker): self._rank(tally, elapsed) for worker, tally in sorted(self._tallies.items())},
+            "ranks": {
+                str(worker): self._worker_entry(tally, elapsed)
+                for worker, tally in sorted(self._totals_by_worker.items())
+            },
         }
-        self._begin()
-        self._began = seconds
+        self._reset()
+        self._start_time = seconds
         return entry
 
-    def _means(self, tallies: Sequence[Tally]) -> dict[str, float]:
+    def _means(self, tallies: Sequence[WorkerTotals]) -> dict[str, float]:
         samples = sum(tally.samples for tally in tallies)
-        sums = [sum(tally.sums[place] for tally in tallies) for place in self._places]
+        sums = [sum(tally.sums[index] for tally in tallies) for index in self._indices]
         return means_of(self.metric_names, sums, samples)
 
-    def _rank(self, tally: Tally, elapsed: float) -> Entry:
+    def _worker_entry(self, tally: WorkerTotals, elapsed: float) -> Entry:
         return {
             "samples": tally.samples,
             "updates": tally.updates,
@@ -192,29 +225,29 @@ class Recorder:
             "skipped": tally.skipped,
             **self._means([tally]),
             "busy_seconds": tally.busy_seconds,
-            "samples_per_second": ratio(tally.samples, elapsed),
+            "samples_per_second": _ratio(tally.samples, elapsed),
             "bytes_up": tally.bytes_up,
             "bytes_down": tally.bytes_down,
         }
 
 
-def staleness(delays: dict[int, int]) -> dict[str, Any]:
+def _summarize_staleness(delays: dict[int, int]) -> dict[str, Any]:
     """Mean, maximum and histogram (index = delay) of {delay: number of updates}."""
     total = sum(delay * count for delay, count in delays.items())
-    top = max(delays, default=0)
-    histogram = [delays.get(delay, 0) for delay in range(top + 1)] if delays else []
-    return {"mean": ratio(total, sum(delays.values())), "max": top, "histogram": histogram}
+    largest = max(delays, default=0)
+    histogram = [delays.get(delay, 0) for delay in range(largest + 1)] if delays else []
+    return {"mean": _ratio(total, sum(delays.values())), "max": largest, "histogram": histogram}
 
 
-def ratio(part: float, whole: float) -> float:
-    """part / whole; NaN if `whole` is 0."""
-    return part / whole if whole > 0 else math.nan
+def _ratio(part: float, total: float) -> float:
+    """part / whole; NaN if `total` is 0."""
+    return part / total if total > 0 else math.nan
 
 
-def figures_of(entry: Mapping[str, Any]) -> tuple[dict[str, float], dict[str, float]]:
+def split_metrics(entry: Mapping[str, Any]) -> tuple[dict[str, float], dict[str, float]]:
     """The loss and metrics of a history entry, as (training, validation); the latter have the prefix val_."""
-    known = {
-        name: value for name, value in entry.items() if isinstance(value, (int, float)) and name not in NOT_FIGURES
+    metrics = {
+        name: value for name, value in entry.items() if isinstance(value, (int, float)) and name not in _NON_METRIC_KEYS
     }
-    trained = {name: value for name, value in known.items() if not name.startswith("val_")}
-    return trained, {name: value for name, value in known.items() if name not in trained}
+    train_metrics = {name: value for name, value in metrics.items() if not name.startswith("val_")}
+    return train_metrics, {name: value for name, value in metrics.items() if name not in train_metrics}

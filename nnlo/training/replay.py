@@ -1,8 +1,8 @@
 """Records the order in which the master took its workers' messages, so that an asynchronous run can be repeated.
 
-Everything else follows from that order: versions read, ranges dealt, rates and validations. The file begins with a line
-of JSON about the job; then come two bytes for each message, the rank that sent it. NOW marks the start of a checkpoint,
-LOST precedes a rank that was found dead, and END precedes the SHA-256 of the final weights.
+Everything else follows from that order: versions read, batches assigned, rates and validations. The file begins with a
+line of JSON about the job; then come two bytes for each message, the rank that sent it. Three other codes mark the
+start of a checkpoint, a lost worker (its rank follows) and the end (the SHA-256 of the final weights follows).
 """
 
 from __future__ import annotations
@@ -20,14 +20,16 @@ from nnlo.logs import LOG
 from nnlo.options import Options, option, plain
 from nnlo.training.io.atomic import writing
 
-KEY = "nnlo record"
+_FORMAT_KEY = "nnlo record"
 #: The format that is written. Format 1, which is read too, does not name the order of the samples.
 FORMAT = 2
-NOW, LOST, END = 0, 65535, 65534
+NOW = 0
+LOST = 65535
+_END_CODE = 65534
 #: The length of that SHA-256 digest, in codes of two bytes.
-DIGEST_CODES = 16
+_DIGEST_CODES = 16
 #: The number of codes written at a time; a job that is killed loses those not yet written.
-TOGETHER = 256
+_CODES_PER_WRITE = 256
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,15 +49,16 @@ class ReplayArguments(Options):
 
 
 class Record:
-    """Writes a record. Raises DataError."""
+    """Writes the file of a recorded run; `about` describes the job. Its methods raise DataError if they cannot."""
 
     def __init__(self, path: Path, about: Mapping[str, Any]) -> None:
-        self._path, self._codes = path, array("H")
+        self._path = path
+        self._codes = array("H")
         with writing(path):
             path.parent.mkdir(parents=True, exist_ok=True)
-            put_aside(path)
+            _rotate_file(path)
             self._file: BinaryIO = path.open("wb")
-            self._file.write(json.dumps({KEY: FORMAT, **about}).encode() + b"\n")
+            self._file.write(json.dumps({_FORMAT_KEY: FORMAT, **about}).encode() + b"\n")
             self._file.flush()
 
     def close(self) -> None:
@@ -64,12 +67,12 @@ class Record:
 
     def add(self, *codes: int) -> None:
         self._codes.extend(codes)
-        if len(self._codes) >= TOGETHER:
+        if len(self._codes) >= _CODES_PER_WRITE:
             self._flush()
 
     def end(self, digest: bytes) -> None:
-        """End the record of a completed run with the digest of its final weights."""
-        self.add(END)
+        """End the file of a completed run with the digest of its final weights."""
+        self.add(_END_CODE)
         self._flush()
         with writing(self._path):
             self._file.write(digest)
@@ -81,25 +84,27 @@ class Record:
         self._codes = array("H")
 
 
-def put_aside(path: Path) -> None:
-    """Rename a file, if there is one, to PATH.1 or the next free number: a job that goes on leaves several records."""
+def _rotate_file(path: Path) -> None:
+    """Rename a file, if there is one, to PATH.1 or the next free number: a job that resumes leaves several."""
     if path.is_file():
-        free = next(one for number in count(1) if not (one := path.with_name(f"{path.name}.{number}")).exists())
-        LOG.info("%s: the record before this one is now %s", path, path.rename(free))
+        free = next(
+            candidate for number in count(1) if not (candidate := path.with_name(f"{path.name}.{number}")).exists()
+        )
+        LOG.info("%s: the earlier recorded run is now %s", path, path.rename(free))
 
 
 def side_by_side(settings: Mapping[str, Any]) -> dict[str, Any]:
     """A job's settings as plain values; those of the optimizer and the schedule by their own names, such as `lr`."""
-    found: dict[str, Any] = {}
+    flat: dict[str, Any] = {}
     for name, value in settings.items():
         inner = value if isinstance(value, Mapping) and "name" in value else {"name": value}
-        found |= {name if key == "name" else key: plain(one) for key, one in inner.items()}
-    return found
+        flat |= {name if key == "name" else key: plain(item) for key, item in inner.items()}
+    return flat
 
 
 @dataclass(frozen=True)
 class Recorded:
-    """A record that was read: `about` the job, the codes, and the digest of the final weights if the run completed."""
+    """A recorded run: its job, its codes, and the digest of the final weights if it completed."""
 
     about: dict[str, Any]
     codes: array[int]
@@ -107,17 +112,17 @@ class Recorded:
 
 
 def read_record(path: Path) -> Recorded:
-    """Read a record. Raises DataError."""
+    """Read the file of a recorded run. Raises DataError if it cannot be read or is something else."""
     try:
-        head, _, body = path.read_bytes().partition(b"\n")
-        about = json.loads(head)
-        if about.pop(KEY) not in (1, FORMAT):
+        header, _, body = path.read_bytes().partition(b"\n")
+        about = json.loads(header)
+        if about.pop(_FORMAT_KEY) not in (1, FORMAT):
             raise ValueError
     except OSError as error:
         raise DataError(f"--replay {path}: cannot read ({error.strerror}): name what --record has written") from None
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
-        raise DataError(f"--replay {path}: not a record: name what --record has written") from None
+        raise DataError(f"--replay {path}: not a recorded run: name what --record has written") from None
     codes = array("H", body[: len(body) // 2 * 2])
-    if len(codes) > DIGEST_CODES and codes[-DIGEST_CODES - 1] == END:
-        return Recorded(about, codes[: -DIGEST_CODES - 1], body[-2 * DIGEST_CODES :])
+    if len(codes) > _DIGEST_CODES and codes[-_DIGEST_CODES - 1] == _END_CODE:
+        return Recorded(about, codes[: -_DIGEST_CODES - 1], body[-2 * _DIGEST_CODES :])
     return Recorded(about, codes, None)

@@ -16,7 +16,7 @@ from nnlo.training.io.weights import WeightFiles, write_weights
 from nnlo.training.loggers.base import OutputCallback
 from nnlo.training.metric_monitor import check_mode, monitor_of
 
-FLAG = "--save-best"
+_FLAG = "--save-best"
 
 
 class SaveBest(OutputCallback):
@@ -26,24 +26,29 @@ class SaveBest(OutputCallback):
     and are replaced atomically. `best` is the best value so far, and `epoch` the epoch in which it was reached, with a
     fraction within epochs; both are NaN before the first value.
 
-    monitor: a loss or metric of the history, for example val_loss, which is compared at every validation, or loss,
-    which is compared at the ends of epochs.
-    mode: "min" or "max"; None if the metric's name determines it.
+    Args:
+        monitor: A loss or metric of the history, for example val_loss, which is compared at every validation, or loss,
+            which is compared at the ends of epochs.
+        mode: "min" or "max"; None if the metric's name determines it.
     """
 
     def __init__(self, monitor: str = "val_loss", mode: str | None = None) -> None:
-        check_mode(mode, FLAG)
-        self._asked = monitor, mode
-        self.best = self.epoch = math.nan
-        self._measured = self._finite = False
+        check_mode(mode, _FLAG)
+        self._metric = monitor
+        self._mode = mode
+        self.best = math.nan
+        self.epoch = math.nan
+        self._has_value = False
+        self._has_finite_value = False
 
     def check(self, measured: Collection[str]) -> None:
-        self._monitor = monitor_of(*self._asked, measured, FLAG)
-        self.weights = WeightFiles(self.named("best.safetensors"), self.named("best.pt"))
+        self._monitor = monitor_of(self._metric, self._mode, measured, _FLAG)
+        self.weights = WeightFiles(self.reserve_output("best.safetensors"), self.reserve_output("best.pt"))
 
     def on_train_begin(self, logs: Logs) -> None:
         """Delete an earlier run's files, so that they are not mistaken for this run's; a resumed run keeps its own."""
-        self.best = self.epoch = math.nan
+        self.best = math.nan
+        self.epoch = math.nan
         if self.manager.restored:
             return
         for path in self.weights:
@@ -58,30 +63,32 @@ class SaveBest(OutputCallback):
 
         If they no longer exist, the best value is forgotten as well.
         """
-        for path, before in zip(self.weights, state.get("files", ()), strict=False):
-            if Path(before).exists() and not path.exists():
+        for path, earlier_path in zip(self.weights, state.get("files", ()), strict=False):
+            if Path(earlier_path).exists() and not path.exists():
                 with replacing(path) as scratch:
-                    shutil.copyfile(before, scratch)
+                    shutil.copyfile(earlier_path, scratch)
         if all(path.exists() for path in self.weights):
-            self.best, self.epoch = state["best"], state["epoch"]
+            self.best = state["best"]
+            self.epoch = state["epoch"]
 
     def on_test_end(self, logs: Logs) -> None:
         if self._monitor.validated:
-            self._consider(logs)
+            self._save_if_best(logs)
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
         if not self._monitor.validated:
-            self._consider(logs)
+            self._save_if_best(logs)
 
     def on_train_end(self, logs: Logs) -> None:
         if math.isfinite(self.epoch):
             LOG.info("best %s %.6g, in epoch %.4g", self._monitor.name, self.best, self.epoch)
-        elif self._measured and not self._finite:
-            LOG.warning("%s: %s was never a finite number, so no weights were saved", FLAG, self._monitor.name)
+        elif self._has_value and not self._has_finite_value:
+            LOG.warning("%s: %s was never a finite number, so no weights were saved", _FLAG, self._monitor.name)
 
-    def _consider(self, logs: Logs) -> None:
+    def _save_if_best(self, logs: Logs) -> None:
         value = logs[self._monitor.name]
-        self._measured, self._finite = True, self._finite or math.isfinite(value)
+        self._has_value = True
+        self._has_finite_value = self._has_finite_value or math.isfinite(value)
         if self._monitor.better(value, self.best):
             self._save(value, logs["epoch"])
 
@@ -92,4 +99,5 @@ class SaveBest(OutputCallback):
         except DataError as error:
             LOG.error("%s; training goes on, without the best weights so far", error)
         else:
-            self.best, self.epoch = value, epoch
+            self.best = value
+            self.epoch = epoch

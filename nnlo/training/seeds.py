@@ -31,18 +31,18 @@ def streams(seed: int, peers: Sequence[int]) -> dict[str, Any]:
     return {"model": derived(seed, Purpose.MODEL), "shuffle": derived(seed, Purpose.SHUFFLE), "ranks": ranks}
 
 
-def seed_everything(seed: int, choices: int | None = None) -> None:
-    """Seed the global random generators of torch, numpy and Python, the latter two with `choices` if it is given.
+def seed_everything(seed: int, data_seed: int | None = None) -> None:
+    """Seed the global random generators of torch, numpy and Python, the latter two with `data_seed` if it is given.
 
     This lets the ranks of one worker draw the same batches, with numpy or Python, but each its own dropout masks.
     """
-    choices = seed if choices is None else choices
+    data_seed = seed if data_seed is None else data_seed
     if torch.accelerator.is_available():
         torch.manual_seed(seed)
     else:  # the same, but that would first note a stack trace for each kind of device, which takes a millisecond
         torch.default_generator.manual_seed(seed)
-    np.random.seed(choices % 2**32)
-    random.seed(choices)
+    np.random.seed(data_seed % 2**32)
+    random.seed(data_seed)
 
 
 def random_state() -> dict[str, Any]:

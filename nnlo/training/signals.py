@@ -1,4 +1,4 @@
-"""Catches signals that ask the job to end, so that it can write a checkpoint first."""
+"""Catches the signals that preempt a job, so that it can write a checkpoint first."""
 
 from __future__ import annotations
 
@@ -8,24 +8,27 @@ import threading
 from types import FrameType, TracebackType
 from typing import Any
 
-WATCHED = (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT)
+PREEMPTION_SIGNALS = (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT)
 
 
 class Signals:
     """A context that catches the first such signal and keeps its name as `caught`; a second one has its default effect.
 
     Signals that the process ignores stay ignored. Outside the main thread, where Python cannot handle signals, none are
-    caught. above: an enclosing context, which catches the signals for both.
+    caught.
+
+    Args:
+        parent: An enclosing context, which catches the signals for both.
     """
 
-    def __init__(self, above: Signals | None = None) -> None:
+    def __init__(self, parent: Signals | None = None) -> None:
         self._caught: str | None = None
-        self._above = above
-        self._before: dict[signal.Signals, Any] = {}
+        self._parent = parent
+        self._previous_handlers: dict[signal.Signals, Any] = {}
 
     @property
     def caught(self) -> str | None:
-        return self._caught or (self._above.caught if self._above else None)
+        return self._caught or (self._parent.caught if self._parent else None)
 
     @caught.setter
     def caught(self, name: str | None) -> None:
@@ -33,17 +36,17 @@ class Signals:
 
     def __enter__(self) -> Signals:
         self.caught = None
-        if self._above is None and threading.current_thread() is threading.main_thread():
-            watched = [one for one in WATCHED if signal.getsignal(one) is not signal.SIG_IGN]
-            self._before = {one: signal.signal(one, self._note) for one in watched}
+        if self._parent is None and threading.current_thread() is threading.main_thread():
+            watched = [number for number in PREEMPTION_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
+            self._previous_handlers = {number: signal.signal(number, self._handle) for number in watched}
         return self
 
     def __exit__(self, *_: type[BaseException] | BaseException | TracebackType | None) -> None:
-        for one, handler in self._before.items():
-            signal.signal(one, signal.SIG_DFL if handler is None else handler)  # None: not set by Python
-        self._before = {}
+        for number, handler in self._previous_handlers.items():
+            signal.signal(number, signal.SIG_DFL if handler is None else handler)  # None: not set by Python
+        self._previous_handlers = {}
 
-    def _note(self, number: int, _: FrameType | None) -> None:
+    def _handle(self, number: int, _: FrameType | None) -> None:
         if self.caught is None:
             self.caught = signal.Signals(number).name
             return

@@ -4,7 +4,7 @@
     EarlyStopping.of("val_loss,~<,4")     the mean of the last 4 is not below that of the 4 before
     TargetMetric.of("val_acc,>,0.97")     the first value above 0.97
 
-Rules are callbacks: the master decides to stop at one validation point, and all ranks stop at the next.
+Rules are callbacks: the master decides to stop at one synchronisation point, and all ranks stop at the next.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.metric_monitor import LESS_IS_BETTER, MORE_IS_BETTER, canonical, measured_figure
 
 Compare = Callable[[float, float], bool]
-COMPARISONS: dict[str, Compare] = {"<": operator.lt, ">": operator.gt, "<=": operator.le, ">=": operator.ge}
+_COMPARISONS: dict[str, Compare] = {"<": operator.lt, ">": operator.gt, "<=": operator.le, ">=": operator.ge}
 
 
 class StoppingRule(Callback):
@@ -50,13 +50,13 @@ class StoppingRule(Callback):
 
     def on_test_end(self, logs: Logs) -> None:
         if self.metric.startswith("val_"):
-            self._see(logs[self.metric], logs["epoch"])
+            self._observe(logs[self.metric], logs["epoch"])
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
         if not self.metric.startswith("val_"):
-            self._see(logs[self.metric], epoch + 1)
+            self._observe(logs[self.metric], epoch + 1)
 
-    def _see(self, value: float, epoch: float) -> None:
+    def _observe(self, value: float, epoch: float) -> None:
         """Add the value measured after `epoch` epochs, which may be a fraction."""
         reason = self.stops(value)
         if reason is not None and not self.manager.stop_training:
@@ -83,28 +83,32 @@ class EarlyStopping(StoppingRule):
             raise OptionsError(f"{self.flag}: comparison {self.comparison!r} is none of <, >, ~<, ~>")
         if isinstance(self.patience, bool) or not isinstance(self.patience, int) or self.patience < 1:
             raise OptionsError(f"{self.flag}: the patience must be a whole number, at least 1, not {self.patience!r}")
-        self._better = COMPARISONS[self.comparison.removeprefix("~")]
+        self._is_better = _COMPARISONS[self.comparison.removeprefix("~")]
         self._check_direction()
         self.begin()
 
     def _check_direction(self) -> None:
         """Raises OptionsError if the comparison has the wrong direction, such as > for a loss."""
-        kind, sign = self.metric.removeprefix("val_"), self.comparison.removeprefix("~")
-        wanted = "<" if kind in LESS_IS_BETTER else ">" if kind in MORE_IS_BETTER else sign
-        if sign != wanted:
-            size = "smaller" if wanted == "<" else "larger"
-            right = f"{self.metric},{self.comparison.replace(sign, wanted)},{self.patience}"
-            raise OptionsError(f"{self.flag} {self}: {self.metric} is better when it is {size}: write '{right}'")
+        kind = self.metric.removeprefix("val_")
+        sign = self.comparison.removeprefix("~")
+        expected = "<" if kind in LESS_IS_BETTER else ">" if kind in MORE_IS_BETTER else sign
+        if sign != expected:
+            size = "smaller" if expected == "<" else "larger"
+            corrected = f"{self.metric},{self.comparison.replace(sign, expected)},{self.patience}"
+            raise OptionsError(f"{self.flag} {self}: {self.metric} is better when it is {size}: write '{corrected}'")
 
     def begin(self) -> None:
-        self._seen: list[float] = []
-        self._best, self._since = math.nan, 0
+        self._values: list[float] = []
+        self._best = math.nan
+        self._since_best = 0
 
     def state_dict(self) -> dict[str, Any]:
-        return {"seen": self._seen, "best": self._best, "since": self._since}
+        return {"seen": self._values, "best": self._best, "since": self._since_best}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._seen, self._best, self._since = list(state["seen"]), state["best"], state["since"]
+        self._values = list(state["seen"])
+        self._best = state["best"]
+        self._since_best = state["since"]
 
     def __str__(self) -> str:
         return f"{self.metric},{self.comparison},{self.patience}"
@@ -112,7 +116,7 @@ class EarlyStopping(StoppingRule):
     @classmethod
     def of(cls, text: str) -> EarlyStopping:
         """Parse a rule written as "metric,comparison,patience". Raises OptionsError."""
-        metric, comparison, patience = three_parts(text, cls.flag, "metric,comparison,patience", "val_loss,~<,4")
+        metric, comparison, patience = _split_rule(text, cls.flag, "metric,comparison,patience", "val_loss,~<,4")
         try:
             return cls(metric, comparison, int(patience))
         except ValueError:
@@ -121,23 +125,25 @@ class EarlyStopping(StoppingRule):
             ) from None
 
     def stops(self, value: float) -> str | None:
-        return self._means(value) if self.comparison.startswith("~") else self._against_best(value)
+        return self._compare_means(value) if self.comparison.startswith("~") else self._compare_with_best(value)
 
-    def _against_best(self, value: float) -> str | None:
-        if self._better(value, self._best) or (math.isnan(self._best) and not math.isnan(value)):
-            self._best, self._since = value, 0
+    def _compare_with_best(self, value: float) -> str | None:
+        if self._is_better(value, self._best) or (math.isnan(self._best) and not math.isnan(value)):
+            self._best = value
+            self._since_best = 0
             return None
-        self._since += 1
-        return (
-            f"nothing better than {self._best:g} in the last {self.patience}" if self._since >= self.patience else None
-        )
+        self._since_best += 1
+        if self._since_best < self.patience:
+            return None
+        return f"nothing better than {self._best:g} in the last {self.patience}"
 
-    def _means(self, value: float) -> str | None:
-        self._seen = [*self._seen, value][-2 * self.patience :]
-        if len(self._seen) < 2 * self.patience:
+    def _compare_means(self, value: float) -> str | None:
+        self._values = [*self._values, value][-2 * self.patience :]
+        if len(self._values) < 2 * self.patience:
             return None
-        before, now = fmean(self._seen[: self.patience]), fmean(self._seen[self.patience :])
-        return None if self._better(now, before) else f"a mean of {now:g} after one of {before:g}"
+        before = fmean(self._values[: self.patience])
+        now = fmean(self._values[self.patience :])
+        return None if self._is_better(now, before) else f"a mean of {now:g} after one of {before:g}"
 
 
 @dataclass(eq=False)
@@ -151,8 +157,8 @@ class TargetMetric(StoppingRule):
 
     def __post_init__(self) -> None:
         self.metric = canonical(self.metric)
-        if self.comparison not in COMPARISONS:
-            raise OptionsError(f"{self.flag}: comparison {self.comparison!r} is none of {', '.join(COMPARISONS)}")
+        if self.comparison not in _COMPARISONS:
+            raise OptionsError(f"{self.flag}: comparison {self.comparison!r} is none of {', '.join(_COMPARISONS)}")
         if not isinstance(self.target, (int, float)) or not math.isfinite(self.target):
             raise OptionsError(f"{self.flag}: the target must be a finite number, not {self.target!r}")
 
@@ -162,17 +168,17 @@ class TargetMetric(StoppingRule):
     @classmethod
     def of(cls, text: str) -> TargetMetric:
         """Parse a rule written as "metric,comparison,number". Raises OptionsError."""
-        metric, comparison, target = three_parts(text, cls.flag, "metric,comparison,number", "val_acc,>,0.97")
+        metric, comparison, target = _split_rule(text, cls.flag, "metric,comparison,number", "val_acc,>,0.97")
         try:
             return cls(metric, comparison, float(target))
         except ValueError:
             raise OptionsError(f"{cls.flag}: the target must be a finite number, not {target!r}") from None
 
     def stops(self, value: float) -> str | None:
-        return f"reached {value:g}" if COMPARISONS[self.comparison](value, self.target) else None
+        return f"reached {value:g}" if _COMPARISONS[self.comparison](value, self.target) else None
 
 
-def three_parts(text: Any, flag: str, form: str, example: str) -> list[str]:
+def _split_rule(text: Any, flag: str, form: str, example: str) -> list[str]:
     parts = [part.strip() for part in text.split(",")] if isinstance(text, str) else []
     if len(parts) != 3 or not all(parts):
         raise OptionsError(f"{flag} {text!r}: expected {form}, quoted, such as '{example}'")
@@ -182,7 +188,7 @@ def three_parts(text: Any, flag: str, form: str, example: str) -> list[str]:
 def stopping_rules(early_stopping: Any, target_metric: Any) -> list[StoppingRule]:
     """The rules that are given, each as text, as a rule or as None for no rule. Raises OptionsError."""
     rules: list[StoppingRule] = []
-    for kind, given in ((EarlyStopping, early_stopping), (TargetMetric, target_metric)):
-        if given is not None:
-            rules.append(given if isinstance(given, kind) else kind.of(given))
+    for rule_class, rule in ((EarlyStopping, early_stopping), (TargetMetric, target_metric)):
+        if rule is not None:
+            rules.append(rule if isinstance(rule, rule_class) else rule_class.of(rule))
     return rules

@@ -17,10 +17,11 @@ from nnlo.training.checkpoint.serialize import Tree
 from nnlo.training.checkpoint.store import Saved, newest
 from nnlo.training.job import Job
 
-MASTER, RECORD = "master.safetensors", "record.safetensors"
+MASTER = "master.safetensors"
+RECORD = "record.safetensors"
 
 #: The parts of the fingerprint, which must be the same when a job resumes, and what error messages call them.
-WORDS = {
+_FINGERPRINT_LABELS = {
     "digest": "another model",
     "mode": "--mode {}",
     "optimizer": "--optimizer {}",
@@ -51,12 +52,19 @@ def fingerprint(
 ) -> dict[str, Any]:
     """The properties that a job must share with the one whose checkpoint it resumes from.
 
-    `files` only should be the same, and `order`, that of the samples, is taken over (see `nnlo.manager.sample_order`).
+    Args:
+        job: The job.
+        layout: The layout of its model's parameters.
+        samples: The number of training samples.
+        grain: The batches in a shuffle buffer.
+        files: Identifies the training files; a difference gives only a warning.
+        order: The sample order, which a job takes over from its checkpoint (see `nnlo.manager.sample_order`).
     """
-    algorithm, server = job.algorithm, job.algorithm.pattern is Pattern.SERVER
+    algorithm = job.algorithm
+    server = job.algorithm.pattern is Pattern.SERVER
     return {
-        **said_by(algorithm.codec, "compress"),
-        **said_by(getattr(algorithm, "down", None), "compress_down"),
+        **_codec_fingerprint(algorithm.codec, "compress"),
+        **_codec_fingerprint(getattr(algorithm, "down", None), "compress_down"),
         "worker_optimizer": getattr(getattr(algorithm, "options", None), "worker_optimizer", None),
         "amp": job.amp and str(job.amp).removeprefix("torch."),
         "pipeline": server and job.server.pipelined,
@@ -78,8 +86,8 @@ def fingerprint(
     }
 
 
-def said_by(codec: CodecSpec | None, name: str) -> dict[str, str]:
-    return {name: "none" if codec is None else f"{codec.name}:{codec.settings.recorded()}"}
+def _codec_fingerprint(codec: CodecSpec | None, key: str) -> dict[str, str]:
+    return {key: "none" if codec is None else f"{codec.name}:{codec.settings.recorded()}"}
 
 
 @dataclass(frozen=True)
@@ -91,11 +99,17 @@ class Restored:
     record: Tree
 
     @classmethod
-    def of(cls, base: Path, own: Mapping[str, Any], fresh: bool) -> Restored | None:
-        """The latest intact checkpoint in `base`; None if there is no checkpoint at all and `fresh` allows a new run.
+    def of(cls, base: Path, job_fingerprint: Mapping[str, Any], fresh: bool) -> Restored | None:
+        """Load the latest intact checkpoint in `base`.
 
-        own: the job's fingerprint. Raises DataError if there is no checkpoint that can be read, and OptionsError if it
-        is that of another job.
+        Args:
+            base: A folder of checkpoints, or a checkpoint.
+            job_fingerprint: The fingerprint of the job that resumes.
+            fresh: Whether a new run may begin if there is no checkpoint at all; None is returned then.
+
+        Raises:
+            DataError: If there is no checkpoint that can be read.
+            OptionsError: If it is that of another job.
         """
         saved = newest(base)
         if saved is None and fresh:
@@ -103,25 +117,25 @@ class Restored:
         if saved is None:
             raise DataError(f"--restore {base}: no checkpoint there: name another folder, or train without --restore")
         with understood(saved.folder):
-            check_same(base, saved.about["job"], own)
+            _check_fingerprint(base, saved.about["job"], job_fingerprint)
             return cls(saved, saved.tree(MASTER), saved.tree(RECORD))
 
     @property
     def history(self) -> dict[str, Any]:
-        found: dict[str, Any] = self.record["history"]
-        return found
+        history: dict[str, Any] = self.record["history"]
+        return history
 
     @property
     def resumed(self) -> dict[str, Any]:
         """The entries with which the history continues."""
-        before = self.history
-        point = {
+        earlier = self.history
+        restart = {
             "checkpoint": str(self.saved.folder),
             "samples": self.master["clock"],
             "seconds": self.master["seconds"],
         }
-        kept = {name: before[name] for name in ("epochs", "validations", "lost")}
-        return {**kept, "restored": [*before.get("restored", []), {**point, "ranks": before["ranks"]}]}
+        entries = {name: earlier[name] for name in ("epochs", "validations", "lost")}
+        return {**entries, "restored": [*earlier.get("restored", []), {**restart, "ranks": earlier["ranks"]}]}
 
     @property
     def epochs(self) -> int:
@@ -136,14 +150,14 @@ class Restored:
 
     @property
     def begun(self) -> int:
-        """The last epoch, from 1, of which batches were dealt."""
-        dealer = self.master.get("dealer")
-        if dealer is None:
+        """The last epoch, from 1, of which batches were assigned."""
+        scheduler = self.master.get("dealer")
+        if scheduler is None:
             return self.closed + 1
-        ranges = [one for ranges in dealer["granted"].values() for one in ranges]
-        ranges += [one for pool in dealer["pools"] for one in pool["returned"]]
-        pools = [pool["epoch"] + 1 for pool in dealer["pools"] if pool["next"]]
-        return max([*pools, *(one[0] + 1 for one in ranges)], default=0)
+        spans = [span for granted in scheduler["granted"].values() for span in granted]
+        spans += [span for pool in scheduler["pools"] for span in pool["returned"]]
+        pools = [pool["epoch"] + 1 for pool in scheduler["pools"] if pool["next"]]
+        return max([*pools, *(span[0] + 1 for span in spans)], default=0)
 
     def over(self, job: Job, rules: Collection[str]) -> str | None:
         """Why nothing is left to train with the job's epochs or rounds and its stopping rules; None if something is."""
@@ -178,11 +192,11 @@ def understood(folder: Path) -> Iterator[None]:
         ) from error
 
 
-def check_same(base: Path, before: Mapping[str, Any], now: Mapping[str, Any]) -> None:
-    for name, words in WORDS.items():
-        if name in before and before[name] != now[name]:
-            was, has = (words.format(one) for one in (before[name], now[name]))
-            told = f"its run had {was}, and this one has {has}" if was != has else f"its run trained {was}"
-            raise OptionsError(f"--restore {base}: {told}: give the same, or train without --restore")
-    if before.get("files", now["files"]) != now["files"]:
+def _check_fingerprint(base: Path, saved: Mapping[str, Any], current: Mapping[str, Any]) -> None:
+    for name, template in _FINGERPRINT_LABELS.items():
+        if name in saved and saved[name] != current[name]:
+            old, new = (template.format(value) for value in (saved[name], current[name]))
+            difference = f"its run had {old}, and this one has {new}" if old != new else f"its run trained {old}"
+            raise OptionsError(f"--restore {base}: {difference}: give the same, or train without --restore")
+    if saved.get("files", current["files"]) != current["files"]:
         LOG.warning("--restore %s: other training files or another order: samples of this epoch may count twice", base)

@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from nnlo.training.checkpoint.store import HISTORY, Draft
+from nnlo.training.checkpoint.store import HISTORY_FILE, Draft
 from nnlo.training.io.strict_json import strict
 
 #: The lists of a history that grow with every epoch.
@@ -66,8 +66,8 @@ class HistoryLog:
                 self._digest.update(line)
         linked_bytes = self._link_earlier(draft)
         file_info = {"bytes": len(self._lines), "sha256": self._digest.hexdigest(), "part_of": self._record}
-        draft.append(HISTORY, bytes(self._lines[linked_bytes:]), file_info)
-        self._recent.append((draft, _stamp(draft.folder / HISTORY)))
+        draft.append(HISTORY_FILE, bytes(self._lines[linked_bytes:]), file_info)
+        self._recent.append((draft, _stamp(draft.folder / HISTORY_FILE)))
         rest = {name: [] if name in _GROWING_LISTS else value for name, value in history.items()}
         return dict(strict(rest, keep_non_finite=True))
 
@@ -82,7 +82,7 @@ class HistoryLog:
         folders = [earlier.finished for earlier, _ in self._recent if earlier.finished is not None]
         if len(folders) != self._recent.maxlen:
             return 0
-        source = folders[0] / HISTORY
+        source = folders[0] / HISTORY_FILE
         stamp = self._recent[0][1]
         # If anyone else has written to the file, all later checkpoints would inherit the damage.
         return stamp[1] if stamp is not None and _stamp(source) == stamp and draft.link(source) else 0

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from nnlo.logs import LOG
 
-LOCK = "lock"
+_LOCK_FILE = "lock"
 
 
 @contextmanager
@@ -21,7 +21,7 @@ def claimed(base: Path | None) -> Iterator[None]:
     with ExitStack() as stack:
         if base is not None:
             with suppress(OSError):
-                file = stack.enter_context(open(base / LOCK, "w"))
+                file = stack.enter_context(open(base / _LOCK_FILE, "w"))
                 try:
                     fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 except BlockingIOError:

@@ -6,7 +6,7 @@
     BASE/000012/history.jsonl         the epochs and validations (see `history_log`); in format 1 the record has them
     BASE/best                         the name of the best checkpoint, if one is to be kept
     BASE/status.json                  how the run is doing, or how it ended
-    BASE/lock                         locked while a job writes to the folder (see `claim`)
+    BASE/lock                         locked while a job writes to the folder (see `lock`)
 
 A checkpoint is written under a temporary name, and renamed once all of it is on disk. One that is to be deleted gets a
 temporary name first.
@@ -21,7 +21,7 @@ import re
 import shutil
 import tempfile
 import uuid
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -29,66 +29,78 @@ from typing import Any
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.training.checkpoint.serialize import Tree, deserialize
-from nnlo.training.io.atomic import SCRATCH, discard, flush, replacing
+from nnlo.training.io.atomic import TEMPORARY_PREFIX, discard, flush, replacing
 from nnlo.training.io.strict_json import dumps
 
 #: The format that is written. Format 1, which is read too, does not name the order of the samples.
 FORMAT = 2
-MANIFEST, BEST, STATUS = "manifest.json", "best", "status.json"
-NAME = re.compile(r"\d{6,}")
+MANIFEST_FILE = "manifest.json"
+BEST_FILE = "best"
+STATUS_FILE = "status.json"
+_NAME_PATTERN = re.compile(r"\d{6,}")
 #: How the names of checkpoints begin while they are written or deleted.
-UNFINISHED = ".unfinished-"
-HISTORY = "history.jsonl"
+UNFINISHED_PREFIX = ".unfinished-"
+HISTORY_FILE = "history.jsonl"
 
 
 class Draft:
-    """A checkpoint that is being written to `folder`, one file after another.
+    """A checkpoint that is being written to a temporary folder in `base`, one file after another.
 
-    After an error of the operating system, which is kept as `fault`, all further writes are ignored. `finished` is
-    the folder of the complete checkpoint, or None.
+    After an error of the operating system all further writes are ignored, and `finish` raises it.
+
+    Attributes:
+        folder: The temporary folder.
+        fault: The message of that error, or None.
+        finished: The folder of the complete checkpoint, or None.
     """
 
     def __init__(self, base: Path) -> None:
-        self._base, self.folder = base, base / f"{UNFINISHED}{uuid.uuid4().hex}"
+        self._base = base
+        self.folder = base / f"{UNFINISHED_PREFIX}{uuid.uuid4().hex}"
         self.fault: str | None = None
         self.finished: Path | None = None
         self._files: dict[str, dict[str, Any]] = {}
-        self._open: tuple[int, str, Any, int] | None = None
+        self._descriptor: int | None = None  # of the open file, like the next three
+        self._name = ""
+        self._digest = hashlib.sha256()
+        self._size = 0
         self._attempt(lambda: self.folder.mkdir(parents=True))
 
     def begin(self, name: str) -> None:
-        """Open a new file, to which `add` appends."""
+        """Open a new file."""
 
-        def begin() -> None:
-            descriptor = os.open(self.folder / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666)
-            self._open = (descriptor, name, hashlib.sha256(), 0)
+        def create() -> None:
+            self._descriptor = _create_file(self.folder / name)
+            self._name = name
+            self._digest = hashlib.sha256()
+            self._size = 0
 
-        self._attempt(begin)
+        self._attempt(create)
 
     def add(self, data: bytes | memoryview) -> None:
-        def add() -> None:
-            assert self._open is not None
-            descriptor, name, digest, size = self._open
-            write_all(descriptor, data)
-            digest.update(data)
-            self._open = (descriptor, name, digest, size + len(data))
+        """Append to the open file."""
 
-        self._attempt(add)
+        def write() -> None:
+            assert self._descriptor is not None
+            write_all(self._descriptor, data)
+            self._digest.update(data)
+            self._size += len(data)
+
+        self._attempt(write)
 
     def end(self) -> None:
-        """Close the file, which is complete."""
+        """Close the open file, which is complete."""
+        self._attempt(self._close)
+        self._files[self._name] = {"bytes": self._size, "sha256": self._digest.hexdigest()}
 
-        def end() -> None:
-            assert self._open is not None
-            descriptor, name, digest, size = self._open
-            self._open = None
+    def _close(self) -> None:
+        descriptor = self._descriptor
+        self._descriptor = None
+        if descriptor is not None:
             os.close(descriptor)
-            self._files[name] = {"bytes": size, "sha256": digest.hexdigest()}
-
-        self._attempt(end)
 
     def link(self, source: Path) -> bool:
-        """Take over a file of another checkpoint by a hard link, for `append` to continue.
+        """Take over a file of another checkpoint by a hard link, so that it can be continued.
 
         Args:
             source: The file, which keeps its name.
@@ -104,7 +116,7 @@ class Draft:
             return False
         return True
 
-    def append(self, name: str, data: bytes, about: Mapping[str, Any]) -> None:
+    def append(self, name: str, data: bytes, file_info: Mapping[str, Any]) -> None:
         """Append to a file, which is created unless it was linked.
 
         Args:
@@ -116,101 +128,102 @@ class Draft:
         def append() -> None:
             with open(self.folder / name, "ab", buffering=0) as file:
                 write_all(file.fileno(), data)
-            self._files[name] = dict(about)
+            self._files[name] = dict(file_info)
 
         self._attempt(append)
 
     def drop(self, name: str) -> None:
         """Close the file if it is open, and delete it."""
+        self._attempt(self._close)
+        self._attempt(lambda: (self.folder / name).unlink(missing_ok=True))
 
-        def drop() -> None:
-            if self._open is not None:
-                os.close(self._open[0])
-                self._open = None
-            (self.folder / name).unlink(missing_ok=True)
+    def finish(self, metadata: Mapping[str, Any], name: str) -> Path:
+        """Write the manifest, sync all files to disk and give the checkpoint its name.
 
-        self._attempt(drop)
+        Args:
+            metadata: What the manifest says besides the format and the files.
+            name: The name of its folder.
 
-    def finish(self, about: Mapping[str, Any], name: str) -> Path:
-        """Write the manifest, sync all files to disk and give the checkpoint its `name`; returns its folder.
+        Returns:
+            The folder.
 
-        Raises DataError if that or an earlier write failed; the unfinished checkpoint is then deleted.
+        Raises:
+            DataError: If this or an earlier write failed; the unfinished checkpoint is then deleted.
         """
         try:
             if self.fault is not None:
                 raise DataError(self.fault)
-            self._write_manifest(about)
-            for file in (*self._files, MANIFEST):
+            self._write_manifest(metadata)
+            for file in (*self._files, MANIFEST_FILE):
                 flush(self.folder / file)
             flush(self.folder)
             os.rename(self.folder, self._base / name)
             flush(self._base)
         except OSError as error:
-            raise DataError(fault_of(self._base, error)) from error
+            raise DataError(_describe_write_error(self._base, error)) from error
         finally:
             self.discard()
         self.finished = self._base / name
         return self.finished
 
-    def _write_manifest(self, about: Mapping[str, Any]) -> None:
-        content = {"format": FORMAT, **about, "files": self._files}
+    def _write_manifest(self, metadata: Mapping[str, Any]) -> None:
+        content = {"format": FORMAT, **metadata, "files": self._files}
         text = json.dumps(content)
-        whole = {"content": text, "sha256": hashlib.sha256(text.encode()).hexdigest()}
-        descriptor = os.open(self.folder / MANIFEST, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666)
+        envelope = {"content": text, "sha256": hashlib.sha256(text.encode()).hexdigest()}
+        descriptor = _create_file(self.folder / MANIFEST_FILE)
         try:
-            write_all(descriptor, json.dumps(whole).encode())
+            write_all(descriptor, json.dumps(envelope).encode())
         finally:
             os.close(descriptor)
 
     def discard(self) -> None:
         """Delete the checkpoint unless it is finished."""
-        if self._open is not None:
-            descriptor, self._open = self._open[0], None
-            with suppress(OSError):  # of a full disk, which has been reported already
-                os.close(descriptor)
+        with suppress(OSError):  # of a full disk, which has been reported already
+            self._close()
         shutil.rmtree(self.folder, ignore_errors=True)
 
-    def _attempt(self, work: Any) -> None:
+    def _attempt(self, work: Callable[[], object]) -> None:
         if self.fault is not None:
             return
         try:
             work()
         except OSError as error:
-            self.fault = fault_of(self._base, error)
+            self.fault = _describe_write_error(self._base, error)
 
 
 class Store:
-    """The checkpoints in `base`; `clean` keeps the last `keep` and the best one."""
+    """The checkpoints in the folder `base`, of which the last `keep` and the best one are to be kept."""
 
     def __init__(self, base: Path, keep: int = 2) -> None:
-        self.base, self._keep = base, keep
+        self.base = base
+        self._keep = keep
 
     def names(self) -> list[str]:
         """The names of the checkpoints, oldest first. Raises DataError if the folder cannot be read."""
         try:
-            found = [entry.name for entry in os.scandir(self.base) if NAME.fullmatch(entry.name)]
+            names = [entry.name for entry in os.scandir(self.base) if _NAME_PATTERN.fullmatch(entry.name)]
         except FileNotFoundError:
             return []
         except OSError as error:
             raise DataError(f"{self.base}: cannot read ({error.strerror}): name a folder of checkpoints") from None
-        return sorted(found, key=int)
+        return sorted(names, key=int)
 
     def open(self) -> None:
-        """Create the folder, and delete what killed processes left in it. Raises OptionsError if it is not writable."""
+        """Create the folder, and clean up after killed processes. Raises OptionsError if it is not writable."""
         try:
             self.base.mkdir(parents=True, exist_ok=True)
             with tempfile.TemporaryFile(dir=self.base):
                 pass
         except OSError as error:
-            said = f"cannot write there ({error.strerror}): name another folder"
-            raise OptionsError(f"--checkpoint {self.base}: {said}") from None
-        for left in self.base.glob(f"{UNFINISHED}*"):
-            shutil.rmtree(left, ignore_errors=True)
-        for left in self.base.glob(f"{SCRATCH}*"):
-            discard(left)
+            problem = f"cannot write there ({error.strerror}): name another folder"
+            raise OptionsError(f"--checkpoint {self.base}: {problem}") from None
+        for leftover in self.base.glob(f"{UNFINISHED_PREFIX}*"):
+            shutil.rmtree(leftover, ignore_errors=True)
+        for leftover in self.base.glob(f"{TEMPORARY_PREFIX}*"):
+            discard(leftover)
         with suppress(DataError):  # a job may have been killed between finishing its best checkpoint and marking it
             for name in self.names()[-1:]:
-                if read_manifest(self.base / name).get("is_best"):
+                if _read_manifest(self.base / name).get("is_best"):
                     self.mark_best(name)
 
     def following(self) -> str:
@@ -230,56 +243,56 @@ class Store:
 
     def clear(self) -> None:
         """Delete all checkpoints."""
-        (self.base / BEST).unlink(missing_ok=True)
+        (self.base / BEST_FILE).unlink(missing_ok=True)
         for name in self.names():
             self._remove(name)
 
     def _remove(self, name: str) -> None:
-        unnamed = self.base / f"{UNFINISHED}{uuid.uuid4().hex}"
+        doomed = self.base / f"{UNFINISHED_PREFIX}{uuid.uuid4().hex}"
         try:
-            os.rename(self.base / name, unnamed)
+            os.rename(self.base / name, doomed)
         except OSError as error:
             LOG.warning("%s: cannot remove (%s)", self.base / name, error.strerror)
         else:
-            shutil.rmtree(unnamed, ignore_errors=True)
+            shutil.rmtree(doomed, ignore_errors=True)
 
     def best(self) -> str | None:
         """The name of the best checkpoint; None if none is marked."""
         try:
-            name = (self.base / BEST).read_text(encoding="utf-8").strip()
+            name = (self.base / BEST_FILE).read_text(encoding="utf-8").strip()
         except (OSError, UnicodeDecodeError):
             return None
-        return name if NAME.fullmatch(name) else None
+        return name if _NAME_PATTERN.fullmatch(name) else None
 
     def mark_best(self, name: str) -> None:
-        with replacing(self.base / BEST) as scratch:
+        with replacing(self.base / BEST_FILE) as scratch:
             scratch.write_text(name + "\n", encoding="utf-8")
 
     def told(self, name: str) -> str | None:
         """The value of this name in status.json; None if there is none."""
         try:
-            found: str = json.loads((self.base / STATUS).read_text(encoding="utf-8"))[name]
+            value: str = json.loads((self.base / STATUS_FILE).read_text(encoding="utf-8"))[name]
         except (OSError, ValueError, KeyError, TypeError):
             return None
-        return found
+        return value
 
-    def status(self, **told: Any) -> None:
+    def status(self, **fields: Any) -> None:
         """Write status.json. Raises DataError if that fails."""
-        with replacing(self.base / STATUS) as scratch:
-            scratch.write_text(dumps(told), encoding="utf-8")
+        with replacing(self.base / STATUS_FILE) as scratch:
+            scratch.write_text(dumps(fields), encoding="utf-8")
 
 
 class Saved:
-    """A checkpoint on disk; `about` is the content of its manifest. Raises DataError if the manifest is damaged."""
+    """A checkpoint on disk, with the content of its manifest. Raises DataError if the manifest is damaged."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.about = read_manifest(folder)
+        self.about = _read_manifest(folder)
 
     @staticmethod
     def is_at(path: Path) -> bool:
         """Whether `path` is a checkpoint itself, not a folder of checkpoints."""
-        return (path / MANIFEST).exists()
+        return (path / MANIFEST_FILE).exists()
 
     def check(self) -> None:
         """Read all files. Raises DataError if one of them is damaged or missing."""
@@ -288,32 +301,33 @@ class Saved:
 
     def data(self, name: str) -> bytes:
         """The content of a file. Raises DataError if it is damaged or cannot be read."""
-        said = self.about["files"][name]
+        file_info = self.about["files"][name]
         try:
             data = (self.folder / name).read_bytes()
         except OSError as error:
             raise DataError(f"{self.folder / name}: cannot read ({error.strerror})") from None
-        if "part_of" in said:  # later checkpoints may have appended to it
-            data = data[: said["bytes"]]
-        if len(data) != said["bytes"] or hashlib.sha256(data).hexdigest() != said["sha256"]:
+        if "part_of" in file_info:  # later checkpoints may have appended to it
+            data = data[: file_info["bytes"]]
+        if len(data) != file_info["bytes"] or hashlib.sha256(data).hexdigest() != file_info["sha256"]:
             raise DataError(f"{self.folder / name}: damaged: it is not as it was written")
         return data
 
     def tree(self, name: str) -> Tree:
         """The state in a file; that of the record includes the whole history. Raises DataError if it is damaged."""
         tree = deserialize(self.data(name), str(self.folder / name))
-        if self.about["files"].get(HISTORY, {}).get("part_of") == name:
-            for line in self.data(HISTORY).splitlines():
+        if self.about["files"].get(HISTORY_FILE, {}).get("part_of") == name:
+            for line in self.data(HISTORY_FILE).splitlines():
                 ((kind, entry),) = json.loads(line).items()
                 tree["history"][kind].append(entry)
         return tree
 
 
-def read_manifest(folder: Path) -> dict[str, Any]:
-    path = folder / MANIFEST
+def _read_manifest(folder: Path) -> dict[str, Any]:
+    path = folder / MANIFEST_FILE
     try:
-        whole = json.loads(path.read_bytes())
-        text, digest = whole["content"], whole["sha256"]
+        envelope = json.loads(path.read_bytes())
+        text = envelope["content"]
+        digest = envelope["sha256"]
         if hashlib.sha256(text.encode()).hexdigest() != digest:
             raise ValueError
         content: dict[str, Any] = json.loads(text)
@@ -327,32 +341,43 @@ def read_manifest(folder: Path) -> dict[str, Any]:
 
 
 def newest(base: Path) -> Saved | None:
-    """The latest intact checkpoint in `base`, or `base` itself if it is a checkpoint; None if there are no checkpoints.
+    """Find the checkpoint to resume from; damaged ones are skipped with a warning.
 
-    Damaged ones are skipped with a warning. Raises DataError if all are damaged.
+    Args:
+        base: A folder of checkpoints, or a checkpoint.
+
+    Returns:
+        The latest that is intact; None if there are none.
+
+    Raises:
+        DataError: If all are damaged.
     """
     if Saved.is_at(base):
-        return whole(base)
+        return _open_verified(base)
     names = Store(base).names()
-    faults = []
+    errors = []
     for name in reversed(names):
         try:
-            found = whole(base / name)
+            saved = _open_verified(base / name)
         except DataError as error:
-            faults.append(str(error))
+            errors.append(str(error))
             continue
-        for fault in faults:
-            LOG.warning("%s; restoring %s, the one before", fault, found.folder)
-        return found
-    if faults:
-        raise DataError(f"{faults[0]}, and {base} has no other: name another folder, or train anew without --restore")
+        for message in errors:
+            LOG.warning("%s; restoring %s, the one before", message, saved.folder)
+        return saved
+    if errors:
+        raise DataError(f"{errors[0]}, and {base} has no other: name another folder, or train anew without --restore")
     return None
 
 
-def whole(folder: Path) -> Saved:
+def _open_verified(folder: Path) -> Saved:
     saved = Saved(folder)
     saved.check()
     return saved
+
+
+def _create_file(path: Path) -> int:
+    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666)
 
 
 def write_all(descriptor: int, data: bytes | memoryview) -> None:
@@ -362,5 +387,5 @@ def write_all(descriptor: int, data: bytes | memoryview) -> None:
         rest = rest[os.write(descriptor, rest) :]
 
 
-def fault_of(base: Path, error: OSError) -> str:
+def _describe_write_error(base: Path, error: OSError) -> str:
     return f"--checkpoint {base}: cannot write there ({error.strerror or error})"

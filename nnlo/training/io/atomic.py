@@ -12,9 +12,9 @@ from pathlib import Path
 from nnlo.errors import DataError
 
 #: How the names of unfinished files begin; a process that is killed leaves them behind.
-SCRATCH = ".nnlo-"
+TEMPORARY_PREFIX = ".nnlo-"
 #: The age in seconds from which an unfinished file cannot be in use.
-FORGOTTEN = 86400.0
+_STALE_SECONDS = 86400.0
 
 
 class WriteError(DataError):
@@ -23,7 +23,8 @@ class WriteError(DataError):
     def __init__(self, paths: Sequence[Path], reason: object) -> None:
         names = ", ".join(map(str, paths))
         super().__init__(f"{names}: cannot write ({reason}): make room there or name another --output")
-        self.paths, self.reason = tuple(paths), reason
+        self.paths = tuple(paths)
+        self.reason = reason
 
 
 def attempted(write: Callable[[], object]) -> WriteError | None:
@@ -49,8 +50,8 @@ def superseding(write: Callable[[], object]) -> WriteError | None:
 
 def joined(errors: Iterable[WriteError | None]) -> WriteError | None:
     """One error that names all files of these; None if there is none."""
-    found = [error for error in errors if error]
-    return WriteError([path for error in found for path in error.paths], found[0].reason) if found else None
+    failures = [error for error in errors if error]
+    return WriteError([path for error in failures for path in error.paths], failures[0].reason) if failures else None
 
 
 @contextmanager
@@ -58,21 +59,21 @@ def replacing(path: Path) -> Iterator[Path]:
     """Yield an empty temporary file next to `path`, which is synced to disk and replaces `path` at the end.
 
     If the body raises or leaves the file empty, `path` is unchanged and the temporary file is removed. Creates the
-    folder if necessary. Raises Unwritten if the file cannot be written.
+    folder if necessary. Raises WriteError if the file cannot be written.
     """
-    scratch = path.with_name(f"{SCRATCH}{uuid.uuid4().hex}{path.suffix}")
+    temporary = path.with_name(f"{TEMPORARY_PREFIX}{uuid.uuid4().hex}{path.suffix}")
     try:
         with writing(path):
             path.parent.mkdir(parents=True, exist_ok=True)
-            scratch.touch()
-            mode = scratch.stat().st_mode
-            yield scratch
-            if scratch.stat().st_size:
-                scratch.chmod(mode)  # safetensors makes its files for the owner alone, whatever the umask
-                flush(scratch)
-                os.replace(scratch, path)
+            temporary.touch()
+            mode = temporary.stat().st_mode
+            yield temporary
+            if temporary.stat().st_size:
+                temporary.chmod(mode)  # safetensors makes its files for the owner alone, whatever the umask
+                flush(temporary)
+                os.replace(temporary, path)
     finally:
-        discard(scratch)
+        discard(temporary)
 
 
 @contextmanager
@@ -93,11 +94,11 @@ def flush(path: Path) -> None:
         os.close(descriptor)
 
 
-def sweep(folder: Path) -> None:
+def remove_stale_files(folder: Path) -> None:
     """Remove the unfinished files of a folder that killed processes have left behind, a day ago or earlier."""
-    for path in folder.glob(f"{SCRATCH}*"):
+    for path in folder.glob(f"{TEMPORARY_PREFIX}*"):
         with suppress(OSError):
-            if time.time() - path.stat().st_mtime > FORGOTTEN:
+            if time.time() - path.stat().st_mtime > _STALE_SECONDS:
                 path.unlink()
 
 

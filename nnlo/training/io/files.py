@@ -14,7 +14,7 @@ from typing import Any
 from torch import nn
 
 from nnlo.errors import OptionsError
-from nnlo.training.io.atomic import WriteError, discard, replacing, sweep
+from nnlo.training.io.atomic import WriteError, discard, remove_stale_files, replacing
 from nnlo.training.io.export import FORMATS
 from nnlo.training.io.strict_json import dumps
 from nnlo.training.io.weights import WeightFiles, write_weights
@@ -33,18 +33,29 @@ class OutputSelection:
 
     def check_folder(self, folder: str | os.PathLike[str] | None) -> None:
         """Raises OptionsError if there is no folder for the files that are asked for."""
-        asked = {"--report": self.report, "--timeline": self.timeline, "--export": self.exports}
-        flags = [flag for flag, wanted in asked.items() if wanted]
+        options = {"--report": self.report, "--timeline": self.timeline, "--export": self.exports}
+        flags = [flag for flag, value in options.items() if value]
         if flags and folder is None:
             raise OptionsError(f"{flags[0]} needs a folder to write to: give --output")
 
 
 class OutputFiles:
-    """The files `<folder>/<model>_<trial>_...`: history.json, curves.png, and what else is `wanted`.
+    """The files `<folder>/<model>_<trial>_...` of a run: history.json, curves.png, and those that are selected.
 
-    `paths` are all files of the run, `written` those written so far. Each is written atomically, so that a file that
-    exists is complete; files that callbacks add may grow during the run. The default trial name is a time stamp. Raises
-    OptionsError for a trial name that cannot be part of a file name.
+    Each is written atomically, so that one that exists is complete; those of callbacks may grow during the run.
+
+    Args:
+        folder: Where to write.
+        model_name: The first part of the names.
+        trial_name: The second part; by default a time stamp.
+        overwrite: Whether existing files may be replaced.
+        wanted: The optional files to write.
+
+    Attributes:
+        written: The files written so far.
+
+    Raises:
+        OptionsError: If the trial name cannot be part of a file name.
     """
 
     def __init__(
@@ -55,22 +66,26 @@ class OutputFiles:
         overwrite: bool = False,
         wanted: OutputSelection | None = None,
     ) -> None:
-        self.folder, self.overwrite, self.wanted = Path(folder), overwrite, wanted or OutputSelection()
+        self.folder = Path(folder)
+        self.overwrite = overwrite
+        self.wanted = wanted or OutputSelection()
         self.trial_name = time_stamp() if trial_name is None else str(trial_name)
-        check_name(self.trial_name)
-        self.stem = stem(model_name, self.trial_name)
-        self.history, self.curves = self.named("history.json"), self.named("curves.png")
-        self.report, self.timeline = self.named("report.html"), self.named("timeline.json")
+        _check_trial_name(self.trial_name)
+        self.stem = file_stem(model_name, self.trial_name)
+        self.history = self.named("history.json")
+        self.curves = self.named("curves.png")
+        self.report = self.named("report.html")
+        self.timeline = self.named("timeline.json")
         self.weights = WeightFiles(self.named("weights.safetensors"), self.named("weights.pt"))
         self.exports = {name: self.named(FORMATS[name].ending) for name in self.wanted.exports}
-        self._owners: dict[Path, object] = dict.fromkeys(self._own(), self)
+        self._owners: dict[Path, object] = dict.fromkeys(self._own_paths(), self)
         self.written: tuple[Path, ...] = ()
 
-    def _own(self) -> list[Path]:
+    def _own_paths(self) -> list[Path]:
         """The files that the run itself writes, without those of callbacks."""
-        own = [self.history, *(self.weights if self.wanted.weights else ()), self.curves, *self.exports.values()]
-        own += [self.report] if self.wanted.report else []
-        return own + ([self.timeline] if self.wanted.timeline else [])
+        paths = [self.history, *(self.weights if self.wanted.weights else ()), self.curves, *self.exports.values()]
+        paths += [self.report] if self.wanted.report else []
+        return paths + ([self.timeline] if self.wanted.timeline else [])
 
     @property
     def paths(self) -> tuple[Path, ...]:
@@ -98,10 +113,10 @@ class OutputFiles:
 
     def check(self) -> None:
         """Raises OptionsError if the files could not be written at the end of the run; leaves nothing behind."""
-        check_free(self.folder, self.paths, self.overwrite, f"--output {self.folder}", "give another --trial-name")
+        check_writable(self.folder, self.paths, self.overwrite, f"--output {self.folder}", "give another --trial-name")
 
     def keep(self, module: nn.Module) -> None:
-        """Write the weights, if they are wanted. Raises DataError if a file cannot be written."""
+        """Write the weights, if they are selected. Raises DataError if a file cannot be written."""
         if self.wanted.weights:
             self.write_weights(module)
 
@@ -117,12 +132,12 @@ class OutputFiles:
         return [partial(self.write_history, history), partial(self.write_curves, history), *report]
 
     def write_account(self, history: Mapping[str, Any]) -> tuple[Path, ...]:
-        """Write the history of a run that failed, and the report if one is wanted.
+        """Write the history of a run that failed, and the report if it is selected.
 
         Removes the files of an earlier run of the same name, so that none of them can be mistaken for this run's. If
         this one was resumed, they are its own.
         """
-        for path in self._own():
+        for path in self._own_paths():
             if path not in self.written and not history.get("restored"):
                 discard(path)
         self.write_history(history)
@@ -158,8 +173,8 @@ class OutputFiles:
         """Write the plot of the curves; None if matplotlib is not installed, or if that fails, which is only logged."""
 
         def write(path: Path) -> bool:
-            with replacing(path) as scratch:
-                return draw(history, scratch)
+            with replacing(path) as temporary:
+                return draw(history, temporary)
 
         if not try_drawing(self.curves, write):
             return None
@@ -176,15 +191,23 @@ def time_stamp(seconds: float | None = None) -> str:
     return time.strftime("%Y%m%d-%H%M%S", time.localtime(moment)) + f"-{int(moment % 1 * 1000):03d}"
 
 
-def stem(model_name: str, trial_name: str | None) -> str:
+def file_stem(model_name: str, trial_name: str | None) -> str:
     """The common beginning of the names of a run's files; the default trial name is a time stamp."""
     return f"{model_name.replace('/', '_')}_{time_stamp() if trial_name is None else trial_name}"
 
 
-def check_free(folder: Path, paths: Iterable[Path], overwrite: bool, what: str, otherwise: str) -> None:
-    """Raises OptionsError, about `what`, if `paths` in `folder` could not be written; leaves nothing behind.
+def check_writable(folder: Path, paths: Iterable[Path], overwrite: bool, subject: str, advice: str) -> None:
+    """Check that files could be written, and remove what killed runs have left in their folder.
 
-    Removes what killed runs have left there. `otherwise` is the advice if they exist and `overwrite` is not set.
+    Args:
+        folder: The folder, which is not created.
+        paths: The files.
+        overwrite: Whether they may exist.
+        subject: What an error message begins with, such as the flag.
+        advice: What the message advises if they exist.
+
+    Raises:
+        OptionsError: If they could not be written.
     """
     existing = folder.absolute()
     try:
@@ -192,21 +215,21 @@ def check_free(folder: Path, paths: Iterable[Path], overwrite: bool, what: str, 
             existing = existing.parent
         with tempfile.TemporaryFile(dir=existing):
             pass
-        sweep(folder)
+        remove_stale_files(folder)
         taken = [path.name for path in paths if os.path.lexists(path)]
     except OSError as error:
-        raise OptionsError(f"{what}: cannot write there ({error.strerror}): name another") from None
+        raise OptionsError(f"{subject}: cannot write there ({error.strerror}): name another") from None
     if taken and not overwrite:
-        raise OptionsError(f"{what}: {', '.join(taken)} already there: {otherwise}, or --overwrite")
+        raise OptionsError(f"{subject}: {', '.join(taken)} already there: {advice}, or --overwrite")
 
 
 def write_history(path: Path, history: Mapping[str, Any]) -> None:
     """Write the history as strict JSON: NaN and infinities are null, which pandas reads as NaN. Raises DataError."""
-    with replacing(path) as scratch:
-        scratch.write_text(dumps(history), encoding="utf-8")
+    with replacing(path) as temporary:
+        temporary.write_text(dumps(history), encoding="utf-8")
 
 
-def check_name(trial_name: str) -> None:
+def _check_trial_name(trial_name: str) -> None:
     if not trial_name.strip() or "/" in trial_name or not trial_name.isprintable():
         raise OptionsError(f"--trial-name {trial_name!r} cannot be part of a file name: use letters, digits, - and _")
     if len(trial_name.encode()) > 150:

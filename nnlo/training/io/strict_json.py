@@ -33,15 +33,15 @@ def strict(value: Any, keep_non_finite: bool = False) -> Any:
 
 def dumps(document: Mapping[str, Any]) -> str:
     """`document` as readable JSON: one line for each key, and one for each object in a list of objects."""
-    lines = [f" {encode(str(key))}: {section(value)}" for key, value in strict(document).items()]
+    lines = [f" {encode(str(key))}: {_encode_section(value)}" for key, value in strict(document).items()]
     text = "{\n" + ",\n".join(lines) + "\n}\n"
     return text.encode(errors="replace").decode()  # the name of a file need not be text
 
 
-def section(value: Any) -> str:
+def _encode_section(value: Any) -> str:
     """The JSON of one value; a list of objects has one line for each."""
-    if isinstance(value, list) and value and all(isinstance(one, dict) for one in value):
-        return "[\n" + ",\n".join(f"  {encode(one)}" for one in value) + "\n ]"
+    if isinstance(value, list) and value and all(isinstance(item, dict) for item in value):
+        return "[\n" + ",\n".join(f"  {encode(item)}" for item in value) + "\n ]"
     return encode(value)
 
 

@@ -25,24 +25,24 @@ class WeightFiles(NamedTuple):
 def write_weights(paths: WeightFiles, module: nn.Module) -> None:
     """Write all parameters and buffers, including frozen ones, as CPU tensors; tied ones are stored once and stay tied.
 
-    Each file is replaced atomically, even if the other cannot be written. Raises Unwritten.
+    Each file is replaced atomically, even if the other cannot be written. Raises WriteError.
     """
     state = detached(module)
 
     def write_safetensors() -> None:
-        with replacing(paths.safetensors) as scratch, full_disk():
-            save_file(untied(state), scratch, metadata={"format": "pt"})
+        with replacing(paths.safetensors) as temporary, _catch_disk_errors():
+            save_file(untied(state), temporary, metadata={"format": "pt"})
 
     def write_pt() -> None:
-        with replacing(paths.pt) as scratch, open(scratch, "wb") as file, full_disk():
+        with replacing(paths.pt) as temporary, open(temporary, "wb") as file, _catch_disk_errors():
             torch.save(state, file)
 
-    if unwritten := joined(map(attempted, (write_safetensors, write_pt))):
-        raise unwritten
+    if error := joined(map(attempted, (write_safetensors, write_pt))):
+        raise error
 
 
 @contextmanager
-def full_disk() -> Iterator[None]:
+def _catch_disk_errors() -> Iterator[None]:
     """Raise an OSError where safetensors and torch report a full disk in other ways."""
     try:
         yield
@@ -60,14 +60,14 @@ def detached(module: nn.Module) -> dict[str, Any]:
     copies: dict[tuple[object, ...], Tensor] = {}
     for name, value in state.items():
         if isinstance(value, Tensor):
-            key = identity(name, value)
+            key = _memory_key(name, value)
             if key not in copies:
                 copies[key] = value.detach().to("cpu", copy=True, memory_format=torch.contiguous_format)
             state[name] = copies[key]
     return state
 
 
-def identity(name: str, tensor: Tensor) -> tuple[object, ...]:
+def _memory_key(name: str, tensor: Tensor) -> tuple[object, ...]:
     """A key that is equal for tensors that view the same memory in the same way."""
     if tensor.numel() == 0:
         return (name,)

@@ -12,29 +12,36 @@ from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.io.atomic import WriteError, writing
-from nnlo.training.io.files import check_free
+from nnlo.training.io.files import OutputFiles, check_writable
 
 
 class OutputCallback(Callback):
     """Base of callbacks that write files, under the run's name in its output folder or elsewhere."""
 
-    def named(self, ending: str) -> Path:
+    def reserve_output(self, ending: str) -> Path:
         """Reserve the run's file with that ending for this callback. Raises OptionsError without an output folder."""
-        files = self.manager.files
+        files: OutputFiles | None = self.manager.files
         if files is None:
             raise OptionsError(f"{type(self).__name__} has no place for its files: give the manager an output folder")
-        path: Path = files.named(ending)
-        self.claim(path, f"--output {files.folder}", "give another --trial-name")
+        path = files.named(ending)
+        self.reserve_path(path, f"--output {files.folder}", "give another --trial-name")
         return path
 
-    def claim(self, path: Path, what: str, otherwise: str) -> None:
-        """Reserve `path` for this callback. Raises OptionsError, about `what`, if it cannot be written.
+    def reserve_path(self, path: Path, subject: str, advice: str) -> None:
+        """Reserve `path` for this callback.
 
-        `otherwise` is the advice if it exists already.
+        Args:
+            path: The file or folder.
+            subject: What an error message begins with, such as the flag.
+            advice: What the message advises if the path exists.
+
+        Raises:
+            OptionsError: If it cannot be written, or has another writer.
         """
-        check_free(path.parent, [path], self.manager.overwrite, what, otherwise)
-        if self.manager.files is not None:
-            self.manager.files.claim(self, path)
+        check_writable(path.parent, [path], self.manager.overwrite, subject, advice)
+        files: OutputFiles | None = self.manager.files
+        if files is not None:
+            files.claim(self, path)
 
 
 class LogFile:
@@ -44,12 +51,13 @@ class LogFile:
     """
 
     def __init__(self, path: Path) -> None:
-        self.path, self._waiting = path, b""
+        self.path = path
+        self._unwritten = b""
         self._file: FileIO | None = None
         self._failed = False
 
     def write(self, data: bytes) -> None:
-        self._waiting += data
+        self._unwritten += data
         try:
             with writing(self.path):
                 self._write()
@@ -64,22 +72,23 @@ class LogFile:
         if self._file is None:
             self.path.parent.mkdir(parents=True, exist_ok=True)
             self._file = FileIO(self.path, "a")
-        while self._waiting:
-            self._waiting = self._waiting[self._file.write(self._waiting) :]
+        while self._unwritten:
+            self._unwritten = self._unwritten[self._file.write(self._unwritten) :]
 
     def close(self) -> None:
         """Close the file; if data are still missing, try to write them, and log an error if that fails again."""
         self._failed = False
-        if self._waiting:
+        if self._unwritten:
             self.write(b"")
         if self._file is not None:
             self._file.close()
 
 
-class LineFile(OutputCallback):
+class LineLogger(OutputCallback):
     """Base of callbacks that write a text file line by line; each line can be read as soon as it is written.
 
-    filename: None for the run's file with the class's `ending`.
+    Args:
+        filename: None for the run's file with the class's `ending`.
     """
 
     ending: ClassVar[str]
@@ -92,10 +101,10 @@ class LineFile(OutputCallback):
 
     def check(self, measured: Collection[str]) -> None:
         if self.filename is None:
-            self.path = self.named(self.ending)
+            self.path = self.reserve_output(self.ending)
         else:
             self.path = Path(self.filename)
-            self.claim(self.path, f"{type(self).__name__} {self.path.parent}", "name another file")
+            self.reserve_path(self.path, f"{type(self).__name__} {self.path.parent}", "name another file")
 
     def on_train_begin(self, logs: Logs) -> None:
         """Delete an earlier run's file."""

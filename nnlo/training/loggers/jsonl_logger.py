@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from nnlo.training.callbacks import Logs
 from nnlo.training.io.strict_json import encode, strict
-from nnlo.training.loggers.base import LineFile
+from nnlo.training.loggers.base import LineLogger
 
 
-class JSONLinesLogger(LineFile):
+class JSONLinesLogger(LineLogger):
     """Writes a line of JSON for each validation and each epoch as it ends: its history entry, with its kind as `event`.
 
         {"event": "validation", "samples": ..., "epoch": 0.5, "seconds": ..., "val_loss": ...}
@@ -15,7 +15,8 @@ class JSONLinesLogger(LineFile):
 
     The JSON is strict: NaN and infinities are null.
 
-    filename: the default is `<output>/<model>_<trial>_metrics.jsonl`.
+    Args:
+        filename: By default `<output>/<model>_<trial>_metrics.jsonl`.
     """
 
     ending = "metrics.jsonl"

@@ -1,4 +1,4 @@
-"""Shows the progress of a training: a bar on a terminal, otherwise a line every few seconds and one per epoch.
+"""Shows the progress of a training: a bar on a terminal, fallback_rate a line every few seconds and one per epoch.
 
     epoch 3/9   45%  loss 0.1230  acc 0.9631  staleness 1.0  21.4k/s  ETA  0:12
     epoch 3/9  done  loss 0.1187  acc 0.9642  staleness 1.0  21.3k/s  ETA  0:11  val_loss 0.0981  val_acc 0.9701
@@ -22,18 +22,24 @@ from tqdm import tqdm
 
 from nnlo.model.sums import means_of
 from nnlo.training.callbacks import Callback, Logs
-from nnlo.training.recorder import WeightedLogs, figures_of
+from nnlo.training.formatting import figure, format_duration_short, format_rate_short
+from nnlo.training.recorder import WeightedLogs, split_metrics
 
-LINE_SECONDS, BAR_SECONDS = 5.0, 0.2
-RATE_SECONDS = 10.0
-NO_FIGURES = {"samples", "epoch", "staleness"}
-"""The entries of an update's logs that are not its loss or metrics."""
+LINE_SECONDS = 5.0
+_BAR_SECONDS = 0.2
+_RATE_SECONDS = 10.0
+#: The entries of an update's logs that are not its loss or metrics.
+_NON_METRIC_KEYS = {"samples", "epoch", "staleness"}
 
 
 class Progress(Callback):
-    """Shows samples/s, epoch, loss, metrics, staleness and the remaining time on `stream` (default stderr).
+    """Shows samples per second, epoch, loss, metrics, staleness and the remaining time.
 
-    epochs, samples_per_epoch: the length of the training. clock: returns the time in seconds.
+    Args:
+        epochs: The length of the training.
+        samples_per_epoch: The length of an epoch.
+        stream: Where to write; by default stderr.
+        clock: Returns the time in seconds.
     """
 
     def __init__(
@@ -43,75 +49,76 @@ class Progress(Callback):
         stream: TextIO | None = None,
         clock: Callable[[], float] = time.perf_counter,
     ) -> None:
-        self.epochs, self.samples_per_epoch = epochs, max(1, samples_per_epoch)
+        self.epochs = epochs
+        self.samples_per_epoch = max(1, samples_per_epoch)
         self.stream = sys.stderr if stream is None else stream
         self._clock = clock
         self._bar: Bar | None = None
-        self._unreported = 0  # the first epoch whose end has not been shown; 0 before the first line
+        self._first_unreported = 0  # the first epoch whose end has not been shown; 0 before the first line
         self._interval = LINE_SECONDS
         self._recent = Recent()
-        self._begin(clock())
+        self._restart(clock())
 
-    def _begin(self, now: float) -> None:
-        self._began, self._due = now, now + self._interval
-        self._speed = Speed(self.epochs * self.samples_per_epoch)
+    def _restart(self, now: float) -> None:
+        self._start_time = now
+        self._next_display = now + self._interval
+        self._speed = RateEstimator(self.epochs * self.samples_per_epoch)
 
     def on_train_begin(self, logs: Logs) -> None:
         if has_width(self.stream):
-            self._interval = BAR_SECONDS
+            self._interval = _BAR_SECONDS
             self._bar = Bar(self.epochs * self.samples_per_epoch, self.stream)
-        self._begin(self._clock())
+        self._restart(self._clock())
 
     def on_train_batch_end(self, batch: int, logs: Logs) -> None:
         self._recent.add(logs)
         now = self._clock()
-        if now >= self._due:
+        if now >= self._next_display:
             self._show(now, int(logs["samples"]))
-        elif not self._speed.marks:
-            self._speed.mark(now, int(logs["samples"]))
+        elif not self._speed.readings:
+            self._speed.add_reading(now, int(logs["samples"]))
 
     def _show(self, now: float, samples: int) -> None:
-        self._due = now + self._interval
-        self._speed.mark(now, samples)
-        number = min(self.epochs, max(1, -(-samples // self.samples_per_epoch)))
-        share = min(1.0, samples / self.samples_per_epoch - (number - 1))
-        figures, staleness = self._recent.take()
+        self._next_display = now + self._interval
+        self._speed.add_reading(now, samples)
+        epoch = min(self.epochs, max(1, -(-samples // self.samples_per_epoch)))
+        fraction = min(1.0, samples / self.samples_per_epoch - (epoch - 1))
+        metrics, staleness = self._recent.pop_means()
         rate = self._speed.rate
-        self._unreported = self._unreported or number
-        if self._bar is None and number > self._unreported:
-            return  # an epoch before this one is still being validated, and its line comes first
+        self._first_unreported = self._first_unreported or epoch
+        if self._bar is None and epoch > self._first_unreported:
+            return  # an epoch before this one is still being val_metrics, and its line comes first
+        eta = self._eta(samples, rate)
         if self._bar is None:
-            self._print(
-                [self._epoch(number), f"{share:>4.0%}", *line(figures, staleness, rate), self._left(samples, rate)]
-            )
+            self._print([self._epoch_label(epoch), f"{fraction:>4.0%}", *progress_parts(metrics, staleness, rate), eta])
         else:
-            text = [self._left(samples, rate), rate_text(rate), *figures_text(figures), f"staleness {staleness:.1f}"]
-            self._bar.show(self._epoch(number), "  ".join(text), samples)
+            text = [eta, format_rate_short(rate), *metric_parts(metrics), f"staleness {staleness:.1f}"]
+            self._bar.show(self._epoch_label(epoch), "  ".join(text), samples)
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
         now = self._clock()
-        self._due = now + self._interval
-        trained, validated = figures_of(logs)
+        self._next_display = now + self._interval
+        train_metrics, val_metrics = split_metrics(logs)
         rate = logs["samples_per_second"]
-        parts = line(trained, logs["staleness"]["mean"], rate)
+        parts = progress_parts(train_metrics, logs["staleness"]["mean"], rate)
         if epoch + 1 < self.epochs:
-            parts.append(self._left((epoch + 1) * self.samples_per_epoch, rate))
+            parts.append(self._eta((epoch + 1) * self.samples_per_epoch, rate))
         else:
-            parts.append(f"in  {duration(now - self._began):>5}")
-        self._unreported = epoch + 2
-        self._print([self._epoch(epoch + 1), "done", *parts, *figures_text(validated)])
+            parts.append(f"in  {format_duration_short(now - self._start_time):>5}")
+        self._first_unreported = epoch + 2
+        self._print([self._epoch_label(epoch + 1), "done", *parts, *metric_parts(val_metrics)])
 
     def on_train_end(self, logs: Logs) -> None:
         if self._bar is not None:
             self._bar.close()
             self._bar = None
 
-    def _left(self, samples: int, rate: float) -> str:
+    def _eta(self, samples: int, rate: float) -> str:
         """The remaining time at the current speed, or at `rate` while that is unknown."""
-        return f"ETA {duration(self._speed.left(samples, rate)):>5}"
+        return f"ETA {format_duration_short(self._speed.remaining_seconds(samples, rate)):>5}"
 
-    def _epoch(self, number: int) -> str:
-        return f"epoch {number:>{len(str(self.epochs))}}/{self.epochs}"
+    def _epoch_label(self, epoch: int) -> str:
+        return f"epoch {epoch:>{len(str(self.epochs))}}/{self.epochs}"
 
     def _print(self, parts: Sequence[str]) -> None:
         text = "  ".join(parts)
@@ -140,52 +147,54 @@ class Recent:
         self.clear()
 
     def clear(self) -> None:
-        self.updates = self.staleness = 0
+        self.updates = 0
+        self.staleness = 0
         self.sums = [0.0] * len(self.names)
 
     def add(self, logs: Logs) -> None:
         terms = dict(zip(logs.names, logs.sums, strict=True)) if isinstance(logs, WeightedLogs) else logs
         if not self.names:
-            self.names = tuple(name for name in terms if name not in NO_FIGURES)
+            self.names = tuple(name for name in terms if name not in _NON_METRIC_KEYS)
             self.clear()
         self.updates += 1
         self.staleness += logs["staleness"]
         sums = self.sums
-        for place, name in enumerate(self.names):
-            sums[place] += terms[name]
+        for index, name in enumerate(self.names):
+            sums[index] += terms[name]
 
-    def take(self) -> tuple[dict[str, float], float]:
+    def pop_means(self) -> tuple[dict[str, float], float]:
         updates = max(1, self.updates)
-        figures = means_of(self.names, self.sums, updates)
+        metrics = means_of(self.names, self.sums, updates)
         staleness = self.staleness / updates
         self.clear()
-        return figures, staleness
+        return metrics, staleness
 
 
-class Speed:
-    """Samples per second, over the last RATE_SECONDS or at least two marks, and the time left until `total` samples."""
+class RateEstimator:
+    """Estimates samples per second over the last seconds, and the time left until `total` samples."""
 
     def __init__(self, total: int) -> None:
         self.total = total
-        self.marks: deque[tuple[float, int]] = deque()
+        self.readings: deque[tuple[float, int]] = deque()
 
-    def mark(self, now: float, samples: int) -> None:
-        self.marks.append((now, samples))
-        while len(self.marks) > 2 and self.marks[1][0] <= now - RATE_SECONDS:
-            self.marks.popleft()
+    def add_reading(self, now: float, samples: int) -> None:
+        self.readings.append((now, samples))
+        while len(self.readings) > 2 and self.readings[1][0] <= now - _RATE_SECONDS:
+            self.readings.popleft()
 
     @property
     def rate(self) -> float:
         """Samples per second; NaN while it is unknown."""
-        if len(self.marks) < 2:
+        if len(self.readings) < 2:
             return math.nan
-        (began, first), (ended, last) = self.marks[0], self.marks[-1]
-        return (last - first) / (ended - began) if ended > began else math.nan
+        (start_time, first) = self.readings[0]
+        (end_time, last) = self.readings[-1]
+        return (last - first) / (end_time - start_time) if end_time > start_time else math.nan
 
-    def left(self, samples: int, otherwise: float) -> float:
-        """Seconds until `total`, when at least `samples` are done; `otherwise` is the rate to use if it is unknown."""
-        rate = otherwise if math.isnan(self.rate) else self.rate
-        done = max(samples, self.marks[-1][1] if self.marks else 0)
+    def remaining_seconds(self, samples: int, fallback_rate: float) -> float:
+        """Seconds until `total`, when at least `samples` are done; at `fallback_rate` while the rate is unknown."""
+        rate = fallback_rate if math.isnan(self.rate) else self.rate
+        done = max(samples, self.readings[-1][1] if self.readings else 0)
         return (self.total - done) / rate if rate > 0 else math.nan
 
 
@@ -208,9 +217,15 @@ class Bar:
 
     def __init__(self, total: int, stream: TextIO) -> None:
         self._total = total
-        look = "{desc} {percentage:3.0f}% |{bar:12}| {text}"
+        bar_format = "{desc} {percentage:3.0f}% |{bar:12}| {text}"
         self._tqdm = QuietTqdm(
-            total=total, file=stream, bar_format=look, dynamic_ncols=True, leave=False, disable=False, desc="starting"
+            total=total,
+            file=stream,
+            bar_format=bar_format,
+            dynamic_ncols=True,
+            leave=False,
+            disable=False,
+            desc="starting",
         )
 
     def show(self, epoch: str, text: str, samples: int) -> None:
@@ -226,34 +241,10 @@ class Bar:
         self._tqdm.close()
 
 
-def line(figures: Mapping[str, float], staleness: float, rate: float) -> list[str]:
-    return [*figures_text(figures), f"staleness {staleness:.1f}", rate_text(rate)]
+def progress_parts(metrics: Mapping[str, float], staleness: float, rate: float) -> list[str]:
+    """The parts of a line of progress: loss and metrics, staleness, and samples per second."""
+    return [*metric_parts(metrics), f"staleness {staleness:.1f}", format_rate_short(rate)]
 
 
-def figures_text(figures: Mapping[str, float]) -> list[str]:
-    return [f"{name} {figure(value)}" for name, value in figures.items()]
-
-
-def figure(value: float) -> str:
-    """Six characters for a usual loss or metric: 0.1234, 12.345, 1.2e-05."""
-    size = abs(value)
-    if size >= 1000 or 0 < size < 0.001:
-        return f"{value:.1e}"
-    return f"{value:.4f}" if size < 10 else f"{value:.5g}"
-
-
-def rate_text(rate: float) -> str:
-    """Samples per second with a fixed width: 21.4k/s."""
-    size, unit = (1e6, "M") if rate >= 1e6 else (1e3, "k") if rate >= 1e3 else (1.0, "")
-    scaled = rate / size
-    text = "?" if math.isnan(rate) else f"{scaled:.0f}{unit}" if scaled >= 100 else f"{scaled:.1f}{unit}"
-    return f"{text:>5}/s"
-
-
-def duration(seconds: float) -> str:
-    """1:05, 2:03:04, or ? if it is unknown."""
-    if not math.isfinite(seconds):
-        return "?"
-    minutes, rest = divmod(round(max(0.0, seconds)), 60)
-    hours, minutes = divmod(minutes, 60)
-    return f"{hours}:{minutes:02d}:{rest:02d}" if hours else f"{minutes}:{rest:02d}"
+def metric_parts(metrics: Mapping[str, float]) -> list[str]:
+    return [f"{name} {figure(value)}" for name, value in metrics.items()]

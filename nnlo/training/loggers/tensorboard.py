@@ -12,9 +12,9 @@ from typing import Any
 from nnlo.errors import OptionsError
 from nnlo.training.callbacks import Logs
 from nnlo.training.io.atomic import writing
-from nnlo.training.io.files import stem
+from nnlo.training.io.files import file_stem
 from nnlo.training.loggers.base import LogFile, OutputCallback
-from nnlo.training.recorder import figures_of
+from nnlo.training.recorder import split_metrics
 
 
 class TensorBoard(OutputCallback):
@@ -29,14 +29,15 @@ class TensorBoard(OutputCallback):
     retells = True
 
     def __init__(self, log_dir: str | os.PathLike[str] = "runs") -> None:
-        self.log_dir = self.path = Path(log_dir)
+        self.log_dir = Path(log_dir)
+        self.path = Path(log_dir)
         self._log: LogFile | None = None
 
     def check(self, measured: Collection[str]) -> None:
-        records()
+        _import_event_classes()
         files = self.manager.files
-        self.path = self.log_dir / (files.stem if files else stem(self.manager.job.builder.name, None))
-        self.claim(self.path, f"--tensorboard {self.log_dir}", "give another --trial-name")
+        self.path = self.log_dir / (files.stem if files else file_stem(self.manager.job.builder.name, None))
+        self.reserve_path(self.path, f"--tensorboard {self.log_dir}", "give another --trial-name")
 
     def on_train_begin(self, logs: Logs) -> None:
         with writing(self.path):
@@ -46,15 +47,15 @@ class TensorBoard(OutputCallback):
         self._add_event(file_version="brain.Event:2")
 
     def on_test_end(self, logs: Logs) -> None:
-        _, validated = figures_of(logs)
-        self._add({f"{name.removeprefix('val_')}/val": value for name, value in validated.items()}, logs["samples"])
+        _, val_metrics = split_metrics(logs)
+        self._add({f"{name.removeprefix('val_')}/val": value for name, value in val_metrics.items()}, logs["samples"])
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
-        trained, _ = figures_of(logs)
-        scalars = {f"{name}/train": value for name, value in trained.items()}
+        train_metrics, _ = split_metrics(logs)
+        scalars = {f"{name}/train": value for name, value in train_metrics.items()}
         scalars |= {"samples_per_second": logs["samples_per_second"]}
         scalars |= {f"staleness/{name}": logs["staleness"][name] for name in ("mean", "max")}
-        scalars |= {f"bytes/{way}": logs[f"bytes_{way}"] for way in ("up", "down")}
+        scalars |= {f"bytes/{direction}": logs[f"bytes_{direction}"] for direction in ("up", "down")}
         scalars |= {} if logs["lr"] is None else {"lr": logs["lr"]}
         self._add(scalars, logs["samples"])
 
@@ -63,7 +64,7 @@ class TensorBoard(OutputCallback):
         self._add_event(step=step, summary={"value": values})
 
     def _add_event(self, **content: Any) -> None:
-        event, writer = records()
+        event, writer = _import_event_classes()
         writer(self._log).write(event(wall_time=time.time(), **content).SerializeToString())
 
     def close(self) -> None:
@@ -72,7 +73,7 @@ class TensorBoard(OutputCallback):
             self._log = None
 
 
-def records() -> tuple[Any, Any]:
+def _import_event_classes() -> tuple[Any, Any]:
     """TensorBoard's classes `Event` and `RecordWriter`. Raises OptionsError if the package is not installed."""
     try:
         from tensorboard.compat.proto.event_pb2 import Event

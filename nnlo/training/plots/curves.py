@@ -5,43 +5,50 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nnlo.training.plots.marks import label_places
-from nnlo.training.plots.panels import draw_figure, draw_metrics, draw_speed, draw_staleness, draw_usages
-from nnlo.training.plots.series import History, axis_of, pair, usages
+from nnlo.training.plots.marks import set_up_x_axis
+from nnlo.training.plots.panels import draw_metrics, draw_single_metric, draw_speed, draw_staleness, draw_votes
+from nnlo.training.plots.series import History, choose_x_axis, train_val_curves, vote_shares
 from nnlo.training.plots.style import installed, measure_width, sheet
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-INCHES = (9.2, 6.6)
-MORE_INCHES = 3.0
-"""The height of an additional row."""
+_INCHES = (9.2, 6.6)
+#: The height of an additional row.
+_ROW_INCHES = 3.0
 
 
-def draw(history: History, path: Path, along: str = "epochs", metric: str | None = None, name: str = "") -> bool:
-    """Write the plot to `path` (.png, .pdf, .svg ...); False if matplotlib is not installed.
+def draw(history: History, path: Path, quantity: str = "epochs", metric: str | None = None, name: str = "") -> bool:
+    """Plot the curves of a run.
 
-    along: the horizontal axis, one of `series.ALONG`. metric: the one to draw besides the loss, None for all. name: the
-    title, instead of model and trial.
+    Args:
+        history: The run.
+        path: The file to write: .png, .pdf or .svg.
+        quantity: What the horizontal axis shows: epochs, seconds or samples.
+        metric: The one to draw besides the loss; None for all.
+        name: The title, instead of model and trial.
+
+    Returns:
+        False if matplotlib is not installed.
     """
     if not installed():
         return False
-    axis = axis_of([history], along)
-    counted = bool(usages(history, axis).levels)
-    rows = ["LM", "DS", *(["VV"] if counted else [])]
-    with sheet(path, (INCHES[0], INCHES[1] + counted * MORE_INCHES)) as figure:
+    axis = choose_x_axis([history], quantity)
+    has_votes = bool(vote_shares(history, axis).levels)
+    rows = ["LM", "DS", *(["VV"] if has_votes else [])]
+    with sheet(path, (_INCHES[0], _INCHES[1] + has_votes * _ROW_INCHES)) as figure:
         panels = figure.subplot_mosaic(";".join(rows), sharex=True)
-        draw_figure(panels["L"], history, "loss", axis)
+        draw_single_metric(panels["L"], history, "loss", axis)
         draw_metrics(panels["M"], history, axis, metric)
         draw_staleness(panels["D"], history, axis)
         draw_speed(panels["S"], history, axis)
-        if counted:
-            draw_usages(panels["V"], history, axis)
+        if has_votes:
+            draw_votes(panels["V"], history, axis)
         lowest = [panels[name] for name in rows[-1]]
-        label_places(list(panels.values()), lowest, pair(history, "loss", axis), axis)
+        set_up_x_axis(list(panels.values()), lowest, train_val_curves(history, "loss", axis), axis)
         for panel in panels.values():
             panel.tick_params(labelbottom=panel in lowest)
-        head_lines(figure, name or title(history), circumstances(history))
+        head_lines(figure, name or _run_title(history), _run_details(history))
     return True
 
 
@@ -56,16 +63,16 @@ def head_lines(figure: Figure, name: str, details: str) -> None:
     figure.set_figwidth(max(figure.get_figwidth(), widest / 0.976))
 
 
-def title(history: History) -> str:
+def _run_title(history: History) -> str:
     """Model and trial, and the outcome if it is not "done"."""
     outcome = str(history.get("outcome") or "done")
     parts = [str(history[key]) for key in ("model", "trial") if history.get(key)]
     return "  ".join([*parts, *([f"({outcome})"] if outcome != "done" else [])])
 
 
-def circumstances(history: History) -> str:
+def _run_details(history: History) -> str:
     """One line: what was trained, how, on what, and how long it took."""
-    parts = [mode_text(history.get("arguments") or {})]
+    parts = [describe_mode(history.get("arguments") or {})]
     units = {"parameters": "parameters", "train_samples": "samples", "ranks": "ranks"}
     parts += [f"{history[key]:,} {unit}" for key, unit in units.items() if history.get(key) is not None]
     if history.get("seconds") is not None:
@@ -73,7 +80,7 @@ def circumstances(history: History) -> str:
     return "   ·   ".join(filter(None, parts))
 
 
-def mode_text(arguments: Any) -> str:
+def describe_mode(arguments: Any) -> str:
     """Mode, optimizer, learning rate and batch size, as far as the arguments contain them."""
     optimizer = arguments.get("optimizer") or {}
     rate = f"lr {optimizer['lr']:.4g}" if optimizer.get("lr") is not None else ""

@@ -7,82 +7,88 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from nnlo.training.plots.series import EPOCHS, Axis, Curve
+from nnlo.training.plots.series import EPOCHS, Curve, XAxis
 from nnlo.training.plots.style import COLORS
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.ticker import Locator
 
+#: Curves with at most this many points have markers.
 FEW_POINTS = 30
-"""Curves with at most this many points have markers."""
 
+#: Values that differ by more than this factor are drawn on a logarithmic scale.
 WIDE_RANGE = 30.0
-"""Values that differ by more than this factor are drawn on a logarithmic scale."""
 
 
-def plot(panel: Axes, curve: Curve, color: str, style: str = "-", label: str | None = None) -> None:
+def draw_curve(panel: Axes, curve: Curve, color: str, style: str = "-", label: str | None = None) -> None:
     """Draw a curve if it has any finite value; unless it is solid, its markers are hollow."""
-    if curve.known:
+    if curve.finite_values:
         fill = color if style == "-" else "white"
         name = curve.name if label is None else label
-        panel.plot(curve.places, curve.values, style, color=color, marker=marker(curve), mfc=fill, label=name)
+        panel.plot(curve.positions, curve.values, style, color=color, marker=_marker_for(curve), mfc=fill, label=name)
 
 
-def thin(panel: Axes, curve: Curve, label: str | None) -> None:
+def draw_thin_curve(panel: Axes, curve: Curve, label: str | None) -> None:
     """Draw one of many curves that all look the same, in thin grey."""
     panel.plot(
-        curve.places, curve.values, color="0.72", linewidth=0.8, marker=marker(curve), markersize=2.5, label=label
+        curve.positions,
+        curve.values,
+        color="0.72",
+        linewidth=0.8,
+        marker=_marker_for(curve),
+        markersize=2.5,
+        label=label,
     )
 
 
-def shade(panel: Axes, places: Sequence[float], shares: Sequence[Sequence[float]]) -> None:
-    """Draw a heat map: a row of `shares` for each integer from 0, and a column for each place; 0 is white."""
+def draw_heat_map(panel: Axes, positions: Sequence[float], shares: Sequence[Sequence[float]]) -> None:
+    """Draw a heat map: a row of `shares` for each integer from 0, and a column for each position; 0 is white."""
     from matplotlib.colors import LinearSegmentedColormap
 
     colors = LinearSegmentedColormap.from_list("shares", ["white", "#56B4E9", "#00507d"])
     rows = [row - 0.5 for row in range(len(shares) + 1)]
     panel.grid(False)
     panel.plot([], [], "s", color="#56B4E9", label="updates, the darker the more")
-    panel.pcolormesh(edges_of(places), rows, shares, cmap=colors, vmin=0.0, vmax=1.0, rasterized=True)
+    panel.pcolormesh(_column_edges(positions), rows, shares, cmap=colors, vmin=0.0, vmax=1.0, rasterized=True)
 
 
-def stack(panel: Axes, places: Sequence[float], shares: Mapping[int, Sequence[float]]) -> None:
-    """Draw stacked bands: one for each key of `shares`, with a value for each place, from blue (lowest key) to red."""
+def draw_stacked_bands(panel: Axes, positions: Sequence[float], shares: Mapping[int, Sequence[float]]) -> None:
+    """Draw stacked bands: one for each key of `shares`, from blue (the lowest) to red, with a value per position."""
     from matplotlib.colors import LinearSegmentedColormap
 
     colors = LinearSegmentedColormap.from_list("signed", [COLORS[0], "0.93", COLORS[1]])
-    most = max(map(abs, shares)) or 1
-    edges = edges_of(places)
+    largest = max(map(abs, shares)) or 1
+    edges = _column_edges(positions)
     panel.stackplot(
         edges,
         [[*values, values[-1]] for values in shares.values()],
         step="post",
-        colors=[colors(0.5 + key / most / 2) for key in shares],
+        colors=[colors(0.5 + key / largest / 2) for key in shares],
         labels=[f"{key:+d}" if key else "0" for key in shares],
     )
     panel.margins(y=0)
 
 
-def edges_of(places: Sequence[float]) -> list[float]:
-    """The edges of columns centred on these places: halfway between neighbours."""
-    middles = [(left + right) / 2 for left, right in itertools.pairwise(places)]
+def _column_edges(positions: Sequence[float]) -> list[float]:
+    """The edges of columns centred on these positions: halfway between neighbours."""
+    middles = [(left + right) / 2 for left, right in itertools.pairwise(positions)]
     if not middles:
-        return [places[0] - 0.2, places[0] + 0.2]
-    return [2 * places[0] - middles[0], *middles, 2 * places[-1] - middles[-1]]
+        return [positions[0] - 0.2, positions[0] + 0.2]
+    return [2 * positions[0] - middles[0], *middles, 2 * positions[-1] - middles[-1]]
 
 
-def whole_numbers() -> Locator:
+def integer_locator() -> Locator:
     from matplotlib.ticker import MaxNLocator
 
     return MaxNLocator(integer=True, min_n_ticks=1, steps=(1, 2, 5, 10))
 
 
-def marker(curve: Curve) -> str | None:
-    return "o" if len(curve.places) <= FEW_POINTS else None
+def _marker_for(curve: Curve) -> str | None:
+    return "o" if len(curve.positions) <= FEW_POINTS else None
 
 
-def head(panel: Axes, text: str, right: Axes | None = None) -> None:
+def add_title_and_legend(panel: Axes, text: str, right: Axes | None = None) -> None:
     """Set the title of a panel, and add a legend if anything in it has a label."""
     panel.set_title(text)
     handles = [line for axes in (panel, right) if axes for line in axes.get_legend_handles_labels()[0]]
@@ -95,12 +101,12 @@ def note(panel: Axes, text: str) -> None:
     panel.text(0.5, 0.5, text, transform=panel.transAxes, ha="center", va="center", color="0.4")
 
 
-def explain(panel: Axes, text: str) -> None:
+def add_explanation(panel: Axes, text: str) -> None:
     """Write a short explanation next to the title, for readers who do not know the term."""
     panel.set_title(text, loc="right", fontsize=8, fontweight="normal", color="0.4")
 
 
-def from_zero(panel: Axes, at_least: float = 0.0) -> None:
+def start_at_zero(panel: Axes, at_least: float = 0.0) -> None:
     """Start the vertical axis slightly below zero, so that a curve at zero is visible."""
     highest = float(panel.dataLim.y1)
     top = max(at_least, highest if math.isfinite(highest) else 0.0) or 1.0
@@ -108,35 +114,36 @@ def from_zero(panel: Axes, at_least: float = 0.0) -> None:
 
 
 #: From so many on, a logarithmic axis has room for powers of ten alone.
-MANY_DECADES = 4
+_MANY_DECADES = 4
 
 
 def choose_scale(panel: Axes, curves: Sequence[Curve]) -> None:
     """Use a logarithmic scale for a wide range; start at zero if all curves are single points, which span no range."""
     from matplotlib.ticker import LogLocator
 
-    values = [value for curve in curves for value in curve.known]
+    values = [value for curve in curves for value in curve.finite_values]
     if values and 0 < min(values) < max(values) / WIDE_RANGE:
         panel.set_yscale("log")
         decades = math.log10(max(values) / min(values))
-        panel.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if decades < MANY_DECADES else (1,)))
+        panel.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if decades < _MANY_DECADES else (1,)))
         panel.yaxis.set_major_formatter("{x:g}")
         panel.yaxis.set_minor_formatter("")
-    elif values and min(values) >= 0 and all(len(curve.known) < 2 for curve in curves):
-        from_zero(panel)
+    elif values and min(values) >= 0 and all(len(curve.finite_values) < 2 for curve in curves):
+        start_at_zero(panel)
 
 
-def label_places(panels: Sequence[Axes], lowest: Sequence[Axes], curves: Sequence[Curve], axis: Axis) -> None:
+def set_up_x_axis(panels: Sequence[Axes], lowest: Sequence[Axes], curves: Sequence[Curve], axis: XAxis) -> None:
     """Set up the horizontal axis: the same range for all `panels`, with the title below the `lowest` ones."""
     from matplotlib.ticker import EngFormatter, MaxNLocator
 
-    counts = axis == EPOCHS
-    places = [place for curve in curves for place in curve.places if math.isfinite(place)] or [1.0]
-    first, last = min(places) if counts else 0.0, max(places)
-    margin = max(0.3 if counts else 0.0, 0.03 * (last - first))
+    is_epochs = axis == EPOCHS
+    positions = [position for curve in curves for position in curve.positions if math.isfinite(position)] or [1.0]
+    first = min(positions) if is_epochs else 0.0
+    last = max(positions)
+    margin = max(0.3 if is_epochs else 0.0, 0.03 * (last - first))
     for panel in panels:
         panel.set_xlim(first - margin, last + margin)
-        panel.xaxis.set_major_locator(MaxNLocator(integer=counts, min_n_ticks=1, steps=(1, 2, 5, 10)))
+        panel.xaxis.set_major_locator(MaxNLocator(integer=is_epochs, min_n_ticks=1, steps=(1, 2, 5, 10)))
         if axis.key == "samples":
             panel.xaxis.set_major_formatter(EngFormatter(sep=""))
     for panel in lowest:

@@ -8,63 +8,69 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nnlo.training.plots.curves import head_lines
-from nnlo.training.plots.marks import choose_scale, label_places, note, plot
-from nnlo.training.plots.series import Curve, History, axis_of, metric_names, pair, title_of
+from nnlo.training.plots.marks import choose_scale, draw_curve, note, set_up_x_axis
+from nnlo.training.plots.series import Curve, History, choose_x_axis, metric_names, metric_title, train_val_curves
 from nnlo.training.plots.style import COLORS, LABEL_CHARACTERS, sheet, wrap_label
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
+#: The line styles of the runs: when the colors are used up, they repeat with another dash pattern.
 LOOKS: tuple[tuple[Any, str], ...] = tuple(itertools.product(("-", "--", ":"), COLORS))
-"""The line styles of the runs: when the colors are used up, they repeat with another dash pattern."""
 
-Pairs = list[tuple[Curve, Curve]]
+CurvePairs = list[tuple[Curve, Curve]]
 
 
-def draw_overlay(runs: Mapping[str, History], path: Path, along: str = "epochs", metric: str | None = None) -> None:
-    """Write the plot of `runs`, histories by label, to `path`.
+def draw_overlay(runs: Mapping[str, History], path: Path, quantity: str = "epochs", metric: str | None = None) -> None:
+    """Plot several runs together.
 
-    along: the horizontal axis, one of `series.ALONG`. metric: the one to compare besides the loss (default the first
-    that all runs have).
+    Args:
+        runs: Their histories, by label.
+        path: The file to write.
+        quantity: What the horizontal axis shows: epochs, seconds or samples.
+        metric: The one to compare besides the loss; by default the first that all runs have.
     """
     histories = list(runs.values())
-    axis = axis_of(histories, along)
-    rows = {name: [pair(one, name, axis) for one in histories] for name in figures_to_compare(histories, metric)}
-    columns = 2 if any(validated.known for row in rows.values() for _, validated in row) else 1
+    axis = choose_x_axis(histories, quantity)
+    rows = {
+        name: [train_val_curves(history, name, axis) for history in histories]
+        for name in metrics_to_compare(histories, metric)
+    }
+    columns = 2 if any(val_curve.finite_values for row in rows.values() for _, val_curve in row) else 1
     lines = -(-sum(1 + wrap_label(label).count("\n") for label in runs) // columns)
     with sheet(path, (4.6 * columns, 0.8 + 2.7 * len(rows) + 0.2 * lines)) as figure:
         panels = figure.subplots(len(rows), columns, sharex=True, sharey="row", squeeze=False)
         for line, (name, row) in zip(panels, rows.items(), strict=True):
-            draw_row(list(line), name, row)
-        curves = [one for row in rows.values() for both in row for one in both]
-        label_places(list(panels.flat), list(panels[-1]), curves, axis)
+            _draw_row(list(line), name, row)
+        curves = [curve for row in rows.values() for curve_pair in row for curve in curve_pair]
+        set_up_x_axis(list(panels.flat), list(panels[-1]), curves, axis)
         head_lines(
             figure, heading(histories), f"{len(runs)} runs; beside each name the last validation {list(rows)[-1]}"
         )
-        add_legend(figure, list(runs), list(rows.values())[-1], columns)
+        _add_legend(figure, list(runs), list(rows.values())[-1], columns)
 
 
-def figures_to_compare(histories: Sequence[History], metric: str | None) -> list[str]:
+def metrics_to_compare(histories: Sequence[History], metric: str | None) -> list[str]:
     """The loss, and a metric if there is one to compare."""
-    known = [metric_names(history) for history in histories]
-    common = [name for name in known[0] if all(name in names for names in known)]
+    names_by_run = [metric_names(history) for history in histories]
+    common = [name for name in names_by_run[0] if all(name in names for names in names_by_run)]
     chosen = metric or next(iter(common), "loss")
     return ["loss"] if chosen == "loss" else ["loss", chosen]
 
 
-def draw_row(panels: Sequence[Axes], name: str, row: Pairs) -> None:
+def _draw_row(panels: Sequence[Axes], name: str, row: CurvePairs) -> None:
     """Draw one loss or metric of all runs: in training and, if there is a second panel, in validation."""
     for panel, part, curves in zip(panels, ("training", "validation"), zip(*row, strict=True), strict=False):
         for curve, (style, color) in zip(curves, itertools.cycle(LOOKS), strict=False):
-            plot(panel, curve, color, style)
-        if not any(curve.known for curve in curves):
+            draw_curve(panel, curve, color, style)
+        if not any(curve.finite_values for curve in curves):
             note(panel, "no finite value")
-        panel.set_title(wrap_label(f"{title_of(name)}, {part}"))
-    choose_scale(panels[0], [curve for both in row for curve in both])
+        panel.set_title(wrap_label(f"{metric_title(name)}, {part}"))
+    choose_scale(panels[0], [curve for curve_pair in row for curve in curve_pair])
 
 
-def add_legend(figure: Figure, labels: Sequence[str], row: Pairs, columns: int) -> None:
+def _add_legend(figure: Figure, labels: Sequence[str], row: CurvePairs, columns: int) -> None:
     """Add a legend below the panels, with every run's name and its last value in `row`."""
     from matplotlib.lines import Line2D
 
@@ -72,16 +78,18 @@ def add_legend(figure: Figure, labels: Sequence[str], row: Pairs, columns: int) 
         Line2D([], [], color=color, linestyle=style)
         for style, color in itertools.islice(itertools.cycle(LOOKS), len(labels))
     ]
-    texts = [f"{wrap_label(label)}   {last(both)}" for label, both in zip(labels, row, strict=True)]
+    texts = [
+        f"{wrap_label(label)}   {_format_last_value(curve_pair)}" for label, curve_pair in zip(labels, row, strict=True)
+    ]
     figure.legend(handles, texts, loc="outside lower left", ncols=columns)
 
 
-def last(both: tuple[Curve, Curve]) -> str:
+def _format_last_value(curve_pair: tuple[Curve, Curve]) -> str:
     """The last value in validation or, if there is none, in training."""
-    trained, validated = both
-    if validated.known:
-        return f"{validated.known[-1]:#.4g}"
-    return f"{trained.known[-1]:#.4g} (training)" if trained.known else "-"
+    train_curve, val_curve = curve_pair
+    if val_curve.finite_values:
+        return f"{val_curve.finite_values[-1]:#.4g}"
+    return f"{train_curve.finite_values[-1]:#.4g} (training)" if train_curve.finite_values else "-"
 
 
 def heading(histories: Sequence[History]) -> str:

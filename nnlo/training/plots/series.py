@@ -7,20 +7,21 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from nnlo.training.formatting import is_finite_number
 from nnlo.training.metric_monitor import MORE_IS_BETTER
-from nnlo.training.recorder import figures_of
+from nnlo.training.recorder import split_metrics
 
 History = Mapping[str, Any]
 Entry = Mapping[str, Any]
-Read = Callable[[Entry], Any]
+EntryReader = Callable[[Entry], Any]
 
-ALONG = ("epochs", "seconds", "samples")
-"""The choices for the horizontal axis."""
+#: The choices for the horizontal axis.
+X_QUANTITIES = ("epochs", "seconds", "samples")
 
-TIMES = ((7200.0, 3600.0, "hours"), (300.0, 60.0, "minutes"), (0.0, 1.0, "seconds"))
-"""Units of time, as (the shortest time that is shown in this unit, its length, its name), in seconds."""
+#: Units of time, as (the shortest time that is shown in this unit, its length, its name), in seconds.
+_TIME_UNITS = ((7200.0, 3600.0, "hours"), (300.0, 60.0, "minutes"), (0.0, 1.0, "seconds"))
 
-TITLES = {
+_TITLES = {
     "loss": "Loss",
     "acc": "Accuracy",
     "binary_acc": "Binary accuracy",
@@ -30,11 +31,11 @@ TITLES = {
 }
 
 
-MANY_COLUMNS = 75
-"""The most columns of a heat map; if there are more epochs, several share a column."""
+#: The most columns of a heat map; if there are more epochs, several share a column.
+_MAX_COLUMNS = 75
 
 
-class Axis(NamedTuple):
+class XAxis(NamedTuple):
     """A horizontal axis: the key that it shows of an entry, the value that makes one unit, and the title."""
 
     key: str
@@ -42,174 +43,179 @@ class Axis(NamedTuple):
     title: str
 
 
-EPOCHS = Axis("epoch", 1.0, "epoch")
+EPOCHS = XAxis("epoch", 1.0, "epoch")
 
 
-class Usages(NamedTuple):
-    """The distribution of votes over `levels`: `shares` has a row for each level and a column for each place."""
+class VoteShares(NamedTuple):
+    """The distribution of votes over `levels`: `shares` has a row for each level and a column for each position."""
 
     levels: list[int]
-    places: list[float]
+    positions: list[float]
     shares: list[list[float]]
 
 
 class Curve(NamedTuple):
-    """Values at places on the horizontal axis; NaN is a gap."""
+    """Values at positions on the horizontal axis; NaN is a gap."""
 
     name: str
-    places: list[float]
+    positions: list[float]
     values: list[float]
 
     @property
-    def known(self) -> list[float]:
-        """The values that are finite."""
+    def finite_values(self) -> list[float]:
         return [value for value in self.values if math.isfinite(value)]
 
 
-def title_of(name: str) -> str:
+def metric_title(name: str) -> str:
     """The title of a loss or metric, or its name if it has none."""
-    return TITLES.get(name, name)
+    return _TITLES.get(name, name)
 
 
-def number(entry: Entry, read: Read) -> float:
+def read_number(entry: Entry, read: EntryReader) -> float:
     """What `read` returns for an entry; NaN unless that is a finite number."""
     try:
         value = read(entry)
     except (KeyError, TypeError, AttributeError):
         return math.nan
-    usable = isinstance(value, (int, float)) and not isinstance(value, bool) and math.isfinite(value)
-    return float(value) if usable else math.nan
+    return float(value) if is_finite_number(value) else math.nan
 
 
-def axis_of(histories: Sequence[History], along: str) -> Axis:
-    """The horizontal axis for all these histories; `along` is one of ALONG."""
-    if along == "epochs":
+def choose_x_axis(histories: Sequence[History], quantity: str) -> XAxis:
+    """The horizontal axis for all these histories; `quantity` is one of ALONG."""
+    if quantity == "epochs":
         return EPOCHS
-    if along == "samples":
-        return Axis("samples", 1.0, "samples trained")
+    if quantity == "samples":
+        return XAxis("samples", 1.0, "samples trained")
     entries = [entry for history in histories for entry in (*history["epochs"], *(history.get("validations") or ()))]
-    longest = max((value for entry in entries if (value := place(entry, Axis(along, 1.0, ""))) == value), default=0.0)
+    longest = max(
+        (value for entry in entries if (value := _position_of(entry, XAxis(quantity, 1.0, ""))) == value), default=0.0
+    )
     unit, name = time_unit(longest)
-    return Axis(along, unit, f"{name} of training")
+    return XAxis(quantity, unit, f"{name} of training")
 
 
 def time_unit(longest: float) -> tuple[float, str]:
     """The unit for times of up to `longest` seconds, as (its length in seconds, its name)."""
-    return next((unit, name) for least, unit, name in TIMES if longest >= least)
+    return next((unit, name) for least, unit, name in _TIME_UNITS if longest >= least)
 
 
-def place(entry: Entry, axis: Axis) -> float:
+def _position_of(entry: Entry, axis: XAxis) -> float:
     """The position of an epoch's entry or of a validation on the horizontal axis."""
-    return number(entry, lambda entry: entry[axis.key]) / axis.unit
+    return read_number(entry, lambda entry: entry[axis.key]) / axis.unit
 
 
-def curve(history: History, name: str, read: Read, axis: Axis = EPOCHS) -> Curve:
+def epoch_curve(history: History, name: str, read: EntryReader, axis: XAxis = EPOCHS) -> Curve:
     """The curve of what `read` returns for each epoch's entry."""
     epochs = history["epochs"]
-    return Curve(name, [place(entry, axis) for entry in epochs], [number(entry, read) for entry in epochs])
+    return Curve(name, [_position_of(entry, axis) for entry in epochs], [read_number(entry, read) for entry in epochs])
 
 
-def figure(history: History, name: str, axis: Axis = EPOCHS) -> Curve:
+def metric_curve(history: History, name: str, axis: XAxis = EPOCHS) -> Curve:
     """The curve of a loss or metric, by its name in the entries."""
-    return curve(history, name, lambda entry: entry[name], axis)
+    return epoch_curve(history, name, lambda entry: entry[name], axis)
 
 
-def pair(history: History, name: str, axis: Axis = EPOCHS) -> tuple[Curve, Curve]:
+def train_val_curves(history: History, name: str, axis: XAxis = EPOCHS) -> tuple[Curve, Curve]:
     """A loss or metric in training and in validation; the latter at every validation if there are more than epochs."""
-    trained, key = figure(history, name, axis), f"val_{name}"
+    train_curve = metric_curve(history, name, axis)
+    key = f"val_{name}"
     points = history.get("validations") or ()
     if len(points) <= len(history["epochs"]):
-        return trained, figure(history, key, axis)
-    values = [number(point, lambda point: point[key]) for point in points]
-    return trained, Curve(key, [place(point, axis) for point in points], values)
+        return train_curve, metric_curve(history, key, axis)
+    values = [read_number(point, lambda point: point[key]) for point in points]
+    return train_curve, Curve(key, [_position_of(point, axis) for point in points], values)
 
 
-def measured(history: History, name: str, axis: Axis = EPOCHS) -> Curve:
+def training_set_curve(history: History, name: str, axis: XAxis = EPOCHS) -> Curve:
     """A loss or metric on all training samples, measured with the weights at each epoch's end."""
-    return curve(history, f"training set {name}", lambda entry: entry["training_set"][name], axis)
+    return epoch_curve(history, f"training set {name}", lambda entry: entry["training_set"][name], axis)
 
 
 def metric_names(history: History) -> list[str]:
     """The names of all metrics, including those that only validations have, in the order in which they first occur."""
-    both = [figures_of(entry) for entry in history["epochs"]]
-    names = [name.removeprefix("val_") for trained, validated in both for name in (*trained, *validated)]
+    splits = [split_metrics(entry) for entry in history["epochs"]]
+    names = [
+        name.removeprefix("val_") for train_metrics, val_metrics in splits for name in (*train_metrics, *val_metrics)
+    ]
     return [name for name in dict.fromkeys(names) if name != "loss"]
 
 
-def best(curve: Curve) -> tuple[float, float] | None:
-    """The place and the value at which a curve is best, for unknown metrics the lowest; None if it has no values."""
+def find_best_point(curve: Curve) -> tuple[float, float] | None:
+    """The position and the value at which a curve is best, for unknown metrics the lowest; None if it has no values."""
     sign = -1 if curve.name.removeprefix("val_") in MORE_IS_BETTER else 1
-    known = [(sign * value, at, value) for at, value in zip(curve.places, curve.values, strict=True) if value == value]
-    return min(known)[1:] if known else None
+    candidates = [
+        (sign * value, x, value) for x, value in zip(curve.positions, curve.values, strict=True) if value == value
+    ]
+    return min(candidates)[1:] if candidates else None
 
 
-def worker_rates(history: History, axis: Axis = EPOCHS) -> list[Curve]:
+def worker_rates(history: History, axis: XAxis = EPOCHS) -> list[Curve]:
     """Samples per second of each worker, in the order of their numbers."""
     ranks = {rank for entry in history["epochs"] for rank in (entry.get("ranks") or ())}
-    return [curve(history, rank, rate_of(rank), axis) for rank in sorted(ranks, key=natural)]
+    return [epoch_curve(history, rank, _rate_reader(rank), axis) for rank in sorted(ranks, key=rank_sort_key)]
 
 
-def seconds_of(history: History) -> float:
+def training_seconds(history: History) -> float:
     """The time from the beginning of training to the end of its last epoch; NaN if it is unknown."""
-    return next(iter(figure(history, "seconds").known[-1:]), math.nan)
+    return next(iter(metric_curve(history, "seconds").finite_values[-1:]), math.nan)
 
 
 def overall_rate(history: History) -> float:
     """The mean samples per second that went into the weights, until the end of the last epoch."""
     ranks = [rank for entry in history["epochs"] for rank in (entry.get("ranks") or {}).values()]
-    samples = [number(rank, lambda rank: rank["samples"]) for rank in ranks]
-    known = [some for some in samples if math.isfinite(some)]
-    return sum(known) / seconds_of(history) if known and seconds_of(history) > 0 else math.nan
+    samples = [read_number(rank, lambda rank: rank["samples"]) for rank in ranks]
+    counts = [count for count in samples if math.isfinite(count)]
+    return sum(counts) / training_seconds(history) if counts and training_seconds(history) > 0 else math.nan
 
 
-def rate_of(rank: str) -> Read:
+def _rate_reader(rank: str) -> EntryReader:
     return lambda entry: entry["ranks"][rank]["samples_per_second"]
 
 
-def natural(name: str) -> tuple[int, str]:
+def rank_sort_key(name: str) -> tuple[int, str]:
     """A sort key that puts rank 10 after rank 9."""
     return (int(name) if name.isdecimal() else 0, name)
 
 
-def delays(entry: Entry) -> Sequence[int]:
+def _staleness_histogram(entry: Entry) -> Sequence[int]:
     """The staleness histogram of an entry: the number of updates for each delay, from 0."""
     return [count or 0 for count in (entry.get("staleness") or {}).get("histogram") or ()]
 
 
-def delay_map(history: History, axis: Axis = EPOCHS) -> tuple[list[float], list[list[float]]]:
-    """The places, and the shares of updates by delay: a row for every delay from 0, with a column for each place.
+def staleness_heat_map(history: History, axis: XAxis = EPOCHS) -> tuple[list[float], list[list[float]]]:
+    """The positions, and the shares of updates by delay: a row for every delay from 0, with a column for each position.
 
     If there are many epochs, several are combined into one column.
     """
-    entries = [entry for entry in history["epochs"] if math.isfinite(place(entry, axis))]
-    width = math.ceil(len(entries) / MANY_COLUMNS) or 1
+    entries = [entry for entry in history["epochs"] if math.isfinite(_position_of(entry, axis))]
+    width = math.ceil(len(entries) / _MAX_COLUMNS) or 1
     groups = [entries[first : first + width] for first in range(0, len(entries), width)]
-    columns = [total_delays(group) for group in groups]
-    places = [sum(place(entry, axis) for entry in group) / len(group) for group in groups]
+    columns = [total_staleness_histogram(group) for group in groups]
+    positions = [sum(_position_of(entry, axis) for entry in group) / len(group) for group in groups]
     totals = [max(1, sum(column)) for column in columns]
     pairs = list(zip(columns, totals, strict=True))
     rows = range(max(map(len, columns), default=0))
-    return places, [[column[row] / total if row < len(column) else 0.0 for column, total in pairs] for row in rows]
+    return positions, [[column[row] / total if row < len(column) else 0.0 for column, total in pairs] for row in rows]
 
 
-def mean_delay(counts: Sequence[int]) -> float:
+def mean_staleness(counts: Sequence[int]) -> float:
     """The mean of a staleness histogram; NaN if it is empty."""
     updates = sum(counts)
     return sum(delay * count for delay, count in enumerate(counts)) / updates if updates else math.nan
 
 
-def total_delays(entries: Sequence[Entry]) -> list[int]:
+def total_staleness_histogram(entries: Sequence[Entry]) -> list[int]:
     """The sum of the entries' staleness histograms."""
-    return [sum(counts) for counts in itertools.zip_longest(*map(delays, entries), fillvalue=0)]
+    return [sum(counts) for counts in itertools.zip_longest(*map(_staleness_histogram, entries), fillvalue=0)]
 
 
-def usages(history: History, axis: Axis = EPOCHS) -> Usages:
+def vote_shares(history: History, axis: XAxis = EPOCHS) -> VoteShares:
     """The distribution of votes in each epoch in which they were counted."""
-    entries = [entry for entry in history["epochs"] if entry.get("usages") and math.isfinite(place(entry, axis))]
+    entries = [entry for entry in history["epochs"] if entry.get("usages") and math.isfinite(_position_of(entry, axis))]
     levels = sorted({int(level) for entry in entries for level in entry["usages"]})
     columns = [[entry["usages"].get(str(level)) or 0 for level in levels] for entry in entries]
     totals = [sum(column) or 1 for column in columns]
     shares = [
         [column[row] / total for column, total in zip(columns, totals, strict=True)] for row in range(len(levels))
     ]
-    return Usages(levels, [place(entry, axis) for entry in entries], shares)
+    return VoteShares(levels, [_position_of(entry, axis) for entry in entries], shares)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from matplotlib.artist import Artist
     from matplotlib.figure import Figure
 
-STYLE = {
+_STYLE = {
     "font.size": 9.5,
     "axes.titlesize": 10.5,
     "axes.titleweight": "bold",
@@ -39,16 +39,16 @@ STYLE = {
     "svg.fonttype": "none",
     "text.parse_math": False,  # $ in a name begins no formula
 }
+#: Distinguishable with color blindness and in print (Okabe and Ito).
 COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9")
-"""Distinguishable with color blindness and in print (Okabe and Ito)."""
 
-HEAD_INCHES = 0.58
-"""The height of the two lines above the panels."""
+#: The height of the two lines above the panels.
+_HEADING_INCHES = 0.58
 
+#: The most characters in a line of a label.
 LABEL_CHARACTERS = 44
-"""The most characters in a line of a label."""
 
-ENDINGS = ("png", "pdf", "svg")
+_ENDINGS = ("png", "pdf", "svg")
 
 _UNPRINTABLE = re.compile(r"[\x00-\x09\x0b-\x1f\x7f-\x9f\ud800-\udfff]")
 
@@ -64,28 +64,28 @@ def installed() -> bool:
 
 def check_picture(path: Path) -> None:
     """Raises OptionsError if the file type of `path` is not supported, or if matplotlib is not installed."""
-    if path.suffix.removeprefix(".") not in ENDINGS:
-        raise OptionsError(f"--output {path}: a picture's name ends in .{', .'.join(ENDINGS[:-1])} or .{ENDINGS[-1]}")
+    if path.suffix.removeprefix(".") not in _ENDINGS:
+        raise OptionsError(f"--output {path}: a plot's name ends in .{', .'.join(_ENDINGS[:-1])} or .{_ENDINGS[-1]}")
     if not installed():
-        raise OptionsError("a picture needs matplotlib: pip install matplotlib")
+        raise OptionsError("a plot needs matplotlib: pip install matplotlib")
 
 
 def try_drawing(path: Path, draw: Callable[[Path], object]) -> bool:
-    """Draw a picture that a training, search or experiment can do without: if that fails, only a warning is logged.
+    """Draw a plot that a training, search or experiment can do without: if that fails, only a warning is logged.
 
     Args:
         path: The file. An earlier one is deleted if none is drawn, since it would be mistaken for this one.
         draw: Writes the file that it is given, or returns False if there is nothing to show.
 
     Returns:
-        Whether the picture was written; False without matplotlib.
+        Whether the plot was written; False without matplotlib.
     """
     try:
         if installed() and draw(path) is not False:
             return True
     except Exception as error:
         reason = error.reason if isinstance(error, WriteError) else describe(error)
-        LOG.warning("%s: the picture is left out (%s)", path, reason)
+        LOG.warning("%s: the plot is left out (%s)", path, reason)
     discard(path)
     return False
 
@@ -113,9 +113,9 @@ def sheet(path: Path, inches: tuple[float, float]) -> Iterator[Figure]:
     from matplotlib.figure import Figure
     from matplotlib.layout_engine import ConstrainedLayoutEngine
 
-    with matplotlib.style.context(["default", STYLE]), warnings.catch_warnings():
+    with matplotlib.style.context(["default", _STYLE]), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Glyph .* missing from")  # one for each character, which shows as a box
-        below = (0, 0, 1, 1 - HEAD_INCHES / inches[1])
+        below = (0, 0, 1, 1 - _HEADING_INCHES / inches[1])
         layout = ConstrainedLayoutEngine(w_pad=0.14, h_pad=0.1, hspace=0.03, wspace=0.02, rect=below)
         figure = Figure(figsize=inches, dpi=150, layout=layout)
         FigureCanvasAgg(figure)
@@ -130,7 +130,7 @@ def _escape_unprintable(artist: Artist) -> None:
     from matplotlib.text import Text
 
     for text in artist.findobj(Text):
-        text.set_text(_UNPRINTABLE.sub(lambda found: ascii(found[0])[1:-1], text.get_text()))
+        text.set_text(_UNPRINTABLE.sub(lambda match: ascii(match[0])[1:-1], text.get_text()))
 
 
 def _use_plain_log_ticks(figure: Figure) -> None:

@@ -1,89 +1,21 @@
-"""The load of the GPUs that this process may use, from NVIDIA's management library (NVML) if it is installed.
-
-Samples the CPU, memory and GPU load of this process on a background thread.
-"""
+"""Samples the CPU, memory and GPU load of this process on a background thread."""
 
 from __future__ import annotations
 
-import math
-import os
 import threading
 import time
-from collections.abc import Callable, Mapping
-from contextlib import suppress
-from pathlib import Path
-from typing import Any
 
 import psutil
 
-from nnlo.logs import LOG
-
-DEVICES = Path("/dev")
-
-
-class Gpus:
-    """GPUs to sample; `handles` are those of `library`, the module pynvml, by device number or UUID."""
-
-    def __init__(self, library: Any, handles: Mapping[str, Any]) -> None:
-        self._library, self._handles = library, dict(handles)
-
-    def sample(self) -> dict[str, float]:
-        """Each GPU's utilisation in percent and used memory in bytes; NaN if the device does not report it."""
-        found = {}
-        for name, handle in self._handles.items():
-            found[f"gpu{name}_percent"] = self._asked(
-                lambda h: self._library.nvmlDeviceGetUtilizationRates(h).gpu, handle
-            )
-            found[f"gpu{name}_memory_bytes"] = self._asked(
-                lambda h: self._library.nvmlDeviceGetMemoryInfo(h).used, handle
-            )
-        return found
-
-    def _asked(self, question: Callable[[Any], float], handle: Any) -> float:
-        try:
-            return float(question(handle))
-        except self._library.NVMLError:
-            return math.nan
-
-
-def find_gpus() -> Gpus | None:
-    """The GPUs of this process; None if there are none or if they cannot be queried, which is logged."""
-    if not any(DEVICES.glob("nvidia[0-9]*")):
-        return None
-    try:
-        import pynvml
-    except ImportError:
-        LOG.info("--monitor: no figures of the GPUs without nvidia-ml-py: pip install nvidia-ml-py")
-        return None
-    try:
-        pynvml.nvmlInit()
-        return Gpus(pynvml, handles(pynvml))
-    except pynvml.NVMLError as error:
-        LOG.info("--monitor: no figures of the GPUs: %s", error)
-        return None
-
-
-def handles(library: Any) -> dict[str, Any]:
-    """The handles of the devices in CUDA_VISIBLE_DEVICES, by number or UUID; all devices if it is not set."""
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-    numbers = range(library.nvmlDeviceGetCount())
-    found = {}
-    for name in map(str, numbers) if visible is None else (word.strip() for word in visible.split(",")):
-        with suppress(library.NVMLError):
-            if name.isdigit():
-                found[name] = library.nvmlDeviceGetHandleByIndex(int(name))
-            elif name:
-                found[name] = library.nvmlDeviceGetHandleByUUID(name.encode())
-    return found
-
+from nnlo.training.profiling.gpus import GpuSampler, find_gpus
 
 Series = dict[str, list[float]]
 
 #: The most samples in a series; must be even.
-MOST_SAMPLES = 512
+MAX_SAMPLES = 512
 
 
-class Samples:
+class SampleSeries:
     """Columns of equal length. At MOST_SAMPLES, pairs of samples are merged: their mean, at the later one's time."""
 
     def __init__(self) -> None:
@@ -92,18 +24,18 @@ class Samples:
     def __len__(self) -> int:
         return len(self.columns.get("seconds", ()))
 
-    def add(self, seconds: float, figures: dict[str, float]) -> bool:
+    def add(self, seconds: float, metrics: dict[str, float]) -> bool:
         """Add a sample; returns whether the samples were merged because there were too many."""
-        for name, value in {"seconds": seconds, **figures}.items():
+        for name, value in {"seconds": seconds, **metrics}.items():
             self.columns.setdefault(name, []).append(value)
-        if len(self) < MOST_SAMPLES:
+        if len(self) < MAX_SAMPLES:
             return False
         times = self.columns["seconds"][1::2]
-        self.columns = {name: merged(values) for name, values in self.columns.items()} | {"seconds": times}
+        self.columns = {name: _average_pairs(values) for name, values in self.columns.items()} | {"seconds": times}
         return True
 
 
-def merged(values: list[float]) -> list[float]:
+def _average_pairs(values: list[float]) -> list[float]:
     return [(first + second) / 2 for first, second in zip(values[::2], values[1::2], strict=True)]
 
 
@@ -112,16 +44,16 @@ class ResourceMonitor:
 
     def __init__(self, interval: float) -> None:
         self._interval = interval
-        self._samples = Samples()
-        self._turn = threading.Lock()
+        self._samples = SampleSeries()
+        self._lock = threading.Lock()
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._run, name="monitor", daemon=True)
 
     def start(self) -> None:
-        self._began = time.perf_counter()
+        self._start_time = time.perf_counter()
         self._process = psutil.Process()
         self._process.cpu_percent()  # the first call begins the measurement
-        self._gpus: Gpus | None = find_gpus()
+        self._gpus: GpuSampler | None = find_gpus()
         self._thread.start()
 
     def stop(self) -> None:
@@ -130,21 +62,21 @@ class ResourceMonitor:
 
     def _run(self) -> None:
         while not self._ended.wait(self._interval):
-            self._take()
+            self._sample()
 
-    def _take(self) -> None:
-        with self._turn:
-            figures = {
+    def _sample(self) -> None:
+        with self._lock:
+            metrics = {
                 "cpu_percent": self._process.cpu_percent(),
                 "memory_bytes": float(self._process.memory_info().rss),
             }
-            figures |= self._gpus.sample() if self._gpus else {}
-            if self._samples.add(time.perf_counter() - self._began, figures):
+            metrics |= self._gpus.sample() if self._gpus else {}
+            if self._samples.add(time.perf_counter() - self._start_time, metrics):
                 self._interval *= 2
 
     def series(self) -> Series:
         """The samples so far, at least one: a list of "seconds" since the start, and one for each quantity."""
         if not len(self._samples):
-            self._take()
-        with self._turn:
+            self._sample()
+        with self._lock:
             return {name: [round(value, 3) for value in values] for name, values in self._samples.columns.items()}

@@ -1,4 +1,4 @@
-"""Observing a run: the timeline of its ranks and the load of its processes."""
+"""Profiling a run: the timeline of its ranks and the load of its processes."""
 
 from __future__ import annotations
 
@@ -31,18 +31,19 @@ class ObserveArguments(Options):
 
 
 class Observation:
-    """A context that records what `wanted` asks for.
+    """A context that records the timeline and the load, as far as `options` ask for them.
 
     With `one_process`, all ranks run in this process, so only rank 0 reports its load.
     """
 
-    def __init__(self, wanted: ObserveArguments, one_process: bool) -> None:
-        self._wanted, self._one_process = wanted, one_process
+    def __init__(self, options: ObserveArguments, one_process: bool) -> None:
+        self._options = options
+        self._one_process = one_process
         self._monitor: ResourceMonitor | None = None
 
     def __enter__(self) -> Observation:
-        if self._wanted.monitor is not None:
-            self._monitor = ResourceMonitor(self._wanted.monitor)
+        if self._options.monitor is not None:
+            self._monitor = ResourceMonitor(self._options.monitor)
             self._monitor.start()
         return self
 
@@ -51,22 +52,23 @@ class Observation:
             self._monitor.stop()
 
     def begin(self, transport: Transport) -> None:
-        """Trace this rank from now on, if a timeline is wanted."""
-        if self._wanted.timeline:
+        """Trace this rank from now on, if a timeline is asked for."""
+        if self._options.timeline:
             transport.trace = RecordingTrace(transport.clock, spans_of_each(transport.size))
 
     async def end(self, transport: Transport) -> tuple[dict[str, Any], list[RankSpans]]:
         """The entries for the history and, on rank 0, the spans of all ranks; every rank has to call this."""
         trace = transport.trace
-        told = await all_gather_object(transport, [str(transport.id), peak_memory(), self._series(transport), trace.on])
-        figures: dict[str, Any] = {"peak_memory_bytes": {rank: peak for rank, peak, _, _ in told}}
-        if monitored := {rank: series for rank, _, series, _ in told if series}:
-            figures["monitor"] = monitored
-        if isinstance(trace, RecordingTrace) and all(traced for *_, traced in told):
-            return figures, tell_dropped(await gather_spans(transport, trace))
+        usage = [str(transport.id), peak_memory(), self._series(transport), trace.on]
+        gathered = await all_gather_object(transport, usage)
+        entries: dict[str, Any] = {"peak_memory_bytes": {rank: peak for rank, peak, _, _ in gathered}}
+        if monitored := {rank: series for rank, _, series, _ in gathered if series}:
+            entries["monitor"] = monitored
+        if isinstance(trace, RecordingTrace) and all(traced for *_, traced in gathered):
+            return entries, _log_dropped_spans(await gather_spans(transport, trace))
         if trace.on:
             LOG.warning("no timeline: it was asked for on some ranks alone: --timeline goes to all of them")
-        return figures, []
+        return entries, []
 
     def _series(self, transport: Transport) -> dict[str, list[float]] | None:
         if self._monitor is None or (self._one_process and transport.rank):
@@ -74,10 +76,10 @@ class Observation:
         return self._monitor.series()
 
 
-def tell_dropped(ranks: list[RankSpans]) -> list[RankSpans]:
+def _log_dropped_spans(ranks: list[RankSpans]) -> list[RankSpans]:
     """Log how many spans were dropped, if any, and return `ranks`."""
-    dropped = sum(one.dropped for one in ranks)
+    dropped = sum(rank.dropped for rank in ranks)
     if dropped:
-        kept = max(len(one.spans) for one in ranks)
+        kept = max(len(rank.spans) for rank in ranks)
         LOG.info("the timeline holds the newest %s spans of each rank: %s older ones were dropped", kept, dropped)
     return ranks

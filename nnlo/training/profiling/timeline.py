@@ -17,7 +17,7 @@ from nnlo.training.io.atomic import replacing
 
 Event = dict[str, Any]
 
-OWN_ROW = "training"
+_MAIN_ROW = "training"
 
 
 @dataclass(frozen=True)
@@ -38,64 +38,67 @@ async def gather_spans(transport: Transport, trace: RecordingTrace) -> list[Rank
     """
     meetings = await time_meetings(transport)
     spans, dropped = trace.taken()
-    own = [transport.id, socket.gethostname(), dropped, meetings, spans]
-    told = await transport.allgather(zlib.compress(json.dumps(own, separators=(",", ":")).encode(), 1))
+    payload = [transport.id, socket.gethostname(), dropped, meetings, spans]
+    gathered = await transport.allgather(zlib.compress(json.dumps(payload, separators=(",", ":")).encode(), 1))
     if transport.rank:
         return []
-    return [aligned(meetings, *json.loads(zlib.decompress(data))) for data in told]
+    return [_align_spans(meetings, *json.loads(zlib.decompress(data))) for data in gathered]
 
 
-def aligned(reference: Any, rank: int, host: str, dropped: int, meetings: Any, spans: list[Any]) -> RankSpans:
+def _align_spans(reference: Any, rank: int, host: str, dropped: int, meetings: Any, spans: list[Any]) -> RankSpans:
     """A rank's spans, converted to the reference's clock."""
     shift, error = offset(reference, meetings)
-    moved = [(name, nanoseconds(a + shift), nanoseconds(b + shift), *values) for name, a, b, *values in spans]
-    return RankSpans(rank, host, moved, dropped, error)
+    shifted = [
+        (name, _to_nanoseconds(start + shift), _to_nanoseconds(end + shift), *values)
+        for name, start, end, *values in spans
+    ]
+    return RankSpans(rank, host, shifted, dropped, error)
 
 
-def nanoseconds(seconds: float) -> int:
+def _to_nanoseconds(seconds: float) -> int:
     return round(1e9 * seconds)
 
 
 def write_timeline(path: Path, ranks: Sequence[RankSpans]) -> Path:
     """Write one event per line, with times from 0; returns the path. Raises DataError if the file cannot be written."""
-    zero = min((began for one in ranks for _, began, *_ in one.spans), default=0)
+    zero = min((start for rank_spans in ranks for _, start, *_ in rank_spans.spans), default=0)
     notes = {
-        "dropped_spans": {str(one.rank): one.dropped for one in ranks},
-        "clock_error_us": {str(one.rank): round(1e6 * one.error, 3) for one in ranks[1:]},
+        "dropped_spans": {str(rank_spans.rank): rank_spans.dropped for rank_spans in ranks},
+        "clock_error_us": {str(rank_spans.rank): round(1e6 * rank_spans.error, 3) for rank_spans in ranks[1:]},
     }
-    with replacing(path) as scratch, open(scratch, "w", encoding="utf-8") as file:
+    with replacing(path) as temporary, open(temporary, "w", encoding="utf-8") as file:
         file.write(f'{{"displayTimeUnit": "ms", "otherData": {json.dumps(notes)}, "traceEvents": [')
-        between = "\n"
-        for one in ranks:
-            for event in events(one, min(0, zero)):
-                file.write(between + json.dumps(event, separators=(",", ":")))
-                between = ",\n"
+        separator = "\n"
+        for rank_spans in ranks:
+            for event in _rank_events(rank_spans, min(0, zero)):
+                file.write(separator + json.dumps(event, separators=(",", ":")))
+                separator = ",\n"
         file.write("\n]}\n")
     return path
 
 
-def events(one: RankSpans, zero: int) -> Iterator[Event]:
+def _rank_events(rank_spans: RankSpans, zero: int) -> Iterator[Event]:
     """A rank's events: the rank is a process, and each of its threads a row. `zero` is the nanosecond of time 0."""
-    role = "worker" if any(span[0] == "compute" for span in one.spans) else "master"
-    name = f"rank {one.rank} {role} {one.host}"
-    yield label("process_name", one.rank, 0, name=name)
-    yield label("process_sort_index", one.rank, 0, sort_index=one.rank)
-    rows = {OWN_ROW: 0}
-    for span in one.spans:
-        row = OWN_ROW if span[0] in VALUES else span[0]
-        yield complete(span, one.rank, rows.setdefault(row, len(rows)), zero)
+    role = "worker" if any(span[0] == "compute" for span in rank_spans.spans) else "master"
+    name = f"rank {rank_spans.rank} {role} {rank_spans.host}"
+    yield _metadata_event("process_name", rank_spans.rank, 0, name=name)
+    yield _metadata_event("process_sort_index", rank_spans.rank, 0, sort_index=rank_spans.rank)
+    rows = {_MAIN_ROW: 0}
+    for span in rank_spans.spans:
+        row = _MAIN_ROW if span[0] in VALUES else span[0]
+        yield _span_event(span, rank_spans.rank, rows.setdefault(row, len(rows)), zero)
     for row, number in rows.items():
-        yield label("thread_name", one.rank, number, name=row)
+        yield _metadata_event("thread_name", rank_spans.rank, number, name=row)
 
 
-def label(what: str, rank: int, row: int, **values: Any) -> Event:
-    return {"ph": "M", "name": what, "pid": rank, "tid": row, "ts": 0, "args": values}
+def _metadata_event(kind: str, rank: int, row: int, **values: Any) -> Event:
+    return {"ph": "M", "name": kind, "pid": rank, "tid": row, "ts": 0, "args": values}
 
 
-def complete(span: Span, rank: int, row: int, zero: int) -> Event:
+def _span_event(span: Span, rank: int, row: int, zero: int) -> Event:
     """A span as an event of the kind "complete", in microseconds."""
-    name, began, ended, *values = span
-    keys, told = (VALUES[name], values) if name in VALUES else (ASIDE_VALUES, [value for value in values if value])
-    args = {"args": dict(zip(keys, told, strict=False))} if told else {}
-    when = {"ts": (began - zero) / 1e3, "dur": (ended - began) / 1e3}
-    return {"ph": "X", "name": name, "pid": rank, "tid": row, **when, **args}
+    name, start, end, *values = span
+    keys, shown = (VALUES[name], values) if name in VALUES else (ASIDE_VALUES, [value for value in values if value])
+    args = {"args": dict(zip(keys, shown, strict=False))} if shown else {}
+    timing = {"ts": (start - zero) / 1e3, "dur": (end - start) / 1e3}
+    return {"ph": "X", "name": name, "pid": rank, "tid": row, **timing, **args}

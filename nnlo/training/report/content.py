@@ -1,4 +1,4 @@
-"""The top of a report: its headline and the key figures of the run."""
+"""The top of a report: its headline and the key numbers of the run."""
 
 from __future__ import annotations
 
@@ -6,133 +6,153 @@ from datetime import datetime
 from typing import NamedTuple
 
 from nnlo.topology import Topology
-from nnlo.training import formatting as text
-from nnlo.training.plots.curves import mode_text
+from nnlo.training.formatting import DASH, format_count, format_metric, format_rate, is_finite_number, plural, seconds
+from nnlo.training.plots.curves import describe_mode
 from nnlo.training.plots.series import (
     Curve,
     History,
-    best,
-    curve,
-    mean_delay,
-    measured,
+    epoch_curve,
+    find_best_point,
+    mean_staleness,
     metric_names,
-    number,
+    metric_title,
     overall_rate,
-    pair,
-    seconds_of,
-    title_of,
-    total_delays,
+    read_number,
+    total_staleness_histogram,
+    train_val_curves,
+    training_seconds,
+    training_set_curve,
     worker_rates,
 )
 
 
 class Tile(NamedTuple):
-    """A key figure: its name, its value, and a remark beside it."""
+    """A key number: its name, its value, and a remark beside it."""
 
     name: str
     value: str
-    beside: str = ""
+    remark: str = ""
 
 
 def headline(history: History) -> dict[str, str]:
     """Model, trial, outcome, the reason for stopping early if there is one, and one line of details."""
-    parts = [mode_text(history.get("arguments") or {}), workers_text(history), started(history)]
+    parts = [describe_mode(history.get("arguments") or {}), _describe_workers(history), _format_start_time(history)]
     outcome = str(history.get("outcome") or "unknown")
     kind = {"done": "good", "stopped": "plain"}.get(outcome, "bad")
     trial = str(history.get("trial") or "")
     details = "   ·   ".join(filter(None, parts))
     return {
-        "model": str(history.get("model", "run")), "trial": trial, "outcome": outcome, "kind": kind,
-        "reason": str(history.get("stop_reason") or ""), "details": details,
-    }  # fmt: skip
+        "model": str(history.get("model", "run")),
+        "trial": trial,
+        "outcome": outcome,
+        "kind": kind,
+        "reason": str(history.get("stop_reason") or ""),
+        "details": details,
+    }
 
 
-def workers_text(history: History) -> str:
+def _describe_workers(history: History) -> str:
     ranks = history.get("ranks")
     if not isinstance(ranks, int) or ranks < 2:
         return ""
     hosts = len(set(map(str, history.get("hosts") or ())))
-    given = history.get("arguments") or {}
-    topology = Topology.of(ranks, given.get("n_masters") or 1, given.get("n_processes") or 1)
-    masters = text.plural(topology.masters, "master") if topology.masters > 1 else "master"
-    of = f" of {topology.processes} ranks" if topology.processes > 1 else ""
-    where = f" on {text.plural(hosts, 'host')}" if hosts else ""
-    return f"{masters} and {text.plural(topology.workers, 'worker')}{of}{where}"
+    arguments = history.get("arguments") or {}
+    topology = Topology.of(ranks, arguments.get("n_masters") or 1, arguments.get("n_processes") or 1)
+    masters = plural(topology.masters, "master") if topology.masters > 1 else "master"
+    team = f" of {topology.processes} ranks" if topology.processes > 1 else ""
+    where = f" on {plural(hosts, 'host')}" if hosts else ""
+    return f"{masters} and {plural(topology.workers, 'worker')}{team}{where}"
 
 
-def started(history: History) -> str:
+def _format_start_time(history: History) -> str:
     try:
         return f"{datetime.fromisoformat(str(history['started'])):%d %B %Y, %H:%M %Z}".lstrip("0").strip()
     except (KeyError, ValueError):
         return ""
 
 
-def tiles(history: History) -> list[Tile]:
+def summary_tiles(history: History) -> list[Tile]:
     names = ["loss", *metric_names(history)]
-    figures = [tile for name in names for tile in figure_tiles(history, name)]
-    refused = sum(curve(history, "refused", lambda entry: entry["refused"]).known)
-    late = sum(curve(history, "late", lambda entry: entry["late"]).known)
-    found = [
-        *(tile for tile in figures if tile.name.startswith("Validation")),
-        *(tile for tile in figures if not tile.name.startswith("Validation")),
-        speed_tile(history),
-        time_tile(history),
-        staleness_tile(history),
+    by_metric = [tile for name in names for tile in _metric_tiles(history, name)]
+    refused = sum(epoch_curve(history, "refused", lambda entry: entry["refused"]).finite_values)
+    late = sum(epoch_curve(history, "late", lambda entry: entry["late"]).finite_values)
+    all_tiles = [
+        *(tile for tile in by_metric if tile.name.startswith("Validation")),
+        *(tile for tile in by_metric if not tile.name.startswith("Validation")),
+        _speed_tile(history),
+        _time_tile(history),
+        _staleness_tile(history),
     ]
     if refused:
-        found.append(Tile("Refused updates", text.count(refused), "they held values that were not finite"))
+        all_tiles.append(Tile("Refused updates", format_count(refused), "they held values that were not finite"))
     if late:
-        found.append(Tile("Late updates", text.count(late), "they came too late and were not applied"))
-    if skipped := sum(curve(history, "skipped", lambda entry: entry.get("skipped", 0)).known):
-        found.append(Tile("Skipped batches", text.count(skipped), "they could not be read"))
+        all_tiles.append(Tile("Late updates", format_count(late), "they came too late and were not applied"))
+    if skipped := sum(epoch_curve(history, "skipped", lambda entry: entry.get("skipped", 0)).finite_values):
+        all_tiles.append(Tile("Skipped batches", format_count(skipped), "they could not be read"))
     if lost := history.get("lost"):
-        who = ", ".join(f"rank {one.get('rank')} after {text.seconds(one.get('seconds'))}" for one in lost)
-        found.append(Tile("Lost workers", text.count(len(lost)), who))
+        losses = ", ".join(f"rank {event.get('rank')} after {seconds(event.get('seconds'))}" for event in lost)
+        all_tiles.append(Tile("Lost workers", format_count(len(lost)), losses))
     if restored := history.get("restored"):
-        when = ", ".join(f"after {text.seconds(one.get('seconds'))}" for one in restored)
-        found.append(Tile("Restored", f"{text.count(len(restored))} time{'s' * (len(restored) != 1)}", when))
-    return found
+        restarts = ", ".join(f"after {seconds(event.get('seconds'))}" for event in restored)
+        all_tiles.append(Tile("Restored", f"{format_count(len(restored))} time{'s' * (len(restored) != 1)}", restarts))
+    return all_tiles
 
 
-def figure_tiles(history: History, name: str) -> list[Tile]:
+def _metric_tiles(history: History, name: str) -> list[Tile]:
     """The last values of a loss or metric in training and in validation.
 
     Beside them are the best values, and the value on the whole training set if it was measured.
     """
-    title = title_of(name)[0].lower() + title_of(name)[1:] if title_of(name) != name else name
-    trained, validated = pair(history, name)
-    beside = "; ".join(filter(None, (best_text(trained), measured_text(measured(history, name)))))
-    tiles = (trained, "Training", beside), (validated, "Validation", best_text(validated))
-    return [Tile(f"{where} {title}", text.figure(one.known[-1]), said) for one, where, said in tiles if one.known]
+    title = metric_title(name)[0].lower() + metric_title(name)[1:] if metric_title(name) != name else name
+    train_curve, val_curve = train_val_curves(history, name)
+    remark = "; ".join(
+        filter(None, (_describe_best(train_curve), _describe_training_set(training_set_curve(history, name))))
+    )
+    variants = (train_curve, "Training", remark), (val_curve, "Validation", _describe_best(val_curve))
+    return [
+        Tile(f"{where} {title}", format_metric(line.finite_values[-1]), text)
+        for line, where, text in variants
+        if line.finite_values
+    ]
 
 
-def best_text(curve: Curve) -> str:
-    found = best(curve)
-    if len(curve.known) < 2 or found is None:
+def _describe_best(curve: Curve) -> str:
+    best_point = find_best_point(curve)
+    if len(curve.finite_values) < 2 or best_point is None:
         return ""
-    return "its best value" if found[1] == curve.known[-1] else f"best {text.figure(found[1])} at epoch {found[0]:.3g}"
+    return (
+        "its best value"
+        if best_point[1] == curve.finite_values[-1]
+        else f"best {format_metric(best_point[1])} at epoch {best_point[0]:.3g}"
+    )
 
 
-def measured_text(whole: Curve) -> str:
-    return f"{text.figure(whole.known[-1])} on the training set at the end" if whole.known else ""
+def _describe_training_set(train_set_curve: Curve) -> str:
+    return (
+        f"{format_metric(train_set_curve.finite_values[-1])} on the training set at the end"
+        if train_set_curve.finite_values
+        else ""
+    )
 
 
-def speed_tile(history: History) -> Tile:
-    workers, overall = len(worker_rates(history)), overall_rate(history)
-    each = f"{text.rate(overall / workers)} a worker" if workers > 1 and text.known(overall) else ""
-    return Tile("Samples per second", text.rate(overall), each)
+def _speed_tile(history: History) -> Tile:
+    workers = len(worker_rates(history))
+    overall = overall_rate(history)
+    each = f"{format_rate(overall / workers)} a worker" if workers > 1 and is_finite_number(overall) else ""
+    return Tile("Samples per second", format_rate(overall), each)
 
 
-def time_tile(history: History) -> Tile:
+def _time_tile(history: History) -> Tile:
     """The time until the last epoch ended, and beside it the total, which includes the last validation."""
-    epochs, whole = seconds_of(history), number(history, lambda history: history["seconds"])
-    parts = [text.plural(len(history["epochs"]), "epoch")]
-    parts += [f"{text.seconds(whole)} in all"] if text.known(whole) else []
-    return Tile("Time", text.seconds(epochs), "; ".join(parts))
+    epochs = training_seconds(history)
+    total = read_number(history, lambda history: history["seconds"])
+    parts = [plural(len(history["epochs"]), "epoch")]
+    parts += [f"{seconds(total)} in all"] if is_finite_number(total) else []
+    return Tile("Time", seconds(epochs), "; ".join(parts))
 
 
-def staleness_tile(history: History) -> Tile:
-    counts = total_delays(history["epochs"])
-    mean = mean_delay(counts)
+def _staleness_tile(history: History) -> Tile:
+    counts = total_staleness_histogram(history["epochs"])
+    mean = mean_staleness(counts)
     largest = f"largest {len(counts) - 1}" if counts else ""
-    return Tile("Mean staleness", f"{mean:.3g}" if text.known(mean) else text.DASH, largest)
+    return Tile("Mean staleness", f"{mean:.3g}" if is_finite_number(mean) else DASH, largest)

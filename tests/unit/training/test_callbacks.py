@@ -35,7 +35,7 @@ def test_every_hook_reaches_every_callback_in_order() -> None:
     assert notes == [(who, hook, args) for hook, args in CALLS.items() for who in (first, second)]
 
 
-def test_updates_are_wanted_only_where_the_hook_is_overridden() -> None:
+def test_updates_are_reported_only_where_the_hook_is_overridden() -> None:
     class Epochs(Callback):
         def on_epoch_end(self, epoch, logs):
             pass

@@ -15,7 +15,7 @@ from nnlo.training.checkpoint import store as store_module
 from nnlo.training.checkpoint.contents import RECORD
 from nnlo.training.checkpoint.history_log import HistoryLog
 from nnlo.training.checkpoint.serialize import serialize
-from nnlo.training.checkpoint.store import HISTORY, Saved, Store, newest
+from nnlo.training.checkpoint.store import HISTORY_FILE, Saved, Store, newest
 from tests.integration.checkpoint.test_resume import network
 from tests.support.histories import history
 from tests.support.jobs import Rows, labelled, train_here
@@ -85,7 +85,7 @@ def test_every_kept_checkpoint_is_whole_when_copied_alone(tmp_path):
 
 def test_damage_to_the_last_history_spares_the_one_before(tmp_path):
     last = Writer(tmp_path).save(*range(1, 7))
-    with open(last / HISTORY, "r+b") as file:
+    with open(last / HISTORY_FILE, "r+b") as file:
         file.write(b"damage")
     assert newest(tmp_path).folder.name == "000005"
     assert_whole(tmp_path / "000005")
@@ -96,7 +96,7 @@ def test_a_write_that_is_torn_harms_neither_earlier_nor_later_checkpoints(keep, 
     writer = Writer(tmp_path, keep)
     writer.save(1, 2, 3)
     draft = writer.draft(history(4, points=2))
-    os.truncate(draft.folder / HISTORY, (draft.folder / HISTORY).stat().st_size - 7)
+    os.truncate(draft.folder / HISTORY_FILE, (draft.folder / HISTORY_FILE).stat().st_size - 7)
     for name in writer.store.names():
         assert_whole(tmp_path / name)
     draft.discard()
@@ -108,7 +108,7 @@ def test_a_write_that_is_torn_harms_neither_earlier_nor_later_checkpoints(keep, 
 def test_a_file_that_has_changed_is_not_continued(harm, tmp_path):
     writer = Writer(tmp_path)
     writer.save(1, 2)
-    harm(tmp_path / "000001" / HISTORY)
+    harm(tmp_path / "000001" / HISTORY_FILE)
     assert_whole(writer.save(3))
 
 
@@ -129,7 +129,7 @@ def test_values_that_strict_json_lacks_are_kept(tmp_path):
 @pytest.mark.parametrize("keep", [1, 2])
 def test_later_checkpoints_do_not_inherit_damage_that_keeps_the_size(keep, tmp_path):
     writer = Writer(tmp_path, keep)
-    damaged = writer.save(1, 2, 3) / HISTORY
+    damaged = writer.save(1, 2, 3) / HISTORY_FILE
     with open(damaged, "r+b") as file:
         file.write(b"damage")
     os.utime(damaged, (0, damaged.stat().st_mtime + 1))  # the file system's clock may not have ticked yet
@@ -180,7 +180,7 @@ def test_a_callback_may_change_earlier_epochs(tmp_path):
 def test_jobs_that_resume_in_a_folder_or_its_linked_copy_leave_its_files_alone(tmp_path):
     Writer(tmp_path / "first", keep=99).save(1, 2, 3, 4)
     shutil.copytree(tmp_path / "first", tmp_path / "copy", copy_function=os.link)
-    before = {path: path.read_bytes() for path in tmp_path.glob(f"*/*/{HISTORY}")}
+    before = {path: path.read_bytes() for path in tmp_path.glob(f"*/*/{HISTORY_FILE}")}
     for folder in ("first", "copy"):
         writer = Writer(tmp_path / folder, keep=99)
         for epochs in (2, 3, 4, 5):  # from the first checkpoint on

@@ -11,7 +11,7 @@ from nnlo.logs import LOG
 from nnlo.training.checkpoint.lock import claimed
 
 
-def test_the_second_job_in_a_folder_is_told(
+def test_the_second_job_in_a_folder_is_warned(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(LOG, "propagate", True)

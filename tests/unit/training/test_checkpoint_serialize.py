@@ -1,4 +1,4 @@
-"""The state of a rank as bytes: what goes in comes out bit for bit, and no bytes do anything else than be read."""
+"""The state of a rank as bytes: what goes in comes out bit for bit, and loading never executes code."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from torch import Tensor
 
 from nnlo.errors import DataError
 from nnlo.optim import OPTIMIZERS, OptimizerSpec
-from nnlo.training.checkpoint.serialize import KEY, Tree, deserialize, serialize
+from nnlo.training.checkpoint.serialize import METADATA_KEY, Tree, deserialize, serialize
 
 SIGNS = ("tensor", "tuple", "numbered")
 DTYPES = (
@@ -279,7 +279,7 @@ def test_a_pickle_has_no_code_run(tmp_path: Path) -> None:
     pickles = [pickle.dumps(Making(path), protocol) for protocol in range(pickle.HIGHEST_PROTOCOL + 1)]
     for data in (*pickles, file.getvalue()):
         assert refused(data)
-        inside = safetensors.torch.save({"0": torch.ones(1)}, metadata={KEY: data.decode("latin-1")})
+        inside = safetensors.torch.save({"0": torch.ones(1)}, metadata={METADATA_KEY: data.decode("latin-1")})
         assert refused(inside) and not path.exists()
     pickle.loads(pickles[0]).close()
     assert path.exists(), "the pickle would have made it"
@@ -299,7 +299,7 @@ def test_files_of_safetensors_that_are_not_ours(metadata: dict[str, str] | None)
 
 def parcel(text: str) -> bytes:
     """One with this JSON and one tensor, "0"."""
-    return bytes(safetensors.torch.save({"0": torch.ones(1)}, metadata={KEY: text}))
+    return bytes(safetensors.torch.save({"0": torch.ones(1)}, metadata={METADATA_KEY: text}))
 
 
 @pytest.mark.parametrize(

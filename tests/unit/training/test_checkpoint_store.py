@@ -1,4 +1,4 @@
-"""A folder of checkpoints: whatever happens to those who write to it, a whole checkpoint is there."""
+"""A folder of checkpoints: whatever happens to its writers, it holds an intact checkpoint."""
 
 from __future__ import annotations
 
@@ -24,7 +24,16 @@ import torch
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.training.checkpoint.serialize import Tree, serialize
-from nnlo.training.checkpoint.store import BEST, MANIFEST, STATUS, UNFINISHED, Draft, Saved, Store, newest
+from nnlo.training.checkpoint.store import (
+    BEST_FILE,
+    MANIFEST_FILE,
+    STATUS_FILE,
+    UNFINISHED_PREFIX,
+    Draft,
+    Saved,
+    Store,
+    newest,
+)
 from nnlo.training.io.strict_json import dumps
 
 Files = Mapping[str, bytes]
@@ -59,7 +68,7 @@ def listed(base: Path) -> list[str]:
 
 
 def unfinished(base: Path) -> list[str]:
-    return [name for name in listed(base) if name.startswith(UNFINISHED)]
+    return [name for name in listed(base) if name.startswith(UNFINISHED_PREFIX)]
 
 
 @pytest.fixture
@@ -84,7 +93,7 @@ def test_what_is_finished_is_read_back(tmp_path: Path) -> None:
     assert torch.equal(got["w"], tree["w"]) and got["n"] == tree["n"] and found.data("empty") == b""
     about = {name: found.about[name] for name in ("format", "epoch", "job")}
     assert about == {"format": 2, "epoch": 1.5, "job": {"seed": 3}}
-    assert listed(store.base) == ["000001"] and listed(path) == ["empty", MANIFEST, "master"]
+    assert listed(store.base) == ["000001"] and listed(path) == ["empty", MANIFEST_FILE, "master"]
 
 
 def test_the_manifest_has_the_size_and_the_digest_of_each_file(tmp_path: Path) -> None:
@@ -106,7 +115,7 @@ def test_a_file_that_is_dropped_is_not_part_of_it(tmp_path: Path) -> None:
     draft.begin("worker-2")
     draft.drop("worker-2")
     path = draft.finish({}, "000001")
-    assert held(Saved(path)) == {"worker-1": b"right"} and listed(path) == [MANIFEST, "worker-1"]
+    assert held(Saved(path)) == {"worker-1": b"right"} and listed(path) == [MANIFEST_FILE, "worker-1"]
 
 
 def test_a_draft_that_is_discarded_leaves_nothing(tmp_path: Path) -> None:
@@ -137,7 +146,7 @@ def test_names_go_up(tmp_path: Path) -> None:
     assert store.names() == ["000002", "000003", "000004"]
 
 
-def test_names_go_on_after_six_figures(tmp_path: Path) -> None:
+def test_names_go_on_after_six_digits(tmp_path: Path) -> None:
     store = Store(tmp_path)
     (tmp_path / "999999").mkdir()
     assert write(store, NEW).name == "1000000"
@@ -145,7 +154,7 @@ def test_names_go_on_after_six_figures(tmp_path: Path) -> None:
 
 
 def test_other_things_in_the_folder_are_no_checkpoints(tmp_path: Path) -> None:
-    for name in ("12", "000001.old", "x000001", "00001a", f"{UNFINISHED}000009"):
+    for name in ("12", "000001.old", "x000001", "00001a", f"{UNFINISHED_PREFIX}000009"):
         (tmp_path / name).mkdir()
     assert Store(tmp_path).names() == [] and newest(tmp_path) is None
 
@@ -175,16 +184,16 @@ def test_the_best_one_is_kept_too(tmp_path: Path) -> None:
             number, [["000002", "000003"], ["000004"], ["000004", "000005"]][number - 3]
         )
     assert store.best() == "000004" and held(Saved(tmp_path / "000004")) == {"n": b"4"}
-    assert (tmp_path / BEST).read_text() == "000004\n"
+    assert (tmp_path / BEST_FILE).read_text() == "000004\n"
 
 
 @pytest.mark.parametrize("text", [b"", b"worst", b"../000001", b"\xff\xfe", b"12"])
 def test_a_mark_that_names_no_checkpoint_marks_none(text: bytes, tmp_path: Path) -> None:
-    (tmp_path / BEST).write_bytes(text)
+    (tmp_path / BEST_FILE).write_bytes(text)
     assert Store(tmp_path).best() is None
 
 
-def test_one_that_cannot_be_removed_stays_and_is_told_of(
+def test_one_that_cannot_be_removed_stays_and_is_reported(
     tmp_path: Path, told: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = Store(tmp_path, keep=1)
@@ -250,7 +259,7 @@ def test_after_damage_to_a_manifest_the_one_before_is_found(
 ) -> None:
     store = Store(tmp_path)
     write(store, OLD)
-    path = write(store, NEW) / MANIFEST
+    path = write(store, NEW) / MANIFEST_FILE
     damage(path)
     assert held(newest(tmp_path)) == OLD
     (line,) = told.messages
@@ -258,7 +267,7 @@ def test_after_damage_to_a_manifest_the_one_before_is_found(
 
 
 def test_a_manifest_with_any_byte_changed_is_not_taken_for_another(tmp_path: Path) -> None:
-    path = write(Store(tmp_path), {"n": b"1"}) / MANIFEST
+    path = write(Store(tmp_path), {"n": b"1"}) / MANIFEST_FILE
     data, about = path.read_bytes(), Saved(path.parent).about
     for i in range(len(data)):
         path.write_bytes(data[:i] + bytes([data[i] ^ 1 << i % 8]) + data[i + 1 :])
@@ -269,22 +278,22 @@ def test_a_manifest_with_any_byte_changed_is_not_taken_for_another(tmp_path: Pat
 @pytest.mark.parametrize("text", ["", "null", "1", "[]", "{}", '{"content": 1, "sha256": ""}', "[" * 100_000, "\0"])
 def test_json_that_is_no_manifest(text: str, tmp_path: Path) -> None:
     path = write(Store(tmp_path), OLD)
-    (path / MANIFEST).write_text(text)
-    with pytest.raises(DataError, match=f"{path / MANIFEST}: damaged: it is not as it was written"):
+    (path / MANIFEST_FILE).write_text(text)
+    with pytest.raises(DataError, match=f"{path / MANIFEST_FILE}: damaged: it is not as it was written"):
         newest(tmp_path)
 
 
-def test_several_damaged_ones_are_all_told_of(tmp_path: Path, told: pytest.LogCaptureFixture) -> None:
+def test_several_damaged_ones_are_all_reported(tmp_path: Path, told: pytest.LogCaptureFixture) -> None:
     store = Store(tmp_path)
     paths = [write(store, files) for files in (OLD, NEW, LATER)]
     flip(paths[1] / "master")
-    (paths[2] / MANIFEST).unlink()
+    (paths[2] / MANIFEST_FILE).unlink()
     assert held(newest(tmp_path)) == OLD
-    assert [line.split(": ")[0] for line in told.messages] == [str(paths[2] / MANIFEST), str(paths[1] / "master")]
+    assert [line.split(": ")[0] for line in told.messages] == [str(paths[2] / MANIFEST_FILE), str(paths[1] / "master")]
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
-@pytest.mark.parametrize("name", [MANIFEST, "master"])
+@pytest.mark.parametrize("name", [MANIFEST_FILE, "master"])
 def test_where_no_other_is_whole_it_is_an_error(name: str, damage: Callable[[Path], None], tmp_path: Path) -> None:
     store = Store(tmp_path)
     paths = [write(store, OLD) / name, write(store, NEW) / name]
@@ -346,12 +355,12 @@ def test_what_is_unfinished_is_never_read_and_goes_when_the_folder_is_opened(
     write(store, OLD)
     store.mark_best("000001")
     fill(store.draft(), NEW)
-    shutil.copytree(tmp_path / "000001", tmp_path / f"{UNFINISHED}000002")
+    shutil.copytree(tmp_path / "000001", tmp_path / f"{UNFINISHED_PREFIX}000002")
     (tmp_path / "mine").mkdir()
     assert store.names() == ["000001"] and held(newest(tmp_path)) == OLD and not told.messages
     assert len(unfinished(tmp_path)) == 2
     store.open()
-    assert listed(tmp_path) == ["000001", BEST, "mine"] and held(newest(tmp_path)) == OLD
+    assert listed(tmp_path) == ["000001", BEST_FILE, "mine"] and held(newest(tmp_path)) == OLD
 
 
 def test_opening_makes_the_folder(tmp_path: Path) -> None:
@@ -482,7 +491,7 @@ def test_writes_of_a_manifest_that_take_a_part_only(tmp_path: Path, monkeypatch:
     assert held(newest(tmp_path)) == OLD
 
 
-def test_a_full_disk_that_is_told_of_again_when_the_file_is_closed(
+def test_a_full_disk_that_is_reported_again_when_the_file_is_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = Store(tmp_path)
@@ -651,19 +660,19 @@ def test_whenever_a_writer_ends_one_checkpoint_is_whole(moment: str, lost: tuple
 
 
 @pytest.mark.parametrize(("moment", "lost"), [*WAYS, ("after", (CONTENTS,))])
-@pytest.mark.parametrize("name", [STATUS, BEST])
+@pytest.mark.parametrize("name", [STATUS_FILE, BEST_FILE])
 def test_whenever_a_writer_ends_the_old_text_or_the_new_is_there(
     name: str, moment: str, lost: tuple[str, ...], tmp_path: Path
 ) -> None:
     def say(store: Store, number: int) -> None:
-        if name == STATUS:
+        if name == STATUS_FILE:
             store.status(state="running", checkpoint=f"{number:06d}")
         else:
             store.mark_best(f"{number:06d}")
 
     texts = {
-        STATUS: [dumps({"state": "running", "checkpoint": f"00000{number}"}) for number in (1, 2)],
-        BEST: ["000001\n", "000002\n"],
+        STATUS_FILE: [dumps({"state": "running", "checkpoint": f"00000{number}"}) for number in (1, 2)],
+        BEST_FILE: ["000001\n", "000002\n"],
     }[name]
     for last in count():
         store = Store(tmp_path / str(last))
@@ -681,12 +690,12 @@ def test_whenever_a_writer_ends_the_old_text_or_the_new_is_there(
 
 def test_the_status_is_strict_json(tmp_path: Path) -> None:
     Store(tmp_path / "new").status(state="ended", exit_code=None, loss=float("nan"))
-    text = (tmp_path / "new" / STATUS).read_text()
+    text = (tmp_path / "new" / STATUS_FILE).read_text()
     assert json.loads(text) == {"state": "ended", "exit_code": None, "loss": None}
 
 
 @pytest.mark.parametrize("say", [lambda store: store.status(state="x"), lambda store: store.mark_best("000001")])
-def test_a_text_that_cannot_be_written_is_told_of(
+def test_a_text_that_cannot_be_written_is_reported(
     say: Callable[[Store], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = Store(tmp_path)

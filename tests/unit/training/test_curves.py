@@ -1,4 +1,4 @@
-"""The picture of the curves: there for every kind of history, and left out without matplotlib."""
+"""The plot of the curves: there for every kind of history, and left out without matplotlib."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ import pytest
 from nnlo.training.io.files import OutputFiles
 from nnlo.training.plots.curves import draw
 from nnlo.training.plots.marks import choose_scale
-from nnlo.training.plots.overlay import draw_overlay, figures_to_compare
+from nnlo.training.plots.overlay import draw_overlay, metrics_to_compare
 from nnlo.training.plots.series import (
     EPOCHS,
     Curve,
-    axis_of,
-    best,
-    delay_map,
-    figure,
+    choose_x_axis,
+    find_best_point,
+    metric_curve,
     metric_names,
     overall_rate,
-    pair,
-    usages,
+    staleness_heat_map,
+    train_val_curves,
+    vote_shares,
 )
 from tests.support.histories import history
 
@@ -71,7 +71,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_a_picture_is_drawn(case: str, tmp_path: Path, recwarn: pytest.WarningsRecorder) -> None:
+def test_a_plot_is_drawn(case: str, tmp_path: Path, recwarn: pytest.WarningsRecorder) -> None:
     pytest.importorskip("matplotlib")
     path = tmp_path / "curves.png"
     assert draw(CASES[case], path)
@@ -97,9 +97,9 @@ def test_the_other_way_of_drawing_is_left_alone(tmp_path: Path) -> None:
 
 
 def test_every_validation_is_a_point_where_there_are_more_than_epochs() -> None:
-    trained, validated = pair(history(2, points=4), "acc")
-    assert trained.places == [1.0, 2.0] and trained.values == [1.0, 0.5]
-    assert validated.name == "val_acc" and validated.places == [i / 4 for i in range(1, 9)]
+    trained, validated = train_val_curves(history(2, points=4), "acc")
+    assert trained.positions == [1.0, 2.0] and trained.values == [1.0, 0.5]
+    assert validated.name == "val_acc" and validated.positions == [i / 4 for i in range(1, 9)]
     assert validated.values == [0.5] * 8
 
 
@@ -125,7 +125,7 @@ def svg_of(tmp_path: Path, make: Callable[[Path], object]) -> str:
     return (tmp_path / "x.svg").read_text()
 
 
-def test_a_picture_says_what_it_shows(tmp_path: Path) -> None:
+def test_a_plot_says_what_it_shows(tmp_path: Path) -> None:
     run = {**history(3), "arguments": {"mode": "downpour", "batch": 50, "optimizer": {"name": "adam", "lr": 0.5}}}
     text = svg_of(tmp_path, lambda path: draw(run, path))
     for part in ("m  t", "adam lr 0.5", "batch 50", "training  0.3333", "mean 1, largest 2", "all 2 workers: mean 100"):
@@ -152,7 +152,7 @@ def test_speed_is_that_of_the_whole_time(tmp_path: Path) -> None:
     assert "all 2 workers: mean 50" in svg_of(tmp_path, lambda path: draw(run, path))
 
 
-def test_runs_beside_one_another_are_named_with_their_last_figure(tmp_path: Path) -> None:
+def test_runs_beside_one_another_are_named_with_their_last_value(tmp_path: Path) -> None:
     runs = {"first": history(4), "other": history(2, validated=False)}
     text = svg_of(tmp_path, lambda path: draw_overlay(runs, path, "seconds"))
     for part in ("first   0.5000", "other   0.5000 (training)", "Accuracy, validation", "seconds of training"):
@@ -161,44 +161,44 @@ def test_runs_beside_one_another_are_named_with_their_last_figure(tmp_path: Path
 
 def test_what_is_compared_is_what_all_runs_know() -> None:
     one, two = history(1, metrics=("acc", "top5")), history(1, metrics=("top5",))
-    assert figures_to_compare([one, two], None) == ["loss", "top5"]
-    assert figures_to_compare([one], "top5") == ["loss", "top5"]
-    assert figures_to_compare([one], "loss") == figures_to_compare([history(1, metrics=())], None) == ["loss"]
+    assert metrics_to_compare([one, two], None) == ["loss", "top5"]
+    assert metrics_to_compare([one], "top5") == ["loss", "top5"]
+    assert metrics_to_compare([one], "loss") == metrics_to_compare([history(1, metrics=())], None) == ["loss"]
 
 
 @pytest.mark.parametrize(("epochs", "unit", "title"), [(3, 1, "seconds"), (150, 60, "minutes"), (4000, 3600, "hours")])
 def test_long_times_are_shown_in_larger_units(epochs: int, unit: int, title: str) -> None:
     run = history(epochs)
-    axis = axis_of([history(1), run], "seconds")
+    axis = choose_x_axis([history(1), run], "seconds")
     assert axis.title == f"{title} of training"
-    assert figure(run, "loss", axis).places[:2] == [2.0 / unit, 4.0 / unit]
+    assert metric_curve(run, "loss", axis).positions[:2] == [2.0 / unit, 4.0 / unit]
 
 
 def test_the_best_of_a_loss_is_its_least_and_of_an_accuracy_its_largest() -> None:
     run = history(3)
     run["epochs"][1]["loss"] = None
-    assert best(figure(run, "loss")) == (3.0, 1 / 3)
-    assert best(figure(run, "acc")) == (1.0, 1.0)
-    assert best(figure(run, "gone")) is None
-    assert best(figure(history(3, ("binary_acc",)), "binary_acc")) == (1.0, 1.0)
+    assert find_best_point(metric_curve(run, "loss")) == (3.0, 1 / 3)
+    assert find_best_point(metric_curve(run, "acc")) == (1.0, 1.0)
+    assert find_best_point(metric_curve(run, "gone")) is None
+    assert find_best_point(metric_curve(history(3, ("binary_acc",)), "binary_acc")) == (1.0, 1.0)
 
 
 def test_staleness_is_a_map_of_shares() -> None:
-    places, shares = delay_map(history(2), EPOCHS)
+    places, shares = staleness_heat_map(history(2), EPOCHS)
     assert places == [1.0, 2.0] and shares == [[0.25, 0.25], [0.5, 0.5], [0.25, 0.25]]
-    places, shares = delay_map(history(100), EPOCHS)
+    places, shares = staleness_heat_map(history(100), EPOCHS)
     assert places[:2] == [1.5, 3.5] and len(places) == 50 and shares[1] == [0.5] * 50
     run = history(2)
     run["epochs"][0]["seconds"] = None
-    assert delay_map(run, axis_of([run], "seconds"))[0] == [4.0]
+    assert staleness_heat_map(run, choose_x_axis([run], "seconds"))[0] == [4.0]
 
 
 def test_usages_are_shares_of_an_epochs_votes() -> None:
     run = history(3)
     run["epochs"][0]["usages"] = {"1": 6, "-1": 2, "0": 0}
     run["epochs"][2]["usages"] = {"-1": 0, "0": 0, "1": 0}
-    assert usages(run) == ([-1, 0, 1], [1.0, 3.0], [[0.25, 0.0], [0.0, 0.0], [0.75, 0.0]])
-    assert usages(history(3)) == ([], [], [])
+    assert vote_shares(run) == ([-1, 0, 1], [1.0, 3.0], [[0.25, 0.0], [0.0, 0.0], [0.75, 0.0]])
+    assert vote_shares(history(3)) == ([], [], [])
 
 
 def test_levels_have_a_panel_where_votes_were_counted(tmp_path: Path) -> None:
@@ -218,7 +218,7 @@ def test_an_axis_over_many_decades_has_labels_that_are_clear_of_one_another(deca
     pyplot = pytest.importorskip("matplotlib.pyplot")
     drawn, panel = pyplot.subplots(figsize=(4, 2.5))
     curve = Curve("loss", [0.0, 1.0, 2.0], [1.0, 10.0 ** (-decades / 2), 10.0**-decades])
-    panel.plot(curve.places, curve.values)
+    panel.plot(curve.positions, curve.values)
     choose_scale(panel, [curve])
     drawn.canvas.draw()
     boxes = [text.get_window_extent() for text in panel.get_yticklabels() if text.get_text()]

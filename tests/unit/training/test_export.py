@@ -230,7 +230,7 @@ def test_a_format_that_cannot_be_written_costs_no_other(broken: str, tmp_path: P
     assert os.listdir(tmp_path) == ["b"]
 
 
-def test_a_disk_without_room_is_told_in_one_line(name: str, tmp_path: Path) -> None:
+def test_a_disk_without_room_is_reported_in_one_line(name: str, tmp_path: Path) -> None:
     with small_files(2000), pytest.raises(DataError, match=r"cannot write \(File too large\): make room"):
         exports(name, tmp_path, *batch(2)).write(Normed())
     assert os.listdir(tmp_path) == []

@@ -1,4 +1,4 @@
-"""The files of a run: names, checks, whole or not at all, and that they load back."""
+"""The files of a run: names, checks, atomic writes, and that they load back."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ def test_names(tmp_path: Path) -> None:
     assert sorted(os.listdir(tmp_path)) == sorted(path.name for path in written)
 
 
-def test_weights_that_are_not_wanted_are_not_written_nor_in_the_way(tmp_path: Path) -> None:
+def test_weights_that_are_not_selected_are_not_written_nor_in_the_way(tmp_path: Path) -> None:
     for name in ("m_t_weights.pt", "m_t_weights.safetensors"):
         (tmp_path / name).write_bytes(b"old")
     outputs = OutputFiles(tmp_path, "m", "t", wanted=OutputSelection(weights=False))
@@ -121,7 +121,7 @@ def test_weights_that_are_not_wanted_are_not_written_nor_in_the_way(tmp_path: Pa
         OutputFiles(tmp_path, "m", "t", wanted=OutputSelection(weights=False)).check()
 
 
-def test_a_report_is_written_where_it_is_wanted(tmp_path: Path) -> None:
+def test_a_report_is_written_where_it_is_selected(tmp_path: Path) -> None:
     assert OutputFiles(tmp_path, "m", "a").report not in OutputFiles(tmp_path, "m", "a").write({"epochs": []})
     outputs = OutputFiles(tmp_path, "m", "t", wanted=OutputSelection(report=True))
     assert outputs.report.name == "m_t_report.html"
@@ -173,7 +173,7 @@ def test_what_killed_runs_have_left_is_removed_after_a_day(tmp_path: Path) -> No
     assert set(tmp_path.iterdir()) == {new, other}
 
 
-def test_files_that_are_there_are_refused_unless_told(tmp_path: Path) -> None:
+def test_files_that_are_there_are_refused_without_overwrite(tmp_path: Path) -> None:
     (tmp_path / "m_t_weights.pt").write_bytes(b"old")
     with pytest.raises(OptionsError, match=r"--output .*m_t_weights.pt.*--trial-name.*--overwrite"):
         OutputFiles(tmp_path, "m", "t").check()
@@ -263,7 +263,7 @@ def test_files_can_be_read_as_the_umask_allows(tmp_path: Path) -> None:
     assert {path.stat().st_mode & 0o777 for path in written} == {0o644}
 
 
-def test_a_folder_that_is_gone_is_told_in_one_line(tmp_path: Path) -> None:
+def test_a_folder_that_is_gone_is_reported_in_one_line(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(DataError, match=r"h\.json: cannot write .*--output"):
         write_history(tmp_path / "file" / "h.json", {})

@@ -1,4 +1,4 @@
-"""The callbacks that write down a training: what is in their files, when, and what is refused."""
+"""The callbacks that log a training: what is in their files, when, and what is refused."""
 
 from __future__ import annotations
 

@@ -13,7 +13,8 @@ import time
 
 import pytest
 
-from nnlo.training.loggers.progress import Progress, duration, figure, has_width, rate_text
+from nnlo.training.formatting import figure, format_duration_short, format_rate_short
+from nnlo.training.loggers.progress import Progress, has_width
 
 
 class Clock:
@@ -133,7 +134,7 @@ def test_an_update_is_cheap_between_lines() -> None:
         (math.inf, "inf"),
     ],
 )
-def test_figures(value: float, text: str) -> None:
+def test_short_metric_format(value: float, text: str) -> None:
     assert figure(value) == text
 
 
@@ -141,12 +142,12 @@ def test_figures(value: float, text: str) -> None:
     ("rate", "text"), [(math.nan, "    ?"), (3.21, "  3.2"), (999.9, " 1000"), (21_380, "21.4k"), (2.5e6, " 2.5M")]
 )
 def test_rates_are_as_wide(rate: float, text: str) -> None:
-    assert rate_text(rate) == f"{text}/s"
+    assert format_rate_short(rate) == f"{text}/s"
 
 
 @pytest.mark.parametrize(("seconds", "text"), [(0, "0:00"), (65, "1:05"), (7384, "2:03:04"), (math.nan, "?")])
 def test_durations(seconds: float, text: str) -> None:
-    assert duration(seconds) == text
+    assert format_duration_short(seconds) == text
 
 
 def test_a_line_of_the_next_epoch_waits_for_the_end_of_this_one() -> None:

@@ -7,7 +7,7 @@ import math
 import time
 
 from nnlo.training.io.strict_json import dumps
-from nnlo.training.recorder import Recorder, figures_of
+from nnlo.training.recorder import Recorder, split_metrics
 
 
 class Clock:
@@ -140,9 +140,9 @@ def test_ranks_are_in_the_order_of_their_numbers() -> None:
     assert list(recorder.close_epoch(1, 3, 0.1)["ranks"]) == ["1", "2", "10"]
 
 
-def test_figures_are_told_from_counts() -> None:
+def test_metrics_are_separated_from_counts() -> None:
     entry = {**filled(), "val_loss": 0.5, "val_acc": 0.75}
-    assert figures_of(entry) == ({"loss": 1.0, "acc": 0.72}, {"val_loss": 0.5, "val_acc": 0.75})
+    assert split_metrics(entry) == ({"loss": 1.0, "acc": 0.72}, {"val_loss": 0.5, "val_acc": 0.75})
 
 
 def test_an_update_is_cheap() -> None:

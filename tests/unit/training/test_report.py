@@ -10,16 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from nnlo.training import formatting as text
+from nnlo.training.formatting import DASH, format_metric, format_occurrences, format_rate, percent, seconds, size
 from nnlo.training.plots.series import Curve
 from nnlo.training.report.page import page, write_report
-from nnlo.training.report.svg import Scale, bars, lines
+from nnlo.training.report.svg import PixelScale, bar_chart, line_chart
 from tests.support.reports import EVIL, Reader, full, read, rows
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 
 
-def test_the_figures_are_there() -> None:
+def test_the_key_numbers_are_there() -> None:
     texts = read(full()).texts
     assert texts[texts.index("Validation accuracy") + 1 :][:2] == ["0.6667", "best 2.000 at epoch 1"]
     assert texts[texts.index("Validation loss") + 1 :][:2] == ["0.6667", "its best value"]
@@ -55,7 +55,7 @@ def test_the_configuration() -> None:
     assert {name: pairs[name] for name in wanted} == wanted
 
 
-def test_refused_updates_are_told() -> None:
+def test_refused_updates_are_reported() -> None:
     run = full()
     run["epochs"][1]["refused"] = 5
     texts = read(run).texts
@@ -63,7 +63,7 @@ def test_refused_updates_are_told() -> None:
     assert "refused" in texts and "late" not in texts
 
 
-def test_late_updates_are_told_beside_their_worker() -> None:
+def test_late_updates_are_reported_beside_their_worker() -> None:
     run = full()
     assert "Late updates" not in read(run).texts
     run["epochs"][1]["late"] = run["epochs"][1]["ranks"]["2"]["late"] = 4
@@ -72,7 +72,7 @@ def test_late_updates_are_told_beside_their_worker() -> None:
     assert texts.count("late") == 2
 
 
-def test_lost_workers_are_told() -> None:
+def test_lost_workers_are_reported() -> None:
     run = full()
     assert "Lost workers" not in read(run).texts
     run["lost"] = [{"rank": 2, "host": "a", "seconds": 3.25, "samples": 40}, {"rank": 1}]
@@ -138,12 +138,12 @@ def test_it_is_written_whole(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("said", "wanted"),
     [
-        (text.figure(0.18496), "0.1850"), (text.figure(1234.5), "1234"), (text.figure(1e-5), "1.00e-05"),
-        (text.figure(float("nan")), text.DASH), (text.seconds(0.456), "0.46 s"), (text.seconds(99.94), "99.9 s"),
-        (text.seconds(245.2), "4 min 05 s"), (text.seconds(7400), "2 h 03 min"), (text.size(640), "640 B"),
-        (text.size(2537152), "2.42 MiB"), (text.size(2**60), f"{2**20:.3g} TiB"), (text.rate(11646.3), "11,646"),
-        (text.rate(3.21), "3.21"), (text.percent(1, 3), "33 %"), (text.percent(1, 0), text.DASH),
-        (text.times("aba"), "a (2 times), b"),
+        (format_metric(0.18496), "0.1850"), (format_metric(1234.5), "1234"), (format_metric(1e-5), "1.00e-05"),
+        (format_metric(float("nan")), DASH), (seconds(0.456), "0.46 s"), (seconds(99.94), "99.9 s"),
+        (seconds(245.2), "4 min 05 s"), (seconds(7400), "2 h 03 min"), (size(640), "640 B"),
+        (size(2537152), "2.42 MiB"), (size(2**60), f"{2**20:.3g} TiB"), (format_rate(11646.3), "11,646"),
+        (format_rate(3.21), "3.21"), (percent(1, 3), "33 %"), (percent(1, 0), DASH),
+        (format_occurrences("aba"), "a (2 times), b"),
     ],
 )  # fmt: skip
 def test_numbers_have_sensible_digits_and_units(said: str, wanted: str) -> None:
@@ -151,24 +151,24 @@ def test_numbers_have_sensible_digits_and_units(said: str, wanted: str) -> None:
 
 
 def test_ticks_are_round_and_few() -> None:
-    assert Scale(0.0, 2.3, 0, 100).ticks() == [0.0, 0.5, 1.0, 1.5, 2.0]
-    assert Scale(0.7, 3.3, 0, 100).ticks(8, whole=True) == [1.0, 2.0, 3.0]
-    assert Scale(0.03, 2.5, 0, 100, True).ticks() == [0.05, 0.1, 0.2, 0.5, 1.0, 2.0]
-    assert len(Scale(1e-9, 1e38, 0, 100, True).ticks()) < 12
-    assert Scale(1.0, 100.0, 0.0, 50.0, True)(10.0) == pytest.approx(25.0)
+    assert PixelScale(0.0, 2.3, 0, 100).ticks() == [0.0, 0.5, 1.0, 1.5, 2.0]
+    assert PixelScale(0.7, 3.3, 0, 100).ticks(8, whole=True) == [1.0, 2.0, 3.0]
+    assert PixelScale(0.03, 2.5, 0, 100, True).ticks() == [0.05, 0.1, 0.2, 0.5, 1.0, 2.0]
+    assert len(PixelScale(1e-9, 1e38, 0, 100, True).ticks()) < 12
+    assert PixelScale(1.0, 100.0, 0.0, 50.0, True)(10.0) == pytest.approx(25.0)
 
 
 def test_a_gap_parts_a_line_and_a_lonely_point_has_a_dot() -> None:
     values = [1.0, 2.0, float("nan"), 3.0, float("nan"), *[4.0] * 40]
-    drawn = str(lines([(Curve("loss", [float(i) for i in range(len(values))], values), "training")], "Loss"))
+    drawn = str(line_chart([(Curve("loss", [float(i) for i in range(len(values))], values), "training")], "Loss"))
     path = re.search(r'class="training" d="([^"]*)"', drawn)
     assert path and path[1].count("M") == 3
     assert re.findall("<title>(.*?)</title>", drawn) == ["loss, epoch 3: 3"]
 
 
 def test_bars_of_many_values_are_shared() -> None:
-    assert str(bars([1] * 100, "t", "staleness")).count("<rect") == 100
-    shared = str(bars([1] * 101, "t", "staleness"))
+    assert str(bar_chart([1] * 100, "t", "staleness")).count("<rect") == 100
+    shared = str(bar_chart([1] * 101, "t", "staleness"))
     assert shared.count("<rect") == 51 and "staleness 2 to 3: 2 (2.0 %)" in shared
 
 

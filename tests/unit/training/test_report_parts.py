@@ -12,8 +12,8 @@ import pytest
 from nnlo.algos import MODES
 from nnlo.drivers import TrainingDriver
 from nnlo.options import plain
-from nnlo.training.report.configuration import circumstances, defaults, options
-from nnlo.training.report.figures import load
+from nnlo.training.report.configuration import default_options, environment_list, option_lists
+from nnlo.training.report.load import load_charts
 from nnlo.training.report.page import page
 from tests.support.reports import EVIL, full, read, rows
 
@@ -33,7 +33,7 @@ def sampled(*ranks: str, **figures: list[Any]) -> dict[str, Any]:
     return full(monitor={rank: {"seconds": list(range(1, length + 1)), **figures} for rank in ranks})
 
 
-def test_what_is_not_there_is_not_told() -> None:
+def test_what_is_not_there_is_not_reported() -> None:
     texts = " ".join(read(full()).texts)
     for part in ("training set", "Last weights", "Load", "Stopped", "Seeds", "in all;", "mean over the epoch"):
         assert part not in texts
@@ -41,7 +41,7 @@ def test_what_is_not_there_is_not_told() -> None:
 
 def test_what_has_a_place_of_its_own_is_not_listed_again() -> None:
     own = {"stop_reason": "r", "seeds": {"model": 1}, "workers": {"1": {"samples": 3}}, "monitor": {"0": {}}}
-    assert circumstances(full(**own)) == circumstances(full())
+    assert environment_list(full(**own)) == environment_list(full())
 
 
 def test_the_training_set_has_its_line_its_columns_and_its_words() -> None:
@@ -63,7 +63,7 @@ def test_an_epoch_without_the_training_set_is_a_gap() -> None:
     assert "training set loss, epoch 3" in page(run) and "training set loss, epoch 2" not in page(run)
 
 
-def test_why_it_stopped_is_said_under_the_headline() -> None:
+def test_why_it_stopped_is_shown_under_the_headline() -> None:
     texts = read(full(outcome="stopped", stop_reason="--early-stopping val_loss,<,3: no better")).texts
     assert texts[texts.index("stopped") + 1] == "Stopped: --early-stopping val_loss,<,3: no better"
     assert "Stopped" not in page(full(stop_reason=None))
@@ -90,29 +90,29 @@ def test_the_last_weights_of_each_worker() -> None:
 
 def test_load_of_few_ranks_is_a_line_each() -> None:
     run = sampled("10", "0", cpu_percent=[50.0, 150.0], memory_bytes=[GIB, 3 * GIB])
-    cpu, memory = load(run)
+    cpu, memory = load_charts(run)
     assert (cpu.title, memory.title) == ("CPU, %", "Memory, GiB")
     assert [name for _, name in cpu.legend] == ["rank 0 (master)", "rank 10"]
-    assert "rank 10, seconds 2: 3<" in memory.picture and "rank 10, seconds 2: 150<" in cpu.picture
+    assert "rank 10, seconds 2: 3<" in memory.svg and "rank 10, seconds 2: 150<" in cpu.svg
     assert {"Load", "CPU, %", "Memory, GiB"} <= set(read(run).texts)
 
 
 def test_load_of_many_ranks_is_a_mean_and_a_range() -> None:
     ranks = [str(rank) for rank in range(9)]
-    assert len(load(sampled(*ranks[:8], cpu_percent=[1.0]))[0].legend) == 8
+    assert len(load_charts(sampled(*ranks[:8], cpu_percent=[1.0]))[0].legend) == 8
     run = sampled(*ranks, cpu_percent=[50.0, 50.0])
     run["monitor"]["8"] = {"seconds": [0.5, 2.5], "cpu_percent": [95.0, 5.0]}
-    (chart,) = load(run)
+    (chart,) = load_charts(run)
     assert [name for _, name in chart.legend] == ["mean of 9 ranks", "lowest to highest"]
-    assert str(chart.picture).count('class="band"') == 1 and str(chart.picture).count('class="training"') == 1
-    heights = [float(height) for height in re.findall(r"[ML][\d.]+ ([\d.]+)", str(chart.picture))]
-    middle = re.search(r'class="training" d="M[\d.]+ ([\d.]+)', str(chart.picture))
+    assert str(chart.svg).count('class="band"') == 1 and str(chart.svg).count('class="training"') == 1
+    heights = [float(height) for height in re.findall(r"[ML][\d.]+ ([\d.]+)", str(chart.svg))]
+    middle = re.search(r'class="training" d="M[\d.]+ ([\d.]+)', str(chart.svg))
     assert middle and heights and min(heights) < float(middle[1]) < max(heights)
 
 
 def test_each_gpu_is_drawn_once() -> None:
     run = sampled("0", "1", "2", gpu0_percent=[10, 20], gpu0_memory_bytes=[GIB, GIB], **{"gpuGPU-a1_percent": [1, 2]})
-    gpu, memory = load(run)
+    gpu, memory = load_charts(run)
     assert (gpu.title, memory.title) == ("GPU, %", "GPU memory, GiB")
     assert [name for _, name in gpu.legend] == [
         "GPU 0 of alpha", "GPU GPU-a1 of alpha", "GPU 0 of beta", "GPU GPU-a1 of beta"
@@ -122,9 +122,11 @@ def test_each_gpu_is_drawn_once() -> None:
 
 def test_load_with_holes_is_drawn_as_far_as_it_is_known() -> None:
     run = sampled("0", cpu_percent=[None, 7.0, math.nan], memory_bytes=[None, None, None], gpu0_percent=[None])
-    (chart,) = load(run)
-    assert re.findall("<title>(.*?)</title>", str(chart.picture)) == ["rank 0 (master), seconds 2: 7"]
-    assert load(full(monitor={"0": {}})) == load(full(monitor={})) == load(full(monitor=None)) == []
+    (chart,) = load_charts(run)
+    assert re.findall("<title>(.*?)</title>", str(chart.svg)) == ["rank 0 (master), seconds 2: 7"]
+    assert (
+        load_charts(full(monitor={"0": {}})) == load_charts(full(monitor={})) == load_charts(full(monitor=None)) == []
+    )
 
 
 def test_a_run_that_failed_before_its_first_epoch_shows_its_load() -> None:
@@ -137,20 +139,20 @@ def test_options_at_their_defaults_come_last() -> None:
         "mode": "downpour", "batch": 64, "loss": "mse", "metrics": [], "seed": 12345, "epochs": 10, "sync_every": 1,
         "csv": False, "save_model": False, "lr": None, "schedule": {"name": "constant", "warmup": 0.0}, "mine": 0.5,
     }  # fmt: skip
-    chosen, left = options(full(arguments=given))
+    chosen, left = option_lists(full(arguments=given))
     assert chosen == [
         ("--batch", "64"), ("--loss", "mse"), ("--seed", "12345"), ("--save-model", "off"), ("--mine", "0.5")
     ]  # fmt: skip
     assert [flag for flag, _ in left] == ["--mode", "--epochs", "--sync-every", "--csv", "--schedule"]
     texts = read(full(arguments=given)).texts
     assert texts.index("--mine") < texts.index("5 more, at their defaults") < texts.index("--mode")
-    assert options({"epochs": [], "arguments": {"mode": "gone", "sync_every": 1}})[0] == [
+    assert option_lists({"epochs": [], "arguments": {"mode": "gone", "sync_every": 1}})[0] == [
         ("--mode", "gone"), ("--sync-every", "1")
     ]  # fmt: skip
 
 
 def test_the_defaults_are_those_of_the_driver() -> None:
-    line, known = TrainingDriver.command(), defaults("downpour")
+    line, known = TrainingDriver.command(), default_options("downpour")
     fields = [field for action in line.parser._actions if (field := line.field(action.dest))]
     own = {field.name for field in dataclasses.fields(MODES["downpour"].options)}
     of_modes = {field.name for name in MODES for field in dataclasses.fields(MODES[name].options)}
@@ -158,7 +160,7 @@ def test_the_defaults_are_those_of_the_driver() -> None:
     inherited = {"backend", "thread_validation"}
     missing = [field.name for field in fields if field.name not in known and field.name not in inherited]
     assert [name for name in missing if plain(next(f for f in fields if f.name == name).default)] == []
-    assert known["batch"] == 100 and "--batch" not in [flag for flag, _ in options(full(arguments=known))[0]]
+    assert known["batch"] == 100 and "--batch" not in [flag for flag, _ in option_lists(full(arguments=known))[0]]
 
 
 def test_seeds_are_folded_and_plain() -> None:

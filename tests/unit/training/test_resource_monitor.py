@@ -1,4 +1,4 @@
-"""The monitor: a series of bounded length for each process, with its GPUs where they can be asked."""
+"""The monitor: a series of bounded length for each process, with its GPUs where they can be queried."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from nnlo import Algo, Callback, MPIManager
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
-from nnlo.training.profiling import resources as gpus
+from nnlo.training.profiling import gpus
 from nnlo.training.profiling import resources as monitor
-from nnlo.training.profiling.resources import ResourceMonitor, Samples
+from nnlo.training.profiling.resources import ResourceMonitor, SampleSeries
 from tests.support.jobs import Built, Rows, labelled, train_here
 
 
@@ -65,7 +65,7 @@ class FakeNvml:
 def device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A machine with a GPU, and nothing said of which to use."""
     (tmp_path / "nvidia0").touch()
-    monkeypatch.setattr(gpus, "DEVICES", tmp_path)
+    monkeypatch.setattr(gpus, "DEVICE_FOLDER", tmp_path)
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
 
 
@@ -124,16 +124,16 @@ def test_bad_intervals(seconds: Any) -> None:
 
 
 def test_a_long_series_is_thinned_out() -> None:
-    samples = Samples()
-    for number in range(1, monitor.MOST_SAMPLES):
+    samples = SampleSeries()
+    for number in range(1, monitor.MAX_SAMPLES):
         assert not samples.add(float(number), {"cpu_percent": float(number % 2)})
-    assert samples.add(float(monitor.MOST_SAMPLES), {"cpu_percent": 0.0})
-    assert samples.columns["seconds"] == [float(2 * k + 2) for k in range(monitor.MOST_SAMPLES // 2)]
+    assert samples.add(float(monitor.MAX_SAMPLES), {"cpu_percent": 0.0})
+    assert samples.columns["seconds"] == [float(2 * k + 2) for k in range(monitor.MAX_SAMPLES // 2)]
     assert set(samples.columns["cpu_percent"]) == {0.5}
 
 
 def test_a_thinned_out_series_goes_on_at_half_the_rate(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(monitor, "MOST_SAMPLES", 4)
+    monkeypatch.setattr(monitor, "MAX_SAMPLES", 4)
     watched = ResourceMonitor(100.0)
     waited: list[float] = []
     monkeypatch.setattr(watched._ended, "wait", lambda seconds: waited.append(seconds) or len(waited) > 9)
@@ -143,7 +143,7 @@ def test_a_thinned_out_series_goes_on_at_half_the_rate(monkeypatch: pytest.Monke
     assert len(watched.series()["seconds"]) == 3
 
 
-def test_figures_of_the_gpus(device: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpu_metrics(device: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "pynvml", FakeNvml())
     run = train_here(None, Rows(*labelled(80), 8), Algo("sgd"), lambda: nn.Linear(8, 4), monitor=0.01)
     series = run.history["monitor"]["0"]
@@ -159,10 +159,10 @@ def test_gpus_that_this_process_may_use(visible: str | None, names: list[str], m
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     if visible is not None:
         monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
-    assert list(gpus.handles(FakeNvml())) == names
+    assert list(gpus.visible_handles(FakeNvml())) == names
 
 
-def test_a_missing_package_is_told_where_there_is_a_gpu(
+def test_a_missing_package_is_reported_where_there_is_a_gpu(
     device: None, monkeypatch: pytest.MonkeyPatch, lines: list[str]
 ) -> None:
     monkeypatch.setitem(sys.modules, "pynvml", None)
@@ -172,7 +172,7 @@ def test_a_missing_package_is_told_where_there_is_a_gpu(
     assert len([line for line in lines if "nvidia-ml-py" in line]) == 1
 
 
-def test_a_library_that_does_not_answer_is_told(
+def test_a_library_that_does_not_answer_is_reported(
     device: None, monkeypatch: pytest.MonkeyPatch, lines: list[str]
 ) -> None:
     def broken() -> None:
@@ -185,7 +185,7 @@ def test_a_library_that_does_not_answer_is_told(
     assert "Driver Not Loaded" in lines[0]
 
 
-def test_without_a_gpu_nothing_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lines: list[str]) -> None:
-    monkeypatch.setattr(gpus, "DEVICES", tmp_path)
+def test_without_a_gpu_nothing_is_logged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lines: list[str]) -> None:
+    monkeypatch.setattr(gpus, "DEVICE_FOLDER", tmp_path)
     monkeypatch.setitem(sys.modules, "pynvml", None)
     assert gpus.find_gpus() is None and lines == []

@@ -1,4 +1,4 @@
-"""The best weights: which figure counts, when, whose weights are saved, and what is refused."""
+"""The best weights: which metric counts, when, whose weights are saved, and what is refused."""
 
 from __future__ import annotations
 
@@ -148,11 +148,11 @@ def test_the_end_says_what_was_best(tmp_path: Path, caplog: pytest.LogCaptureFix
     ("asked", "measured", "told"),
     [
         (("val_speed",), MEASURED, "val_speed: not measured: choose one of loss, acc, val_loss, val_acc$"),
-        (("val_loss",), ("loss",), "val_loss: not measured: choose one of loss; val_ figures need --val-data$"),
+        (("val_loss",), ("loss",), "val_loss: not measured: choose one of loss; val_ metrics need --val-data$"),
         (("speed",), ("loss", "speed"), "speed: is less of it better, or more\\? give speed,min or speed,max$"),
     ],
 )
-def test_figures_that_cannot_be_watched(asked: Sequence[str], measured: Sequence[str], told: str) -> None:
+def test_metrics_that_cannot_be_monitored(asked: Sequence[str], measured: Sequence[str], told: str) -> None:
     with pytest.raises(OptionsError, match=f"^--save-best {told}"):
         SaveBest(*asked).check(measured)
 
@@ -162,7 +162,7 @@ def test_an_unknown_direction_is_refused_at_once() -> None:
         SaveBest("val_loss", "up")
 
 
-def test_a_figure_of_ones_own_with_a_direction(tmp_path: Path) -> None:
+def test_a_custom_metric_with_a_direction(tmp_path: Path) -> None:
     best = SaveBest("speed", "max")
     best.manager = SimpleNamespace(
         restored=False, files=OutputFiles(tmp_path, "m", "t"), overwrite=False, model=nn.Linear(1, 1)

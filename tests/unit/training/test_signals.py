@@ -1,4 +1,4 @@
-"""Signals that tell a job to leave: the first one is noted, a second one has its own effect."""
+"""Preemption signals: the first one is caught, a second one has its default effect."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from nnlo.training.signals import WATCHED, Signals
+from nnlo.training.signals import PREEMPTION_SIGNALS, Signals
 
 SECONDS = 20
 NAMES = {signal.SIGUSR1: "SIGUSR1", signal.SIGTERM: "SIGTERM", signal.SIGINT: "SIGINT"}
@@ -27,7 +27,7 @@ def begin(body: Callable[[], object]) -> int:
     if child == 0:
         code = 1
         try:
-            for one in WATCHED:
+            for one in PREEMPTION_SIGNALS:
                 signal.signal(one, signal.SIG_DFL)
             body()
             code = 0
@@ -44,14 +44,14 @@ def left_with(child: int) -> int:
 
 
 def handlers() -> list[Any]:
-    return [signal.getsignal(one) for one in WATCHED]
+    return [signal.getsignal(one) for one in PREEMPTION_SIGNALS]
 
 
 def test_those_that_are_watched() -> None:
-    assert set(WATCHED) == set(NAMES)
+    assert set(PREEMPTION_SIGNALS) == set(NAMES)
 
 
-@pytest.mark.parametrize("first", WATCHED)
+@pytest.mark.parametrize("first", PREEMPTION_SIGNALS)
 def test_the_first_is_noted_by_its_name(first: signal.Signals) -> None:
     def body() -> None:
         with Signals() as signals:
@@ -63,7 +63,7 @@ def test_the_first_is_noted_by_its_name(first: signal.Signals) -> None:
     assert left_with(begin(body)) == 0
 
 
-@pytest.mark.parametrize(("first", "second"), list(product(WATCHED, WATCHED)))
+@pytest.mark.parametrize(("first", "second"), list(product(PREEMPTION_SIGNALS, PREEMPTION_SIGNALS)))
 def test_a_second_one_ends_the_process(first: signal.Signals, second: signal.Signals) -> None:
     def body() -> None:
         with Signals() as signals:
@@ -74,7 +74,7 @@ def test_a_second_one_ends_the_process(first: signal.Signals, second: signal.Sig
     assert left_with(begin(body)) == -second
 
 
-@pytest.mark.parametrize("number", WATCHED)
+@pytest.mark.parametrize("number", PREEMPTION_SIGNALS)
 def test_from_another_process(number: signal.Signals) -> None:
     out, into = os.pipe()
 
@@ -110,16 +110,16 @@ def own(number: int, frame: object) -> None:
 @pytest.mark.parametrize("before", [own, signal.SIG_DFL, signal.SIG_IGN])
 def test_afterwards_the_handlers_are_as_before(before: Any) -> None:
     def body() -> None:
-        for number in WATCHED:
+        for number in PREEMPTION_SIGNALS:
             signal.signal(number, before)
         signals = Signals()
         for _ in range(2):
             with signals:
                 assert (before in handlers()) == (before == signal.SIG_IGN), "one that is ignored stays so"
-            assert handlers() == [before] * len(WATCHED)
+            assert handlers() == [before] * len(PREEMPTION_SIGNALS)
         with pytest.raises(ZeroDivisionError), signals:
             raise ZeroDivisionError
-        assert handlers() == [before] * len(WATCHED)
+        assert handlers() == [before] * len(PREEMPTION_SIGNALS)
 
     assert left_with(begin(body)) == 0
 

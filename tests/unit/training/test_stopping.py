@@ -111,7 +111,7 @@ def test_wrong_parts_are_named(kind: Any, text: str, said: str) -> None:
     assert said in str(refused.value) and kind.flag in str(refused.value)
 
 
-def test_a_figure_that_is_not_computed() -> None:
+def test_a_metric_that_is_not_computed() -> None:
     EarlyStopping.of("val_accuracy,>,2").check(("loss", "acc", "val_loss", "val_acc"))
     with pytest.raises(OptionsError, match="--target-metric val_f1: not measured: choose one of loss, acc, val_loss"):
         TargetMetric.of("val_f1,>,1").check(("loss", "acc", "val_loss", "val_acc"))

@@ -180,7 +180,7 @@ def lines() -> Iterator[list[str]]:
     LOG.setLevel(level)
 
 
-def test_the_newest_spans_are_kept_and_the_lack_is_told(
+def test_the_newest_spans_are_kept_and_the_loss_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lines: list[str]
 ) -> None:
     _, everything = traced(world(), tmp_path / "all")
@@ -257,7 +257,7 @@ def test_a_timeline_that_some_ranks_alone_want_is_given_up(lines: list[str]) -> 
 # Clocks.
 
 
-def test_clocks_are_compared_within_the_error_that_is_told() -> None:
+def test_clocks_are_compared_within_the_error_that_is_reported() -> None:
     """The other clock is 5 s behind; meetings end for each rank at another time, and the tightest count."""
     came = [(0.0, 0.5), (2.0, 1.9), (4.0, 4.25)]
     left = [(0.75, 1.0), (2.25, 2.5), (4.5, 4.375)]
