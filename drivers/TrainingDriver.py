@@ -18,8 +18,7 @@ from nnlo.runtime.launcher import launched_rank
 from nnlo.training.config.core import (
     OutputArguments,
 )
-from nnlo.training.formatting import plural
-from nnlo.training.loggers.progress import figure
+from nnlo.training.formatting import figure, plural
 from nnlo.training.loggers.run_log import log_run
 
 LEFT_OUT = {

@@ -15,7 +15,8 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import NamedTuple, TextIO
 
-from nnlo.training.loggers.progress import LINE_SECONDS, Bar, figure, has_width
+from nnlo.training.formatting import figure
+from nnlo.training.loggers.progress import LINE_SECONDS, Bar, has_width
 
 
 class Counts(NamedTuple):

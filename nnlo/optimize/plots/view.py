@@ -14,8 +14,7 @@ from nnlo.optimize.results import cost_of, ranked
 from nnlo.optimize.space import Dimension
 from nnlo.optimize.space_file import dimension_of
 from nnlo.optimize.trial import BusyInterval, Status, Trial
-from nnlo.training.formatting import plural, seconds
-from nnlo.training.loggers.progress import figure
+from nnlo.training.formatting import figure, plural, seconds
 from nnlo.training.plots.series import time_unit
 
 
