@@ -130,7 +130,7 @@ def test_what_is_no_record_is_refused(tmp_path: Path) -> None:
         learn(1, sgd(), replay=tmp_path / "r")
     for content in (b"", b"{}\n", b"[1]\n", b"\xff\xfe", b'{"nnlo record": 3}\n'):
         (tmp_path / "r").write_bytes(content)
-        with pytest.raises(DataError, match="not a record: name what --record has written"):
+        with pytest.raises(DataError, match="not a recorded run: name what --record has written"):
             learn(1, sgd(), replay=tmp_path / "r")
 
 

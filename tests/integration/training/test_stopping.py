@@ -112,7 +112,7 @@ def test_a_validation_figure_needs_validation_data() -> None:
     algo = Algo("sgd", loss="sparse_categorical_crossentropy")
     with pytest.raises(
         OptionsError,
-        match="--target-metric val_acc: not measured: choose one of loss, acc; val_ figures need --val-data",
+        match="--target-metric val_acc: not measured: choose one of loss, acc; val_ metrics need --val-data",
     ):
         train_here(VirtualWorld(2), Rows(X, Y, 8), algo, linear, target_metric="val_acc,>,0.5")
 

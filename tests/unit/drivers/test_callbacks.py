@@ -143,7 +143,7 @@ def test_a_folder_of_curves_that_cannot_be(refused: Any) -> None:
 
 
 def test_the_best_validation_needs_one(refused: Any) -> None:
-    assert "val_ figures need --val-data" in refused(*OK, "--save-best", "val_loss")
+    assert "val_ metrics need --val-data" in refused(*OK, "--save-best", "val_loss")
 
 
 def test_a_callback_that_raises_is_named() -> None:

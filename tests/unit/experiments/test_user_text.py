@@ -93,13 +93,13 @@ def test_a_training_loses_only_the_picture_that_fails(tmp_path, broken_pictures,
     files.curves.write_text("of an earlier run")
     assert files.write({**history(2), "trial": "\udce9"}) == (files.history, files.report)
     assert sorted(tmp_path.iterdir()) == [files.history, files.report]
-    assert f"{files.curves}: the picture is left out (RuntimeError: no canvas)" in caplog.text
+    assert f"{files.curves}: the plot is left out (RuntimeError: no canvas)" in caplog.text
 
 
 def test_a_picture_that_cannot_be_written_costs_no_other(tmp_path, caplog):
     (tmp_path / "best.png").mkdir()
     assert [path.name for path in draw(tmp_path, search_view())] == ["parallel.png", "dependence.png"]
-    assert "best.png: the picture is left out (Is a directory)" in caplog.text
+    assert "best.png: the plot is left out (Is a directory)" in caplog.text
 
 
 # File names

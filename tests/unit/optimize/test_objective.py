@@ -61,7 +61,7 @@ def test_a_figure_that_the_run_does_not_measure() -> None:
     with pytest.raises(OptionsError) as refused:
         FigureOfMerit.of("val_f1,max").check(MEASURED)
     assert str(refused.value) == ("--figure-of-merit val_f1: not measured: choose one of loss, acc, val_loss, val_acc")
-    with pytest.raises(OptionsError, match="not measured: choose one of loss, acc; val_ figures need --val-data"):
+    with pytest.raises(OptionsError, match="not measured: choose one of loss, acc; val_ metrics need --val-data"):
         LOSS.check(("loss", "acc"))
 
 
