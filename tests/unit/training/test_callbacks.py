@@ -113,7 +113,7 @@ def test_what_a_check_raises_is_wrong_use() -> None:
 
     with pytest.raises(
         OptionsError,
-        match=r"^callback Bad: ValueError: cannot have \['loss'\] in test_training_callbacks\.py, line 108$",
+        match=r"^callback Bad: ValueError: cannot have \['loss'\] in test_callbacks\.py, line 108$",
     ):
         Callbacks([Bad()]).check(["loss"])
     with pytest.raises(OptionsError, match=r"^--flag: wrong$"):
