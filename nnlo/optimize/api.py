@@ -8,14 +8,14 @@ from typing import Any
 
 from nnlo.manager import MPIManager
 from nnlo.optimize.files import SearchFiles
-from nnlo.optimize.objective import DEFAULT, FigureOfMerit
+from nnlo.optimize.objective import DEFAULT_OBJECTIVE, FigureOfMerit
 from nnlo.optimize.plan import Plan
 from nnlo.optimize.pruners import check_folds, pruner_of
 from nnlo.optimize.search import Limits, Search
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import space_of
-from nnlo.optimize.space_skopt import space_of_skopt
+from nnlo.optimize.space_skopt import space_from_skopt
 from nnlo.options import unboxed
 from nnlo.topology import Blocks
 
@@ -28,7 +28,7 @@ def optimize(
     block_size: int = 2,
     iterations: int = 10,
     searcher: str = "bayesian",
-    figure: str = DEFAULT,
+    figure: str = DEFAULT_OBJECTIVE,
     pruner: str = "none",
     epochs: int = 1,
     folds: int = 1,
@@ -43,45 +43,60 @@ def optimize(
 ) -> Search | None:
     """Search hyperparameters on the ranks of `comm`, all of which must call this.
 
-    Returns the search on rank 0, whose `best.parameters` are the best hyperparameters, and None on the other ranks.
+    Args:
+        comm: An mpi4py communicator. Rank 0 coordinates and belongs to no block.
+        build: `build(comm, parameters, **options)` returns the `MPIManager` of one trial on the ranks of a block.
+            It must pass `options` on to the manager.
+        space: A dict as in a `--search-space` file, or a list of named scikit-optimize dimensions.
+        block_size: The ranks that train each trial.
+        iterations: The number of trials, or of generations for the genetic searcher.
+        searcher: The name of the search method.
+        figure: The metric to optimize and its direction, such as "val_acc,max".
+        pruner: The pruner and its settings, such as "asha:reduction=3".
+        epochs: The length of a complete trial, which pruners need to know.
+        folds: If above 1, the number of folds of cross-validation.
+        limits: What ends the search before its last trial.
+        seed: The seed of the searcher.
+        folder: Where the search writes its files; None to write nothing.
+        checkpoints: Whether trials keep checkpoints in `folder`. Without them, interrupted trials start over.
+        restore: Resume the search in `folder`.
+        overwrite: Replace the search in `folder`.
+        verbose: Show the progress.
+        **settings: The searcher's own options, such as `population=20`.
 
-    build: `build(comm, parameters, **options)` returns the `MPIManager` of one trial on the ranks of a block; it must
-    pass `options` on to the manager. space: a dict as in a `--search-space` file, or a list of named skopt dimensions.
-    block_size: ranks per block; rank 0 coordinates and belongs to none. iterations: the number of trials, or of
-    generations of the genetic searcher. searcher: its name; settings: its own options, such as population=20. figure:
-    the figure of merit, such as "val_acc,max". pruner: such as "asha:reduction=3"; epochs: the length of a complete
-    trial, which pruners need to know. folds: if above 1, the number of folds of cross-validation. folder: where the
-    search writes its files; None: nothing is written. checkpoints: whether trials keep checkpoints there; without them,
-    interrupted trials start over. restore: resume the search in `folder`; overwrite: replace it.
+    Returns:
+        On rank 0 the search, whose `best.parameters` are the best hyperparameters. None on the other ranks.
 
-    Raises the same error on every rank: OptionsError for settings that cannot work, TrainingError if all trials, or too
-    many in a row, fail.
+    Raises:
+        OptionsError: On every rank, for settings that cannot work.
+        TrainingError: On every rank, if all trials fail, or too many in a row.
     """
-    from nnlo.optimize.launch import search_on
+    from nnlo.optimize.launch import launch_search
 
-    blocks, merit = Blocks.of(comm.size, block_size), FigureOfMerit.of(figure)
+    blocks = Blocks.of(comm.size, block_size)
+    objective = FigureOfMerit.of(figure)
     check_folds(pruner, folds)
     seed = unboxed(seed)
-    chosen = SEARCHERS[searcher](as_space(space), seed, iterations, **settings)
-    place = None if folder is None else Path(folder)
+    method = SEARCHERS[searcher](_as_space(space), seed, iterations, **settings)
+    path = None if folder is None else Path(folder)
     plan = Plan(
-        chosen,
-        pruner_of(pruner, epochs, chosen.trials),
-        merit,
+        method,
+        pruner_of(pruner, epochs, method.trials),
+        objective,
         limits=limits,
-        folder=place,
+        folder=path,
         restore=restore,
         overwrite=overwrite,
         settings={"searcher": searcher, "pruner": pruner, "seed": seed},
-        files=None if place is None else SearchFiles(place, "search"),
-        shows=verbose,
+        files=None if path is None else SearchFiles(path, "search"),
+        verbose=verbose,
         folds=folds,
     )
-    return search_on(comm, blocks, plan, build, plan.folder_of_checkpoints(checkpoints))
+    return launch_search(comm, blocks, plan, build, plan.checkpoint_folder(checkpoints))
 
 
-def as_space(given: Space | Mapping[str, Any] | Sequence[Any]) -> Space:
-    """The search space that `given` describes. Raises OptionsError."""
-    if isinstance(given, Space):
-        return given
-    return space_of(given) if isinstance(given, Mapping) else space_of_skopt(given, "the space")
+def _as_space(space: Space | Mapping[str, Any] | Sequence[Any]) -> Space:
+    """Convert any of the accepted descriptions to a search space. Raises OptionsError."""
+    if isinstance(space, Space):
+        return space
+    return space_of(space) if isinstance(space, Mapping) else space_from_skopt(space, "the space")

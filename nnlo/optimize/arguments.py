@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.objective import DEFAULT, FigureOfMerit
+from nnlo.optimize.objective import DEFAULT_OBJECTIVE, FigureOfMerit
 from nnlo.optimize.pruners import PRUNERS, check_folds
 from nnlo.optimize.search import MAX_FAILURES
 from nnlo.optimize.searchers import SEARCHERS, Searcher
@@ -15,9 +15,10 @@ from nnlo.optimize.space import Space
 from nnlo.options import Options, flag_of, option
 from nnlo.training.config.checkpoint import seconds_of
 
-POPULATION, POINTS = 10, 5
+POPULATION = 10
+GRID_POINTS = 5
 SAMPLERS = ("tpe", "cmaes", "nsga2")
-FOLDS = ("samples", "files")
+FOLD_UNITS = ("samples", "files")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -25,9 +26,11 @@ class SearchArguments(Options):
     """Search"""
 
     block_size: int = option(
-        2, help="ranks that train each trial, a master and its workers; rank 0 coordinates and is in no block",
-        metavar="N", at_least=2,
-    )  # fmt: skip
+        2,
+        help="ranks that train each trial, a master and its workers; rank 0 coordinates and is in no block",
+        metavar="N",
+        at_least=2,
+    )
     num_iterations: int = option(10, help="trials; with --hyper-opt genetic, generations", metavar="N", at_least=1)
     hyper_opt: str = option("bayesian", help="how the points to try are chosen", choices=lambda: SEARCHERS)
     search_space: Path | None = option(
@@ -37,21 +40,22 @@ class SearchArguments(Options):
         metavar="FILE.yaml",
     )
     figure_of_merit: str = option(
-        DEFAULT, help="the metric of the history to optimize, and whether less or more of it is better",
+        DEFAULT_OBJECTIVE,
+        help="the metric of the history to optimize, and whether less or more of it is better",
         metavar="METRIC[,min|max]",
-    )  # fmt: skip
+    )
     n_fold: int = option(
         1,
         help="cross-validate: train each trial K times, holding out another K-th of all data each time, and take the "
-        "mean of the figures; the ranks of a block share the work",
+        "mean of the results; the ranks of a block share the work",
         metavar="K",
         at_least=1,
     )
     fold_by: str = option(
-        "samples", help="what --n-fold divides: the samples of all files, or whole files", choices=lambda: FOLDS
+        "samples", help="what --n-fold divides: the samples of all files, or whole files", choices=lambda: FOLD_UNITS
     )
     target_objective: float | None = option(
-        None, help="end the search as soon as the metric of a trial is this good", metavar="FIGURE"
+        None, help="end the search as soon as the metric of a trial is this good", metavar="VALUE"
     )
     pruner: str = option(
         "none",
@@ -70,7 +74,7 @@ class SearchArguments(Options):
         POPULATION, help="trials in each generation of --hyper-opt genetic", metavar="N", at_least=2
     )
     grid_points: int = option(
-        POINTS, help="values of each real or integer parameter in --hyper-opt grid", metavar="N", at_least=2
+        GRID_POINTS, help="values of each real or integer parameter in --hyper-opt grid", metavar="N", at_least=2
     )
     optuna_sampler: str = option("tpe", help="sampler for --hyper-opt optuna", choices=lambda: SAMPLERS)
     opt_restore: bool = option(
@@ -88,11 +92,11 @@ class SearchArguments(Options):
         """The seconds after which no more trials begin; None for no limit. Raises OptionsError."""
         return None if self.timeout is None else seconds_of("--timeout", self.timeout)
 
-    def searcher(self, space: Space) -> Searcher:
+    def build_searcher(self, space: Space) -> Searcher:
         """The searcher that these options describe. Raises OptionsError."""
-        kind = SEARCHERS[self.hyper_opt]
-        settings = {keyword: getattr(self, name) for name, keyword in kind.settings.items()}
-        return kind(space, self.random_state, self.num_iterations, **settings)
+        searcher_class = SEARCHERS[self.hyper_opt]
+        settings = {keyword: getattr(self, name) for name, keyword in searcher_class.settings.items()}
+        return searcher_class(space, self.random_state, self.num_iterations, **settings)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -101,16 +105,16 @@ class ExampleArguments(Options):
 
     example: str | None = option(None, help="an old name of --model", metavar="NAME")
 
-    def as_model(self, given: Collection[str]) -> dict[str, str]:
-        """--example as the option that replaces it. Raises OptionsError if that is given too."""
-        if self.example is not None and "model" in given:
+    def as_model_option(self, user_options: Collection[str]) -> dict[str, str]:
+        """Translate --example to --model. Raises OptionsError if both are given."""
+        if self.example is not None and "model" in user_options:
             raise OptionsError("--example is an old name of --model: drop one of them")
         return {} if self.example is None else {"model": self.example}
 
 
-def check_read_by(searcher: str, given: Collection[str]) -> None:
+def check_searcher_options(searcher: str, user_options: Collection[str]) -> None:
     """Raises OptionsError if an option is given that only other searchers read."""
     for name in SEARCHERS:
         for option_name in SEARCHERS[name].settings.keys() - SEARCHERS[searcher].settings.keys():
-            if option_name in given:
+            if option_name in user_options:
                 raise OptionsError(f"{flag_of(option_name)} is read by --hyper-opt {name} alone: drop it")

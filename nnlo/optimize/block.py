@@ -11,75 +11,78 @@ from typing import Any
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
 from nnlo.errors import PeerLost
-from nnlo.optimize.protocol import EpochDecision, Outcome, Verdict, Work
+from nnlo.optimize.protocol import EpochDecision, EpochVerdict, Outcome, Work
 from nnlo.roles.blob_channel import BlobChannel
 
 COORDINATOR = 0
+#: Serialises the trained weights of a trial when it is called.
 Weights = Callable[[], bytes]
 
 
 class CoordinatorLink:
-    """The messages between a block's master and the coordinator. `last`: the latest verdict on the current trial."""
+    """The connection of a block's master to the coordinator. Each message is a JSON object.
+
+    Attributes:
+        last: The latest verdict on the current trial.
+    """
 
     def __init__(self, transport: Transport) -> None:
-        self._transport, self._parcels = transport, BlobChannel(transport, transport.peers[COORDINATOR])
-        self.last = Verdict(EpochDecision.ON)
+        self._transport = transport
+        self._channel = BlobChannel(transport, transport.peers[COORDINATOR])
+        self.last = EpochVerdict(EpochDecision.ON)
 
-    async def begin(self, until: int) -> None:
+    def begin_trial(self, until: int) -> None:
         """Reset the verdict for a new trial, which is to train until the end of epoch `until`."""
-        self.last = Verdict(EpochDecision.ON, until)
+        self.last = EpochVerdict(EpochDecision.ON, until)
 
-    async def epoch(self, epoch: int, figure: float) -> Verdict:
-        """Report the figure of merit after epoch `epoch`, counted from 1; returns the coordinator's verdict."""
+    async def epoch(self, epoch: int, value: float) -> EpochVerdict:
+        """Report the metric value after an epoch, counted from 1, and return the coordinator's verdict."""
         if self.last.say is EpochDecision.ON:
-            await self._send({"epoch": epoch, "until": self.last.until, "figure": figure})
-            self.last = verdict_of(await self._hear("say"))
+            await self._send({"epoch": epoch, "until": self.last.until, "value": value})
+            await self._receive_verdict()
         return self.last
 
-    async def advances(self) -> None:
-        """Report that an epoch has ended whose figure of merit is not that of the trial."""
-        await self._send({"advances": True})
+    async def report_fold_epoch(self) -> None:
+        """Report that one fold has finished an epoch, which gives the trial no metric value yet."""
+        await self._send({"fold_epoch": True})
 
-    async def asked(self) -> Verdict:
-        """The latest verdict; the coordinator may send one within an epoch, to end all trials."""
+    async def asked(self) -> EpochVerdict:
+        """Return the latest verdict without waiting. The coordinator sends one within an epoch to end all trials."""
         self._transport.progress()
-        if self.last.say is EpochDecision.ON and self._parcels.listen().ready:
-            self.last = verdict_of(await self._hear("say"))
+        if self.last.say is EpochDecision.ON and self._channel.listen().ready:
+            await self._receive_verdict()
         return self.last
 
-    async def work(self) -> Mapping[str, Any] | None:
-        """Wait for the next work; None when the search is over."""
-        told = await self._hear("work", "over")
-        if "over" in told:
+    async def receive_assignment(self) -> Mapping[str, Any] | None:
+        """Wait for the next assignment and return its fields; None when the search is over."""
+        message = await self._receive("assignment", "shutdown")
+        if "shutdown" in message:
             await self._send({"bye": True})
-        return told.get("work")
+        return message.get("assignment")
 
-    async def end(self, outcome: Outcome, weights: Weights | None) -> None:
-        """Report how the trial ended; `weights` serialises the trained weights, which are sent only on request."""
-        await self._send({"outcome": asdict(outcome), "weights": weights is not None})
-        if weights is not None and (await self._hear("show"))["show"]:
-            await self._parcels.send(weights())
+    async def report_outcome(self, outcome: Outcome, weights: Weights | None) -> None:
+        """Report how the trial ended. The weights are serialised and sent only if the coordinator asks for them."""
+        await self._send({"outcome": asdict(outcome), "has_weights": weights is not None})
+        if weights is not None and (await self._receive("send_weights"))["send_weights"]:
+            await self._channel.send(weights())
 
     async def gone(self, reason: str) -> None:
         """Report that this block cannot train any more."""
-        await self._send({"gone": reason})
+        await self._send({"lost": reason})
 
-    async def _send(self, word: Mapping[str, Any]) -> None:
-        await self._parcels.send(json.dumps(word).encode())
+    async def _send(self, message: Mapping[str, Any]) -> None:
+        await self._channel.send(json.dumps(message).encode())
 
-    async def _hear(self, *keys: str) -> dict[str, Any]:
-        """The next message with one of these keys.
+    async def _receive_verdict(self) -> None:
+        decision, until, reason = (await self._receive("verdict"))["verdict"]
+        self.last = EpochVerdict(EpochDecision(decision), until, reason)
 
-        Others are skipped: they crossed on the way with one of ours that made them obsolete.
-        """
+    async def _receive(self, *keys: str) -> dict[str, Any]:
+        """Wait for a message with one of these keys. Others are obsolete: they crossed with one from this block."""
         while True:
-            told: dict[str, Any] = json.loads(await self._parcels.receive_all())
-            if not told.keys().isdisjoint(keys):
-                return told
-
-
-def verdict_of(told: Mapping[str, Any]) -> Verdict:
-    return Verdict(EpochDecision(told["say"]), told["until"], told["reason"])
+            message: dict[str, Any] = json.loads(await self._channel.receive_all())
+            if not message.keys().isdisjoint(keys):
+                return message
 
 
 class Trainer(ABC):
@@ -87,43 +90,51 @@ class Trainer(ABC):
 
     @abstractmethod
     async def train(
-        self, group: Transport, work: Work, talk: CoordinatorLink | None
+        self, group: Transport, assignment: Work, link: CoordinatorLink | None
     ) -> tuple[Outcome | None, Weights | None]:
-        """Train a trial on all ranks of `group`, all of which call this; only the first one has a `talk`.
+        """Train a trial. All ranks of the block call this.
 
-        Returns the outcome, and a function that serialises the weights, or None if there are none. Both matter only on
-        the first rank.
+        Args:
+            group: The ranks of the block.
+            assignment: The trial, and how far to train it.
+            link: The connection to the coordinator on the first rank, None on the others.
+
+        Returns:
+            The outcome, and a function that serialises the weights if there are any. Only the first rank's count.
         """
 
-    async def mend(self, group: Transport) -> None:  # noqa: B027
+    async def drop_lost_ranks(self, group: Transport) -> None:  # noqa: B027
         """Called before each trial, to continue without ranks that have died."""
 
 
-class Block:
+class BlockRunner:
     """The main loop of a rank in a block."""
 
     def __init__(self, transport: Transport, trainer: Trainer) -> None:
-        self._transport, self._trainer = transport, trainer
+        self._transport = transport
+        self._trainer = trainer
 
     async def run(self, group: Transport) -> None:
         """Train trials until the search is over; `group` holds the ranks of the block."""
-        talk = None
-        if group.rank == 0:
-            talk = CoordinatorLink(self._transport)
+        link = CoordinatorLink(self._transport) if group.rank == 0 else None
         try:
-            await self._serve(group, talk)
+            await self._serve(group, link)
         except PeerLost as lost:  # the block cannot train any more; its remaining ranks wait for the end of the search
             if lost.peer == COORDINATOR:
                 raise
-            if talk:
-                await talk.gone(lost.reason)
+            if link:
+                await link.gone(lost.reason)
 
-    async def _serve(self, group: Transport, talk: CoordinatorLink | None) -> None:
-        while (told := (await all_gather_object(group, await talk.work() if talk else None))[0]) is not None:
-            work = Work(**told)
-            await self._trainer.mend(group)
-            if talk:
-                await talk.begin(work.until)
-            outcome, weights = await self._trainer.train(group, work, talk)
-            if talk and outcome:
-                await talk.end(outcome, weights)
+    async def _serve(self, group: Transport, link: CoordinatorLink | None) -> None:
+        while True:
+            received = await link.receive_assignment() if link else None
+            fields = (await all_gather_object(group, received))[0]
+            if fields is None:
+                return
+            assignment = Work(**fields)
+            await self._trainer.drop_lost_ranks(group)
+            if link:
+                link.begin_trial(assignment.until)
+            outcome, weights = await self._trainer.train(group, assignment, link)
+            if link and outcome:
+                await link.report_outcome(outcome, weights)

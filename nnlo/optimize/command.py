@@ -23,32 +23,37 @@ PROG = "TrainingDriver"
 MODEL_PARAMS = "model_params"
 
 
-def command_of(parameters: Parameters, arguments: Mapping[str, Any], names_of_model: Collection[str]) -> str:
-    """The TrainingDriver command line of a trial, quoted for a shell.
+def build_command(parameters: Parameters, arguments: Mapping[str, Any], model_parameter_names: Collection[str]) -> str:
+    """Build the TrainingDriver command line of a trial, quoted for a shell.
 
-    arguments: the training options of the search by name, as typed or as parsed. `parameters` whose names are in
-    `names_of_model` are passed to the model, the others are training options; they take precedence over `arguments`.
+    Args:
+        parameters: The trial's hyperparameters. They take precedence over `arguments`.
+        arguments: The training options of the search by name, as typed or as parsed.
+        model_parameter_names: The hyperparameters that go to the model; the others are training options.
     """
     options = {name.replace("-", "_"): value for name, value in arguments.items()}
-    options |= {name: value for name, value in parameters.items() if name not in names_of_model}
-    of_model = {name: value for name, value in parameters.items() if name in names_of_model}
-    if of_model:
-        given = options.get(MODEL_PARAMS) or {}
-        options[MODEL_PARAMS] = {**(parse_params(given) if isinstance(given, str) else given), **of_model}
-    return shlex.join([PROG, *(word for name, value in options.items() for word in words(name, value))])
+    options |= {name: value for name, value in parameters.items() if name not in model_parameter_names}
+    model_parameters = {name: value for name, value in parameters.items() if name in model_parameter_names}
+    if model_parameters:
+        model_params = options.get(MODEL_PARAMS) or {}
+        options[MODEL_PARAMS] = {
+            **(parse_params(model_params) if isinstance(model_params, str) else model_params),
+            **model_parameters,
+        }
+    return shlex.join([PROG, *(word for name, value in options.items() for word in _option_words(name, value))])
 
 
-def words(name: str, value: Any) -> list[str]:
+def _option_words(name: str, value: Any) -> list[str]:
     """The command-line words of an option. None is left out, unless the option accepts the word "none"."""
     if isinstance(value, bool):
         return [flag_of(name if value else f"no_{name}")]
-    if value is None and not takes_none(name):
+    if value is None and not _accepts_none(name):
         return []
-    text = text_of(value)
+    text = _format_value(value)
     return [f"{flag_of(name)}={text}"] if text.startswith("-") else [flag_of(name), text]
 
 
-def takes_none(name: str) -> bool:
+def _accepts_none(name: str) -> bool:
     """Whether an option accepts the word "none". It must then be given, since the model may have another default."""
     modes: list[type[Options]] = [MODES[mode].options for mode in MODES]
     sections = [DataArguments, ModelArguments, OptimizerArguments, ScheduleArguments, TrainingArguments, *modes]
@@ -60,15 +65,15 @@ def takes_none(name: str) -> bool:
     return optional and (kind is not str or bool(field.metadata["choices"]))
 
 
-def text_of(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if isinstance(value, Mapping):
-        return params_text(value)
+        return _format_params(value)
     if isinstance(value, (list, tuple)):
         return ",".join(value)
     return "none" if value is None else str(value)
 
 
-def params_text(params: Mapping[str, Any]) -> str:
+def _format_params(params: Mapping[str, Any]) -> str:
     """key=value,key=value if that is parsed to the same values, else a JSON object."""
     exact = json.dumps(dict(params), ensure_ascii=False)
     pairs = ",".join(f"{key}={value if isinstance(value, str) else json.dumps(value)}" for key, value in params.items())

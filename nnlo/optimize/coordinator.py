@@ -5,14 +5,14 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, astuple
 from functools import partial
 from typing import Any
 
 from nnlo.comm.base import Task, Transport, Waitable
 from nnlo.errors import PeerLost, TrainingError
 from nnlo.logs import LOG
-from nnlo.optimize.protocol import EpochDecision, Outcome, Verdict, Work
+from nnlo.optimize.protocol import EpochDecision, EpochVerdict, Outcome, Work
 from nnlo.optimize.search import Search
 from nnlo.optimize.trial import Parameters, Status, Trial
 from nnlo.roles.blob_channel import BlobChannel
@@ -20,190 +20,195 @@ from nnlo.topology import Blocks
 from nnlo.training.signals import Signals
 
 #: Seconds between checks of the clock and of signals while no messages arrive.
-LOOKS = 1.0
+POLL_SECONDS = 1.0
 
 
 class Watcher:
-    """Receives the events of a search and ignores them by default. keeps: whether it needs the best trial's weights."""
+    """Receives the events of a search. This base class ignores them.
+
+    Attributes:
+        keeps: Whether the blocks are to send the weights of each new best trial.
+    """
 
     keeps = True
 
     def ended(self, trial: Trial, weights: bytes | None) -> None:
-        """A trial has ended or rests at a rung. weights: serialised, if it is the best so far and has any."""
+        """Called when a trial has ended or is paused, with its serialised weights if it is the best so far."""
 
     def changed(self) -> None:
-        """Called after each round of messages, or after LOOKS seconds without any."""
+        """Called after each round of messages, or after POLL_SECONDS without any."""
 
     def over(self) -> None:
-        """The search has ended, complete or not."""
+        """Called when the search has ended, complete or not."""
 
 
 class SearchCoordinator:
-    """The main loop of the coordinator.
+    """The main loop of rank 0. It exchanges the messages; `search` makes the decisions.
 
-    free: the idle blocks. halted: how all running trials were told to end, None before that. signalled: the signal that
-    ends the job, whether this rank or another one caught it.
+    Attributes:
+        halt_decision: How all running trials were told to end; None before that.
+        signal_name: The signal that ends the job, whether this rank or another one caught it.
     """
 
     def __init__(
-        self,
-        transport: Transport,
-        blocks: Blocks,
-        search: Search,
-        watcher: Watcher | None = None,
-        signals: Signals | None = None,
+        self, transport: Transport, blocks: Blocks, search: Search, observer: Watcher, signals: Signals
     ) -> None:
-        self._transport, self.search, self._watcher = transport, search, watcher or Watcher()
-        self._signals = signals or Signals()
-        self._parcels = {
-            number: BlobChannel(transport, transport.peers[blocks.head(number)])
-            for number in range(1, blocks.count + 1)
+        self._transport = transport
+        self.search = search
+        self._observer = observer
+        self._signals = signals
+        self._channels = {
+            block: BlobChannel(transport, transport.peers[blocks.head(block)]) for block in range(1, blocks.count + 1)
         }
-        self.free = list(self._parcels)
-        self._works: dict[int, Work] = {}  # by block
-        self._asking: Task[Parameters] | None = None
-        self._asked_for = (0, 0)
-        self.halted: EpochDecision | None = None
-        self.signalled: str | None = None
+        self._idle_blocks = list(self._channels)
+        self._assignments: dict[int, Work] = {}  # by block
+        self._proposal_task: Task[Parameters] | None = None
+        self._proposal_for = (0, 0)  # the trial's number, and how many results the searcher was given
+        self.halt_decision: EpochDecision | None = None
+        self.signal_name: str | None = None
 
     async def run(self) -> None:
         """Search until there is nothing left to do. Raises TrainingError if all blocks are lost."""
-        while await self._give() or self._works or self._asking:
-            ready = await self._transport.wait(self._sources(), self._transport.clock() + LOOKS)
-            self._answered()
-            for block in [block for block, parcels in self._parcels.items() if parcels.listen() in ready]:
-                await self._heard(block)
-            await self._looked()
-            self._watcher.changed()
-        if self.halted is not EpochDecision.LEAVE:
+        while await self._assign_trials() or self._assignments or self._proposal_task:
+            ready = await self._transport.wait(self._waitables(), self._transport.clock() + POLL_SECONDS)
+            self._collect_proposal()
+            for block in [block for block, channel in self._channels.items() if channel.listen() in ready]:
+                await self._receive(block)
+            await self._halt_if_due()
+            self._observer.changed()
+        if self.halt_decision is not EpochDecision.LEAVE:
             self.search.finish()
-        self._watcher.over()
-        await self._dismiss()
+        self._observer.over()
+        await self._shut_down_blocks()
 
-    def _sources(self) -> list[Waitable]:
-        asking = [self._asking] if self._asking is not None else []
-        return [*(parcels.listen() for parcels in self._parcels.values()), *asking]
+    def _waitables(self) -> list[Waitable]:
+        tasks = [self._proposal_task] if self._proposal_task is not None else []
+        return [*(channel.listen() for channel in self._channels.values()), *tasks]
 
-    # Messages to blocks.
+    # Assigning trials.
 
-    async def _give(self) -> bool:
-        """Assign work to idle blocks; returns whether any block received some."""
-        given = False
-        while self.free and self.halted is None:
-            work = self.search.next_work(self.free[0])
-            self._ask()
-            if work is None:
+    async def _assign_trials(self) -> bool:
+        """Assign trials to idle blocks. Returns whether any block received one."""
+        any_assigned = False
+        while self._idle_blocks and self.halt_decision is None:
+            assignment = self.search.next_work(self._idle_blocks[0])
+            self._request_proposal()
+            if assignment is None:
                 break
-            block = self.free.pop(0)
-            self._works[block] = work
-            given |= await self._say(block, {"work": asdict(work)})
-        return given
+            block = self._idle_blocks.pop(0)
+            self._assignments[block] = assignment
+            any_assigned |= await self._send(block, {"assignment": asdict(assignment)})
+        return any_assigned
 
-    def _ask(self) -> None:
+    def _request_proposal(self) -> None:
         """Let the searcher choose the next trial in the background, unless one is waiting for a block already."""
-        if self._asking is None and self.search.wanted is not None:
-            question = self.search.question()
-            self._asked_for = question[0], len(question[1])
-            self._asking = self._transport.offload(partial(self.search.searcher.ask, *question), "ask")
+        if self._proposal_task is None and self.search.wanted is not None:
+            number, ended, running = self.search.question()
+            self._proposal_for = (number, len(ended))
+            ask = partial(self.search.searcher.ask, number, ended, running)
+            self._proposal_task = self._transport.offload(ask, "ask")
 
-    def _answered(self) -> None:
-        if self._asking is not None and self._asking.ready:
-            task, self._asking = self._asking, None
-            self.search.propose(*self._asked_for, task.result())
+    def _collect_proposal(self) -> None:
+        task = self._proposal_task
+        if task is not None and task.ready:
+            self._proposal_task = None
+            self.search.propose(*self._proposal_for, task.result())
 
     # Messages from blocks.
 
-    async def _heard(self, block: int) -> None:
+    async def _receive(self, block: int) -> None:
         try:
-            told = json.loads(await self._parcels[block].receive_all())
+            message = json.loads(await self._channels[block].receive_all())
         except PeerLost as lost:
-            self._lost(block, lost)
+            self._remove_block(block, lost)
             return
-        if "gone" in told:
-            self._lost(block, told["gone"])
-        elif "epoch" in told:
-            await self._epoch(block, told)
-        elif "advances" in told:
-            self.search.advances(self._works[block].number)
+        if "lost" in message:
+            self._remove_block(block, message["lost"])
+        elif "epoch" in message:
+            await self._on_epoch(block, message)
+        elif "fold_epoch" in message:
+            self.search.advances(self._assignments[block].number)
         else:
-            await self._end(block, told)
+            await self._on_outcome(block, message)
 
-    async def _epoch(self, block: int, told: Mapping[str, Any]) -> None:
-        verdict = self.search.epoch(self._works[block].number, told["epoch"], told["until"], told["figure"])
-        if self.halted is None:
-            await self._say(block, asdict(verdict))
+    async def _on_epoch(self, block: int, message: Mapping[str, Any]) -> None:
+        number = self._assignments[block].number
+        verdict = self.search.epoch(number, message["epoch"], message["until"], message["value"])
+        if self.halt_decision is None:
+            await self._send(block, {"verdict": astuple(verdict)})
 
-    async def _end(self, block: int, told: Mapping[str, Any]) -> None:
-        work, outcome = self._works.pop(block), outcome_of(told["outcome"])
-        self.free.append(block)
+    async def _on_outcome(self, block: int, message: Mapping[str, Any]) -> None:
+        number = self._assignments.pop(block).number
+        outcome = _parse_outcome(message["outcome"])
+        self._idle_blocks.append(block)
         if outcome.status is Status.RUNNING:
-            self.search.left(work.number, outcome.reason)
-            self.signalled = self.signalled or outcome.reason
+            self.search.left(number, outcome.reason)
+            self.signal_name = self.signal_name or outcome.reason
             return
-        before = self.search.best
-        trial = self.search.end(work.number, outcome)
-        wanted = self._watcher.keeps and self.search.best is trial and trial is not before
-        self._watcher.ended(trial, await self._weights(block, wanted) if told["weights"] else None)
+        previous_best = self.search.best
+        trial = self.search.end(number, outcome)
+        is_needed = self._observer.keeps and self.search.best is trial and trial is not previous_best
+        weights = await self._fetch_weights(block, is_needed) if message["has_weights"] else None
+        self._observer.ended(trial, weights)
 
-    async def _weights(self, block: int, wanted: bool) -> bytes | None:
-        """The weights that a block has trained; None if they are not `wanted`, or if the block is lost."""
-        if not (await self._say(block, {"show": wanted}) and wanted):
+    async def _fetch_weights(self, block: int, is_needed: bool) -> bytes | None:
+        """Tell a block whether to send its weights, and return them; None if not needed, or if the block is lost."""
+        if not (await self._send(block, {"send_weights": is_needed}) and is_needed):
             return None
         try:
-            return await self._parcels[block].receive_all()
+            return await self._channels[block].receive_all()
         except PeerLost as lost:
-            self._lost(block, lost)
+            self._remove_block(block, lost)
             return None
 
-    def _lost(self, block: int, why: PeerLost | str) -> None:
-        """Remove a lost block; another one continues its trial, unless that has lost its ranks too often."""
-        del self._parcels[block]
-        LOG.warning("block %d is lost: %s", block, why)
-        if work := self._works.pop(block, None):
-            self.search.left(work.number, None)
+    def _remove_block(self, block: int, cause: PeerLost | str) -> None:
+        """Remove a lost block. Another one continues its trial, unless that has lost its ranks too often."""
+        del self._channels[block]
+        LOG.warning("block %d is lost: %s", block, cause)
+        if assignment := self._assignments.pop(block, None):
+            self.search.left(assignment.number, None)
         else:
-            self.free.remove(block)
-        if not self._parcels:
-            raise TrainingError(f"no block is left: {why}")
+            self._idle_blocks.remove(block)
+        if not self._channels:
+            raise TrainingError(f"no block is left: {cause}")
 
-    async def _say(self, block: int, word: Mapping[str, Any]) -> bool:
+    async def _send(self, block: int, message: Mapping[str, Any]) -> bool:
+        """Send a message to a block's master. Returns False if the block is lost."""
         try:
-            await self._parcels[block].send(json.dumps(word).encode())
+            await self._channels[block].send(json.dumps(message).encode())
         except PeerLost as lost:
-            if block in self._works:
-                self._lost(block, lost)
+            if block in self._assignments:
+                self._remove_block(block, lost)
             return False
         return True
 
     # The end of the search.
 
-    async def _looked(self) -> None:
-        """Once the target is reached, end all running trials for good.
+    async def _halt_if_due(self) -> None:
+        """Stop all running trials once the target is reached.
 
-        After a signal, or too many failures, interrupt them instead, so that they can be resumed.
+        After a signal or too many failures, interrupt them instead, so that they can be resumed.
         """
-        self.signalled = self.signalled or self._signals.caught
-        if self.halted is None and self.signalled is not None:
-            await self._halt(Verdict(EpochDecision.LEAVE, reason=self.signalled))
-        elif self.halted is None and self.search.halts:
-            say = EpochDecision.LEAVE if self.search.gave_up else EpochDecision.STOP
-            await self._halt(Verdict(say, reason=self.search.closing))
+        self.signal_name = self.signal_name or self._signals.caught
+        if self.halt_decision is None and self.signal_name is not None:
+            await self._halt(EpochDecision.LEAVE, self.signal_name)
+        elif self.halt_decision is None and self.search.halts:
+            await self._halt(EpochDecision.LEAVE if self.search.gave_up else EpochDecision.STOP, self.search.closing)
 
-    async def _dismiss(self) -> None:
+    async def _halt(self, decision: EpochDecision, reason: str | None) -> None:
+        self.halt_decision = decision
+        for block in list(self._assignments):
+            await self._send(block, {"verdict": astuple(EpochVerdict(decision, reason=reason))})
+
+    async def _shut_down_blocks(self) -> None:
         """Tell all blocks that the search is over, and wait for their replies."""
-        for block in self._parcels:
-            await self._say(block, {"over": True})
-        for parcels in self._parcels.values():
+        for block in self._channels:
+            await self._send(block, {"shutdown": True})
+        for channel in self._channels.values():
             with suppress(PeerLost):
-                await parcels.receive_all()
-
-    async def _halt(self, verdict: Verdict) -> None:
-        self.halted = verdict.say
-        for block in list(self._works):
-            await self._say(block, asdict(verdict))
+                await channel.receive_all()
 
 
-def outcome_of(told: Mapping[str, Any]) -> Outcome:
-    return Outcome(
-        **{**told, "status": Status(told["status"]), "folds": tuple(told["folds"]), "figures": tuple(told["figures"])}
-    )
+def _parse_outcome(fields: Mapping[str, Any]) -> Outcome:
+    sequences = {name: tuple(fields[name]) for name in ("folds", "figures")}
+    return Outcome(**{**fields, **sequences, "status": Status(fields["status"])})

@@ -1,8 +1,7 @@
-"""Cross-validated trials: the ranks of a block train the folds of a trial, in parallel if there are enough ranks.
-
-K-fold cross-validation of a trial: K trainings, each validated on a different one of K parts of all data.
+"""K-fold cross-validation: each trial is trained K times, and validated on a different part of the data each time.
 
 The parts consist of samples (see `nnlo.data.fold.Fold`) or, for data that generate their own batches, of whole files.
+The ranks of a block train the folds in parallel if there are enough of them.
 """
 
 from __future__ import annotations
@@ -24,10 +23,10 @@ from nnlo.data.fold import Fold
 from nnlo.data.lists import FileList, file_list
 from nnlo.errors import Finished, NnloError, OptionsError, PeerLost, Preempted
 from nnlo.optimize.block import CoordinatorLink, Trainer, Weights
-from nnlo.optimize.files import folder_of
+from nnlo.optimize.files import trial_folder
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.protocol import Outcome, Work
-from nnlo.optimize.trainer import Build, Group
+from nnlo.optimize.trainer import ManagerFactory, TrainingRunner
 from nnlo.optimize.trial import Status
 from nnlo.topology.blocks import LEAST
 from nnlo.training.callbacks import Callback, Logs
@@ -40,8 +39,8 @@ from nnlo.training.signals import Signals
 class FileFold:
     """The files on which one fold trains and validates, in the order in which they were listed."""
 
-    trains: tuple[str, ...]
-    validates: tuple[str, ...]
+    train_files: tuple[str, ...]
+    val_files: tuple[str, ...]
 
 
 @dataclass(frozen=True)
@@ -52,13 +51,13 @@ class FoldGroup:
     folds: tuple[int, ...]
 
 
-def pooled(train_list: FileList, val_list: FileList) -> list[str]:
+def pool_files(train_list: FileList, val_list: FileList) -> list[str]:
     """The files of both lists without duplicates, so that each file is in exactly one validation part."""
-    both = file_list(train_list, "--train-data") + file_list(val_list, "--val-data")
-    found: dict[str, str] = {}
-    for file in both:
-        found.setdefault(os.path.realpath(file), file)
-    return list(found.values())
+    files = file_list(train_list, "--train-data") + file_list(val_list, "--val-data")
+    by_real_path: dict[str, str] = {}
+    for file in files:
+        by_real_path.setdefault(os.path.realpath(file), file)
+    return list(by_real_path.values())
 
 
 def file_folds(files: Sequence[str], folds: int, seed: int) -> list[FileFold]:
@@ -69,13 +68,13 @@ def file_folds(files: Sequence[str], folds: int, seed: int) -> list[FileFold]:
             "files, or give --fold-by samples"
         )
     order = np.random.default_rng(seed).permutation(len(files))
-    held = [set(order[fold::folds]) for fold in range(folds)]
+    held_out = [set(order[fold::folds]) for fold in range(folds)]
     return [
         FileFold(
-            tuple(file for place, file in enumerate(files) if place not in part),
-            tuple(file for place, file in enumerate(files) if place in part),
+            tuple(file for index, file in enumerate(files) if index not in part),
+            tuple(file for index, file in enumerate(files) if index in part),
         )
-        for part in held
+        for part in held_out
     ]
 
 
@@ -86,104 +85,114 @@ def fold_groups(ranks: Sequence[int], folds: int) -> list[FoldGroup]:
     """
     groups = max(1, min(folds, len(ranks) // LEAST))
     return [
-        FoldGroup(tuple(some), tuple(parts))
-        for some, parts in zip(even_parts(ranks, groups), even_parts(range(folds), groups), strict=True)
+        FoldGroup(tuple(group_ranks), tuple(group_folds))
+        for group_ranks, group_folds in zip(
+            _split_evenly(ranks, groups), _split_evenly(range(folds), groups), strict=True
+        )
     ]
 
 
-def even_parts(items: Sequence[int], parts: int) -> list[Sequence[int]]:
+def _split_evenly(items: Sequence[int], parts: int) -> list[Sequence[int]]:
     """Split `items` into consecutive parts; the first ones have one item more if they cannot be equal."""
     size, longer = divmod(len(items), parts)
-    ends = [(place + 1) * size + min(place + 1, longer) for place in range(parts)]
+    ends = [(index + 1) * size + min(index + 1, longer) for index in range(parts)]
     return [items[begin:end] for begin, end in zip([0, *ends], ends, strict=False)]
 
 
-def scored(figures: Sequence[float]) -> tuple[float, float]:
-    """The mean and the population standard deviation of the folds' figures.
-
-    Both are NaN if the figure of any fold is not finite; the trial has then failed.
-    """
-    if not all(map(math.isfinite, figures)):
+def mean_and_spread(values: Sequence[float]) -> tuple[float, float]:
+    """The mean and the population standard deviation of the folds' metric values; NaN if any is not finite."""
+    if not all(map(math.isfinite, values)):
         return math.nan, math.nan
-    return fmean(figures), pstdev(figures)
+    return fmean(values), pstdev(values)
 
 
-#: The result of a fold: its figure of merit after each epoch, the reason why it failed, or None if it was interrupted.
-Found = list[float] | str | None
+#: The result of a fold: its metric value after each epoch, the reason why it failed, or None if it was interrupted.
+FoldResult = list[float] | str | None
 
 
-class Advances(Callback):
-    """Tells the coordinator after each epoch of a fold that the trial gets on."""
+class _FoldProgressCallback(Callback):
+    """Reports each epoch of a fold to the coordinator, as evidence that the trial makes progress."""
 
-    def __init__(self, talk: CoordinatorLink) -> None:
-        self._talk = talk
+    def __init__(self, link: CoordinatorLink) -> None:
+        self._link = link
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
-        drive(self._talk.advances())
+        drive(self._link.report_fold_epoch())
 
 
 class FoldTrainer(Trainer):
-    """Trains the `folds` of each trial on the ranks of a block, `comm`. Their weights are not kept."""
+    """Trains the folds of each trial on the ranks of a block, `comm`. Their weights are not kept."""
 
     def __init__(
-        self, comm: Any, folds: int, build: Build, figure: FigureOfMerit, folder: Path | None, signals: Signals
+        self,
+        comm: Any,
+        folds: int,
+        build: ManagerFactory,
+        objective: FigureOfMerit,
+        folder: Path | None,
+        signals: Signals,
     ) -> None:
-        mine = group_of(comm.rank, comm.size, folds)
-        self._folds, self._mine, self._figure, self._folder = folds, mine.folds, figure, folder
-        self._group = Group(comm.Split(mine.ranks[0], comm.rank), build, signals)
+        own_group = fold_group_of(comm.rank, comm.size, folds)
+        self._num_folds = folds
+        self._own_folds = own_group.folds
+        self._objective = objective
+        self._folder = folder
+        self._runner = TrainingRunner(comm.Split(own_group.ranks[0], comm.rank), build, signals)
 
     async def train(
-        self, group: Transport, work: Work, talk: CoordinatorLink | None
+        self, group: Transport, assignment: Work, link: CoordinatorLink | None
     ) -> tuple[Outcome | None, Weights | None]:
         """Train all folds. Raises PeerLost on all remaining ranks if one has died, since folds need every rank."""
-        found, lost = dict[int, Found](), False
         try:
-            found = {fold: self._trained(work, fold, talk) for fold in self._mine}
+            own_results = {fold: self._train_fold(assignment, fold, link) for fold in self._own_folds}
+            has_lost_rank = self._runner.has_lost_rank
         except PeerLost:
-            lost = True
-        told = await all_gather_object(group, [found if self._group.comm.rank == 0 else {}, lost or self._group.lost])
-        if len(told) < group.size or any(lost for _, lost in told):
+            own_results = {}
+            has_lost_rank = True
+        reports = await all_gather_object(group, [own_results if self._runner.comm.rank == 0 else {}, has_lost_rank])
+        if len(reports) < group.size or any(lost for _, lost in reports):
             raise PeerLost(group.peers[0], "folds need all ranks of a block, and one has died")
-        known = {int(fold): what for some, _ in told for fold, what in some.items()}
-        return (outcome_of([known[fold] for fold in range(self._folds)]) if talk else None), None
+        results = {int(fold): result for by_fold, _ in reports for fold, result in by_fold.items()}
+        return (_combine_folds([results[fold] for fold in range(self._num_folds)]) if link else None), None
 
-    def _trained(self, work: Work, fold: int, talk: CoordinatorLink | None) -> Found:
-        checkpoints = self._folder and folder_of(self._folder, work.number) / f"fold-{fold}"
+    def _train_fold(self, assignment: Work, fold: int, link: CoordinatorLink | None) -> FoldResult:
+        checkpoints = self._folder and trial_folder(self._folder, assignment.number) / f"fold-{fold}"
         try:
-            manager = self._group.manager(work.parameters, checkpoints, train_split=Fold(fold, self._folds))
-            manager.callbacks += [Advances(talk)] if talk else []
-            history = self._group.train(manager)
+            split = Fold(fold, self._num_folds)
+            manager = self._runner.build_manager(assignment.parameters, checkpoints, train_split=split)
+            manager.callbacks += [_FoldProgressCallback(link)] if link else []
+            history = self._runner.train(manager)
         except Finished:
-            history = kept_history(checkpoints)
+            history = _read_final_history(checkpoints)
         except PeerLost:
             raise
         except Preempted:
             return None
         except NnloError as error:
             return f"fold {fold}: {error}"
-        return [self._figure.value_of(entry) for entry in history["epochs"]] if history else []
+        return [self._objective.value_of(entry) for entry in history["epochs"]] if history else []
 
 
-def kept_history(checkpoints: Path | None) -> Mapping[str, Any] | None:
+def _read_final_history(checkpoints: Path | None) -> Mapping[str, Any] | None:
     """The history of a fold that an earlier job has trained to its end, from its last checkpoint."""
-    saved = newest(checkpoints) if checkpoints is not None else None
-    found: dict[str, Any] | None = saved.tree(RECORD)["history"] if saved else None
-    return found
+    checkpoint = newest(checkpoints) if checkpoints is not None else None
+    history: dict[str, Any] | None = checkpoint.tree(RECORD)["history"] if checkpoint else None
+    return history
 
 
-def group_of(rank: int, ranks: int, folds: int) -> FoldGroup:
+def fold_group_of(rank: int, ranks: int, folds: int) -> FoldGroup:
     """The group that this rank belongs to."""
     return next(group for group in fold_groups(range(ranks), folds) if rank in group.ranks)
 
 
-def outcome_of(found: Sequence[Found]) -> Outcome:
-    """The outcome of a trial from the results of its folds; its figure of merit is the mean of theirs."""
-    if None in found:
+def _combine_folds(results: Sequence[FoldResult]) -> Outcome:
+    """Combine the results of a trial's folds; its metric value is the mean of theirs."""
+    if None in results:
         return Outcome(Status.RUNNING, reason="a signal")
-    curves = [one for one in found if isinstance(one, list)]
-    if reasons := [one for one in found if isinstance(one, str)]:
+    curves = [result for result in results if isinstance(result, list)]
+    if reasons := [result for result in results if isinstance(result, str)]:
         return Outcome(Status.FAILED, reason="; ".join(reasons))
     last = [curve[-1] if curve else math.nan for curve in curves]
-    mean, spread = scored(last)
-    means = [scored(figures)[0] for figures in zip(*curves, strict=False)]
+    mean, spread = mean_and_spread(last)
+    means = [mean_and_spread(values)[0] for values in zip(*curves, strict=False)]
     return Outcome(Status.DONE, mean, spread, tuple(last), figures=tuple(means))

@@ -1,4 +1,4 @@
-"""The record of a search, in JSON Lines: its settings, then a line each time that the status of a trial changes.
+"""The journal of a search, in JSON Lines: its settings, then a line each time that the status of a trial changes.
 
     {"search": {"space": [...], "seed": 0, ...}}
     {"number": 0, "status": "done", "figure": 0.25, "figures": [0.5, 0.25], ..., "parameters": {"lr": 0.01}}
@@ -31,7 +31,7 @@ NAME = "trials.jsonl"
 HEADER = "search"
 NUMBERS = [NUMBER]
 #: The fields that a trial's line may have, and their types.
-SHAPE: dict[str, Any] = {
+FIELD_TYPES: dict[str, Any] = {
     **dict.fromkeys(("number", "after", "block", "deaths"), int),
     **dict.fromkeys(("status", "reason"), str),
     **dict.fromkeys(("figure", "spread", "began", "at", "seconds"), NUMBER),
@@ -41,16 +41,19 @@ SHAPE: dict[str, Any] = {
 
 
 class Record:
-    """The record's file, open for writing. A line that cannot be written is kept and written with the next one.
+    """The journal, open for appending. A line that cannot be written is kept and written with the next one.
 
-    `unwritten`: the error if lines are missing.
+    Attributes:
+        unwritten: The error, if lines are missing from the file.
     """
 
     unwritten: WriteError | None = None
 
-    def __init__(self, path: Path, size: int, waiting: bytes = b"") -> None:
-        """Truncate the file to its first `size` bytes, and append the lines in `waiting`."""
-        self.path, self._size, self._waiting = path, size, waiting
+    def __init__(self, path: Path, size: int, pending: bytes = b"") -> None:
+        """Truncate the file to its first `size` bytes, and append the lines in `pending`."""
+        self.path = path
+        self._size = size
+        self._pending = pending
         with writing(path):
             path.parent.mkdir(parents=True, exist_ok=True)
             self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o666)
@@ -64,44 +67,44 @@ class Record:
                 raise
 
     @classmethod
-    def begin(cls, folder: Path, search: Mapping[str, Any]) -> Record:
-        """Start the record of a new search with these settings; it replaces any other record in `folder`.
+    def begin(cls, folder: Path, settings: Mapping[str, Any]) -> Record:
+        """Start the journal of a new search with these settings; it replaces any other journal in `folder`.
 
         Raises OptionsError if another search is writing to the file, and DataError if it cannot be written.
         """
-        return cls(folder / NAME, 0, line({HEADER: search}))
+        return cls(folder / NAME, 0, encode_line({HEADER: settings}))
 
     @classmethod
-    def go_on(cls, before: Recorded) -> Record:
-        """Continue the record that was read, without its torn last line, if any. Raises what `begin` raises."""
-        return cls(before.path, before.size)
+    def go_on(cls, contents: JournalContents) -> Record:
+        """Continue a journal that was read, without its torn last line, if any. Raises as for a new journal."""
+        return cls(contents.path, contents.size)
 
     def add(self, trial: Trial) -> None:
-        """Write the trial's status to disk. If that fails, a warning is logged and the search goes on."""
-        self._waiting += line(line_of(trial))
-        self._attempt()
+        """Write the trial's status to disk. If that fails, a warning is logged and the search continues."""
+        self._pending += encode_line(trial_to_json(trial))
+        self._try_write()
 
     def close(self) -> None:
-        if self._waiting:
-            self._attempt()
+        if self._pending:
+            self._try_write()
         os.close(self._file)
 
-    def _attempt(self) -> None:
+    def _try_write(self) -> None:
         self.unwritten = None
         try:
             self._write()
         except OSError as error:
             self.unwritten = WriteError([self.path], error.strerror)
-            missing = plural(self._waiting.count(b"\n"), "line")
+            missing = plural(self._pending.count(b"\n"), "line")
             LOG.warning("%s: cannot write (%s): %s missing: make room there", self.path, error.strerror, missing)
 
     def _write(self) -> None:
-        """Write the waiting lines after the last complete one, over what a failed attempt may have left there."""
+        """Write the pending lines after the last complete one, over what a failed attempt may have left there."""
         os.lseek(self._file, self._size, os.SEEK_SET)
-        write_all(self._file, self._waiting)
+        write_all(self._file, self._pending)
         os.fsync(self._file)
-        self._size += len(self._waiting)
-        self._waiting = b""
+        self._size += len(self._pending)
+        self._pending = b""
 
     def _lock(self) -> None:
         """Lock the file until it is closed, if the file system supports locks."""
@@ -114,10 +117,13 @@ class Record:
 
 
 @dataclass(frozen=True)
-class Recorded:
-    """A record that was read.
+class JournalContents:
+    """The contents of a journal.
 
-    search: the settings. lines: a trial for each further line. size: the bytes of all intact lines.
+    Attributes:
+        search: The settings of the search.
+        lines: The state of a trial for each line after the first.
+        size: The number of bytes in all intact lines.
     """
 
     path: Path
@@ -142,18 +148,21 @@ class Recorded:
     @property
     def stretches(self) -> list[BusyInterval]:
         """When each block worked on which trial, without work that was interrupted before it was recorded."""
-        found, before = [], dict[int, float]()
-        for one in self.lines:
-            worked, before[one.number] = one.seconds - before.get(one.number, 0.0), one.seconds
-            if worked > 0:
-                found.append(BusyInterval(one.block, one.number, one.at - worked, one.at, one.status))
-        return found
+        intervals = []
+        seconds_so_far: dict[int, float] = {}
+        for trial in self.lines:
+            duration = trial.seconds - seconds_so_far.get(trial.number, 0.0)
+            seconds_so_far[trial.number] = trial.seconds
+            if duration > 0:
+                intervals.append(BusyInterval(trial.block, trial.number, trial.at - duration, trial.at, trial.status))
+        return intervals
 
 
-def read_record(folder: Path) -> Recorded | None:
-    """The record in `folder`; None if there is none. A torn last line is dropped with a warning.
+def read_record(folder: Path) -> JournalContents | None:
+    """Read the journal in `folder`; None if there is none. A torn last line is dropped with a warning.
 
-    Raises DataError, which names the file and the line, if the record is damaged in any other way.
+    Raises:
+        DataError: If the journal is damaged in any other way. The message names the file and the line.
     """
     path = folder / NAME
     try:
@@ -162,25 +171,25 @@ def read_record(folder: Path) -> Recorded | None:
         return None
     except OSError as error:
         raise DataError(f"{path}: cannot read ({error.strerror}): name the --output of a search") from None
-    size = whole(content)
-    if not size and line({HEADER: {}}).startswith(content[: len(HEADER) + 4]):
+    size = _intact_size(content)
+    if not size and encode_line({HEADER: {}}).startswith(content[: len(HEADER) + 4]):
         return None
     header, *rest = content[:size].split(b"\n")
-    trials = tuple(trial_of(path, number, text) for number, text in enumerate(rest[:-1], 2))
-    found = Recorded(path, search_of(path, header), trials, size)
+    trials = tuple(parse_trial(path, number, text) for number, text in enumerate(rest[:-1], 2))
+    contents = JournalContents(path, _parse_header(path, header), trials, size)
     if size < len(content):
         LOG.warning("%s: the last line is torn, and dropped", path)
-    return found
+    return contents
 
 
-def whole(content: bytes) -> int:
-    """The bytes of all lines but a torn last one: that has no end or, after a power failure, may have a hole in it."""
+def _intact_size(content: bytes) -> int:
+    """The size without a torn last line, which lacks its end or, after a power failure, may have a hole in it."""
     size = content.rfind(b"\n") + 1
     start = content.rfind(b"\n", 0, max(0, size - 1)) + 1
-    return size if size < len(content) or isinstance(parsed(content[start:size]), dict) else start
+    return size if size < len(content) or isinstance(_parse_json(content[start:size]), dict) else start
 
 
-def parsed(text: bytes) -> Any:
+def _parse_json(text: bytes) -> Any:
     """The JSON document; None if the text is not JSON."""
     try:
         return json.loads(text)
@@ -188,30 +197,30 @@ def parsed(text: bytes) -> Any:
         return None
 
 
-def search_of(path: Path, header: bytes) -> dict[str, Any]:
-    """The settings of the search, from the first line. Raises DataError if that is not the first line of a record."""
-    document = parsed(header)
+def _parse_header(path: Path, header: bytes) -> dict[str, Any]:
+    """The settings of the search, from the first line. Raises DataError if that is not the first line of a journal."""
+    document = _parse_json(header)
     if not isinstance(document, dict) or list(document) != [HEADER] or not isinstance(document[HEADER], dict):
         raise DataError(f"{path}: not the record of a search: name another --output")
     return dict(document[HEADER])
 
 
-def trial_of(path: Path, number: int, text: bytes) -> Trial:
+def parse_trial(path: Path, number: int, text: bytes) -> Trial:
     """The trial on line `number` of the file. Raises DataError if the line does not describe one."""
-    document = parsed(text)
+    document = _parse_json(text)
     try:
-        if not isinstance(document, dict) or not fits(document, SHAPE):
+        if not isinstance(document, dict) or not fits(document, FIELD_TYPES):
             raise ValueError
-        told = {name: value_of(SHAPE[name], value) for name, value in document.items()}
-        return Trial(**{**told, "status": Status(told["status"])})
+        values = {name: _parse_field(FIELD_TYPES[name], value) for name, value in document.items()}
+        return Trial(**{**values, "status": Status(values["status"])})
     except (KeyError, TypeError, ValueError):
         raise DataError(f"{path}, line {number}: not a trial: mend the line, or remove it") from None
 
 
-def value_of(kind: Any, value: Any) -> Any:
+def _parse_field(kind: Any, value: Any) -> Any:
     """The value of a trial's field, read from JSON; null is NaN. Raises TypeError or ValueError for any other null."""
     if kind is NUMBERS:
-        return tuple(value_of(NUMBER, one) for one in value)
+        return tuple(_parse_field(NUMBER, item) for item in value)
     if kind is NUMBER:
         return math.nan if value is None else float(value)
     if value is None:
@@ -219,13 +228,13 @@ def value_of(kind: Any, value: Any) -> Any:
     return value
 
 
-def line_of(trial: Trial) -> dict[str, Any]:
-    """A trial as its line has it: strict JSON but for the parameters, which are plain values already."""
-    told = {field.name: getattr(trial, field.name) for field in fields(trial)}
-    known = {name: value for name, value in told.items() if value is not None}
-    return {**strict(known), "parameters": dict(trial.parameters)}
+def trial_to_json(trial: Trial) -> dict[str, Any]:
+    """The JSON object of a trial. Its parameters are plain values already, and are left as they are."""
+    values = {field.name: getattr(trial, field.name) for field in fields(trial)}
+    present = {name: value for name, value in values.items() if value is not None}
+    return {**strict(present), "parameters": dict(trial.parameters)}
 
 
-def line(document: Mapping[str, Any]) -> bytes:
+def encode_line(document: Mapping[str, Any]) -> bytes:
     """The document as a line of ASCII, which preserves text that is not valid Unicode, such as a file name."""
     return json.dumps(document, allow_nan=False).encode() + b"\n"

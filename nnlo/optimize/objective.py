@@ -25,35 +25,35 @@ from nnlo.training.metric_monitor import (
 )
 
 FLAG = "--figure-of-merit"
-DEFAULT = "val_loss,min"
+DEFAULT_OBJECTIVE = "val_loss,min"
 
 
 @dataclass(frozen=True)
 class FigureOfMerit:
-    """A metric by its `name` in histories, and its `mode`, min or max.
+    """The objective of a search: a metric by its `name` in histories, and its `mode`, min or max.
 
-    Values are as measured; costs have their signs set so that less is better.
+    A *value* is the metric as measured. A *cost* is the value with its sign set so that less is better.
     """
 
     name: str
     mode: str
 
     @classmethod
-    def of(cls, text: str = DEFAULT) -> FigureOfMerit:
+    def of(cls, text: str = DEFAULT_OBJECTIVE) -> FigureOfMerit:
         """Parse "metric,min", "metric,max", or "metric" if its direction is known. Raises OptionsError."""
         parts = [part.strip() for part in text.split(",")]
         if len(parts) > 2 or not all(parts):
-            raise OptionsError(f"{FLAG} {text!r}: expected metric,min or metric,max, such as '{DEFAULT}'")
+            raise OptionsError(f"{FLAG} {text!r}: expected metric,min or metric,max, such as '{DEFAULT_OBJECTIVE}'")
         name = canonical(parts[0])
         return cls(name, parts[1] if len(parts) == 2 else direction(name, FLAG))
 
     def __post_init__(self) -> None:
         """Raises OptionsError if a metric has the wrong direction, such as the largest loss."""
         check_mode(self.mode, FLAG)
-        kind = self.name.removeprefix("val_")
-        if kind in (*LESS_IS_BETTER, *MORE_IS_BETTER) and self.mode != direction(self.name, FLAG):
-            right = f"{self.name},{direction(self.name, FLAG)}"
-            raise OptionsError(f"{FLAG} {self}: {self.mode} looks for the worst {self.name}: write '{right}'")
+        metric = self.name.removeprefix("val_")
+        if metric in (*LESS_IS_BETTER, *MORE_IS_BETTER) and self.mode != direction(self.name, FLAG):
+            corrected = f"{self.name},{direction(self.name, FLAG)}"
+            raise OptionsError(f"{FLAG} {self}: {self.mode} looks for the worst {self.name}: write '{corrected}'")
 
     def __str__(self) -> str:
         return f"{self.name},{self.mode}"
@@ -63,7 +63,7 @@ class FigureOfMerit:
         measured_figure(self.name, measured, FLAG)
 
     def value_of(self, entry: Mapping[str, Any]) -> float:
-        """The figure in a history entry of an epoch; NaN if it is missing."""
+        """The metric's value in the history entry of an epoch; NaN if it is missing."""
         value = entry.get(self.name)
         return math.nan if value is None else float(value)
 
@@ -73,10 +73,11 @@ class FigureOfMerit:
             return math.nan
         return value if self.mode == "min" else -value
 
-    def better(self, one: float, other: float) -> bool:
-        """Whether the value `one` is better than `other`; a value that is not finite is worse than all that are."""
-        cost, than = self.cost(one), self.cost(other)
-        return cost < than or (math.isnan(than) and not math.isnan(cost))
+    def better(self, value: float, other: float) -> bool:
+        """Whether `value` is better than `other`; a value that is not finite is worse than all that are."""
+        cost = self.cost(value)
+        other_cost = self.cost(other)
+        return cost < other_cost or (math.isnan(other_cost) and not math.isnan(cost))
 
     def reaches(self, value: float, target: float) -> bool:
         """Whether `value` is as good as `target`, or better."""

@@ -19,10 +19,11 @@ from nnlo.training.formatting import figure
 from nnlo.training.loggers.progress import LINE_SECONDS, Bar, has_width
 
 
-class Counts(NamedTuple):
+class TrialCounts(NamedTuple):
     """The numbers of trials that have ended (among them those pruned and failed) and that are running.
 
-    best: the number and the figure of merit of the best trial.
+    Attributes:
+        best: The number and the metric value of the best trial.
     """
 
     ended: int
@@ -33,10 +34,13 @@ class Counts(NamedTuple):
 
 
 class SearchProgress:
-    """Shows the counts of a search of `trials` trials, its best figure and the remaining time.
+    """Shows the counts of a search, its best metric value and the remaining time.
 
-    stream: default stderr. clock: returns the time in seconds. before: trials that had ended before the search was
-    resumed.
+    Args:
+        trials: The number of trials of the whole search.
+        before: The trials that had ended before the search was resumed.
+        stream: Where to write; stderr by default.
+        clock: Returns the time in seconds.
     """
 
     def __init__(
@@ -46,45 +50,50 @@ class SearchProgress:
         stream: TextIO | None = None,
         clock: Callable[[], float] = time.perf_counter,
     ) -> None:
-        self.trials, self._before, self._clock = trials, before, clock
+        self.trials = trials
+        self._ended_before = before
+        self._clock = clock
         self._stream = sys.stderr if stream is None else stream
         self._bar = Bar(trials, self._stream) if has_width(self._stream) else None
-        self._began, self._due = clock(), -math.inf
-        self._shown: Counts | None = None
-        self._last = ""
+        self._start_time = clock()
+        self._next_line_at = -math.inf
+        self._last_counts: TrialCounts | None = None
+        self._last_line = ""
 
-    def show(self, counts: Counts) -> None:
+    def show(self, counts: TrialCounts) -> None:
         """Update the bar, or write a line if the last one is at least LINE_SECONDS old or all trials have ended."""
         now = self._clock()
-        head, text = f"{counts.ended}/{self.trials} trials", self._text(counts, now)
-        self._last = f"{head}  {text}"
+        head = f"{counts.ended}/{self.trials} trials"
+        text = self._status_text(counts, now)
+        self._last_line = f"{head}  {text}"
         if self._bar is not None:
             self._bar.show(head, text, counts.ended)
-        elif counts != self._shown and (now >= self._due or counts.ended == self.trials):
-            self._shown, self._due = counts, now + LINE_SECONDS
-            self._stream.write(self._last + "\n")
+        elif counts != self._last_counts and (now >= self._next_line_at or counts.ended == self.trials):
+            self._last_counts = counts
+            self._next_line_at = now + LINE_SECONDS
+            self._stream.write(self._last_line + "\n")
             self._stream.flush()
 
     def close(self) -> None:
         """Replace the bar with a line that shows its last state."""
         if self._bar is not None:
-            self._bar.print(self._last)
+            self._bar.print(self._last_line)
             self._bar.close()
             self._bar = None
 
-    def _text(self, counts: Counts, now: float) -> str:
+    def _status_text(self, counts: TrialCounts, now: float) -> str:
         parts = [] if counts.best is None else [f"best {figure(counts.best[1])} (#{counts.best[0]})"]
         parts += [f"running {counts.running}", f"pruned {counts.pruned}", f"failed {counts.failed}"]
-        return "  ".join([*parts, self._time(counts.ended, now - self._began)])
+        return "  ".join([*parts, self._time_text(counts.ended, now - self._start_time)])
 
-    def _time(self, ended: int, elapsed: float) -> str:
+    def _time_text(self, ended: int, elapsed: float) -> str:
         """The remaining time at the average rate so far, or the total time once all trials have ended."""
         if ended == self.trials:
-            return f"in {duration(elapsed)}"
-        done = ended - self._before
-        return f"ETA {duration(elapsed / done * (self.trials - ended)) if done else '?'}"
+            return f"in {format_duration(elapsed)}"
+        done = ended - self._ended_before
+        return f"ETA {format_duration(elapsed / done * (self.trials - ended)) if done else '?'}"
 
 
-def duration(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Such as "0:03:20" or "1 day, 2:03:04"."""
     return str(timedelta(seconds=round(seconds)))

@@ -1,7 +1,4 @@
-"""Serialises trained weights for the way from a block to the coordinator, which writes the best ones.
-
-What the coordinator of a search and its blocks tell each other: work, verdicts after each epoch, and outcomes.
-"""
+"""The messages between the coordinator of a search and its blocks: assignments, verdicts, outcomes and weights."""
 
 from __future__ import annotations
 
@@ -19,31 +16,33 @@ from nnlo.training.io.atomic import replacing
 from nnlo.training.io.weights import WeightFiles, detached, untied
 
 
-def packed_weights(module: nn.Module) -> bytes:
-    """The contents of both files described in `nnlo.training.io.weights`, as one message."""
-    state, plain = detached(module), io.BytesIO()
-    torch.save(state, plain)
-    files = {"safetensors": save(untied(state), metadata={"format": "pt"}), "pt": plain.getvalue()}
-    return serialize({name: as_tensor(data) for name, data in files.items()})
+def pack_weights(module: nn.Module) -> bytes:
+    """Serialise a module's weights as one message, which holds both files of `WeightFiles`."""
+    state = detached(module)
+    pickled = io.BytesIO()
+    torch.save(state, pickled)
+    files = {"safetensors": save(untied(state), metadata={"format": "pt"}), "pt": pickled.getvalue()}
+    return serialize({name: _as_tensor(data) for name, data in files.items()})
 
 
-def write_packed(paths: WeightFiles, message: bytes) -> None:
-    """Write the files in a message of `packed_weights` without parsing them. Raises DataError."""
+def write_packed_weights(paths: WeightFiles, message: bytes) -> None:
+    """Write the files in a message of `pack_weights` without parsing them. Raises DataError."""
     files = deserialize(message, "a block")
     for path, data in ((paths.safetensors, files["safetensors"]), (paths.pt, files["pt"])):
         with replacing(path) as scratch:
             scratch.write_bytes(data.numpy().tobytes())
 
 
-def as_tensor(data: bytes) -> Tensor:
+def _as_tensor(data: bytes) -> Tensor:
     return torch.frombuffer(bytearray(data), dtype=torch.uint8)
 
 
 @dataclass(frozen=True)
 class Work:
-    """What a block is to do: train trial `number` until the end of epoch `until`.
+    """The task of a block: train trial `number` until the end of epoch `until`.
 
-    known: the number of epochs whose figures were reported before, if the trial is resumed.
+    Attributes:
+        known: The number of epochs that were reported before, if the trial is resumed.
     """
 
     number: int
@@ -53,16 +52,18 @@ class Work:
 
 
 class EpochDecision(StrEnum):
-    """What the coordinator tells a block about the trial that it trains, usually after an epoch."""
+    """The coordinator's decision about a running trial, usually made after an epoch."""
 
-    ON = "on"  # train on, until the end of epoch `until`
+    ON = "on"  # continue until the end of epoch `until`
     REST = "rest"  # pause the training at this rung
     STOP = "stop"  # end the training for good
-    LEAVE = "leave"  # the job ends: interrupt the training so that it can be resumed
+    LEAVE = "leave"  # the job is ending: interrupt the training so that it can be resumed
 
 
 @dataclass(frozen=True)
-class Verdict:
+class EpochVerdict:
+    """A decision, with the epoch after which the trial is next to pause or end, and the reason for a stop."""
+
     say: EpochDecision
     until: int = 0
     reason: str | None = None
@@ -72,9 +73,12 @@ class Verdict:
 class Outcome:
     """How a block's work on a trial ended, as its master reports it.
 
-    status: RUNNING if the training was interrupted; `reason` is then what ended the job, or None if ranks died. figure:
-    None if the trial failed, or if its figure was reported before. figures: those after each epoch, unless reported
-    before.
+    Attributes:
+        status: RUNNING if the training was interrupted; `reason` is then what ended the job, or None if ranks died.
+        figure: The final metric value. None if the trial failed, or if the value was reported before.
+        spread: The standard deviation of the metric over the folds.
+        folds: The final metric value of each fold.
+        figures: The metric value after each epoch, unless reported before.
     """
 
     status: Status

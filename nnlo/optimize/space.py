@@ -1,9 +1,8 @@
-"""The space of a search: named dimensions, whose points are plain values that JSON can store unchanged.
+"""The search space: named dimensions, whose values are plain enough for JSON to store unchanged.
 
-The dimensions of a search space: the values that a hyperparameter may take, mapped to the unit interval.
-
-A uniform draw from [0, 1] becomes a uniform draw of values, or a log-uniform one if `log` is set. An integer k owns the
-range from k - 1/2 to k + 1/2, also on a log scale; all choices own equal parts of the interval.
+Each dimension maps its values to the unit interval. A uniform draw from [0, 1] becomes a uniform draw of values, or a
+log-uniform one if `log` is set. An integer k owns the range from k - 1/2 to k + 1/2, also on a log scale; all choices
+own equal parts of the interval.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ class Dimension(ABC):
     kind: ClassVar[str]
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "name", checked_name(self.name))
+        object.__setattr__(self, "name", _normalize_name(self.name))
 
     @property
     @abstractmethod
@@ -43,12 +42,12 @@ class Dimension(ABC):
         """The number of values; None if the dimension is continuous."""
 
     @abstractmethod
-    def from_unit(self, place: float) -> Value:
-        """The value at `place` on the unit interval."""
+    def from_unit(self, position: float) -> Value:
+        """The value at `position` on the unit interval."""
 
     @abstractmethod
     def to_unit(self, value: Any) -> float:
-        """The place of a value on the unit interval; for an integer or a choice, well inside the part that it owns."""
+        """The position of a value on the unit interval; for an integer or a choice, well inside the part that it owns."""
 
     @abstractmethod
     def grid(self, points: int) -> Sequence[Value]:
@@ -64,7 +63,7 @@ class Dimension(ABC):
 
 
 @dataclass(frozen=True)
-class Range(Dimension):
+class NumericRange(Dimension):
     """The numbers from `low` to `high`, both included; on a logarithmic scale if `log` is set."""
 
     low: float
@@ -74,7 +73,7 @@ class Range(Dimension):
     def __post_init__(self) -> None:
         super().__post_init__()
         for end in ("low", "high"):
-            object.__setattr__(self, end, self._number(end, getattr(self, end)))
+            object.__setattr__(self, end, self._parse_bound(end, getattr(self, end)))
         if not isinstance(self.log, bool):
             raise OptionsError(f"{self.name}: log must be true or false, not {self.log!r}")
         if not self.low < self.high:
@@ -83,7 +82,7 @@ class Range(Dimension):
             raise OptionsError(f"{self.name}: log needs a low above 0, not {self.low}: raise it, or drop log")
 
     @abstractmethod
-    def _number(self, end: str, value: Any) -> float:
+    def _parse_bound(self, end: str, value: Any) -> float:
         """Check and convert the limit called `end`. Raises OptionsError."""
 
     def recorded(self) -> dict[str, Any]:
@@ -91,34 +90,34 @@ class Range(Dimension):
 
 
 @dataclass(frozen=True)
-class Real(Range):
+class Real(NumericRange):
     kind = "real"
 
     @property
     def size(self) -> None:
         return None
 
-    def from_unit(self, place: float) -> float:
-        return min(max(stretched(place, self.low, self.high, self.log), self.low), self.high)
+    def from_unit(self, position: float) -> float:
+        return min(max(_interpolate(position, self.low, self.high, self.log), self.low), self.high)
 
     def to_unit(self, value: Any) -> float:
-        return placed(value, self.low, self.high, self.log)
+        return _position_of(value, self.low, self.high, self.log)
 
     def grid(self, points: int) -> Sequence[Value]:
         return [self.from_unit(k / (points - 1)) for k in range(points)]
 
     def check(self, value: Any) -> None:
-        if not is_number(value) or not self.low <= value <= self.high:
+        if not _is_number(value) or not self.low <= value <= self.high:
             raise OptionsError(f"{self.name} must be a number from {self.low} to {self.high}, not {value!r}")
 
-    def _number(self, end: str, value: Any) -> float:
-        if not is_number(value):
+    def _parse_bound(self, end: str, value: Any) -> float:
+        if not _is_number(value):
             raise OptionsError(f"{self.name}: {end} must be a finite number, not {value!r}")
         return float(value)
 
 
 @dataclass(frozen=True)
-class Integer(Range):
+class Integer(NumericRange):
     low: int
     high: int
     kind = "integer"
@@ -127,17 +126,17 @@ class Integer(Range):
     def size(self) -> int:
         return self.high - self.low + 1
 
-    def from_unit(self, place: float) -> int:
-        return self._nearest(stretched(place, self.low - 0.5, self.high + 0.5, self.log))
+    def from_unit(self, position: float) -> int:
+        return self._nearest(_interpolate(position, self.low - 0.5, self.high + 0.5, self.log))
 
     def to_unit(self, value: Any) -> float:
-        return placed(value, self.low - 0.5, self.high + 0.5, self.log)
+        return _position_of(value, self.low - 0.5, self.high + 0.5, self.log)
 
     def grid(self, points: int) -> Sequence[Value]:
         if self.size <= points:
             return range(self.low, self.high + 1)
-        places = (k / (points - 1) for k in range(points))
-        return sorted({self._nearest(stretched(place, self.low, self.high, self.log)) for place in places})
+        positions = (k / (points - 1) for k in range(points))
+        return sorted({self._nearest(_interpolate(position, self.low, self.high, self.log)) for position in positions})
 
     def check(self, value: Any) -> None:
         if not isinstance(value, int) or isinstance(value, bool) or not self.low <= value <= self.high:
@@ -146,8 +145,8 @@ class Integer(Range):
     def _nearest(self, value: float) -> int:
         return min(max(math.floor(value + 0.5), self.low), self.high)
 
-    def _number(self, end: str, value: Any) -> int:
-        if not is_number(value) or value != int(value):
+    def _parse_bound(self, end: str, value: Any) -> int:
+        if not _is_number(value) or value != int(value):
             raise OptionsError(f"{self.name}: {end} must be a whole number, not {value!r}: or make it real")
         if abs(value) > LARGEST_INTEGER:
             raise OptionsError(f"{self.name}: {end} must be within 2^40 of 0, not {value}")
@@ -166,12 +165,12 @@ class Categorical(Dimension):
         if not isinstance(self.choices, (list, tuple)) or not self.choices:
             raise OptionsError(f"{self.name}: choices must be a list of at least one, not {self.choices!r}")
         object.__setattr__(self, "choices", tuple(self.choices))
-        for place, choice in enumerate(self.choices):
-            if not (choice is None or isinstance(choice, (str, bool)) or is_number(choice)):
+        for index, choice in enumerate(self.choices):
+            if not (choice is None or isinstance(choice, (str, bool)) or _is_number(choice)):
                 raise OptionsError(
                     f"{self.name}: a choice must be a finite number, a text, true, false or null, not {choice!r}"
                 )
-            if choice in self.choices[:place]:
+            if choice in self.choices[:index]:
                 equal = self.choices[self.choices.index(choice)]
                 raise OptionsError(f"{self.name}: the choices {equal!r} and {choice!r} are the same: drop one of them")
 
@@ -179,8 +178,8 @@ class Categorical(Dimension):
     def size(self) -> int:
         return len(self.choices)
 
-    def from_unit(self, place: float) -> Value:
-        return self.choices[min(int(place * self.size), self.size - 1)]
+    def from_unit(self, position: float) -> Value:
+        return self.choices[min(int(position * self.size), self.size - 1)]
 
     def to_unit(self, value: Any) -> float:
         return (self.choices.index(value) + 0.5) / self.size
@@ -196,34 +195,34 @@ class Categorical(Dimension):
         return {"name": self.name, "type": self.kind, "choices": list(self.choices)}
 
 
-def checked_name(name: Any) -> str:
-    found = name.replace("-", "_") if isinstance(name, str) else ""
-    if not found.isidentifier():
+def _normalize_name(name: Any) -> str:
+    identifier = name.replace("-", "_") if isinstance(name, str) else ""
+    if not identifier.isidentifier():
         raise OptionsError(f"{name!r} is no name of a parameter: use letters, digits and _")
-    return found
+    return identifier
 
 
-def is_number(value: Any) -> bool:
+def _is_number(value: Any) -> bool:
     """Whether `value` is a finite int or float; a bool is neither."""
     return isinstance(value, (int, float)) and not isinstance(value, bool) and math.isfinite(value)
 
 
-def stretched(place: float, low: float, high: float, log: bool) -> float:
-    """Interpolate from `low` at place 0 to `high` at place 1, geometrically if `log`; exact at both ends."""
+def _interpolate(position: float, low: float, high: float, log: bool) -> float:
+    """Interpolate from `low` at position 0 to `high` at position 1, geometrically if `log`; exact at both ends."""
     if log:
-        return float(low ** (1.0 - place) * high**place)
-    return (1.0 - place) * low + place * high
+        return float(low ** (1.0 - position) * high**position)
+    return (1.0 - position) * low + position * high
 
 
-def placed(value: float, low: float, high: float, log: bool) -> float:
-    """The inverse of `stretched`: the place of `value`."""
+def _position_of(value: float, low: float, high: float, log: bool) -> float:
+    """The inverse of `_interpolate`: the position of `value`."""
     if log:
         return math.log(value / low) / math.log(high / low)
     return (value - low) / (high - low)
 
 
 #: A point of the unit cube: shape (dimensions,), values from 0 to 1.
-Unit = NDArray[np.float64]
+UnitPoint = NDArray[np.float64]
 
 
 class Space:
@@ -250,13 +249,16 @@ class Space:
         """A random point: uniform in each dimension, or log-uniform if its `log` is set."""
         return self.from_unit(rng.random(len(self.dimensions)))
 
-    def to_unit(self, params: Parameters) -> Unit:
+    def to_unit(self, params: Parameters) -> UnitPoint:
         return np.array([dimension.to_unit(params[dimension.name]) for dimension in self.dimensions])
 
-    def from_unit(self, unit: Unit) -> dict[str, Value]:
+    def from_unit(self, unit: UnitPoint) -> dict[str, Value]:
         """The point at `unit`, which is clipped to the cube first."""
-        places = np.clip(unit, 0.0, 1.0).tolist()
-        return {one.name: one.from_unit(place) for one, place in zip(self.dimensions, places, strict=True)}
+        positions = np.clip(unit, 0.0, 1.0).tolist()
+        return {
+            dimension.name: dimension.from_unit(position)
+            for dimension, position in zip(self.dimensions, positions, strict=True)
+        }
 
     def check(self, params: Parameters) -> None:
         """Raises OptionsError if `params` is not a point of this space."""
@@ -272,18 +274,23 @@ class Space:
 
     def differences(self, recorded: Sequence[Mapping[str, Any]]) -> list[str]:
         """Describe how this space differs from the one that was `recorded`; an empty list if they are the same."""
-        now = {one["name"]: one for one in self.recorded()}
-        was = {one["name"]: one for one in recorded}
-        found = [f"{name} is new" for name in now if name not in was]
-        found += [f"{name} is gone" for name in was if name not in now]
-        found += [words for name in now if name in was for words in changes(now[name], was[name])]
-        if not found and list(now) != list(was):
-            found = [f"the order is {', '.join(now)} (was {', '.join(was)})"]
-        return found
+        current = {dimension["name"]: dimension for dimension in self.recorded()}
+        previous = {dimension["name"]: dimension for dimension in recorded}
+        differences = [f"{name} is new" for name in current if name not in previous]
+        differences += [f"{name} is gone" for name in previous if name not in current]
+        differences += [
+            change
+            for name in current
+            if name in previous
+            for change in _describe_changes(current[name], previous[name])
+        ]
+        if not differences and list(current) != list(previous):
+            differences = [f"the order is {', '.join(current)} (was {', '.join(previous)})"]
+        return differences
 
 
-def changes(now: Mapping[str, Any], was: Mapping[str, Any]) -> list[str]:
+def _describe_changes(current: Mapping[str, Any], previous: Mapping[str, Any]) -> list[str]:
     """Describe how a dimension has changed; if its type has, only that."""
-    keys = ["type"] if now["type"] != was["type"] else [*now]
-    texts = [(key, json.dumps(now[key]), json.dumps(was.get(key))) for key in keys]
-    return [f"{now['name']}: {key} is {new} (was {old})" for key, new, old in texts if new != old]
+    keys = ["type"] if current["type"] != previous["type"] else [*current]
+    texts = [(key, json.dumps(current[key]), json.dumps(previous.get(key))) for key in keys]
+    return [f"{current['name']}: {key} is {new} (was {old})" for key, new, old in texts if new != old]

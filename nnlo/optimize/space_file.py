@@ -32,41 +32,43 @@ def space_of_file(path: Path) -> Space:
         raise OptionsError(f"--search-space {path}: {error}") from None
 
 
-def space_of(described: Mapping[str, Any]) -> Space:
+def space_of(descriptions: Mapping[str, Any]) -> Space:
     """The search space from {name: its description as in a file}. Raises OptionsError."""
-    return Space([dimension_of(name, given) for name, given in described.items()])
+    return Space([parse_dimension(name, description) for name, description in descriptions.items()])
 
 
-def space_of_record(recorded: Sequence[Mapping[str, Any]]) -> Space:
+def space_from_json(recorded: Sequence[Mapping[str, Any]]) -> Space:
     """The search space from what `Space.recorded` returned."""
-    return space_of({one["name"]: {key: one[key] for key in one if key != "name"} for one in recorded})
+    return space_of(
+        {dimension["name"]: {key: dimension[key] for key in dimension if key != "name"} for dimension in recorded}
+    )
 
 
-def dimension_of(name: str, given: Any) -> Dimension:
+def parse_dimension(name: str, description: Any) -> Dimension:
     """A dimension from its description in a file: a mapping of settings, or a list of choices. Raises OptionsError."""
-    if isinstance(given, list):
-        return Categorical(name, tuple(given))
-    if not isinstance(given, Mapping):
-        raise OptionsError(f"{name}: expected {{low: ..., high: ...}} or a list of choices, not {given!r}")
-    settings = {str(key): value for key, value in given.items() if key != "type"}
-    kind = kind_of(name, given)
-    known = {one.name: one.default is MISSING for one in fields(kind) if one.name != "name"}
-    if unknown := [key for key in settings if key not in known]:
-        raise OptionsError(f"{name}: unknown key '{unknown[0]}': type {kind.kind} has {', '.join(known)}")
-    if missing := [key for key, needed in known.items() if needed and key not in settings]:
+    if isinstance(description, list):
+        return Categorical(name, tuple(description))
+    if not isinstance(description, Mapping):
+        raise OptionsError(f"{name}: expected {{low: ..., high: ...}} or a list of choices, not {description!r}")
+    settings = {str(key): value for key, value in description.items() if key != "type"}
+    kind = _dimension_class(name, description)
+    is_required = {field.name: field.default is MISSING for field in fields(kind) if field.name != "name"}
+    if unknown := [key for key in settings if key not in is_required]:
+        raise OptionsError(f"{name}: unknown key '{unknown[0]}': type {kind.kind} has {', '.join(is_required)}")
+    if missing := [key for key, needed in is_required.items() if needed and key not in settings]:
         raise OptionsError(f"{name}: '{missing[0]}' is missing: type {kind.kind} needs it")
     return kind(name, **settings)
 
 
-def kind_of(name: str, given: Mapping[Any, Any]) -> type[Dimension]:
+def _dimension_class(name: str, description: Mapping[Any, Any]) -> type[Dimension]:
     """The dimension's class: from its type if that is given, else from its other settings if they leave no doubt."""
-    if "type" in given:
-        if (kind := str(given["type"]).lower()) in KINDS:
+    if "type" in description:
+        if (kind := str(description["type"]).lower()) in KINDS:
             return KINDS[kind]
-        raise OptionsError(f"{name}: unknown type {given['type']!r}: choose one of {', '.join(KINDS)}")
-    if "choices" in given:
+        raise OptionsError(f"{name}: unknown type {description['type']!r}: choose one of {', '.join(KINDS)}")
+    if "choices" in description:
         return Categorical
-    if isinstance(given.get("low"), int) and isinstance(given.get("high"), int):
+    if isinstance(description.get("low"), int) and isinstance(description.get("high"), int):
         raise OptionsError(f"{name}: say whether it is a whole number: add 'type: integer' or 'type: real'")
     return Real
 
@@ -76,7 +78,7 @@ def _read_descriptions(path: Path) -> dict[str, Any]:
     content, _ = read_yaml(path)
     if not isinstance(content, dict):
         raise OptionsError("expected lines of the form 'parameter: {low: ..., high: ...}' or 'parameter: [...]'")
-    for settings in (one for one in content.values() if isinstance(one, dict)):
+    for settings in (entry for entry in content.values() if isinstance(entry, dict)):
         for bound in ("low", "high"):
             if isinstance(settings.get(bound), str):  # a bound is a number, also if it is written 064 or in quotes
                 with suppress(ValueError):

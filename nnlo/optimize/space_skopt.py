@@ -11,29 +11,29 @@ from nnlo.errors import OptionsError
 from nnlo.optimize.space import Categorical, Dimension, Integer, Real, Space
 
 
-def space_of_skopt(dimensions: Iterable[Any], what: str) -> Space:
-    """The search space of scikit-optimize dimensions. Raises OptionsError, whose message names the model as `what`."""
+def space_from_skopt(dimensions: Iterable[Any], owner: str) -> Space:
+    """The search space of scikit-optimize dimensions. Raises OptionsError, whose message names the model as `owner`."""
     try:
-        return Space([dimension_of(given) for given in dimensions])
+        return Space([_convert_dimension(dimension) for dimension in dimensions])
     except OptionsError as error:
-        raise OptionsError(f"{what}: get_model.parameter_range: {error}") from None
+        raise OptionsError(f"{owner}: get_model.parameter_range: {error}") from None
 
 
-def dimension_of(given: Any) -> Dimension:
+def _convert_dimension(dimension: Any) -> Dimension:
     from skopt import space as skopt  # takes seconds, unless skopt dimensions were given: then it is imported already
 
-    if not isinstance(given, (skopt.Real, skopt.Integer, skopt.Categorical)):
-        raise OptionsError(f"{given!r} is no dimension: write skopt.space.Real(low, high, name='...') or the like")
-    if given.name is None:
-        raise OptionsError(f"{given} has no name: add name='...'")
-    if isinstance(given, skopt.Categorical):
-        if given.prior is not None:
-            raise OptionsError(f"{given.name}: all choices are equally likely here: drop prior=...")
-        return Categorical(given.name, tuple(plain(choice) for choice in given.categories))
-    kind = Integer if isinstance(given, skopt.Integer) else Real
-    return kind(given.name, plain(given.low), plain(given.high), given.prior == "log-uniform")
+    if not isinstance(dimension, (skopt.Real, skopt.Integer, skopt.Categorical)):
+        raise OptionsError(f"{dimension!r} is no dimension: write skopt.space.Real(low, high, name='...') or the like")
+    if dimension.name is None:
+        raise OptionsError(f"{dimension} has no name: add name='...'")
+    if isinstance(dimension, skopt.Categorical):
+        if dimension.prior is not None:
+            raise OptionsError(f"{dimension.name}: all choices are equally likely here: drop prior=...")
+        return Categorical(dimension.name, tuple(_to_python(choice) for choice in dimension.categories))
+    kind = Integer if isinstance(dimension, skopt.Integer) else Real
+    return kind(dimension.name, _to_python(dimension.low), _to_python(dimension.high), dimension.prior == "log-uniform")
 
 
-def plain(value: Any) -> Any:
+def _to_python(value: Any) -> Any:
     """Convert a numpy scalar to the Python value."""
     return value.item() if isinstance(value, np.generic) else value

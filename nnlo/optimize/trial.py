@@ -12,7 +12,7 @@ Parameters = Mapping[str, Any]
 
 
 class Status(StrEnum):
-    """The state of a trial; one that rests at a rung of its pruner may go on later."""
+    """The state of a trial. RESTING means paused at a rung of the pruner, from where it may be promoted later."""
 
     RUNNING = "running"
     DONE = "done"
@@ -23,15 +23,21 @@ class Status(StrEnum):
 
 @dataclass(frozen=True)
 class Trial:
-    """The state of a trial.
+    """The state of a trial. Times are in seconds since the start of the search.
 
-    number: its position in the order in which points were chosen, from 0. after: how many trials' results were known
-    then. block: the last one that trained it. figure: the figure of merit, as measured (not a cost); None if the trial
-    failed. spread: the standard deviation of the figure over the folds. figures: the figure after each epoch. folds:
-    the figure of each fold. began: when it began, in seconds from the start of the search. at: when it got its present
-    status, likewise. seconds: how long blocks have worked on it. reason: why it failed, was pruned, or does not run at
-    present. deaths: how often its ranks or the whole job died while it trained; at most 1 if it has finished an epoch
-    since.
+    Attributes:
+        number: Its position in the order in which points were chosen, from 0.
+        after: How many trials' results were known when its point was chosen.
+        block: The last block that trained it.
+        figure: The value of the objective metric, as measured (not a cost); None if the trial failed.
+        spread: The standard deviation of that value over the folds.
+        figures: The metric value after each epoch.
+        folds: The final metric value of each fold.
+        began: When it began.
+        at: When it got its present status.
+        seconds: How long blocks have worked on it.
+        reason: Why it failed, was pruned, or is not running at present.
+        deaths: How often its ranks or the whole job died while it trained; at most 1 once it finishes another epoch.
     """
 
     number: int
@@ -57,7 +63,7 @@ class Trial:
 
 @dataclass(frozen=True)
 class BusyInterval:
-    """A period in which a block worked on a trial, in seconds of the search. status: that of the trial afterwards."""
+    """A period in which a block worked on a trial, in seconds of the search, and the trial's status afterwards."""
 
     block: int
     trial: int

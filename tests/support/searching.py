@@ -1,4 +1,4 @@
-"""What tests of searchers share: a search on blocks that end out of order, and what was asked of whom and when."""
+"""Shared by the tests of searchers: search spaces, and a simulated search whose trials end out of order."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from nnlo.optimize.searchers import SEARCHERS, Asked, Searcher, Told
+from nnlo.optimize.searchers import SEARCHERS, Candidate, Observation, Searcher
 from nnlo.optimize.space import Categorical, Integer, Real, Space
 from nnlo.optimize.trial import Parameters
 
@@ -33,7 +33,7 @@ def quadratic(point: Parameters) -> float:
 
 optuna = pytest.mark.skipif(importlib.util.find_spec("optuna") is None, reason="optuna is not installed")
 cmaes = pytest.mark.skipif(importlib.util.find_spec("cmaes") is None, reason="cmaes is not installed")
-ROWS = (
+SEARCHER_CASES = (
     pytest.param("random", {}, id="random"),
     pytest.param("grid", {"points": 4}, id="grid"),
     pytest.param("genetic", {"population": 4}, id="genetic"),
@@ -45,41 +45,43 @@ ROWS = (
 """The conformance table: every searcher by name, with its settings."""
 
 
-def searcher_of(name: str, settings: dict[str, Any], space: Space, trials: int, seed: int = 3) -> Searcher:
+def make_searcher(name: str, settings: dict[str, Any], space: Space, trials: int, seed: int = 3) -> Searcher:
     """A searcher of about that many trials."""
     iterations = -(-trials // settings["population"]) if "population" in settings else trials
     return SEARCHERS[name](space, seed, iterations, **settings)
 
 
 @dataclass(frozen=True)
-class Asking:
-    """One asking: what the searcher was given, and its answer."""
+class AskCall:
+    """One call of `Searcher.ask`: its arguments and its result."""
 
     number: int
-    ended: tuple[Told, ...]
-    running: tuple[Asked, ...]
+    ended: tuple[Observation, ...]
+    running: tuple[Candidate, ...]
     answer: Parameters
 
 
-def search(searcher: Searcher, cost: Cost, trials: int, blocks: int = 3) -> list[Asking]:
-    """The first trials of a search; where all blocks are busy, now one and now another ends."""
-    ended: list[Told] = []
-    running: list[Asked] = []
-    askings = []
+def search(searcher: Searcher, cost: Cost, trials: int, blocks: int = 3) -> list[AskCall]:
+    """Run the first trials of a search. When all blocks are busy, the trial of a varying block ends."""
+    ended: list[Observation] = []
+    running: list[Candidate] = []
+    calls = []
     for number in range(trials):
         if len(running) == blocks:
-            over = running.pop((number * 7) % blocks)
-            ended.append(Told(over.number, over.parameters, over.after, cost(over.parameters)))
+            finished = running.pop((number * 7) % blocks)
+            ended.append(Observation(finished.number, finished.parameters, finished.after, cost(finished.parameters)))
         answer = searcher.ask(number, ended, running)
-        askings.append(Asking(number, tuple(ended), tuple(running), answer))
-        running.append(Asked(number, answer, len(ended)))
-    return askings
+        calls.append(AskCall(number, tuple(ended), tuple(running), answer))
+        running.append(Candidate(number, answer, len(ended)))
+    return calls
 
 
-def points(askings: list[Asking]) -> list[Parameters]:
-    return [asking.answer for asking in askings]
+def points(calls: list[AskCall]) -> list[Parameters]:
+    return [call.answer for call in calls]
 
 
-def told(costs: list[float | None], space: Space, units: Any) -> list[Told]:
-    """Trials that have ended in the order of their numbers, at those places of the unit cube."""
-    return [Told(n, space.from_unit(unit), 0, cost) for n, (cost, unit) in enumerate(zip(costs, units, strict=True))]
+def observations_at(costs: list[float | None], space: Space, units: Any) -> list[Observation]:
+    """Trials that have ended in the order of their numbers, at those points of the unit cube."""
+    return [
+        Observation(n, space.from_unit(unit), 0, cost) for n, (cost, unit) in enumerate(zip(costs, units, strict=True))
+    ]

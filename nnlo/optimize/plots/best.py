@@ -1,4 +1,4 @@
-"""Plots the best figure of merit so far over the time of a search, with a dot for each trial."""
+"""Plots the best metric value so far over the time of a search, with a dot for each trial."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ def inches(view: View) -> tuple[float, float]:
 
 def draw(figure: Figure, view: View) -> None:
     panel = figure.subplots()
-    unit, name = view.time
-    draw_dots(panel, view, {number: seconds / unit for number, seconds in view.ends.items()})
-    if steps := best_so_far(view):
-        label = "best so far" if len(view.whole) == len(view.scored) else "best so far of those done"
-        places, figures = zip(*[*steps, (view.seconds, steps[-1][1])], strict=True)
-        panel.step([place / unit for place in places], figures, where="post", color=INK, label=label)
+    unit, name = view.time_axis
+    draw_dots(panel, view, {number: seconds / unit for number, seconds in view.end_times.items()})
+    if steps := _best_so_far(view):
+        label = "best so far" if len(view.completed) == len(view.scored) else "best so far of those done"
+        times, values = zip(*[*steps, (view.seconds, steps[-1][1])], strict=True)
+        panel.step([time / unit for time in times], values, where="post", color=INK, label=label)
         best = next(iter(view.scored))
-        draw_ring(panel, view.ends[best] / unit, view.scored[best], view.best)
+        draw_ring(panel, view.end_times[best] / unit, view.scored[best], view.best_label)
     else:
-        note(panel, view.best)
+        note(panel, view.best_label)
         panel.set_yticks([])
     longest = view.seconds / unit or 1.0
     panel.set_xlim(-0.01 * longest, 1.03 * longest)
@@ -41,10 +41,10 @@ def draw(figure: Figure, view: View) -> None:
     add_legend(figure)
 
 
-def best_so_far(view: View) -> list[tuple[float, float]]:
-    """(seconds, figure) of each trial that was better than all before it, in the order of time."""
-    found: list[tuple[float, float]] = []
-    for number in sorted(view.whole, key=lambda number: (view.ends[number], number)):
-        if not found or view.merit.better(view.whole[number], found[-1][1]):
-            found.append((view.ends[number], view.whole[number]))
-    return found
+def _best_so_far(view: View) -> list[tuple[float, float]]:
+    """(seconds, metric value) of each trial that was better than all before it, in the order of time."""
+    steps: list[tuple[float, float]] = []
+    for number in sorted(view.completed, key=lambda number: (view.end_times[number], number)):
+        if not steps or view.merit.better(view.completed[number], steps[-1][1]):
+            steps.append((view.end_times[number], view.completed[number]))
+    return steps

@@ -17,17 +17,19 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
-class Picture(NamedTuple):
+class SearchPlot(NamedTuple):
+    """The functions that give a plot its title and its size in inches, and that draw it."""
+
     title: Callable[[View], str]
     inches: Callable[[View], tuple[float, float]]
     draw: Callable[[Figure, View], None]
 
 
-PICTURES = {
-    "best.png": Picture(best.title, best.inches, best.draw),
-    "parallel.png": Picture(parallel.title, parallel.inches, parallel.draw),
-    "dependence.png": Picture(dependence.title, dependence.inches, dependence.draw),
-    "blocks.png": Picture(blocks.title, blocks.inches, blocks.draw),
+PLOTS = {
+    "best.png": SearchPlot(best.title, best.inches, best.draw),
+    "parallel.png": SearchPlot(parallel.title, parallel.inches, parallel.draw),
+    "dependence.png": SearchPlot(dependence.title, dependence.inches, dependence.draw),
+    "blocks.png": SearchPlot(blocks.title, blocks.inches, blocks.draw),
 }
 
 
@@ -36,15 +38,15 @@ def draw(folder: Path, view: View) -> list[Path]:
 
     A plot that fails is left out, with a warning. Earlier versions of plots that are not drawn are deleted.
     """
-    return [folder / name for name in PICTURES if try_drawing(folder / name, partial(write, name, view))]
+    return [folder / name for name in PLOTS if try_drawing(folder / name, partial(_write_plot, name, view))]
 
 
-def write(name: str, view: View, path: Path) -> bool:
+def _write_plot(name: str, view: View, path: Path) -> bool:
     """Write the plot of that name to `path`; returns False if it has nothing to show."""
     if not view.tried or (name == "blocks.png" and not view.stretches):
         return False
-    picture = PICTURES[name]
-    with replacing(path) as scratch, sheet(scratch, picture.inches(view)) as figure:
-        picture.draw(figure, view)
-        head_lines(figure, f"{view.name}: {picture.title(view)}", view.summary())
+    plot = PLOTS[name]
+    with replacing(path) as scratch, sheet(scratch, plot.inches(view)) as figure:
+        plot.draw(figure, view)
+        head_lines(figure, f"{view.name}: {plot.title(view)}", view.summary())
     return True

@@ -1,11 +1,11 @@
-"""Plots parallel coordinates: an axis per hyperparameter and one for the figure of merit, and a line per trial."""
+"""Plots parallel coordinates: an axis per hyperparameter and one for the metric, and a line per trial."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from nnlo.optimize.plots.axes import Ticks, between, place_of, shortened, with_ends
-from nnlo.optimize.plots.style import INK, LOOKS, add_legend, draw_marks
+from nnlo.optimize.plots.axes import Ticks, add_end_ticks, shorten, ticks_with_ends, trial_position
+from nnlo.optimize.plots.style import INK, STATUS_STYLES, add_legend, draw_marks
 from nnlo.optimize.plots.view import View
 from nnlo.optimize.trial import Status, Trial
 from nnlo.training.plots.style import COLORS
@@ -16,49 +16,53 @@ if TYPE_CHECKING:
 
 Line = list[tuple[float, float]]
 
-LEAST_INCHES, AXIS_INCHES, LETTER_INCHES = 9.2, 1.2, 0.085
-STRIP_INCHES, GAP_INCHES = 0.07, 0.05
-"""The width of the color scale beside the last axis, and the gap between an axis and its tick labels."""
+MIN_INCHES = 9.2
+AXIS_INCHES = 1.2
+LETTER_INCHES = 0.085
+STRIP_INCHES = 0.07  # the width of the color scale beside the last axis
+GAP_INCHES = 0.05  # between an axis and its tick labels
 
-LONGEST = 32
+MAX_NAME_LENGTH = 32
 """The most characters of a name; longer ones are shortened in the middle."""
 
-MOST_TICKS, MANY = 9, 50
+MAX_TICKS = 9
+MANY_TRIALS = 50
 SHADES = 256
 
 
 def title(view: View) -> str:
-    return f"hyperparameters of each trial, and the {view.merit.name} that it came to"
+    return f"hyperparameters of each trial, and its {view.merit.name}"
 
 
 def inches(view: View) -> tuple[float, float]:
-    return max(LEAST_INCHES, AXIS_INCHES * len(names_of(view))), 5.4 + slanted(view)
+    return max(MIN_INCHES, AXIS_INCHES * len(_axis_names(view))), 5.4 + _has_slanted_names(view)
 
 
-def names_of(view: View) -> list[str]:
-    """The names of the axes; the last one is the figure of merit, if any trial has one."""
+def _axis_names(view: View) -> list[str]:
+    """The names of the axes; the last one is the metric, if any trial has a value."""
     names = [*view.space, *([view.merit.name] if view.scored else [])]
-    return [shortened(name, LONGEST) for name in names]
+    return [shorten(name, MAX_NAME_LENGTH) for name in names]
 
 
-def slanted(view: View) -> bool:
+def _has_slanted_names(view: View) -> bool:
     """Whether the names are too long for horizontal text, and are slanted."""
-    names = names_of(view)
-    return max(map(len, names)) * LETTER_INCHES > max(LEAST_INCHES / len(names), AXIS_INCHES)
+    names = _axis_names(view)
+    return max(map(len, names)) * LETTER_INCHES > max(MIN_INCHES / len(names), AXIS_INCHES)
 
 
 def draw(figure: Figure, view: View) -> None:
-    panel, names = figure.subplots(), names_of(view)
+    panel = figure.subplots()
+    names = _axis_names(view)
     inch = len(names) / figure.get_figwidth()
-    draw_failed(panel, view)
-    draw_scored(panel, view)
-    for at, dimension in enumerate(view.dimensions):
-        draw_axis(panel, at, with_ends(dimension, MOST_TICKS), at - GAP_INCHES * inch, "right")
+    _draw_failed(panel, view)
+    _draw_scored(panel, view)
+    for x, dimension in enumerate(view.dimensions):
+        _draw_axis(panel, x, ticks_with_ends(dimension, MAX_TICKS), x - GAP_INCHES * inch, "right")
     if view.scored:
-        draw_shades(panel, view, STRIP_INCHES * inch)
-        at = len(view.dimensions)
-        draw_axis(panel, at, figure_ticks(view), at + (STRIP_INCHES + GAP_INCHES) * inch, "left")
-    slant: dict[str, Any] = {"rotation": 20, "ha": "left"} if slanted(view) else {}
+        _draw_color_scale(panel, view, STRIP_INCHES * inch)
+        x = len(view.dimensions)
+        _draw_axis(panel, x, _metric_ticks(view), x + (STRIP_INCHES + GAP_INCHES) * inch, "left")
+    slant: dict[str, Any] = {"rotation": 20, "ha": "left"} if _has_slanted_names(view) else {}
     panel.xaxis.tick_top()
     panel.set_xticks(range(len(names)), names, fontweight="bold", **slant)
     panel.set(xlim=(-0.1, len(names) - 0.9), ylim=(-0.03, 1.03), yticks=[])
@@ -68,70 +72,76 @@ def draw(figure: Figure, view: View) -> None:
     add_legend(figure)
 
 
-def line_of(view: View, trial: Trial) -> Line:
-    """The line of a trial through its hyperparameters, and on to its figure if that is finite."""
-    places = [place_of(one, trial.parameters[one.name], trial.number) for one in view.dimensions]
+def _trial_line(view: View, trial: Trial) -> Line:
+    """The line of a trial through its hyperparameters, and on to its metric value if that is finite."""
+    places = [
+        trial_position(dimension, trial.parameters[dimension.name], trial.number) for dimension in view.dimensions
+    ]
     if trial.number in view.scored:
         places.append(view.scale.place(view.scored[trial.number]))
     return list(enumerate(places))
 
 
-def draw_failed(panel: Axes, view: View) -> None:
-    """Draw the trials without a finite figure, whose lines end at the last hyperparameter."""
+def _draw_failed(panel: Axes, view: View) -> None:
+    """Draw the trials without a finite value, whose lines end at the last hyperparameter."""
     from matplotlib.collections import LineCollection
 
-    lines = [line_of(view, trial) for trial in view.tried if trial.number not in view.scored]
-    marker, color = LOOKS[Status.FAILED]
+    lines = [_trial_line(view, trial) for trial in view.tried if trial.number not in view.scored]
+    marker, color = STATUS_STYLES[Status.FAILED]
     panel.add_collection(
         LineCollection(lines, colors=color, linestyles=":", linewidths=1.0, alpha=0.7, label="_failed")
     )
-    draw_marks(panel, [line[-1] for line in lines], marker, color, f"no finite figure ({len(lines)})")
+    draw_marks(panel, [line[-1] for line in lines], marker, color, f"no finite value ({len(lines)})")
 
 
-def draw_scored(panel: Axes, view: View) -> None:
-    """Draw the trials with a finite figure: better ones are darker and on top, the best one has a color of its own.
+def _draw_scored(panel: Axes, view: View) -> None:
+    """Draw the trials with a finite value: better ones are darker and on top, the best one has a color of its own.
 
-    If there are more than MANY, worse ones are also more transparent.
+    If there are more than MANY_TRIALS, worse ones are also more transparent.
     """
     from matplotlib import colormaps
     from matplotlib.collections import LineCollection
 
     trials = {trial.number: trial for trial in view.tried}
-    best, *others = [line_of(view, trials[number]) for number in view.scored] or [[]]
-    others.sort(key=lambda line: badness(view, line[-1][1]), reverse=True)
-    bad = [badness(view, line[-1][1]) for line in others]
-    alpha = [0.9 - 0.6 * one for one in bad] if len(bad) > MANY else [0.8 for _ in bad]
-    colors = colormaps["viridis"](bad, alpha=alpha)
+    best, *others = [_trial_line(view, trials[number]) for number in view.scored] or [[]]
+    others.sort(key=lambda line: _badness(view, line[-1][1]), reverse=True)
+    shades = [_badness(view, line[-1][1]) for line in others]
+    alpha = [0.9 - 0.6 * shade for shade in shades] if len(shades) > MANY_TRIALS else [0.8 for _ in shades]
+    colors = colormaps["viridis"](shades, alpha=alpha)
     panel.add_collection(LineCollection(others, colors=colors, linewidths=1.1, label="_others"))
     if best:
-        panel.plot(*zip(*best, strict=True), color=COLORS[1], linewidth=2.4, label=view.best, zorder=3)
+        panel.plot(*zip(*best, strict=True), color=COLORS[1], linewidth=2.4, label=view.best_label, zorder=3)
 
 
-def badness(view: View, place: float) -> float:
-    """0 for the best figure on the axis, 1 for the worst."""
-    return place if view.scale.rising else 1 - place
+def _badness(view: View, place: float) -> float:
+    """0 for the best value on the axis, 1 for the worst."""
+    return place if view.scale.larger_is_worse else 1 - place
 
 
-def draw_axis(panel: Axes, at: float, ticks: Ticks, beside: float, align: str) -> None:
+def _draw_axis(panel: Axes, x: float, ticks: Ticks, label_x: float, align: str) -> None:
     """Draw a vertical axis from 0 to 1, with its tick labels beside it."""
     box = {"facecolor": "white", "edgecolor": "none", "alpha": 0.75, "pad": 0.6}
-    panel.vlines(at, 0, 1, color="0.3", linewidth=1, zorder=4)
+    panel.vlines(x, 0, 1, color="0.3", linewidth=1, zorder=4)
     for place, text in ticks:
-        panel.text(beside, place, text, ha=align, va="center", fontsize=8, color=INK, bbox=box, zorder=5)
+        panel.text(label_x, place, text, ha=align, va="center", fontsize=8, color=INK, bbox=box, zorder=5)
 
 
-def draw_shades(panel: Axes, view: View, width: float) -> None:
+def _draw_color_scale(panel: Axes, view: View, width: float) -> None:
     """Draw the color scale of the lines beside the last axis."""
-    at = len(view.dimensions)
-    shades = [[badness(view, (row + 0.5) / SHADES)] for row in range(SHADES)]
+    x = len(view.dimensions)
+    shades = [[_badness(view, (row + 0.5) / SHADES)] for row in range(SHADES)]
     edges = [row / SHADES for row in range(SHADES + 1)]
-    panel.pcolormesh([at, at + width], edges, shades, cmap="viridis", vmin=0, vmax=1, rasterized=True)
+    panel.pcolormesh([x, x + width], edges, shades, cmap="viridis", vmin=0, vmax=1, rasterized=True)
 
 
-def figure_ticks(view: View) -> Ticks:
-    """The ticks of the last axis; if there are figures beyond it, the label at its worse end says so."""
+def _metric_ticks(view: View) -> Ticks:
+    """The ticks of the last axis; if there are values beyond it, the label at its worse end says so."""
     scale = view.scale
-    low, high = scale.written(scale.low), scale.written(scale.high)
-    if any(map(scale.beyond, view.scored.values())):
-        low, high = (low, f"{high} or worse") if scale.rising else (f"{low} or worse", high)
-    return between([(0.0, low), (1.0, high)], scale.ticks(MOST_TICKS))
+    low = scale.format_value(scale.low)
+    high = scale.format_value(scale.high)
+    if any(map(scale.is_outlier, view.scored.values())):
+        if scale.larger_is_worse:
+            high += " or worse"
+        else:
+            low += " or worse"
+    return add_end_ticks([(0.0, low), (1.0, high)], scale.ticks(MAX_TICKS))

@@ -1,4 +1,4 @@
-"""Asynchronous successive halving: the best trials of a rung go on to the next one without waiting for the others.
+"""Asynchronous successive halving: the best trials of a rung are promoted to the next one without waiting for the others.
 
 Li et al. 2020 (arXiv 1810.05934), Algorithm 2, with one bracket.
 """
@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import islice, pairwise
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.pruners.base import Curves, Leg, Pruner, best
+from nnlo.optimize.pruners.base import CostCurves, Curves, Pruner, TrainingSegment
 from nnlo.options import Options, option
 
 
@@ -18,19 +18,23 @@ from nnlo.options import Options, option
 class AshaOptions(Options):
     """Asynchronous successive halving."""
 
-    reduction: int = option(4, help="one of so many trials of a rung goes on to the next one", at_least=2)
-    grace: int = option(1, help="epochs at the end of which the first rung is", at_least=1)
+    reduction: int = option(4, help="reduction factor: the best 1/N of a rung's trials are promoted", at_least=2)
+    grace: int = option(1, help="epochs before the first rung", at_least=1)
 
 
-class Asha(Pruner[AshaOptions]):
-    """Trials rest at the rungs, after epochs grace * reduction^k; the last rung is the end of the training."""
+def _last_cost(costs: Sequence[float]) -> float:
+    return costs[-1]
+
+
+class AshaPruner(Pruner[AshaOptions]):
+    """Trials are paused at the rungs, after epochs grace * reduction^k; the last rung is the end of the training."""
 
     Settings = AshaOptions
 
     def __init__(self, epochs: int, trials: int, settings: AshaOptions) -> None:
         super().__init__(epochs, trials, settings)
         if settings.grace >= epochs:
-            raise OptionsError(f"a trial of {epochs} epochs never rests: lower the grace, or give more --epochs")
+            raise OptionsError(f"a trial of {epochs} epochs reaches no rung: lower the grace, or give more --epochs")
         self.rungs = [settings.grace]
         while self.rungs[-1] < epochs:
             self.rungs.append(min(self.rungs[-1] * settings.reduction, epochs))
@@ -38,10 +42,11 @@ class Asha(Pruner[AshaOptions]):
     def rungs_of(self, number: int) -> Sequence[int]:
         return self.rungs
 
-    def next_leg(self, resting: Mapping[int, int], curves: Curves, ended: Collection[int]) -> Leg | None:
+    def next_leg(self, resting: Mapping[int, int], curves: Curves, ended: Collection[int]) -> TrainingSegment | None:
+        curves = CostCurves.of(curves)
         for rung, until in reversed(list(pairwise(self.rungs))):
-            reached = {number: curve[rung - 1] for number, curve in curves.items() if len(curve) >= rung}
-            for number in best(reached, len(reached) // self.settings.reduction):
-                if resting.get(number) == rung:
-                    return Leg(number, until)
+            ranking = curves.ranking(_last_cost, rung)
+            for is_nan, _, number in islice(ranking, len(ranking) // self.settings.reduction):
+                if resting.get(number) == rung and not is_nan:
+                    return TrainingSegment(number, until)
         return None

@@ -1,11 +1,12 @@
-"""The interface of pruners, which decide which trials stop early and which of the resting ones go on."""
+"""The interface of pruners, which decide which trials stop early and which of the paused ones are promoted."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping, Sequence
+from bisect import bisect_left, insort
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
 from nnlo.compress.base import checked_settings
 from nnlo.errors import OptionsError
@@ -18,48 +19,117 @@ S = TypeVar("S", bound=Options)
 Curves = Mapping[int, Sequence[float]]
 
 
+#: Reduces the costs of a trial's first epochs to the one number by which it is ranked.
+Score = Callable[[Sequence[float]], float]
+
+
+class RankedTrial(NamedTuple):
+    """An entry of a ranking. The order of the fields sorts NaN last, and ties by trial number."""
+
+    is_nan: bool
+    score: float
+    number: int
+
+    @classmethod
+    def of(cls, number: int, score: float) -> RankedTrial:
+        return cls(True, math.inf, number) if math.isnan(score) else cls(False, score, number)
+
+
+class CostCurves(dict[int, list[float]]):
+    """The curves of one search, with the caches that spare a pruner a pass over all trials for each decision.
+
+    Change the curves only through `record`, which keeps the rankings sorted.
+
+    Attributes:
+        settled: Ranges of trial numbers from which the pruner has found that it will never promote again.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.settled: set[range] = set()
+        self._rankings: dict[tuple[Score, int], list[RankedTrial]] = {}
+
+    @classmethod
+    def of(cls, curves: Curves) -> CostCurves:
+        """Return `curves` itself if it is of this class, otherwise a copy with empty caches."""
+        if isinstance(curves, CostCurves):
+            return curves
+        copy = cls()
+        copy.update((number, list(curve)) for number, curve in curves.items())
+        return copy
+
+    def record(self, number: int, epoch: int, costs: Sequence[float]) -> None:
+        """Replace the costs of a trial from `epoch` on, counted from 1."""
+        old = self.get(number, [])
+        unchanged = old[: epoch - 1]
+        new = [*unchanged, *costs]
+        self[number] = new
+        for (score, epochs), ranking in self._rankings.items():
+            if len(unchanged) < epochs <= len(old):
+                del ranking[bisect_left(ranking, RankedTrial.of(number, score(old[:epochs])))]
+            if len(unchanged) < epochs <= len(new):
+                insort(ranking, RankedTrial.of(number, score(new[:epochs])))
+
+    def ranking(self, score: Score, epochs: int) -> Sequence[RankedTrial]:
+        """The trials that have completed `epochs` epochs, best first by the `score` of those epochs."""
+        if (score, epochs) not in self._rankings:
+            self._rankings[score, epochs] = sorted(
+                RankedTrial.of(number, score(curve[:epochs])) for number, curve in self.items() if len(curve) >= epochs
+            )
+        return self._rankings[score, epochs]
+
+
 @dataclass(frozen=True)
-class Leg:
-    """A stretch of training: trial `number` trains until the end of epoch `until`, where the pruner decides again."""
+class TrainingSegment:
+    """Trial `number` trains until the end of epoch `until`, where the pruner decides again."""
 
     number: int
     until: int
 
 
 class Pruner(Generic[S]):
-    """Decides from the costs of all trials after their epochs; this base class prunes nothing.
+    """Decides from the costs of all trials after their epochs. This base class prunes nothing.
 
-    A trial trains until the end of its leg. After the last of its `epochs` it has ended; before that it rests, that is,
-    its training is paused, and `next_leg` chooses a resting trial that goes on, possibly the same one. `trials`: how
-    many the search makes. All decisions must depend only on the settings and on the arguments of the methods.
+    A trial trains in segments, each up to a *rung*: an epoch after which it is paused, unless that is its last one.
+    `next_leg` promotes a paused trial to its next segment. All decisions must depend only on the settings and on the
+    arguments of the methods.
+
+    Args:
+        epochs: The length of a complete trial.
+        trials: The number of trials of the search.
+        settings: The pruner's own options.
     """
 
     Settings: ClassVar[type[Options]] = Options
 
     def __init__(self, epochs: int, trials: int, settings: S) -> None:
         """Raises OptionsError for settings that could never prune a trial."""
-        self.epochs, self.trials, self.settings = epochs, trials, settings
+        self.epochs = epochs
+        self.trials = trials
+        self.settings = settings
 
     def rungs_of(self, number: int) -> Sequence[int]:
-        """The epochs after which this trial rests; the last one is the end of the training."""
+        """The epochs after which this trial is paused; the last one is the end of the training."""
         return (self.epochs,)
 
-    def first_leg(self, number: int, trained: int = 0) -> Leg:
-        """The leg of a new trial, or of one that was interrupted after `trained` epochs: until the next rung.
+    def first_leg(self, number: int, trained: int = 0) -> TrainingSegment:
+        """The segment of a new trial, or of one that was interrupted after `trained` epochs: until the next rung.
 
-        A trial that was interrupted exactly at a rung had already been chosen to go on.
+        A trial that was interrupted exactly at a rung had already been promoted.
         """
-        return Leg(number, next((rung for rung in self.rungs_of(number) if rung > trained), self.epochs))
+        return TrainingSegment(number, next((rung for rung in self.rungs_of(number) if rung > trained), self.epochs))
 
     def stops(self, number: int, curves: Curves) -> str | None:
-        """Why this trial, which has just completed an epoch, is to stop for good; None if it goes on."""
+        """Why this trial, which has just completed an epoch, is to stop for good; None if it continues."""
         return None
 
-    def next_leg(self, resting: Mapping[int, int], curves: Curves, ended: Collection[int]) -> Leg | None:
-        """Which resting trial goes on now, and until when; None if none does yet, so that a new trial may begin.
+    def next_leg(self, resting: Mapping[int, int], curves: Curves, ended: Collection[int]) -> TrainingSegment | None:
+        """Choose the paused trial to promote now; None if there is none yet, so that a new trial may begin.
 
-        resting: {trial number: the epoch after which it rests}. curves: those of all trials that have begun, including
-        ended ones. ended: the trials that will not go on, for whatever reason.
+        Args:
+            resting: For each paused trial, the epoch after which it is paused.
+            curves: The costs of all trials that have begun, including ended ones.
+            ended: The trials that will not continue, for whatever reason.
         """
         return None
 
@@ -70,17 +140,11 @@ PRUNERS: Registry[type[Pruner[Any]]] = Registry("pruner", "--pruner")
 def pruner_of(text: str, epochs: int, trials: int) -> Pruner[Any]:
     """The pruner that the flag describes, such as "asha" or "asha:reduction=3,grace=2". Raises OptionsError."""
     name, _, params = text.partition(":")
-    kind = PRUNERS[name]
+    pruner_class = PRUNERS[name]
     try:
-        return kind(epochs, trials, checked_settings(kind.Settings, parse_params(params)))
+        return pruner_class(epochs, trials, checked_settings(pruner_class.Settings, parse_params(params)))
     except OptionsError as error:
         raise OptionsError(f"--pruner {text}: {error}") from None
-
-
-def best(costs: Mapping[int, float], count: int) -> list[int]:
-    """The numbers of the `count` trials with the lowest costs, best first, ties by number; never one with cost NaN."""
-    known = {number: cost for number, cost in costs.items() if not math.isnan(cost)}
-    return sorted(known, key=lambda number: (known[number], number))[:count]
 
 
 def check_folds(pruner: str, folds: int) -> None:

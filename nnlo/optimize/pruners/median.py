@@ -6,12 +6,13 @@ Golovin et al. 2017, "Google Vizier", section 3.2.2.
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import fmean, median
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.pruners.base import Curves, Pruner
+from nnlo.optimize.pruners.base import CostCurves, Curves, Pruner, RankedTrial
 from nnlo.options import Options, option
 
 
@@ -19,11 +20,11 @@ from nnlo.options import Options, option
 class MedianOptions(Options):
     """Median stopping."""
 
-    grace: int = option(1, help="epochs that each trial trains at least", at_least=1)
-    min_trials: int = option(3, help="other trials that have got as far, at least, before one is stopped", at_least=1)
+    grace: int = option(1, help="epochs before a trial can be stopped", at_least=1)
+    min_trials: int = option(3, help="the fewest other trials to compare a trial with", at_least=1)
 
 
-class Median(Pruner[MedianOptions]):
+class MedianPruner(Pruner[MedianOptions]):
     """Compares a trial after each epoch but the last with all others that got that far, over the same epochs."""
 
     Settings = MedianOptions
@@ -35,20 +36,25 @@ class Median(Pruner[MedianOptions]):
 
     def stops(self, number: int, curves: Curves) -> str | None:
         epoch = len(curves[number])
-        others = [curve[:epoch] for other, curve in curves.items() if other != number and len(curve) >= epoch]
-        if not self.settings.grace <= epoch < self.epochs or len(others) < self.settings.min_trials:
+        if not self.settings.grace <= epoch < self.epochs:
             return None
-        if least(curves[number]) > median(map(mean, others)):
-            return f"after epoch {epoch} its best is worse than the median of the means of {len(others)} others"
+        ranking = CostCurves.of(curves).ranking(_mean_cost, epoch)
+        others = len(ranking) - 1
+        if others < self.settings.min_trials:
+            return None
+        own_index = bisect_left(ranking, RankedTrial.of(number, _mean_cost(curves[number])))
+        middle = range((others - 1) // 2, others // 2 + 1)  # one or two indices into the ranking without this trial
+        if _best_cost(curves[number]) > median(ranking[index + (index >= own_index)].score for index in middle):
+            return f"after epoch {epoch} its best is worse than the median of the means of {others} others"
         return None
 
 
-def least(costs: Sequence[float]) -> float:
+def _best_cost(costs: Sequence[float]) -> float:
     """The lowest cost; inf if all are NaN."""
     return min((cost for cost in costs if not math.isnan(cost)), default=math.inf)
 
 
-def mean(costs: Sequence[float]) -> float:
+def _mean_cost(costs: Sequence[float]) -> float:
     """The mean cost; inf if one is NaN."""
-    found = fmean(costs)
-    return math.inf if math.isnan(found) else found
+    average = fmean(costs)
+    return math.inf if math.isnan(average) else average

@@ -1,15 +1,19 @@
 """The registry of searchers, one line each."""
 
-from nnlo.optimize.searchers.base import SEARCHERS, Asked, Searcher, Told
-from nnlo.optimize.searchers.bayesian import Bayesian
-from nnlo.optimize.searchers.genetic import Genetic
-from nnlo.optimize.searchers.optuna import Optuna
-from nnlo.optimize.searchers.simple import Grid, Random
+from nnlo.optimize.searchers.base import SEARCHERS, Candidate, Observation, Searcher
+from nnlo.optimize.searchers.bayesian import BayesianSearcher
+from nnlo.optimize.searchers.genetic import GeneticSearcher
+from nnlo.optimize.searchers.optuna import OptunaSearcher
+from nnlo.optimize.searchers.simple import GridSearcher, RandomSearcher
 
-SEARCHERS.register("bayesian", Bayesian)
-SEARCHERS.register("random", Random)
-SEARCHERS.register("grid", Grid)
-SEARCHERS.register("genetic", Genetic)
-SEARCHERS.register("optuna", Optuna)
+# Older names, kept for programs that import them.
+Asked = Candidate
+Told = Observation
 
-__all__ = ["SEARCHERS", "Asked", "Searcher", "Told"]
+SEARCHERS.register("bayesian", BayesianSearcher)
+SEARCHERS.register("random", RandomSearcher)
+SEARCHERS.register("grid", GridSearcher)
+SEARCHERS.register("genetic", GeneticSearcher)
+SEARCHERS.register("optuna", OptunaSearcher)
+
+__all__ = ["SEARCHERS", "Asked", "Candidate", "Observation", "Searcher", "Told"]

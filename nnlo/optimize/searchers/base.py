@@ -21,7 +21,7 @@ def point_key(point: Parameters) -> str:
 
 
 @dataclass(frozen=True)
-class Asked:
+class Candidate:
     """The point that was chosen for trial `number`, when the results of `after` other trials were known."""
 
     number: int
@@ -35,24 +35,33 @@ class Asked:
 
 
 @dataclass(frozen=True)
-class Told(Asked):
+class Observation(Candidate):
     """A point that was tried, and its cost: less is better; None if the trial failed."""
 
     cost: float | None
 
 
 class Searcher(ABC):
-    """Chooses the points of a search over `space`.
+    """Chooses the points of a search.
 
     `ask` must depend only on the settings and on its arguments, so that a resumed search chooses the same points as an
-    uninterrupted one; any state that is kept between calls may only serve as a cache. iterations: the value of
-    `--num-iterations`. settings: {option: keyword of the constructor} for the searcher's own options.
+    uninterrupted one. Any state that is kept between calls may only serve as a cache.
+
+    Args:
+        space: The search space.
+        seed: The seed of all random draws.
+        iterations: The value of `--num-iterations`.
+
+    Attributes:
+        settings: For each of the searcher's own options, the keyword of the constructor that takes it.
     """
 
     settings: ClassVar[Mapping[str, str]] = {}
 
     def __init__(self, space: Space, seed: int, iterations: int) -> None:
-        self.space, self.seed, self.iterations = space, seed, iterations
+        self.space = space
+        self.seed = seed
+        self.iterations = iterations
 
     @property
     def trials(self) -> int:
@@ -69,11 +78,13 @@ class Searcher(ABC):
         return None
 
     @abstractmethod
-    def ask(self, number: int, ended: Sequence[Told], running: Sequence[Asked]) -> Parameters:
-        """Choose the point of trial `number`.
+    def ask(self, number: int, ended: Sequence[Observation], running: Sequence[Candidate]) -> Parameters:
+        """Choose the point of a trial.
 
-        ended: in the order in which the trials ended, followed by those that rest. running: in the order of their
-        numbers.
+        Args:
+            number: The trial.
+            ended: The trials with a result, in the order in which they ended, followed by the paused ones.
+            running: The trials without a result, in the order of their numbers.
         """
 
 

@@ -9,12 +9,12 @@ from enum import IntEnum
 
 import numpy as np
 
-from nnlo.optimize.searchers.base import Asked, Told, point_key
+from nnlo.optimize.searchers.base import Candidate, Observation, point_key
 from nnlo.optimize.space import Space
 from nnlo.optimize.trial import Parameters
 
 
-class Purpose(IntEnum):
+class RandomStream(IntEnum):
     """Numbers of the random streams derived from one seed; those below 16 belong to `nnlo.training.seeds`."""
 
     RANDOM = 16
@@ -25,25 +25,25 @@ class Purpose(IntEnum):
     SAMPLER = 21
 
 
-def generator(seed: int, purpose: Purpose, number: int) -> np.random.Generator:
+def trial_rng(seed: int, purpose: RandomStream, number: int) -> np.random.Generator:
     """The random stream of trial `number`, independent of all earlier draws."""
     return np.random.default_rng(np.random.SeedSequence([seed, purpose, number]))
 
 
-def succeeded(ended: Iterable[Told]) -> list[tuple[float, Told]]:
+def successful_trials(ended: Iterable[Observation]) -> list[tuple[float, Observation]]:
     """(cost, trial) of the trials with a finite cost, in their order."""
-    return [(one.cost, one) for one in ended if one.cost is not None and math.isfinite(one.cost)]
+    return [(trial.cost, trial) for trial in ended if trial.cost is not None and math.isfinite(trial.cost)]
 
 
-def unlike(
-    space: Space, rng: np.random.Generator, known: Sequence[Asked], proposals: Iterable[Parameters] = ()
+def first_untried(
+    space: Space, rng: np.random.Generator, trials: Sequence[Candidate], proposals: Iterable[Parameters] = ()
 ) -> Parameters:
-    """The first of `proposals` that no known trial has tried, else a random point that none has.
+    """The first of `proposals` that none of the `trials` has tried, else a random point that none has.
 
     If all points of the space have been tried, points may repeat.
     """
     points = itertools.chain(proposals, iter(lambda: space.sample(rng), None))
-    taken = {one.key for one in known}
-    if space.size is not None and len(taken) >= space.size:
-        taken.clear()
-    return next(point for point in points if point_key(point) not in taken)
+    tried_keys = {trial.key for trial in trials}
+    if space.size is not None and len(tried_keys) >= space.size:
+        tried_keys.clear()
+    return next(point for point in points if point_key(point) not in tried_keys)

@@ -15,19 +15,22 @@ import numpy as np
 from numpy.typing import NDArray
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.searchers.base import Asked, Searcher, Told
-from nnlo.optimize.searchers.draws import Purpose, generator, succeeded, unlike
-from nnlo.optimize.space import Categorical, Space, Unit
+from nnlo.optimize.searchers.base import Candidate, Observation, Searcher
+from nnlo.optimize.searchers.draws import RandomStream, first_untried, successful_trials, trial_rng
+from nnlo.optimize.space import Categorical, Space, UnitPoint
 from nnlo.optimize.trial import Parameters
 
 #: How fast mutations shrink over the generations: the exponent b of Michalewicz's Delta(t, y).
 COOLING = 3
 
 #: How many children are bred in search of an untried point before a random one is taken.
-BROODS = 10
+MAX_BREEDING_ATTEMPTS = 10
+
+#: A member of the population: its cost, and its trial.
+Member = tuple[float, Observation]
 
 
-class Genetic(Searcher):
+class GeneticSearcher(Searcher):
     """`iterations` generations of `population` trials each: trial n belongs to generation n // population.
 
     The first generation is random. A child's parents are among the trials that had ended when it was asked for.
@@ -40,63 +43,65 @@ class Genetic(Searcher):
         if population < 2:
             raise OptionsError(f"--ga-populations must be at least 2, for a child has two parents, not {population}")
         self.population = population
-        self._choices = np.array([isinstance(one, Categorical) for one in space.dimensions])
-        self._sizes = np.array([one.size if isinstance(one, Categorical) else 1 for one in space.dimensions])
+        self._is_categorical = np.array([isinstance(dimension, Categorical) for dimension in space.dimensions])
+        self._sizes = np.array(
+            [dimension.size if isinstance(dimension, Categorical) else 1 for dimension in space.dimensions]
+        )
 
     @property
     def trials(self) -> int:
         return self.iterations * self.population
 
-    def ask(self, number: int, ended: Sequence[Told], running: Sequence[Asked]) -> Parameters:
-        rng = generator(self.seed, Purpose.GENETIC, number)
+    def ask(self, number: int, ended: Sequence[Observation], running: Sequence[Candidate]) -> Parameters:
+        rng = trial_rng(self.seed, RandomStream.GENETIC, number)
         members = self.members(ended) if number >= self.population else []
-        done = number // self.population / self.iterations
-        broods = range(BROODS if len(members) >= 2 else 0)
-        children = (self.space.from_unit(self.child(rng, members, done)) for _ in broods)
-        return unlike(self.space, rng, [*ended, *running], children)
+        progress = number // self.population / self.iterations
+        attempts = range(MAX_BREEDING_ATTEMPTS if len(members) >= 2 else 0)
+        children = (self.space.from_unit(self.child(rng, members, progress)) for _ in attempts)
+        return first_untried(self.space, rng, [*ended, *running], children)
 
-    def members(self, ended: Sequence[Told]) -> list[tuple[float, Told]]:
-        """(cost, trial) of the population: the best trials so far, then those that ended last; none that failed."""
-        known = succeeded(ended)
-        elite = heapq.nsmallest(max(1, self.population // 5), known, key=cost_of)
-        recent = (one for one in reversed(known) if one not in elite)
+    def members(self, ended: Sequence[Observation]) -> list[Member]:
+        """The population: the best trials so far, then those that ended last; none that failed."""
+        scored = successful_trials(ended)
+        elite = heapq.nsmallest(max(1, self.population // 5), scored, key=_member_cost)
+        recent = (member for member in reversed(scored) if member not in elite)
         return [*elite, *islice(recent, self.population - len(elite))]
 
-    def child(self, rng: np.random.Generator, members: Sequence[tuple[float, Told]], done: float) -> Unit:
-        """A child of two members; `done` is the fraction of all generations that are complete."""
-        better, worse = (self.space.to_unit(parent.parameters) for _, parent in parents(rng, members))
-        return self.mutated(rng, self.crossed(rng, better, worse), done)
+    def child(self, rng: np.random.Generator, members: Sequence[Member], progress: float) -> UnitPoint:
+        """A child of two members; `progress` is the fraction of all generations that are complete."""
+        better, worse = (self.space.to_unit(parent.parameters) for _, parent in select_parents(rng, members))
+        return self.mutate(rng, self.crossover(rng, better, worse), progress)
 
-    def crossed(self, rng: np.random.Generator, better: Unit, worse: Unit) -> Unit:
+    def crossover(self, rng: np.random.Generator, better: UnitPoint, worse: UnitPoint) -> UnitPoint:
         """better + U(0, 1) (better - worse), clipped to the cube; each categorical gene is that of either parent."""
         genes = np.clip(better + rng.random() * (better - worse), 0.0, 1.0)
         either = np.where(rng.random(len(genes)) < 0.5, better, worse)
-        return np.where(self._choices, either, genes)
+        return np.where(self._is_categorical, either, genes)
 
-    def mutated(self, rng: np.random.Generator, genes: Unit, done: float) -> Unit:
-        """Move each gene towards 0 or 1, by a fraction 1 - r^((1 - done)^3) of the distance with r from U(0, 1).
+    def mutate(self, rng: np.random.Generator, genes: UnitPoint, progress: float) -> UnitPoint:
+        """Move each gene towards 0 or 1, by a fraction 1 - r^((1 - progress)^3) of the distance, r from U(0, 1).
 
         A categorical gene changes to another choice with that probability instead.
         """
-        share: NDArray[np.float64] = 1.0 - rng.random(len(genes)) ** ((1.0 - done) ** COOLING)
+        share: NDArray[np.float64] = 1.0 - rng.random(len(genes)) ** ((1.0 - progress) ** COOLING)
         moved = genes + share * (rng.integers(2, size=len(genes)) - genes)
         steps = 1 + np.floor(rng.random(len(genes)) * (self._sizes - 1))
         other = np.where(rng.random(len(genes)) < share, (genes + steps / self._sizes) % 1.0, genes)
-        return np.where(self._choices, other, moved)
+        return np.where(self._is_categorical, other, moved)
 
 
-def parents(rng: np.random.Generator, members: Sequence[tuple[float, Told]]) -> list[tuple[float, Told]]:
+def select_parents(rng: np.random.Generator, members: Sequence[Member]) -> list[Member]:
     """Two different members, the better one first, each the winner of a tournament."""
-    first = winner(rng, members)
-    second = winner(rng, [one for one in members if one is not first])
-    return sorted((first, second), key=cost_of)
+    first = _tournament(rng, members)
+    second = _tournament(rng, [member for member in members if member is not first])
+    return sorted((first, second), key=_member_cost)
 
 
-def winner(rng: np.random.Generator, members: Sequence[tuple[float, Told]]) -> tuple[float, Told]:
+def _tournament(rng: np.random.Generator, members: Sequence[Member]) -> Member:
     """The better of two different members drawn at random, or the only one."""
     drawn = rng.choice(len(members), size=min(2, len(members)), replace=False)
-    return min((members[int(place)] for place in drawn), key=cost_of)
+    return min((members[int(index)] for index in drawn), key=_member_cost)
 
 
-def cost_of(member: tuple[float, Told]) -> float:
+def _member_cost(member: Member) -> float:
     return member[0]

@@ -2,9 +2,7 @@
 
 The Optuna study exists only in memory: it is rebuilt by replaying all events of the search in order, with a sampler of
 the same seed. To save time, it is kept between calls of `ask` as long as the events it has seen are the first of the
-new ones.
-
-Writes the trials of a search to an Optuna journal, for its dashboard: `optuna-dashboard FILE`.
+new ones. Ended trials are also exported to an Optuna journal, for its dashboard: `optuna-dashboard FILE`.
 """
 
 from __future__ import annotations
@@ -15,9 +13,9 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.searchers.base import Asked, Searcher, Told
-from nnlo.optimize.searchers.draws import Purpose, generator, succeeded, unlike
-from nnlo.optimize.space import Categorical, Dimension, Integer, Range, Space
+from nnlo.optimize.searchers.base import Candidate, Observation, Searcher
+from nnlo.optimize.searchers.draws import RandomStream, first_untried, successful_trials, trial_rng
+from nnlo.optimize.space import Categorical, Dimension, Integer, NumericRange, Space
 from nnlo.optimize.trial import Parameters, Status, Trial
 
 #: The file that Optuna's dashboard reads.
@@ -30,7 +28,7 @@ SAMPLERS: dict[str, Callable[[Any, int], Any]] = {
 }
 
 
-class Optuna(Searcher):
+class OptunaSearcher(Searcher):
     """Tree-structured Parzen estimators ("tpe"), CMA-ES ("cmaes", with random categorical values) or NSGA-II ("nsga2").
 
     All have Optuna's default settings: NSGA-II has generations of 50, and TPE begins with 10 random trials. Failed
@@ -44,94 +42,100 @@ class Optuna(Searcher):
         if sampler not in SAMPLERS:
             raise OptionsError(f"--optuna-sampler: unknown sampler '{sampler}': choose one of {', '.join(SAMPLERS)}")
         self.sampler = sampler
-        self._optuna = extra("optuna")
+        self._optuna = _import_optional("optuna")
         if sampler == "cmaes":
-            extra("cmaes")
+            _import_optional("cmaes")
         self._optuna.logging.set_verbosity(self._optuna.logging.WARNING)
-        self._study = self._begun()
+        self._study = self._new_study()
 
-    def ask(self, number: int, ended: Sequence[Told], running: Sequence[Asked]) -> Parameters:
-        events = history(ended, running)
+    def ask(self, number: int, ended: Sequence[Observation], running: Sequence[Candidate]) -> Parameters:
+        events = search_events(ended, running)
         if self._study.seen != events[: len(self._study.seen)]:
-            self._study = self._begun()
-        self._study.follow(events)
-        rng = generator(self.seed, Purpose.OPTUNA, number)
-        point = unlike(self.space, rng, [*ended, *running], [self._study.draw()])
-        self._study.take(Asked(number, point, len(ended)))
+            self._study = self._new_study()
+        self._study.replay(events)
+        rng = trial_rng(self.seed, RandomStream.OPTUNA, number)
+        point = first_untried(self.space, rng, [*ended, *running], [self._study.draw()])
+        self._study.register(Candidate(number, point, len(ended)))
         return point
 
     def journal(self, folder: Path, less_is_better: bool) -> Callable[[Trial], None]:
         """Writes a journal for Optuna's dashboard."""
-
         return OptunaJournal(folder / JOURNAL, self.space, "search", less_is_better).write
 
-    def _begun(self) -> Study:
+    def _new_study(self) -> _ReplayedStudy:
         """A study that has seen no events."""
-        seed = int(generator(self.seed, Purpose.SAMPLER, 0).integers(2**32))
-        return Study(self._optuna, self.space, SAMPLERS[self.sampler](self._optuna.samplers, seed))
+        seed = int(trial_rng(self.seed, RandomStream.SAMPLER, 0).integers(2**32))
+        return _ReplayedStudy(self._optuna, self.space, SAMPLERS[self.sampler](self._optuna.samplers, seed))
 
 
-class Study:
+class _ReplayedStudy:
     """An Optuna study that replays a search; `seen` lists the events that it has processed, in order."""
 
     def __init__(self, optuna: Any, space: Space, sampler: Any) -> None:
-        self._failed = optuna.trial.TrialState.FAIL
+        self._fail_state = optuna.trial.TrialState.FAIL
         self._study = optuna.create_study(sampler=sampler)
-        self._distributions = {one.name: distribution(optuna, one) for one in space.dimensions}
+        self._distributions = {
+            dimension.name: _optuna_distribution(optuna, dimension) for dimension in space.dimensions
+        }
         self._trials: dict[int, Any] = {}
-        self.seen: list[Asked] = []
+        self.seen: list[Candidate] = []
 
-    def follow(self, events: Sequence[Asked]) -> None:
+    def replay(self, events: Sequence[Candidate]) -> None:
         """Process the events that are new since the last call."""
         for event in events[len(self.seen) :]:
-            if isinstance(event, Told):
+            if isinstance(event, Observation):
                 self._tell(event)
             else:
                 self.draw()
-                self.take(event)
+                self.register(event)
 
     def draw(self) -> Parameters:
         """The point that the sampler proposes next."""
         self._drawn = self._study.ask(self._distributions)
         return dict(self._drawn.params)
 
-    def take(self, asked: Asked) -> None:
+    def register(self, candidate: Candidate) -> None:
         """Register the trial that follows a draw; if it has another point, the draw is reported as failed."""
-        if self._drawn.params != asked.parameters:
-            self._study.tell(self._drawn, state=self._failed)
-            self._study.enqueue_trial(dict(asked.parameters))
+        if self._drawn.params != candidate.parameters:
+            self._study.tell(self._drawn, state=self._fail_state)
+            self._study.enqueue_trial(dict(candidate.parameters))
             self.draw()
-        self._trials[asked.number] = self._drawn
-        self.seen.append(asked)
+        self._trials[candidate.number] = self._drawn
+        self.seen.append(candidate)
 
-    def _tell(self, told: Told) -> None:
-        failed = not succeeded([told])
-        self._study.tell(self._trials[told.number], None if failed else told.cost, self._failed if failed else None)
-        self.seen.append(told)
+    def _tell(self, observation: Observation) -> None:
+        failed = not successful_trials([observation])
+        self._study.tell(
+            self._trials[observation.number], None if failed else observation.cost, self._fail_state if failed else None
+        )
+        self.seen.append(observation)
 
 
-def history(ended: Sequence[Told], running: Sequence[Asked]) -> list[Asked]:
-    """The events of a search in order: each trial as `Asked` when its point was chosen, and as `Told` when it ended.
+def search_events(ended: Sequence[Observation], running: Sequence[Candidate]) -> list[Candidate]:
+    """The events of a search in order: each trial as `Candidate` when its point was chosen, and as `Observation` when it ended.
 
-    Resting trials come last in `ended`, so a trial that ended after them may be listed at a place below its `after`;
-    `max` puts its `Told` after its `Asked` nevertheless.
+    Paused trials come last in `ended`, so a trial that ended after them may be listed at an index below its `after`;
+    `max` puts its `Observation` after its `Candidate` nevertheless.
     """
-    events = [((one.after, 0, one.number), Asked(one.number, one.parameters, one.after)) for one in (*ended, *running)]
-    events += [((max(place, one.after), 1, place), one) for place, one in enumerate(ended)]
+    events = [
+        ((trial.after, 0, trial.number), Candidate(trial.number, trial.parameters, trial.after))
+        for trial in (*ended, *running)
+    ]
+    events += [((max(index, trial.after), 1, index), trial) for index, trial in enumerate(ended)]
     return [event for _, event in sorted(events, key=lambda event: event[0])]
 
 
-def distribution(optuna: Any, dimension: Dimension) -> Any:
+def _optuna_distribution(optuna: Any, dimension: Dimension) -> Any:
     """The Optuna distribution of a dimension."""
     if isinstance(dimension, Categorical):
         return optuna.distributions.CategoricalDistribution(dimension.choices)
-    assert isinstance(dimension, Range)
+    assert isinstance(dimension, NumericRange)
     integer = isinstance(dimension, Integer)
     kind = optuna.distributions.IntDistribution if integer else optuna.distributions.FloatDistribution
     return kind(dimension.low, dimension.high, log=dimension.log)
 
 
-def extra(package: str) -> Any:
+def _import_optional(package: str) -> Any:
     """Import an optional dependency. Raises OptionsError if it is not installed."""
     try:
         return importlib.import_module(package)
@@ -150,9 +154,11 @@ class OptunaJournal:
     """
 
     def __init__(self, path: Path, space: Space, study: str, less_is_better: bool) -> None:
-        self._optuna = extra("optuna")
+        self._optuna = _import_optional("optuna")
         self._optuna.logging.set_verbosity(self._optuna.logging.WARNING)
-        self._distributions = {one.name: distribution(self._optuna, one) for one in space.dimensions}
+        self._distributions = {
+            dimension.name: _optuna_distribution(self._optuna, dimension) for dimension in space.dimensions
+        }
         path.unlink(missing_ok=True)
         storages = self._optuna.storages
         self._study = self._optuna.create_study(
@@ -163,7 +169,7 @@ class OptunaJournal:
 
     def write(self, trial: Trial) -> None:
         """Add a trial that has ended. Optuna gives it a number of its own; ours becomes a user attribute."""
-        told = {"number": trial.number, "block": trial.block, "seconds": trial.seconds, "reason": trial.reason}
+        attributes = {"number": trial.number, "block": trial.block, "seconds": trial.seconds, "reason": trial.reason}
         self._study.add_trial(
             self._optuna.trial.create_trial(
                 state=self._optuna.trial.TrialState[STATES[trial.status]],
@@ -171,6 +177,6 @@ class OptunaJournal:
                 params=dict(trial.parameters),
                 distributions=self._distributions,
                 intermediate_values=dict(enumerate(trial.figures, start=1)),
-                user_attrs={name: value for name, value in told.items() if value is not None},
+                user_attrs={name: value for name, value in attributes.items() if value is not None},
             )
         )

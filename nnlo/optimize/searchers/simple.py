@@ -1,7 +1,4 @@
-"""Grid search: all combinations of a few values per dimension.
-
-Random search: each trial is drawn independently (Bergstra and Bengio 2012, JMLR 13).
-"""
+"""Grid search and random search (Bergstra and Bengio 2012, JMLR 13), which do not learn from results."""
 
 from __future__ import annotations
 
@@ -10,16 +7,16 @@ from collections.abc import Mapping, Sequence
 from typing import ClassVar
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.searchers.base import Asked, Searcher, Told
-from nnlo.optimize.searchers.draws import Purpose, generator, unlike
+from nnlo.optimize.searchers.base import Candidate, Observation, Searcher
+from nnlo.optimize.searchers.draws import RandomStream, first_untried, trial_rng
 from nnlo.optimize.space import Space
 from nnlo.optimize.trial import Parameters
 
 
-class Grid(Searcher):
+class GridSearcher(Searcher):
     """Tries the points in order, the last dimension varying fastest, but no more than `iterations` of them.
 
-    points: the number of values of a real dimension, evenly spaced from end to end, on a log scale if its `log` is set.
+    `points` is the number of values of a real dimension, evenly spaced from end to end, on a log scale if it has one.
     Integer dimensions have at most that many distinct values, categorical ones all their choices.
     """
 
@@ -46,16 +43,16 @@ class Grid(Searcher):
             return None
         return f"only the first {self.iterations} points of a grid of {self.size}: --num-iterations {self.size} for all"
 
-    def ask(self, number: int, ended: Sequence[Told], running: Sequence[Asked]) -> Parameters:
+    def ask(self, number: int, ended: Sequence[Observation], running: Sequence[Candidate]) -> Parameters:
         values = []
         for axis in reversed(self.axes):
-            number, place = divmod(number, len(axis))
-            values.append(axis[place])
+            number, index = divmod(number, len(axis))
+            values.append(axis[index])
         return dict(zip(self.space.names, reversed(values), strict=True))
 
 
-class Random(Searcher):
+class RandomSearcher(Searcher):
     """Draws uniformly, or log-uniformly if a dimension's `log` is set; points repeat only once all have been tried."""
 
-    def ask(self, number: int, ended: Sequence[Told], running: Sequence[Asked]) -> Parameters:
-        return unlike(self.space, generator(self.seed, Purpose.RANDOM, number), [*ended, *running])
+    def ask(self, number: int, ended: Sequence[Observation], running: Sequence[Candidate]) -> Parameters:
+        return first_untried(self.space, trial_rng(self.seed, RandomStream.RANDOM, number), [*ended, *running])

@@ -1,4 +1,4 @@
-"""The command that trains a trial again, read back by the driver that it is for."""
+"""The command that repeats a trial, parsed again by TrainingDriver, and the options of trials."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from nnlo.cli.resolve import command
+from nnlo.cli.search import SearchConfig
 from nnlo.drivers import OptimizationDriver
 from nnlo.errors import OptionsError
-from nnlo.optimize.command import command_of
+from nnlo.optimize.command import build_command
 from nnlo.optimize.trial import Status, Trial
 
 LINE = command()
@@ -62,13 +63,13 @@ def parsed(text: str) -> dict[str, Any]:
 
 def back(parameters: Mapping[str, Any], arguments: Mapping[str, Any], names: Any = ()) -> dict[str, Any]:
     """What the driver makes of the command of a trial."""
-    return parsed(command_of(parameters, arguments, names))
+    return parsed(build_command(parameters, arguments, names))
 
 
 def test_a_command_as_one_would_write_it() -> None:
     parameters = {"layers": 2, "dropout": 0.5, "act": "relu", "lr": 1e-05, "nesterov": True, "batch": 32}
     arguments = {"model": "mnist", "epochs": 3, "metrics": ("acc", "top5"), "lr": 0.1, "report": True, "fused": False}
-    text = command_of(parameters, arguments, ["layers", "dropout", "act", "nesterov"])
+    text = build_command(parameters, arguments, ["layers", "dropout", "act", "nesterov"])
     assert text == (
         "TrainingDriver --model mnist --epochs 3 --metrics acc,top5 --lr 1e-05 --report --no-fused --batch 32 "
         "--model-params layers=2,dropout=0.5,act=relu,nesterov=true"
@@ -88,8 +89,8 @@ def test_given_settings_of_any_kind_come_back_too(params: dict[str, Any]) -> Non
 
 @given(lr=st.floats(0, 1e300), batch=st.integers(1, 2**40), seed=st.integers(0), report=st.booleans())
 def test_numbers_and_switches_come_back_exactly(lr: float, batch: int, seed: int, report: bool) -> None:
-    wanted = {"lr": lr, "batch": batch, "seed": seed, "report": report, "save_model": not report}
-    assert repr(back({"lr": lr, "batch": batch}, {name: wanted[name] for name in wanted})) == repr(wanted)
+    config = {"lr": lr, "batch": batch, "seed": seed, "report": report, "save_model": not report}
+    assert repr(back({"lr": lr, "batch": batch}, {name: config[name] for name in config})) == repr(config)
 
 
 @example(text="--")
@@ -120,15 +121,15 @@ def test_names_may_have_dashes_and_values_be_as_they_were_typed() -> None:
 
 
 def test_dashes_and_underscores_are_the_same() -> None:
-    text = command_of({"width": 8, "weight_decay": 0.5}, {"model-params": "depth=3", "weight-decay": 0.1}, {"width"})
+    text = build_command({"width": 8, "weight_decay": 0.5}, {"model-params": "depth=3", "weight-decay": 0.1}, {"width"})
     assert text == "TrainingDriver --model-params depth=3,width=8 --weight-decay 0.5"
 
 
 @pytest.mark.parametrize("name", ["lr", "clip_norm", "shuffle_buffer", "max_staleness", "val_data", "amp"])
-def test_none_is_said_where_it_can_be(name: str) -> None:
+def test_none_is_written_where_it_can_be(name: str) -> None:
     """It is not the same as nothing, which a model may have a default for."""
     assert back({name: None}, {}) == {name: None}
-    assert command_of({name: None}, {}, ()).endswith(" none")
+    assert build_command({name: None}, {}, ()).endswith(" none")
 
 
 @pytest.mark.parametrize("name", ["early_stopping", "trial_name"])
@@ -136,59 +137,57 @@ def test_a_text_that_is_none_is_left_out(name: str) -> None:
     assert back({name: None}, {"epochs": 2}) == {"epochs": 2}
 
 
-@pytest.mark.parametrize(("said", "epochs"), [({}, 1), ({"checkpoint_interval": 3}, 3)])
-def test_trials_have_a_checkpoint_after_every_epoch_unless_told(said: dict[str, int], epochs: int) -> None:
-    """What a search that was killed loses is the epochs that were running."""
-    wanted: Any = SimpleNamespace(given=said, source=SimpleNamespace(parameters={}), line=OptimizationDriver.command())
-    assert OptimizationDriver.SearchConfig.training(wanted, {"lr": 0.1}) == {
-        "checkpoint_interval": epochs, "lr": 0.1, "model_params": {}
-    }  # fmt: skip
+@pytest.mark.parametrize(("words", "epochs"), [([], 1), (["--checkpoint-interval", "3", "--checkpoint", "base"], 3)])
+def test_trials_have_a_checkpoint_after_every_epoch_by_default(words: list[str], epochs: int) -> None:
+    """A search that is killed loses only the epochs that were running."""
+    options = make_config(*words).trial_options({"lr": 0.1})
+    others = {name: value for name, value in options.items() if name not in ("model", "checkpoint")}
+    assert others == {"checkpoint_interval": epochs, "lr": 0.1, "model_params": {}}
 
 
 @pytest.mark.parametrize(("size", "folds", "ranks"), [(6, 1, 6), (6, 3, 2), (5, 2, 3), (3, 5, 3)])
 def test_the_command_has_as_many_ranks_as_trained_a_fold(size: int, folds: int, ranks: int) -> None:
-    wanted: Any = SimpleNamespace(
-        blocks=SimpleNamespace(size=size), search=SimpleNamespace(n_fold=folds), source=SimpleNamespace(parameters=()),
-        given={}, recorded=lambda: {"epochs": 3}, training=lambda parameters: {"epochs": 3, **parameters},
-    )  # fmt: skip
-    trial = Trial(0, {"lr": 0.5}, Status.DONE)
-    assert OptimizationDriver.SearchConfig.command(wanted, trial) == (
-        f"mpirun -np {ranks} TrainingDriver --epochs 3 --lr 0.5"
-    )
+    config = make_config("--epochs", "3", "--n-fold", str(folds), block_size=size)
+    command = config.trial_command(Trial(0, {"lr": 0.5}, Status.DONE))
+    assert command == f"mpirun -np {ranks} TrainingDriver --model mlp --epochs 3 --lr 0.5"
+
+
+def make_config(*words: str, block_size: int = 2) -> SearchConfig:
+    """The configuration that rank 0 of a search with one block would have."""
+    parser = OptimizationDriver.command()
+    options = parser.parse(["--model", "mlp", "--block-size", str(block_size), *words])
+    return SearchConfig(parser, options, SimpleNamespace(size=1 + block_size, rank=0))
 
 
 @pytest.fixture
-def searched(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[..., tuple[Any, Any]]:
-    """A search over the space in a text, as three ranks would do it, and that space."""
-    monkeypatch.setattr(OptimizationDriver, "world_comm", lambda: SimpleNamespace(size=3, rank=0))
+def configure(tmp_path: Path) -> Callable[..., tuple[Any, Any]]:
+    """Returns the configuration of a search over the space in a text, and that space."""
     file = tmp_path / "space.yaml"
 
-    def made(text: str, *words: str) -> tuple[Any, Any]:
+    def configure_from_text(text: str, *words: str) -> tuple[Any, Any]:
         file.write_text(text)
-        line = OptimizationDriver.command()
-        given = line.parse(["--model", "mlp", "--block-size", "2", "--search-space", str(file), *words])
-        wanted = OptimizationDriver.SearchConfig(line, given)
-        return wanted, wanted.space()
+        config = make_config("--search-space", str(file), *words)
+        return config, config.load_space()
 
-    return made
+    return configure_from_text
 
 
-def test_a_search_goes_by_the_long_name_of_the_learning_rate_too(searched: Callable[..., tuple[Any, Any]]) -> None:
-    wanted, space = searched("learning-rate: {low: 0.1, high: 0.5}", "--output", "some runs")
-    assert space.names == ("lr",) and wanted.training({"lr": 0.25})["lr"] == 0.25
-    command = wanted.command(Trial(0, {"lr": 0.25}, Status.DONE))
+def test_a_search_goes_by_the_long_name_of_the_learning_rate_too(configure: Callable[..., tuple[Any, Any]]) -> None:
+    config, space = configure("learning-rate: {low: 0.1, high: 0.5}", "--output", "some runs")
+    assert space.names == ("lr",) and config.trial_options({"lr": 0.25})["lr"] == 0.25
+    command = config.trial_command(Trial(0, {"lr": 0.25}, Status.DONE))
     assert command == "mpirun -np 2 TrainingDriver --model mlp --output 'some runs' --lr 0.25"
 
 
-def test_trials_are_trained_with_what_their_mode_and_optimizer_read(searched: Callable[..., tuple[Any, Any]]) -> None:
-    wanted, _ = searched("{optimizer: [sgd, adam], momentum: [0.5, 0.9]}", "--lr", "0.125")
+def test_trials_are_trained_with_what_their_mode_and_optimizer_read(configure: Callable[..., tuple[Any, Any]]) -> None:
+    config, _ = configure("{optimizer: [sgd, adam], momentum: [0.5, 0.9]}", "--lr", "0.125")
     line = "mpirun -np 2 TrainingDriver --model mlp --lr 0.125 --optimizer"
     for optimizer, more in (("sgd", " --momentum 0.5"), ("adam", "")):
         parameters = {"optimizer": optimizer, "momentum": 0.5}
-        assert ("momentum" in wanted.training(parameters)) == bool(more)
-        assert wanted.command(Trial(0, parameters, Status.DONE)) == f"{line} {optimizer}{more}"
-    wanted, _ = searched("{mode: [downpour, easgd], elastic_force: [0.5, 0.9]}", "--lr", "0.125")
-    downpour, easgd = (wanted.training({"mode": mode, "elastic_force": 0.5}) for mode in ("downpour", "easgd"))
+        assert ("momentum" in config.trial_options(parameters)) == bool(more)
+        assert config.trial_command(Trial(0, parameters, Status.DONE)) == f"{line} {optimizer}{more}"
+    config, _ = configure("{mode: [downpour, easgd], elastic_force: [0.5, 0.9]}", "--lr", "0.125")
+    downpour, easgd = (config.trial_options({"mode": mode, "elastic_force": 0.5}) for mode in ("downpour", "easgd"))
     assert "lr" in downpour and "elastic_force" not in downpour
     assert "lr" not in easgd and "elastic_force" in easgd
 
@@ -201,8 +200,8 @@ def test_trials_are_trained_with_what_their_mode_and_optimizer_read(searched: Ca
         "{mode: [dsgd, dsgt], graph: [cycle, random], graph_p: [0.3, 0.6]}",
     ],
 )
-def test_options_may_need_one_another(space: str, searched: Callable[..., tuple[Any, Any]]) -> None:
-    searched(space)
+def test_options_may_need_one_another(space: str, configure: Callable[..., tuple[Any, Any]]) -> None:
+    configure(space)
 
 
 @pytest.mark.parametrize(
@@ -215,7 +214,7 @@ def test_options_may_need_one_another(space: str, searched: Callable[..., tuple[
     ],
 )
 def test_spaces_with_what_no_trial_can_have_are_refused(
-    space: str, said: str, searched: Callable[..., tuple[Any, Any]]
+    space: str, message: str, configure: Callable[..., tuple[Any, Any]]
 ) -> None:
-    with pytest.raises(OptionsError, match=f"^the search space{re.escape(said)}"):
-        searched(space, *([] if "optimizer" in space else ["--optimizer", "adam"]))
+    with pytest.raises(OptionsError, match=f"^the search space{re.escape(message)}"):
+        configure(space, *([] if "optimizer" in space else ["--optimizer", "adam"]))

@@ -1,4 +1,4 @@
-"""A coordinator and its blocks on the virtual clock: every trial is made once, by blocks that are never idle."""
+"""A coordinator and its blocks on the virtual clock: every trial runs once, and blocks are never idle."""
 
 from __future__ import annotations
 
@@ -33,27 +33,27 @@ SPACE = Space([Real("x", 0.0, 1.0)])
 class Curves(Trainer):
     """Trials whose figure in epoch e is x + 1 / e; an epoch takes a second, or as long as `seconds` says."""
 
-    def __init__(self, fails: Callable[[Work], bool] = lambda work: False, epochs: int = EPOCHS) -> None:
+    def __init__(self, fails: Callable[[Work], bool] = lambda assignment: False, epochs: int = EPOCHS) -> None:
         self.fails, self.epochs = fails, epochs
         self.trained: list[tuple[int, int]] = []
 
     async def train(
-        self, group: Transport, work: Work, talk: CoordinatorLink | None
+        self, group: Transport, assignment: Work, link: CoordinatorLink | None
     ) -> tuple[Outcome | None, Weights | None]:
-        if talk is None:
+        if link is None:
             return None, None
-        for epoch in range(work.known + 1, self.epochs + 1):
+        for epoch in range(assignment.known + 1, self.epochs + 1):
             await group.compute(lambda: None, 1)
-            self.trained.append((work.number, epoch))
-            if self.fails(work):
+            self.trained.append((assignment.number, epoch))
+            if self.fails(assignment):
                 return Outcome(Status.FAILED, reason="on purpose"), None
-            verdict = await talk.epoch(epoch, work.parameters["x"] + 1 / epoch)
+            verdict = await link.epoch(epoch, assignment.parameters["x"] + 1 / epoch)
             if verdict.say is not EpochDecision.ON:
                 break
         status = {EpochDecision.ON: Status.DONE, EpochDecision.REST: Status.RESTING, EpochDecision.STOP: Status.PRUNED}
-        if talk.last.say is EpochDecision.LEAVE:
-            return Outcome(Status.RUNNING, reason=talk.last.reason), None
-        return Outcome(status[talk.last.say], reason=talk.last.reason), lambda: str(work.number).encode()
+        if link.last.say is EpochDecision.LEAVE:
+            return Outcome(Status.RUNNING, reason=link.last.reason), None
+        return Outcome(status[link.last.say], reason=link.last.reason), lambda: str(assignment.number).encode()
 
 
 def search_here(
@@ -116,20 +116,20 @@ def test_the_same_seed_makes_the_same_trials() -> None:
 
 
 def test_trials_fail_alone() -> None:
-    search = search_here(4, 40, Curves(lambda work: work.number % 3 == 0))
+    search = search_here(4, 40, Curves(lambda assignment: assignment.number % 3 == 0))
     failed = [trial.number for trial in search.trials.values() if trial.status is Status.FAILED]
     assert failed == list(range(0, 40, 3)) and len(search.ended) == 40
     assert all(search.trials[number].figure is None for number in failed)
     assert search.trials[0].reason == "on purpose"
 
 
-def test_a_figure_that_is_not_finite_is_a_failure() -> None:
+def test_a_metric_that_is_not_finite_is_a_failure() -> None:
     class Diverging(Curves):
         async def train(
-            self, group: Transport, work: Work, talk: CoordinatorLink | None
+            self, group: Transport, assignment: Work, link: CoordinatorLink | None
         ) -> tuple[Outcome | None, Weights | None]:
-            bad = {"x": math.nan if work.number == 2 else work.parameters["x"]}
-            return await super().train(group, replace(work, parameters=bad), talk)
+            bad = {"x": math.nan if assignment.number == 2 else assignment.parameters["x"]}
+            return await super().train(group, replace(assignment, parameters=bad), link)
 
     search = search_here(1, 6, Diverging())
     assert [number for number, one in search.trials.items() if one.status is Status.FAILED] == [2]
@@ -137,19 +137,19 @@ def test_a_figure_that_is_not_finite_is_a_failure() -> None:
 
 
 def test_too_many_failures_in_a_row_end_it() -> None:
-    trainer = Curves(lambda work: work.number > 4)
+    trainer = Curves(lambda assignment: assignment.number > 4)
     with pytest.raises(TrainingError, match="4 trials in a row failed, the last one: on purpose"):
         search_here(1, 40, trainer, limits=Limits(failures=3))
     assert max(number for number, _ in trainer.trained) == 8
 
 
-def test_a_trial_that_rests_has_not_failed() -> None:
-    trainer = Curves(lambda work: work.number % 2 == 1)
+def test_a_trial_that_is_paused_has_not_failed() -> None:
+    trainer = Curves(lambda assignment: assignment.number % 2 == 1)
     search = search_here(1, 14, trainer, pruner="asha:reduction=8", limits=Limits(failures=1))
     assert [search.trials[number].status is Status.FAILED for number in range(14)] == [False, True] * 7
 
 
-def test_too_many_failures_end_what_runs_beside_them_so_that_it_can_go_on() -> None:
+def test_too_many_failures_end_what_runs_beside_them_so_that_it_can_resume() -> None:
     slow = {1: 1.0, 3: 50.0}
     ended: list[int] = []
 
@@ -157,7 +157,7 @@ def test_too_many_failures_end_what_runs_beside_them_so_that_it_can_go_on() -> N
         def ended(self, trial: Trial, weights: bytes | None) -> None:
             ended.append(trial.number)
 
-    trainer = Curves(lambda work: work.number > 1)
+    trainer = Curves(lambda assignment: assignment.number > 1)
     with pytest.raises(TrainingError, match="4 trials in a row failed, the last one: on purpose"):
         search_here(
             2, 40, trainer, limits=Limits(failures=3), watcher=Heard(), compute=lambda peer, _: slow.get(peer, 0)
@@ -176,7 +176,7 @@ def test_a_target_ends_it() -> None:
     assert (search.best.number, search.best.epochs + 1) not in trainer.trained, "it stops where it has reached it"
 
 
-def test_a_search_that_has_reached_its_target_does_not_go_on() -> None:
+def test_a_search_that_has_reached_its_target_does_not_resume() -> None:
     limits = Limits(target=0.2)
     whole = search_here(1, 200, Curves(), limits=limits)
     assert whole.best
@@ -192,13 +192,13 @@ def test_no_trial_begins_after_the_timeout() -> None:
     assert len(search.trials) == 6 and all(one.status is Status.DONE for one in search.trials.values())
 
 
-def test_what_rests_when_the_time_is_up_may_go_on() -> None:
+def test_trials_paused_at_the_timeout_can_resume() -> None:
     search = search_here(2, 200, Curves(), pruner="asha:reduction=3", limits=Limits(seconds=20.5))
     statuses = [one.status for one in search.trials.values()]
     assert Status.RESTING in statuses and Status.RUNNING not in statuses
 
 
-def test_optuna_is_told_of_trials_that_rest() -> None:
+def test_optuna_receives_paused_trials() -> None:
     pytest.importorskip("optuna")
     search = search_here(4, 24, Curves(), searcher="optuna", pruner="asha:reduction=2")
     assert len(search.ended) == 24
@@ -215,7 +215,7 @@ def test_asha_trains_the_best_to_the_end_and_the_others_hardly() -> None:
     assert {one.status for one in search.trials.values()} == {Status.DONE, Status.PRUNED}
 
 
-def test_the_coordinator_is_shown_the_weights_of_each_new_best() -> None:
+def test_the_coordinator_receives_the_weights_of_each_new_best() -> None:
     shown: list[int] = []
     best = [math.inf]
 
@@ -246,16 +246,16 @@ def test_a_search_too_small_for_any_to_be_trained_to_the_end_leaves_weights_as_w
     assert shown[-1] == str(search.best.number).encode()
 
 
-def test_a_signal_leaves_the_trials_so_that_they_can_be_gone_on_with() -> None:
+def test_a_signal_interrupts_the_trials_so_that_they_can_resume() -> None:
     signals = Signals()
 
     class Caught(Curves):
         async def train(
-            self, group: Transport, work: Work, talk: CoordinatorLink | None
+            self, group: Transport, assignment: Work, link: CoordinatorLink | None
         ) -> tuple[Outcome | None, Weights | None]:
-            if work.number == 5:
+            if assignment.number == 5:
                 signals.caught = "SIGUSR1"
-            return await super().train(group, work, talk)
+            return await super().train(group, assignment, link)
 
     ended: list[int] = []
 
@@ -271,10 +271,10 @@ def test_a_signal_leaves_the_trials_so_that_they_can_be_gone_on_with() -> None:
 def test_a_signal_that_one_rank_alone_gets_is_for_all() -> None:
     class Told(Curves):
         async def train(
-            self, group: Transport, work: Work, talk: CoordinatorLink | None
+            self, group: Transport, assignment: Work, link: CoordinatorLink | None
         ) -> tuple[Outcome | None, Weights | None]:
-            found = await super().train(group, work, talk)
-            return (Outcome(Status.RUNNING, reason="SIGTERM"), None) if work.number == 3 and talk else found
+            found = await super().train(group, assignment, link)
+            return (Outcome(Status.RUNNING, reason="SIGTERM"), None) if assignment.number == 3 and link else found
 
     with pytest.raises(Preempted, match="stopped by SIGTERM"):
         search_here(3, 20, Told())
@@ -299,7 +299,7 @@ def test_a_block_that_gives_up_says_why() -> None:
 
     class Whole(Curves):
         async def train(
-            self, group: Transport, work: Work, talk: CoordinatorLink | None
+            self, group: Transport, assignment: Work, link: CoordinatorLink | None
         ) -> tuple[Outcome | None, Weights | None]:
             raise PeerLost(group.peers[0], "it needs all its ranks")
 
@@ -310,10 +310,12 @@ def test_a_block_that_gives_up_says_why() -> None:
 def test_a_trial_that_kills_its_ranks_has_failed() -> None:
     class Deadly(Curves):
         async def train(
-            self, group: Transport, work: Work, talk: CoordinatorLink | None
+            self, group: Transport, assignment: Work, link: CoordinatorLink | None
         ) -> tuple[Outcome | None, Weights | None]:
-            found = await super().train(group, work, talk)
-            return (Outcome(Status.RUNNING), None) if work.number == 3 and talk else found  # as where all workers died
+            found = await super().train(group, assignment, link)
+            return (
+                (Outcome(Status.RUNNING), None) if assignment.number == 3 and link else found
+            )  # as where all workers died
 
     search = search_here(2, 8, Deadly())
     assert [number for number, one in search.trials.items() if one.status is Status.FAILED] == [3]
@@ -321,7 +323,7 @@ def test_a_trial_that_kills_its_ranks_has_failed() -> None:
 
 
 @pytest.mark.parametrize("searcher", ["random", "bayesian"])
-def test_a_search_goes_on_as_if_it_had_not_stopped(searcher: str) -> None:
+def test_a_search_resumes_as_if_it_had_not_stopped(searcher: str) -> None:
     """With one block all is the same: the points and their order."""
     whole = search_here(1, 14, Curves(), searcher=searcher)
     first = [whole.trials[number] for number in whole.ended[:8]]

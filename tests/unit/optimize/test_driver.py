@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from nnlo.cli.search import SearchConfig
 from nnlo.drivers import OptimizationDriver
-from nnlo.drivers.OptimizationDriver import SearchConfig
 from nnlo.errors import OptionsError
 from tests.support.driving import prepare_folder
 
@@ -22,7 +22,6 @@ get_model.defaults = {"optimizer": "sgd", "lr": 0.01, "momentum": 0.5, "clip_nor
 @pytest.fixture(autouse=True)
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     prepare_folder(tmp_path, monkeypatch)
-    monkeypatch.setattr(OptimizationDriver, "world_comm", lambda: SimpleNamespace(size=3))
     Path("own.py").write_text(OWN)
 
 
@@ -40,14 +39,14 @@ def search(space: str, *words: str) -> SearchConfig:
         "space.yaml",
         *words,
     ]
-    return SearchConfig(line, line.parse(given))
+    return SearchConfig(line, line.parse(given), SimpleNamespace(size=3))
 
 
 @pytest.mark.parametrize(
     "space", ["optimizer: [sgd, adam]", "mode: [downpour, sign, dsgt]\nclip_norm: {type: real, low: 1.0, high: 2.0}"]
 )
 def test_options_that_one_choice_does_not_read_do_not_rule_it_out(space: str) -> None:
-    assert search(space).space().names
+    assert search(space).load_space().names
 
 
 def test_a_split_beside_validation_data_is_refused_before_the_first_trial() -> None:

@@ -1,4 +1,4 @@
-"""Folds: disjoint, whole and equal; who trains them; their mean and spread."""
+"""Cross-validation: the division of files and of ranks into folds, and the mean and spread of their results."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nnlo.errors import DataError, OptionsError
-from nnlo.optimize.cross_validation import file_folds, fold_groups, pooled, scored
+from nnlo.optimize.cross_validation import file_folds, fold_groups, mean_and_spread, pool_files
 
 
 @given(files=st.integers(2, 40), folds=st.integers(2, 40), seed=st.integers(0, 2**63 - 1))
@@ -20,17 +20,17 @@ def test_every_file_validates_once(files: int, folds: int, seed: int) -> None:
     names = [f"{number}.h5" for number in range(files)]
     made = file_folds(names, folds, seed)
     assert len(made) == folds
-    assert Counter(file for fold in made for file in fold.validates) == Counter(names)
-    assert {len(fold.validates) for fold in made} <= {files // folds, -(-files // folds)}
+    assert Counter(file for fold in made for file in fold.val_files) == Counter(names)
+    assert {len(fold.val_files) for fold in made} <= {files // folds, -(-files // folds)}
     for fold in made:
-        assert list(fold.trains) == [name for name in names if name not in fold.validates]
-        assert list(fold.validates) == sorted(fold.validates, key=names.index)
+        assert list(fold.train_files) == [name for name in names if name not in fold.val_files]
+        assert list(fold.val_files) == sorted(fold.val_files, key=names.index)
     assert made == file_folds(names, folds, seed)
 
 
 def test_files_are_drawn_by_the_seed() -> None:
     names = [str(number) for number in range(30)]
-    first, other = (file_folds(names, 3, seed)[0].validates for seed in (1, 2))
+    first, other = (file_folds(names, 3, seed)[0].val_files for seed in (1, 2))
     assert len({first, other, tuple(names[:10]), tuple(names[::3])}) == 4
 
 
@@ -42,11 +42,11 @@ def test_more_folds_than_files() -> None:
 def test_both_lists_are_pooled(tmp_path: Path) -> None:
     listed = tmp_path / "train.list"
     listed.write_text("a\nb\n")
-    assert pooled(listed, ["c", "b", "d"]) == ["a", "b", "c", "d"]
-    assert pooled(["a"], None) == ["a"]
-    assert pooled(["b", "a"], [str(Path("a").absolute()), "x/../b", "c"]) == ["b", "a", "c"]
+    assert pool_files(listed, ["c", "b", "d"]) == ["a", "b", "c", "d"]
+    assert pool_files(["a"], None) == ["a"]
+    assert pool_files(["b", "a"], [str(Path("a").absolute()), "x/../b", "c"]) == ["b", "a", "c"]
     with pytest.raises(DataError, match="--val-data"):
-        pooled(listed, tmp_path / "none")
+        pool_files(listed, tmp_path / "none")
 
 
 @pytest.mark.parametrize(
@@ -78,12 +78,12 @@ def test_all_ranks_train_and_all_folds_are_trained(first: int, ranks: int, folds
 
 
 def test_mean_and_spread() -> None:
-    assert scored([1.0, 2.0, 6.0]) == (3.0, math.sqrt(14 / 3))
-    assert scored([0.0, 3.0]) == (1.5, 1.5)  # 0 counts
-    assert scored([0.25, 0.25, 0.25]) == (0.25, 0.0)
-    assert scored([0.7]) == (0.7, 0.0)
+    assert mean_and_spread([1.0, 2.0, 6.0]) == (3.0, math.sqrt(14 / 3))
+    assert mean_and_spread([0.0, 3.0]) == (1.5, 1.5)  # 0 counts
+    assert mean_and_spread([0.25, 0.25, 0.25]) == (0.25, 0.0)
+    assert mean_and_spread([0.7]) == (0.7, 0.0)
 
 
 @pytest.mark.parametrize("figure", [math.nan, math.inf, -math.inf])
 def test_a_failed_fold_fails_the_trial(figure: float) -> None:
-    assert all(math.isnan(value) for value in scored([0.5, figure, 0.0]))
+    assert all(math.isnan(value) for value in mean_and_spread([0.5, figure, 0.0]))

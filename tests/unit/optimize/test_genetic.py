@@ -12,16 +12,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.searchers import Told
-from nnlo.optimize.searchers.genetic import Genetic, parents
+from nnlo.optimize.searchers import Observation
+from nnlo.optimize.searchers.genetic import GeneticSearcher, select_parents
 from nnlo.optimize.space import Categorical, Integer, Real, Space
-from tests.support.searching import MIXED, SQUARE, points, quadratic, search, told
+from tests.support.searching import MIXED, SQUARE, observations_at, points, quadratic, search
 
 CHOICES = Space([Categorical("kind", tuple("abcde")), Real("x", 0, 1), Integer("k", 0, 9)])
 
 
-def trials(costs: list[float | None]) -> list[Told]:
-    return told(costs, SQUARE, np.random.default_rng(0).random((len(costs), 2)))
+def trials(costs: list[float | None]) -> list[Observation]:
+    return observations_at(costs, SQUARE, np.random.default_rng(0).random((len(costs), 2)))
 
 
 @given(
@@ -33,12 +33,12 @@ def test_the_population_is_the_elite_and_those_that_ended_last(costs: list[float
     good = [one for one in ended if one.cost is not None and not math.isnan(one.cost)]
     elite = sorted(good, key=lambda one: (one.cost, one.number))[: max(1, population // 5)]
     others = [one for one in good[::-1] if one not in elite]
-    found = [one for _, one in Genetic(SQUARE, 0, 5, population=population).members(ended)]
+    found = [one for _, one in GeneticSearcher(SQUARE, 0, 5, population=population).members(ended)]
     assert found == (elite + others)[:population]
 
 
 def test_the_best_never_worsens() -> None:
-    genetic = Genetic(SQUARE, 4, 8, population=4)
+    genetic = GeneticSearcher(SQUARE, 4, 8, population=4)
     bests = [
         min(cost for cost, _ in genetic.members(asking.ended))
         for asking in search(genetic, quadratic, genetic.trials)
@@ -48,7 +48,7 @@ def test_the_best_never_worsens() -> None:
 
 
 def test_the_first_generation_is_random_and_so_is_a_child_without_two_parents() -> None:
-    genetic = Genetic(SQUARE, 4, 8, population=4)
+    genetic = GeneticSearcher(SQUARE, 4, 8, population=4)
     crowd = trials([1.0, 2.0, 3.0])
     alone = trials([None, 2.0, None])
     assert genetic.ask(3, crowd, []) == genetic.ask(3, [], [])
@@ -61,7 +61,7 @@ def test_parents_win_tournaments_of_two_and_are_two() -> None:
     members = [(cost, one) for one in trials([3.0, -1.0, 0.0, 2.0]) if (cost := one.cost) is not None]
     rng, pairs = np.random.default_rng(1), []
     for _ in range(6000):
-        better, worse = parents(rng, members)
+        better, worse = select_parents(rng, members)
         assert better[0] < worse[0]
         pairs.append((better[1].number, worse[1].number))
     order = [1, 2, 3, 0]  # from the best to the worst
@@ -81,15 +81,15 @@ def test_parents_win_tournaments_of_two_and_are_two() -> None:
 def test_two_members_are_both_parents() -> None:
     members = [(cost, one) for one in trials([3.0, -1.0]) if (cost := one.cost) is not None]
     for seed in range(20):
-        assert [one.number for _, one in parents(np.random.default_rng(seed), members)] == [1, 0]
+        assert [one.number for _, one in select_parents(np.random.default_rng(seed), members)] == [1, 0]
 
 
 def test_a_child_lies_beyond_the_better_parent() -> None:
-    genetic, rng = Genetic(CHOICES, 0, 5), np.random.default_rng(2)
+    genetic, rng = GeneticSearcher(CHOICES, 0, 5), np.random.default_rng(2)
     better, worse = np.array([0.1, 0.6, 0.7]), np.array([0.9, 0.4, 0.3])
     steps, kinds = [], []
     for _ in range(3000):
-        child = genetic.crossed(rng, better, worse)
+        child = genetic.crossover(rng, better, worse)
         step = (child[1] - better[1]) / (better[1] - worse[1])
         assert child[2] == pytest.approx(min(1.0, 0.7 + step * 0.4))  # one step for all genes, within the cube
         steps.append(step)
@@ -99,18 +99,18 @@ def test_a_child_lies_beyond_the_better_parent() -> None:
 
 
 def test_a_child_of_the_same_parents_is_them() -> None:
-    genetic = Genetic(CHOICES, 0, 5)
+    genetic = GeneticSearcher(CHOICES, 0, 5)
     for seed in range(20):
         parent = np.random.default_rng(seed).random(3)
-        assert np.array_equal(genetic.crossed(np.random.default_rng(seed), parent, parent), parent)
+        assert np.array_equal(genetic.crossover(np.random.default_rng(seed), parent, parent), parent)
 
 
 @pytest.mark.parametrize("done", [0.0, 0.5, 0.9])
 def test_mutation_goes_a_falling_share_of_the_way_to_either_end(done: float) -> None:
     """The share is 1 - r^e with e = (1 - done)^3: its distribution function is 1 - (1 - s)^(1/e)."""
-    genetic, rng = Genetic(CHOICES, 0, 5), np.random.default_rng(3)
+    genetic, rng = GeneticSearcher(CHOICES, 0, 5), np.random.default_rng(3)
     genes, exponent = np.array([0.3, 0.25, 0.5]), (1 - done) ** 3
-    found = np.array([genetic.mutated(rng, genes, done) for _ in range(4000)])
+    found = np.array([genetic.mutate(rng, genes, done) for _ in range(4000)])
     for column in (1, 2):
         moves = found[:, column] - genes[column]
         shares = np.sort(np.where(moves > 0, moves / (1 - genes[column]), -moves / genes[column]))
@@ -127,14 +127,14 @@ def test_mutation_goes_a_falling_share_of_the_way_to_either_end(done: float) -> 
 
 
 def test_at_the_end_nothing_mutates() -> None:
-    genetic = Genetic(CHOICES, 0, 5)
+    genetic = GeneticSearcher(CHOICES, 0, 5)
     for seed in range(20):
         genes = np.random.default_rng(seed).random(3)
-        assert np.array_equal(genetic.mutated(np.random.default_rng(seed), genes, 1.0), genes)
+        assert np.array_equal(genetic.mutate(np.random.default_rng(seed), genes, 1.0), genes)
 
 
 def test_a_trial_mutates_by_the_share_of_generations_that_are_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    genetic, seen = Genetic(SQUARE, 0, 4, population=5), []
+    genetic, seen = GeneticSearcher(SQUARE, 0, 4, population=5), []
 
     def child(rng: Any, members: Any, done: float) -> Any:
         seen.append(done)
@@ -147,7 +147,7 @@ def test_a_trial_mutates_by_the_share_of_generations_that_are_over(monkeypatch: 
 
 
 def test_a_child_that_is_known_is_bred_again_and_then_drawn_at_random(monkeypatch: pytest.MonkeyPatch) -> None:
-    genetic, bred = Genetic(SQUARE, 0, 4, population=5), []
+    genetic, bred = GeneticSearcher(SQUARE, 0, 4, population=5), []
     ended = trials([1.0, 2.0])
 
     def child(rng: Any, members: Any, done: float) -> Any:
@@ -160,9 +160,11 @@ def test_a_child_that_is_known_is_bred_again_and_then_drawn_at_random(monkeypatc
 
 
 def test_two_are_a_population_and_one_is_none() -> None:
-    assert all(MIXED.check(point) is None for point in points(search(Genetic(MIXED, 1, 10, population=2), cost, 20)))
+    assert all(
+        MIXED.check(point) is None for point in points(search(GeneticSearcher(MIXED, 1, 10, population=2), cost, 20))
+    )
     with pytest.raises(OptionsError, match="--ga-populations must be at least 2, for a child has two parents, not 1"):
-        Genetic(SQUARE, 0, 10, population=1)
+        GeneticSearcher(SQUARE, 0, 10, population=1)
 
 
 def cost(point: Any) -> float | None:

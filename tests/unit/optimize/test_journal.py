@@ -1,4 +1,4 @@
-"""The record of a search: what is read is what was written, whatever happened to the last line or to the disk."""
+"""The journal of a search: round trips, torn lines, and full disks."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from hypothesis import strategies as st
 
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
-from nnlo.optimize.journal import Record, Recorded, line, read_record, trial_of
-from nnlo.optimize.journal import line_of as plain_of
+from nnlo.optimize.journal import JournalContents, Record, encode_line, parse_trial, read_record
+from nnlo.optimize.journal import trial_to_json as plain_of
 from nnlo.optimize.trial import Status, Trial
 
 SEARCH = {"space": [{"name": "lr", "low": 1e-5}], "seed": 7, "pruner": None, "block_size": 3}
@@ -58,7 +58,7 @@ def written(folder: Path, *trials: Trial) -> Path:
     return record.path
 
 
-def read(folder: Path) -> Recorded:
+def read(folder: Path) -> JournalContents:
     found = read_record(folder)
     assert found is not None
     return found
@@ -95,9 +95,9 @@ def test_any_trial_survives_its_line(
     parameters: Any, figure: float | None, figures: Any, status: Status, reason: str | None
 ) -> None:
     trial = Trial(3, parameters, status, figure=figure, figures=figures, reason=reason)
-    text = line(plain_of(trial))
+    text = encode_line(plain_of(trial))
     assert text.count(b"\n") == 1 and text.endswith(b"\n")
-    assert repr(trial_of(Path(), 2, text)) == repr(trial)
+    assert repr(parse_trial(Path(), 2, text)) == repr(trial)
 
 
 def test_the_file_is_plain_json_and_null_is_what_is_not_finite(tmp_path: Path) -> None:
@@ -129,7 +129,7 @@ def test_the_last_line_of_a_trial_counts_and_gives_its_place(tmp_path: Path) -> 
     assert found.trials == [other, whole] and found.lines == (rested, other, whole)
 
 
-def test_a_search_goes_on_where_its_record_ended(tmp_path: Path) -> None:
+def test_a_search_resumes_where_its_journal_ended(tmp_path: Path) -> None:
     written(tmp_path, *TRIALS[:2])
     record = Record.go_on(read(tmp_path))
     record.add(TRIALS[2])
@@ -137,7 +137,7 @@ def test_a_search_goes_on_where_its_record_ended(tmp_path: Path) -> None:
     record.close()
 
 
-def test_beginning_anew_leaves_nothing_of_another_record(tmp_path: Path) -> None:
+def test_beginning_anew_leaves_nothing_of_another_journal(tmp_path: Path) -> None:
     written(tmp_path, *TRIALS)
     path = written(tmp_path)
     assert documents(path) == [{"search": SEARCH}] and read(tmp_path).trials == []
@@ -209,9 +209,9 @@ def test_a_broken_line_elsewhere_is_named(tmp_path: Path, broken: bytes) -> None
     assert path.read_bytes() == b"".join(lines)
 
 
-def test_where_no_record_was_begun_there_is_none(tmp_path: Path, told: pytest.LogCaptureFixture) -> None:
+def test_where_no_journal_was_begun_there_is_none(tmp_path: Path, told: pytest.LogCaptureFixture) -> None:
     assert read_record(tmp_path) is None and read_record(tmp_path / "gone") is None
-    header = line({"search": SEARCH})
+    header = encode_line({"search": SEARCH})
     for size in range(len(header)):
         (tmp_path / "trials.jsonl").write_bytes(header[:size])
         assert read_record(tmp_path) is None
@@ -219,13 +219,13 @@ def test_where_no_record_was_begun_there_is_none(tmp_path: Path, told: pytest.Lo
 
 
 @pytest.mark.parametrize("content", [b"hello", b"hello\n", b"{}\n", b'{"search": 1}\n', b'{"search": {}, "more": 1}\n'])
-def test_what_is_no_record_is_refused(tmp_path: Path, content: bytes) -> None:
+def test_what_is_no_journal_is_refused(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "trials.jsonl").write_bytes(content)
     with pytest.raises(DataError, match=r"trials\.jsonl: not the record of a search: name another --output"):
         read_record(tmp_path)
 
 
-def test_a_record_that_cannot_be_read_is_named(tmp_path: Path) -> None:
+def test_a_journal_that_cannot_be_read_is_named(tmp_path: Path) -> None:
     (tmp_path / "trials.jsonl").mkdir()
     with pytest.raises(DataError, match=r"trials\.jsonl: cannot read \(Is a directory\)"):
         read_record(tmp_path)
@@ -258,7 +258,7 @@ class FullDisk:
         return taken
 
 
-def test_a_full_disk_is_told_and_the_search_goes_on(
+def test_a_full_disk_is_reported_and_the_search_continues(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, told: pytest.LogCaptureFixture
 ) -> None:
     content = written(tmp_path / "whole", *TRIALS).read_bytes()
@@ -280,7 +280,7 @@ def test_a_full_disk_is_told_and_the_search_goes_on(
         assert record.path.read_bytes() == content and record.unwritten is None
 
 
-def test_what_waits_is_tried_once_more_at_the_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pending_lines_are_tried_once_more_at_the_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     record = Record.begin(tmp_path, SEARCH)
     with monkeypatch.context() as patched:
         patched.setattr(os, "write", FullDisk(5))
@@ -296,7 +296,7 @@ def test_a_search_does_not_begin_on_a_full_disk(tmp_path: Path, monkeypatch: pyt
         Record.begin(tmp_path, SEARCH)
 
 
-def test_a_record_has_one_writer(tmp_path: Path) -> None:
+def test_a_journal_has_one_writer(tmp_path: Path) -> None:
     record = Record.begin(tmp_path, SEARCH)
     record.add(TRIALS[0])
     for another in (lambda: Record.begin(tmp_path, {}), lambda: Record.go_on(read(tmp_path))):

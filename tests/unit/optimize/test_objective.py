@@ -1,4 +1,4 @@
-"""The figure of merit: its text, which of two values is the better one, and what is refused."""
+"""The figure of merit: parsing, comparison of values, and invalid input."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_texts_that_are_refused(text: str, said: str) -> None:
     assert said in str(refused.value) and str(refused.value).startswith("--figure-of-merit")
 
 
-def test_a_figure_that_the_run_does_not_measure() -> None:
+def test_a_metric_that_the_run_does_not_measure() -> None:
     FigureOfMerit.of("val_accuracy").check(MEASURED)
     with pytest.raises(OptionsError) as refused:
         FigureOfMerit.of("val_f1,max").check(MEASURED)
@@ -85,7 +85,7 @@ def test_a_target_is_reached_by_what_is_as_good() -> None:
         assert not any(figure.reaches(value, bad) for value in NOT_FINITE)
 
 
-def test_the_figure_of_an_epoch() -> None:
+def test_the_metric_value_of_an_epoch() -> None:
     assert LOSS.value_of({"epoch": 1, "loss": 0.5, "val_loss": 0.0, "val_acc": 1.0}) == 0.0
     assert ACCURACY.value_of({"epoch": 1, "loss": 0.5, "val_loss": 0.0, "val_acc": 1.0}) == 1.0
     assert math.isnan(LOSS.value_of({"epoch": 1, "loss": 0.5}))

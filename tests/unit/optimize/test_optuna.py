@@ -1,4 +1,4 @@
-"""Optuna's samplers: as Optuna itself would have it, from any record; and the journal for its dashboard."""
+"""Optuna's samplers: agreement with Optuna itself, replay of a search, and the export for its dashboard."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ import numpy as np
 import pytest
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.searchers import SEARCHERS, Asked, Told
-from nnlo.optimize.searchers.optuna import Optuna, OptunaJournal, history
+from nnlo.optimize.searchers import SEARCHERS, Candidate, Observation
+from nnlo.optimize.searchers.optuna import OptunaJournal, OptunaSearcher, search_events
 from nnlo.optimize.trial import Status, Trial
-from tests.support.searching import MIXED, SQUARE, cmaes, optuna, points, quadratic, search, told
+from tests.support.searching import MIXED, SQUARE, cmaes, observations_at, optuna, points, quadratic, search
 
 SAMPLERS = ("tpe", pytest.param("cmaes", marks=cmaes), "nsga2")
 SEED = 3
@@ -36,8 +36,8 @@ def studies(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     return made
 
 
-def some(costs: list[float | None]) -> list[Told]:
-    return told(costs, MIXED, np.random.default_rng(1).random((len(costs), 4)))
+def some(costs: list[float | None]) -> list[Observation]:
+    return observations_at(costs, MIXED, np.random.default_rng(1).random((len(costs), 4)))
 
 
 def by_optuna_itself(sampler: str, trials: int, blocks: int = 3) -> list[dict[str, Any]]:
@@ -68,26 +68,26 @@ def test_the_points_are_those_of_optuna(sampler: str) -> None:
     """Up to the first that it would try again, as NSGA-II does after its 50 random ones."""
     wanted = by_optuna_itself(sampler, 70 if sampler == "nsga2" else 30)
     new = next((place for place, point in enumerate(wanted) if point in wanted[:place]), len(wanted))
-    assert points(search(Optuna(SQUARE, SEED, new, sampler=sampler), quadratic, new)) == wanted[:new]
+    assert points(search(OptunaSearcher(SQUARE, SEED, new, sampler=sampler), quadratic, new)) == wanted[:new]
     assert new == {"nsga2": 64}.get(sampler, 30)
 
 
 @optuna
 @pytest.mark.parametrize("sampler", SAMPLERS)
 def test_a_study_that_is_kept_and_one_made_anew_ask_for_the_same(sampler: str, studies: list[Any]) -> None:
-    askings = search(Optuna(MIXED, SEED, 20, sampler=sampler), lambda point: point["lr"], 20)
+    askings = search(OptunaSearcher(MIXED, SEED, 20, sampler=sampler), lambda point: point["lr"], 20)
     assert len(studies) == 1 and len(studies[0].trials) == 20
     for asking in askings[::4]:
-        fresh = Optuna(MIXED, SEED, 20, sampler=sampler)
+        fresh = OptunaSearcher(MIXED, SEED, 20, sampler=sampler)
         assert fresh.ask(asking.number, asking.ended, asking.running) == asking.answer
 
 
 @optuna
 @pytest.mark.parametrize("sampler", SAMPLERS)
-def test_a_study_goes_by_the_record_where_it_would_have_asked_otherwise(sampler: str, studies: list[Any]) -> None:
+def test_a_study_goes_by_the_journal_where_it_would_have_asked_otherwise(sampler: str, studies: list[Any]) -> None:
     ended = some([3.0, None, -1.0, math.nan, 0.0])
-    running = [Asked(5, MIXED.sample(np.random.default_rng(9)), 2)]
-    MIXED.check(Optuna(MIXED, SEED, 20, sampler=sampler).ask(6, ended, running))
+    running = [Candidate(5, MIXED.sample(np.random.default_rng(9)), 2)]
+    MIXED.check(OptunaSearcher(MIXED, SEED, 20, sampler=sampler).ask(6, ended, running))
     states = importlib.import_module("optuna").trial.TrialState
     known = [trial for trial in studies[-1].trials if trial.params in [one.parameters for one in [*ended, *running]]]
     assert [trial.params for trial in known] == [one.parameters for one in [*ended, *running]]
@@ -96,14 +96,14 @@ def test_a_study_goes_by_the_record_where_it_would_have_asked_otherwise(sampler:
     assert [trial.state for trial in known] == [done, failed, done, failed, done, states.RUNNING]
 
 
-def test_what_happened_in_order() -> None:
+def test_events_are_in_order() -> None:
     """A trial asked for after two had ended comes between the second and the third to end."""
-    ended = [Told(1, {"x": 1}, 0, 0.5), Told(0, {"x": 0}, 0, None), Told(3, {"x": 3}, 2, 0.0)]
-    running = [Asked(2, {"x": 2}, 1), Asked(4, {"x": 4}, 2), Asked(5, {"x": 5}, 3)]
-    found = [(type(event).__name__, event.number) for event in history(ended, running)]
+    ended = [Observation(1, {"x": 1}, 0, 0.5), Observation(0, {"x": 0}, 0, None), Observation(3, {"x": 3}, 2, 0.0)]
+    running = [Candidate(2, {"x": 2}, 1), Candidate(4, {"x": 4}, 2), Candidate(5, {"x": 5}, 3)]
+    found = [(type(event).__name__, event.number) for event in search_events(ended, running)]
     wanted = "asked 0, asked 1, told 1, asked 2, told 0, asked 3, asked 4, told 3, asked 5"
     assert ", ".join(f"{kind.lower()} {number}" for kind, number in found) == wanted
-    assert history([], []) == []
+    assert search_events([], []) == []
 
 
 @pytest.mark.parametrize("package", ["optuna", pytest.param("cmaes", marks=optuna)])
@@ -116,7 +116,7 @@ def test_a_package_that_is_not_there(package: str, monkeypatch: pytest.MonkeyPat
 
 def test_an_unknown_sampler() -> None:
     with pytest.raises(OptionsError, match="--optuna-sampler: unknown sampler 'cma': choose one of tpe, cmaes, nsga2"):
-        Optuna(MIXED, 0, 10, sampler="cma")
+        OptunaSearcher(MIXED, 0, 10, sampler="cma")
 
 
 @optuna

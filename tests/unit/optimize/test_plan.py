@@ -1,4 +1,4 @@
-"""A search that begins, is recorded and goes on: what is refused, what is told, what is left."""
+"""Starting and resuming a search: invalid settings, reports, and output files."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from nnlo.drivers import OptimizationDriver
+from nnlo.cli.search import print_summary
 from nnlo.errors import DataError, OptionsError
 from nnlo.optimize import optimize
-from nnlo.optimize.files import SearchFiles, folder_of
+from nnlo.optimize.files import SearchFiles, trial_folder
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plan import Plan
-from nnlo.optimize.protocol import Outcome, Work, packed_weights
+from nnlo.optimize.protocol import Outcome, Work, pack_weights
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.search import Search
 from nnlo.optimize.searchers import SEARCHERS
@@ -56,7 +56,7 @@ def work_on(search: Search, figure: float | None) -> int:
     return work.number
 
 
-def test_it_goes_on_where_it_was(tmp_path: Path) -> None:
+def test_a_search_resumes_where_it_stopped(tmp_path: Path) -> None:
     first = began(plan(tmp_path))
     for figure in (0.5, None, 0.25):
         work_on(first, figure)
@@ -145,7 +145,7 @@ def test_another_search_is_not_overwritten(tmp_path: Path) -> None:
     search = began(plan(tmp_path))
     work_on(search, 0.5)
     search.close()
-    folder_of(tmp_path, 0).mkdir()
+    trial_folder(tmp_path, 0).mkdir()
     (tmp_path / "trial-notes").mkdir()
     (tmp_path / "best_weights.pt").touch()
     with pytest.raises(OptionsError, match=r"trials.jsonl: there is a search: give --opt-restore .*or --overwrite"):
@@ -170,11 +170,11 @@ def test_a_search_of_something_else_is_refused(
         began(plan(tmp_path, space, restore=True, settings=settings))
 
 
-def test_trials_that_rest_need_a_folder(tmp_path: Path) -> None:
+def test_paused_trials_need_a_folder(tmp_path: Path) -> None:
     with pytest.raises(OptionsError, match="need a folder"):
-        plan(None, pruner="asha:reduction=2").folder_of_checkpoints(False)
-    assert plan(tmp_path, pruner="asha:reduction=2").folder_of_checkpoints(False) == tmp_path
-    assert plan(tmp_path).folder_of_checkpoints(False) is None
+        plan(None, pruner="asha:reduction=2").checkpoint_folder(False)
+    assert plan(tmp_path, pruner="asha:reduction=2").checkpoint_folder(False) == tmp_path
+    assert plan(tmp_path).checkpoint_folder(False) is None
 
 
 def test_a_program_cannot_prune_folds_either() -> None:
@@ -188,9 +188,9 @@ def test_files_are_there_at_any_time(tmp_path: Path) -> None:
     search, watcher = made.make(lambda: 0.0)
     module = torch.nn.Linear(2, 1)
     number = work_on(search, 0.5)
-    folder_of(tmp_path, number).mkdir()
-    watcher.ended(search.trials[number], packed_weights(module))
-    assert not folder_of(tmp_path, number).exists()
+    trial_folder(tmp_path, number).mkdir()
+    watcher.ended(search.trials[number], pack_weights(module))
+    assert not trial_folder(tmp_path, number).exists()
     assert (tmp_path / "results.csv").read_text().count("\n") == 2
     kept = load_file(tmp_path / "best_weights.safetensors")
     plain = torch.load(tmp_path / "best_weights.pt", weights_only=True)
@@ -200,7 +200,7 @@ def test_files_are_there_at_any_time(tmp_path: Path) -> None:
     assert (tmp_path / "best_command.sh").read_text() == f"cd {quote(os.getcwd())}\ntrain 0\n"
 
 
-def test_another_program_is_told_of_each_trial_that_has_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_another_program_receives_each_trial_that_has_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Those of a search that goes on too, and those that rested and were not worth going on with."""
     told: list[tuple[int, Status]] = []
     noted = lambda self, folder, less: lambda trial: told.append((trial.number, trial.status))  # noqa: E731
@@ -252,7 +252,7 @@ def test_weights_of_a_trial_that_is_no_longer_the_best_do_not_stay(tmp_path: Pat
     first = Trial(0, {"lr": 0.5, "optimizer": "sgd"}, Status.RESTING, figure=0.25, figures=(0.25,))
     search.trials = {0: first}
     files = SearchFiles(tmp_path, "search")
-    files.told(search, first, packed_weights(nn.Linear(2, 2)))
+    files.told(search, first, pack_weights(nn.Linear(2, 2)))
     files.finish(search)
     assert set(files.weights) <= set(files.left)
     search.trials = {
@@ -270,10 +270,10 @@ def test_weights_that_could_not_be_written_are_not_those_of_an_earlier_best(tmp_
         files, search = SearchFiles(tmp_path, "search"), began(plan(None))
         first, second = (Trial(n, {"lr": 0.5, "optimizer": "sgd"}, Status.DONE, figure=0.5 - n / 4) for n in (0, 1))
         search.trials = {0: first}
-        files.told(search, first, packed_weights(nn.Linear(2, 2)))
+        files.told(search, first, pack_weights(nn.Linear(2, 2)))
         search.trials = {0: first, 1: second}
         with small_files(10):
-            files.told(search, second, None if lost else packed_weights(nn.Linear(2, 2)))
+            files.told(search, second, None if lost else pack_weights(nn.Linear(2, 2)))
         files.finish(search)
         assert (files.unwritten is None) == lost
         assert not any(path.exists() for path in (*files.weights, files.origin))
@@ -287,17 +287,17 @@ def test_a_search_that_lacks_files_ends_with_an_error(tmp_path: Path, capsys: py
         assert made.files is not None
         made.files.finish(search)
         with pytest.raises(DataError, match=r"trials\.jsonl, \S+results\.csv, \S+best_command.* \(File too large\)"):
-            OptimizationDriver.tell(search, made.files)
+            print_summary(search, made.files)
     assert capsys.readouterr().out.startswith("best of 1 trials: #0, loss 0.5 (")
     search.close()
     made.files.finish(search)
-    OptimizationDriver.tell(search, made.files)
+    print_summary(search, made.files)
 
 
 def long_search(folder, trials, clock):
     searcher = SEARCHERS["random"](space_of(SPACE), 0, trials)
     made = Plan(
-        searcher, pruner_of("none", 1, trials), FigureOfMerit.of("loss"), files=SearchFiles(folder, "s"), shows=True
+        searcher, pruner_of("none", 1, trials), FigureOfMerit.of("loss"), files=SearchFiles(folder, "s"), verbose=True
     )
     return made.make(clock)
 

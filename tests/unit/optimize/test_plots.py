@@ -1,4 +1,4 @@
-"""The pictures of a search: what is on them, where it stands, and that it can be read."""
+"""The plots of a search: their content, positions and legibility."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ import pytest
 
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plots import View, draw
-from nnlo.optimize.plots.axes import Scale, log_ticks, shortened, ticks_of, with_ends, written
-from nnlo.optimize.plots.dependence import dependences
-from nnlo.optimize.plots.draw import PICTURES
-from nnlo.optimize.plots.style import LOOKS
-from nnlo.optimize.space_file import dimension_of
+from nnlo.optimize.plots.axes import MetricScale, format_tick, log_ticks, shorten, ticks_of, ticks_with_ends
+from nnlo.optimize.plots.dependence import partial_dependences
+from nnlo.optimize.plots.draw import PLOTS
+from nnlo.optimize.plots.style import STATUS_STYLES
+from nnlo.optimize.space_file import parse_dimension
 from nnlo.optimize.trial import BusyInterval, Status, Trial
 from nnlo.training.plots.curves import head_lines
 from nnlo.training.plots.style import sheet
@@ -48,7 +48,7 @@ LONG = {f"a_rather_long_name_of_a_hyperparameter_{at}": given for at, given in e
 def point(number: int, space: dict[str, dict[str, Any]]) -> dict[str, Any]:
     """Some point, another one for each number."""
     rng = np.random.default_rng(number)
-    return {name: dimension_of(name, given).from_unit(float(rng.random())) for name, given in space.items()}
+    return {name: parse_dimension(name, given).from_unit(float(rng.random())) for name, given in space.items()}
 
 
 def view_of(
@@ -73,8 +73,8 @@ MIXED = view_of(
 
 
 def figure_of(name: str, view: View) -> Any:
-    figure = figure_module.Figure(figsize=PICTURES[name].inches(view))
-    PICTURES[name].draw(figure, view)
+    figure = figure_module.Figure(figsize=PLOTS[name].inches(view))
+    PLOTS[name].draw(figure, view)
     return figure
 
 
@@ -94,7 +94,7 @@ def legend_of(figure: Any) -> list[str]:
 # The best figure over time.
 
 
-def test_each_trial_is_a_dot_at_its_end_and_its_figure() -> None:
+def test_each_trial_is_a_dot_at_its_end_and_its_metric() -> None:
     """Two blocks: trials 0 and 1 end after 10 s, 2 and 3 after 20 s ..."""
     figure = figure_of("best.png", MIXED)
     (panel,) = figure.axes
@@ -108,7 +108,7 @@ def test_each_trial_is_a_dot_at_its_end_and_its_figure() -> None:
     assert (panel.get_xlabel(), panel.get_ylabel()) == ("seconds of the search", "val_loss")
     colors = {line.get_label().split(" (")[0]: to_hex(line.get_color()) for line in panel.lines}
     assert [colors[status] for status in ("done", "pruned", "resting", "failed or not finite")] == [
-        to_hex(LOOKS[status].color) for status in (DONE, PRUNED, RESTING, FAILED)
+        to_hex(STATUS_STYLES[status].color) for status in (DONE, PRUNED, RESTING, FAILED)
     ]
     assert len(set(colors.values())) == 5  # the line and the ring have one
 
@@ -137,7 +137,7 @@ def test_where_none_is_done_the_best_is_among_all() -> None:
     assert found["best so far"] == [(10, 0.5), (20, 0.25), (20, 0.25)]
 
 
-def test_a_trial_that_rested_came_to_its_figure_at_the_end_of_its_last_stretch() -> None:
+def test_a_promoted_trial_has_its_metric_at_the_end_of_its_last_interval() -> None:
     view = view_of((DONE, 0.5))
     more = [BusyInterval(1, 0, 100.0, 130.0, DONE), BusyInterval(0, 0, 50.0, 60.0, RESTING)]
     assert lines_of(figure_of("best.png", replace(view, stretches=[*view.stretches, *more])).axes[0])["done (1)"] == [
@@ -205,13 +205,13 @@ def reference(figures: Sequence[float], sign: int) -> tuple[float, float]:
     return min(kept), max(kept)
 
 
-def test_the_range_is_that_of_the_figures_near_the_best() -> None:
+def test_the_range_is_that_of_the_metrics_near_the_best() -> None:
     rng = np.random.default_rng(1)
     for merit, sign in ((LOSS, 1), (ACCURACY, -1)):
         figures = (1.0 + 0.1 * sign * abs(rng.standard_t(1.5, 200))).tolist()
-        scale = Scale.of(figures, merit)
+        scale = MetricScale.of(figures, merit)
         assert (scale.low, scale.high) == reference(figures, sign) != (min(figures), max(figures))
-        assert scale.rising is (sign == 1) and not scale.log
+        assert scale.larger_is_worse is (sign == 1) and not scale.log
 
 
 @pytest.mark.parametrize(
@@ -232,11 +232,11 @@ def test_the_range_is_that_of_the_figures_near_the_best() -> None:
     ],
 )
 def test_ranges(figures: list[float], merit: FigureOfMerit, wanted: tuple[float, float, bool]) -> None:
-    assert Scale.of(figures, merit)[:3] == wanted
+    assert MetricScale.of(figures, merit)[:3] == wanted
 
 
 def test_places_on_a_scale() -> None:
-    log, even = Scale(0.01, 100.0, True, True), Scale(1.0, 3.0, False, False)
+    log, even = MetricScale(0.01, 100.0, True, True), MetricScale(1.0, 3.0, False, False)
     assert [log.place(value) for value in (0.01, 0.1, 1.0, 100.0, 1e9)] == pytest.approx([0, 0.25, 0.5, 1, 1])
     assert [even.place(value) for value in (0.0, 1.0, 1.5, 3.0)] == [0, 0, 0.25, 1]
     assert [log.at(place) for place in (0, 0.5, 1.5)] == pytest.approx([0.01, 1.0, 1e4])
@@ -249,26 +249,26 @@ def test_places_on_a_scale() -> None:
 def test_ticks_of_a_logarithmic_range_are_round() -> None:
     assert log_ticks(1e-5, 0.1) == [1e-5, 1e-4, 1e-3, 1e-2, 1e-1]
     assert log_ticks(16, 512) == [20, 50, 100, 200, 500]
-    found = ticks_of(dimension_of("lr", LR), 9)
+    found = ticks_of(parse_dimension("lr", LR), 9)
     assert found == [(pytest.approx(k / 4), text) for k, text in enumerate(["1e-05", "0.0001", "0.001", "0.01", "0.1"])]
-    assert len(ticks_of(dimension_of("x", {**LR, "low": 1e-30}), 9)) <= 9
+    assert len(ticks_of(parse_dimension("x", {**LR, "low": 1e-30}), 9)) <= 9
     for high in (0.019, 0.021):
-        narrow = ticks_of(dimension_of("x", {**LR, "low": 0.011, "high": high}), 9)
+        narrow = ticks_of(parse_dimension("x", {**LR, "low": 0.011, "high": high}), 9)
         assert len(narrow) > 3 and all(0 <= place <= 1 for place, _ in narrow)
 
 
 def test_ticks_of_choices_and_of_whole_numbers_are_in_the_middle_of_what_they_own() -> None:
-    choices = ticks_of(dimension_of("x", CHOICE), 9)
+    choices = ticks_of(parse_dimension("x", CHOICE), 9)
     assert choices == [(0.125, "sgd"), (0.375, "adam"), (0.625, "None"), (0.875, "True")]
-    assert ticks_of(dimension_of("x", {"type": "integer", "low": 1, "high": 4}), 9) == [
+    assert ticks_of(parse_dimension("x", {"type": "integer", "low": 1, "high": 4}), 9) == [
         (0.125, "1"), (0.375, "2"), (0.625, "3"), (0.875, "4"),
     ]  # fmt: skip
-    many = ticks_of(dimension_of("x", {"type": "categorical", "choices": list(range(30))}), 12)
+    many = ticks_of(parse_dimension("x", {"type": "categorical", "choices": list(range(30))}), 12)
     assert [text for _, text in many] == [str(value) for value in range(0, 30, 3)]
 
 
 def test_both_ends_of_a_range_are_named_and_clear_of_others() -> None:
-    found = with_ends(dimension_of("x", {"type": "real", "low": 0.0, "high": 0.99}), 9)
+    found = ticks_with_ends(parse_dimension("x", {"type": "real", "low": 0.0, "high": 0.99}), 9)
     assert (found[0], found[-1]) == ((0.0, "0"), (1.0, "0.99"))
     assert all(right - left > 0.05 for (left, _), (right, _) in itertools.pairwise(found))
 
@@ -285,11 +285,11 @@ def test_both_ends_of_a_range_are_named_and_clear_of_others() -> None:
     ],
 )
 def test_numbers_have_the_digits_that_tell_them_apart(value: float, low: float, high: float, text: str) -> None:
-    assert written(value, low, high) == text
+    assert format_tick(value, low, high) == text
 
 
 def test_of_a_long_name_both_ends_are_shown() -> None:
-    assert [shortened(text, 7) for text in ("abcdefg", "abcdefgh", "$a")] == ["abcdefg", "abc…fgh", "$a"]
+    assert [shorten(text, 7) for text in ("abcdefg", "abcdefgh", "$a")] == ["abcdefg", "abc…fgh", "$a"]
 
 
 # Parallel coordinates.
@@ -299,7 +299,7 @@ def collections(panel: Any) -> dict[str, list[np.ndarray]]:
     return {one.get_label(): one.get_segments() for one in panel.collections if hasattr(one, "get_segments")}
 
 
-def test_a_line_goes_through_the_values_of_each_trial_to_its_figure() -> None:
+def test_a_line_goes_through_the_values_of_each_trial_to_its_metric() -> None:
     view = view_of((DONE, 1.0), (DONE, 3.0), (PRUNED, 2.0))
     (panel,) = figure_of("parallel.png", view).axes
     lines = [np.array(lines_of(panel)["best 1.0000 (trial 0)"]), *collections(panel)["_others"]]
@@ -323,13 +323,13 @@ def test_worse_lines_are_drawn_first_and_lighter() -> None:
         assert light == sorted(light, reverse=True) and light[0] - light[-1] > 0.5
 
 
-def test_lines_without_a_figure_end_before_it() -> None:
+def test_lines_without_a_metric_end_before_it() -> None:
     figure = figure_of("parallel.png", MIXED)
     (panel,) = figure.axes
     assert [len(segment) for segment in collections(panel)["_failed"]] == [4, 4]
-    assert [x for x, _ in lines_of(panel)["no finite figure (2)"]] == [3, 3]
+    assert [x for x, _ in lines_of(panel)["no finite value (2)"]] == [3, 3]
     assert len(collections(panel)["_others"]) == 4 and set(legend_of(figure)) == {
-        "no finite figure (2)", "best 0.2500 (trial 3)",
+        "no finite value (2)", "best 0.2500 (trial 3)",
     }  # fmt: skip
 
 
@@ -364,7 +364,7 @@ def test_the_last_axis_says_that_there_are_worse_ones() -> None:
 # Blocks.
 
 
-def test_each_stretch_is_a_bar_in_the_row_of_its_block() -> None:
+def test_each_interval_is_a_bar_in_the_row_of_its_block() -> None:
     stretches = [
         BusyInterval(1, 0, 0.0, 30.0, RESTING),
         BusyInterval(3, 1, 5.0, 25.0, FAILED),
@@ -391,19 +391,19 @@ def test_each_stretch_is_a_bar_in_the_row_of_its_block() -> None:
         ("0", 40, 1),
     }
     assert panel.get_xlim() == (0, 50) and panel.get_ylim()[0] > 1 and panel.get_ylim()[1] < 0
-    assert PICTURES["blocks.png"].title(view) == "trials, by number, on 2 blocks (70 % busy)"  # 70.1 of 100 s
+    assert PLOTS["blocks.png"].title(view) == "trials, by number, on 2 blocks (70 % busy)"  # 70.1 of 100 s
 
 
-def test_a_search_that_went_on_is_busy_from_its_first_stretch_on() -> None:
+def test_a_search_that_resumed_is_busy_from_its_first_interval_on() -> None:
     view = replace(view_of((DONE, 0.5)), stretches=[BusyInterval(1, 0, 900.0, 1000.0, DONE)])
-    assert PICTURES["blocks.png"].title(view) == "trials, by number, on 1 block (100 % busy)"
+    assert PLOTS["blocks.png"].title(view) == "trials, by number, on 1 block (100 % busy)"
 
 
 def test_many_blocks_have_a_row_each() -> None:
     view = view_of(*((DONE, 0.5) for _ in range(128)), blocks=64)
     (panel,) = figure_of("blocks.png", view).axes
     assert len(panel.get_yticks()) == 64 and len(panel.patches) == 128
-    assert 8 < PICTURES["blocks.png"].inches(view)[1] < 20 > PICTURES["blocks.png"].inches(MIXED)[1]
+    assert 8 < PLOTS["blocks.png"].inches(view)[1] < 20 > PLOTS["blocks.png"].inches(MIXED)[1]
 
 
 # Dependence.
@@ -439,8 +439,8 @@ def stepped(count: int) -> View:
     )
 
 
-def test_what_the_figure_depends_on_is_seen_and_what_it_does_not_is_flat() -> None:
-    lr, *others = dependences(stepped(200))
+def test_what_the_metric_depends_on_is_seen_and_what_it_does_not_is_flat() -> None:
+    lr, *others = partial_dependences(stepped(200))
     left = [figure for place, figure in zip(*lr, strict=True) if place < 0.45]
     right = [figure for place, figure in zip(*lr, strict=True) if place > 0.55]
     assert max(left) < 1.05 and min(right) > 2.95 and len(left) > 10 < len(right)
@@ -451,10 +451,10 @@ def test_what_the_figure_depends_on_is_seen_and_what_it_does_not_is_flat() -> No
 
 def test_a_model_takes_ten_trials_that_differ() -> None:
     label, view = "partial dependence, by a model of all trials", stepped(10)
-    for panel, one in zip(figure_of("dependence.png", view).axes, dependences(view), strict=True):
+    for panel, one in zip(figure_of("dependence.png", view).axes, partial_dependences(view), strict=True):
         assert lines_of(panel)[label] == list(zip(*one, strict=True))
     assert label not in lines_of(figure_of("dependence.png", stepped(9)).axes[0])
-    assert dependences(view_of(*((DONE, 0.5) for _ in range(20)))) == []
+    assert partial_dependences(view_of(*((DONE, 0.5) for _ in range(20)))) == []
 
 
 # All of them.
@@ -492,7 +492,7 @@ CASES: dict[str, Callable[[], View]] = {
 
 
 @pytest.mark.parametrize("case", ["one", "mixed", "all failed"])
-def test_pictures_are_drawn(case: str, tmp_path: Path) -> None:
+def test_plots_are_drawn(case: str, tmp_path: Path) -> None:
     paths = draw(tmp_path / "new", CASES[case]())
     assert paths == [tmp_path / "new" / name for name in ("best.png", "parallel.png", "dependence.png", "blocks.png")]
     assert sorted(paths) == sorted((tmp_path / "new").iterdir())
@@ -517,11 +517,11 @@ def texts_of(figure: Any) -> Iterator[list[Any]]:
 
 
 @pytest.mark.parametrize("case", CASES)
-@pytest.mark.parametrize("name", PICTURES)
+@pytest.mark.parametrize("name", PLOTS)
 def test_nothing_is_cut_off_and_labels_are_clear_of_one_another(
     case: str, name: str, tmp_path: Path, recwarn: pytest.WarningsRecorder
 ) -> None:
-    view, picture = CASES[case](), PICTURES[name]
+    view, picture = CASES[case](), PLOTS[name]
     with sheet(tmp_path / "x.png", picture.inches(view)) as figure:
         picture.draw(figure, view)
         head_lines(figure, f"{view.name}: {picture.title(view)}", view.summary())
@@ -539,21 +539,21 @@ def test_nothing_is_cut_off_and_labels_are_clear_of_one_another(
 
 
 def test_the_head_says_what_it_is_and_how_the_search_went() -> None:
-    titles = [picture.title(MIXED) for picture in PICTURES.values()]
+    titles = [picture.title(MIXED) for picture in PLOTS.values()]
     assert titles == [
         "val_loss of each trial, and the best so far",
-        "hyperparameters of each trial, and the val_loss that it came to",
+        "hyperparameters of each trial, and its val_loss",
         "val_loss by each hyperparameter",
         "trials, by number, on 2 blocks (88 % busy)",
     ]
     assert MIXED.summary() == (
         "7 trials: 4 done, 1 pruned, 1 failed, 1 resting   ·   val_loss: best 0.2500 (trial 3)   ·   40.0 s"
     )
-    assert "val_loss: no trial has a finite figure" in CASES["all failed"]().summary()
+    assert "val_loss: no trial has a finite value" in CASES["all failed"]().summary()
 
 
 def test_what_cannot_be_drawn_is_not_there(tmp_path: Path) -> None:
-    for name in PICTURES:
+    for name in PLOTS:
         (tmp_path / name).write_bytes(b"an earlier search's")
     paths = draw(tmp_path, replace(MIXED, stretches=[]))
     assert [path.name for path in paths] == ["best.png", "parallel.png", "dependence.png"]

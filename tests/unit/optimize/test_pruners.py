@@ -1,4 +1,4 @@
-"""Pruners against their definitions, and in a search of many blocks whose trials come in as they like."""
+"""Pruners against their definitions, and in searches of many blocks whose trials end in any order."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.pruners import PRUNERS, Leg, Pruner, pruner_of
+from nnlo.optimize.pruners import PRUNERS, Pruner, TrainingSegment, pruner_of
+from nnlo.optimize.pruners.base import CostCurves
 
 NAN = math.nan
 
@@ -33,48 +34,48 @@ class Search:
     resting: dict[int, int] = field(default_factory=dict)
     ended: set[int] = field(default_factory=set)
     stopped: set[int] = field(default_factory=set)
-    legs: list[Leg] = field(default_factory=list)
+    legs: list[TrainingSegment] = field(default_factory=list)
 
-    def next(self) -> Leg | None:
-        leg = self.pruner.next_leg(self.resting, self.curves, self.ended)
-        if leg is not None:
-            assert self.resting.pop(leg.number) < leg.until <= self.pruner.epochs
+    def next(self) -> TrainingSegment | None:
+        segment = self.pruner.next_leg(self.resting, self.curves, self.ended)
+        if segment is not None:
+            assert self.resting.pop(segment.number) < segment.until <= self.pruner.epochs
         elif len(self.curves) < self.pruner.trials:
-            leg = self.pruner.first_leg(len(self.curves))
-            self.curves[leg.number] = []
-        if leg is not None:
-            self.legs.append(leg)
-        return leg
+            segment = self.pruner.first_leg(len(self.curves))
+            self.curves[segment.number] = []
+        if segment is not None:
+            self.legs.append(segment)
+        return segment
 
-    def epoch(self, leg: Leg) -> bool:
+    def epoch(self, segment: TrainingSegment) -> bool:
         """Train an epoch more; whether the leg goes on."""
-        curve = self.curves[leg.number]
-        if len(curve) + 1 >= self.fails(leg.number):
-            self.ended.add(leg.number)
+        curve = self.curves[segment.number]
+        if len(curve) + 1 >= self.fails(segment.number):
+            self.ended.add(segment.number)
             return False
-        curve.append(self.loss(leg.number, len(curve) + 1))
-        if self.pruner.stops(leg.number, self.curves):
-            self.stopped.add(leg.number)
-        elif len(curve) < leg.until:
+        curve.append(self.loss(segment.number, len(curve) + 1))
+        if self.pruner.stops(segment.number, self.curves):
+            self.stopped.add(segment.number)
+        elif len(curve) < segment.until:
             return True
-        if len(curve) == self.pruner.epochs or leg.number in self.stopped:
-            self.ended.add(leg.number)
+        if len(curve) == self.pruner.epochs or segment.number in self.stopped:
+            self.ended.add(segment.number)
         else:
-            self.resting[leg.number] = leg.until
+            self.resting[segment.number] = segment.until
         return False
 
     def run(self, blocks: int = 1, seed: int = 0) -> Search:
         """Until no block has anything to do; which one ends an epoch next is drawn."""
         draw, busy, free = random.Random(seed), [], blocks
         while True:
-            while free and (leg := self.next()) is not None:
-                busy, free = [*busy, leg], free - 1
+            while free and (segment := self.next()) is not None:
+                busy, free = [*busy, segment], free - 1
             if not busy:
                 return self
-            leg = busy[draw.randrange(len(busy))]
-            while self.epoch(leg):
-                leg = busy[draw.randrange(len(busy))]
-            busy.remove(leg)
+            segment = busy[draw.randrange(len(busy))]
+            while self.epoch(segment):
+                segment = busy[draw.randrange(len(busy))]
+            busy.remove(segment)
             free += 1
 
     def sizes(self, *rungs: int) -> list[int]:
@@ -98,10 +99,10 @@ def test_names() -> None:
         ("asha:eta=3", "--pruner asha:eta=3: no setting 'eta': it has reduction, grace"),
         ("asha:reduction=1", "--pruner asha:reduction=1: reduction must be at least 2, not 1"),
         ("asha:grace=0", "grace must be at least 1"),
-        ("asha:grace=27", "27 epochs never rests: lower the grace, or give more --epochs"),
+        ("asha:grace=27", "27 epochs reaches no rung: lower the grace, or give more --epochs"),
         ("median:grace=27", "27 epochs never stops early: lower the grace, or give more --epochs"),
         ("median:min_trials=0", "min_trials must be at least 1"),
-        ("hyperband:reduction=28", "27 epochs never rests: give --epochs 28 or more"),
+        ("hyperband:reduction=28", "27 epochs reaches no rung: give --epochs 28 or more"),
         ("hyperband:reduction=2.5", "reduction must be a whole number"),
     ],
 )
@@ -113,7 +114,7 @@ def test_settings_that_are_refused(text: str, said: str) -> None:
 
 def test_without_a_pruner_all_are_trained_whole() -> None:
     search = Search(pruner_of("none", 5, 7), lambda number, epoch: 1.0).run(3)
-    assert search.legs == [Leg(number, 5) for number in range(7)] and search.sizes(5) == [7]
+    assert search.legs == [TrainingSegment(number, 5) for number in range(7)] and search.sizes(5) == [7]
 
 
 COST = st.integers(-4, 4).map(lambda n: n / 2) | st.just(NAN)
@@ -173,20 +174,22 @@ def test_rungs(text: str, epochs: int, rungs: list[int]) -> None:
     pruner = pruner_of(text, epochs, 3**8)
     reached = [pruner.first_leg(0).until]
     while reached[-1] < epochs:
-        leg = pruner.next_leg({0: reached[-1]}, dict.fromkeys(range(3**8), [0.0] * reached[-1]), ())
-        assert leg is not None and leg.number == 0
-        reached.append(leg.until)
+        segment = pruner.next_leg({0: reached[-1]}, dict.fromkeys(range(3**8), [0.0] * reached[-1]), ())
+        assert segment is not None and segment.number == 0
+        reached.append(segment.until)
     assert reached == rungs
     for trained in range(0, epochs + 1, max(1, epochs // 300)):
-        assert pruner.first_leg(0, trained) == Leg(0, min((rung for rung in rungs if rung > trained), default=epochs))
+        assert pruner.first_leg(0, trained) == TrainingSegment(
+            0, min((rung for rung in rungs if rung > trained), default=epochs)
+        )
 
 
 def test_asha_looks_from_the_highest_rung_down_and_takes_the_first_of_equals() -> None:
     pruner = pruner_of("asha:reduction=2", 8, 99)
     curves = {0: [1.0, 5.0], 1: [1.0, 4.0], 2: [0.0], 3: [0.0], 4: [7.0], 5: [7.0]}
-    assert pruner.next_leg({0: 2, 1: 2, 2: 1, 3: 1, 4: 1, 5: 1}, curves, ()) == Leg(1, 4)
-    assert pruner.next_leg({0: 2, 2: 1, 3: 1, 4: 1, 5: 1}, curves, ()) == Leg(2, 2)
-    assert pruner.next_leg({0: 2, 3: 1, 4: 1, 5: 1}, curves, {2}) == Leg(3, 2)
+    assert pruner.next_leg({0: 2, 1: 2, 2: 1, 3: 1, 4: 1, 5: 1}, curves, ()) == TrainingSegment(1, 4)
+    assert pruner.next_leg({0: 2, 2: 1, 3: 1, 4: 1, 5: 1}, curves, ()) == TrainingSegment(2, 2)
+    assert pruner.next_leg({0: 2, 3: 1, 4: 1, 5: 1}, curves, {2}) == TrainingSegment(3, 2)
     assert pruner.next_leg({0: 2, 4: 1, 5: 1}, curves, {2, 3}) is None  # the best three of six were promoted
     assert pruner.next_leg({0: 1, 1: 1}, {0: [NAN], 1: [NAN]}, ()) is None
 
@@ -219,12 +222,12 @@ def test_hyperband_waits_until_all_trials_of_a_rung_are_in() -> None:
     resting = dict.fromkeys(range(8), 1)
     assert pruner.next_leg(resting, curves, ()) is None
     assert pruner.next_leg(resting, {**curves, 8: []}, ()) is None
-    assert pruner.next_leg(resting, {**curves, 8: []}, {8}) == Leg(0, 3)
-    assert pruner.next_leg({**resting, 8: 1}, {**curves, 8: [-1.0]}, ()) == Leg(8, 3)
+    assert pruner.next_leg(resting, {**curves, 8: []}, {8}) == TrainingSegment(0, 3)
+    assert pruner.next_leg({**resting, 8: 1}, {**curves, 8: [-1.0]}, ()) == TrainingSegment(8, 3)
     going = {**curves, 0: [0.0, 0.0, 4.0], 1: [1.0, 1.0, 3.0], 2: [2.0]}
     rest = dict.fromkeys(range(3, 8), 1)
     assert pruner.next_leg(rest | {0: 3, 1: 3}, going, {8}) is None
-    assert pruner.next_leg(rest | {0: 3, 1: 3}, going, {2, 8}) == Leg(1, 9)
+    assert pruner.next_leg(rest | {0: 3, 1: 3}, going, {2, 8}) == TrainingSegment(1, 9)
 
 
 def test_trials_that_fail_are_the_worst_of_their_rung() -> None:
@@ -276,7 +279,7 @@ def check_asha(search: Search) -> None:
     for rung in [rung for rung in (grace * eta**k for k in range(8)) if rung < 81]:
         reached = {one: curve[rung - 1] for one, curve in search.curves.items() if len(curve) >= rung}
         ranked = sorted((one for one in reached if not math.isnan(reached[one])), key=lambda one: (reached[one], one))
-        promoted = {leg.number for leg in search.legs if leg.until == min(rung * eta, 81)}
+        promoted = {segment.number for segment in search.legs if segment.until == min(rung * eta, 81)}
         assert set(ranked[: len(reached) // eta]) <= promoted
         assert promoted <= set(ranked) and len(promoted) < len(reached)
         assert set(reached) - promoted <= {*search.resting, *(one for one in reached if search.fails(one) <= rung)}
@@ -286,23 +289,25 @@ def check_hyperband(search: Search) -> None:
     """By the definition: bracket by bracket, rung by rung, from the losses and failures alone."""
     first, s = 0, 4
     sizes = {4: 81, 3: 34, 2: 15, 1: 8, 0: 5}
-    wanted: list[Leg] = []
+    wanted: list[TrainingSegment] = []
     while first < search.pruner.trials:
         going: Sequence[int] = range(first, min(first + sizes[s], search.pruner.trials))
         size, rung = len(going), 81 // 3**s
-        wanted += [Leg(one, rung) for one in going]
+        wanted += [TrainingSegment(one, rung) for one in going]
         while rung < 81:
             size //= 3
             alive = [one for one in going if search.fails(one) > rung and not math.isnan(search.loss(one, rung))]
             going = sorted(alive, key=lambda one: (search.loss(one, rung), one))[: max(1, size)]
             rung *= 3
-            wanted += [Leg(one, rung) for one in going]
+            wanted += [TrainingSegment(one, rung) for one in going]
         first, s = first + sizes[s], s - 1 if s else 4
-    assert sorted((leg.number, leg.until) for leg in search.legs) == sorted((leg.number, leg.until) for leg in wanted)
+    assert sorted((segment.number, segment.until) for segment in search.legs) == sorted(
+        (segment.number, segment.until) for segment in wanted
+    )
 
 
 @pytest.mark.parametrize("text", ["asha:reduction=3", "hyperband"])
-def test_a_search_goes_on_from_its_record(text: str) -> None:
+def test_a_search_resumes_from_its_journal(text: str) -> None:
     """With one block: cut off at any leg and taken up by a new pruner, it makes the same legs."""
 
     def loss(number: int, epoch: int) -> float:
@@ -312,8 +317,65 @@ def test_a_search_goes_on_from_its_record(text: str) -> None:
     for cut in (1, 20, 45, len(whole) - 2):
         search = Search(pruner_of(text, 27, 60), loss)
         for _ in range(cut):
-            leg = search.next()
-            while leg is not None and search.epoch(leg):
+            segment = search.next()
+            while segment is not None and search.epoch(segment):
                 pass
         search.pruner = pruner_of(text, 27, 60)
         assert search.run().legs == whole
+
+
+@pytest.mark.parametrize("text", ["median", "asha:reduction=3", "hyperband"])
+def test_cached_rankings_give_the_same_decisions_as_fresh_ones(text):
+    """Costs have ties and NaN, trials fail or are trained again from the start, and blocks end in any order."""
+    pruner = pruner_of(text, 9, 80)
+    rng = random.Random(5)
+    cached = CostCurves()
+    paused = {}
+    ended = set()
+    running = []
+    decisions = 0
+    while True:
+        while len(running) < 4:
+            segment = pruner.next_leg(paused, cached, ended)
+            assert segment == pruner.next_leg(paused, dict(cached), ended)
+            if segment is not None:
+                del paused[segment.number]
+                decisions += 1
+            elif len(cached) < pruner.trials:
+                segment = pruner.first_leg(len(cached))
+                cached.record(segment.number, 1, [])
+            else:
+                break
+            running.append(segment)
+        if not running:
+            break
+        segment = running.pop(rng.randrange(len(running)))
+        number = segment.number
+        first = 1 if rng.random() < 0.1 else len(cached[number]) + 1
+        costs = [rng.choice([NAN, *range(12)]) for _ in range(first, len(cached[number]) + 2)]
+        cached.record(number, first, costs)
+        reason = pruner.stops(number, cached)
+        assert reason == pruner.stops(number, dict(cached))
+        decisions += reason is not None
+        if reason or len(cached[number]) == pruner.epochs or rng.random() < 0.03:
+            ended.add(number)
+        elif len(cached[number]) == segment.until:
+            paused[number] = segment.until
+        else:
+            running.append(segment)
+    assert decisions > 10
+
+
+def test_a_ranking_scores_each_trial_once():
+    scored = []
+
+    def score(costs):
+        scored.append(costs)
+        return costs[-1]
+
+    curves = CostCurves()
+    for number in range(200):
+        curves.record(number, 1, [-number])
+        assert curves.ranking(score, 1)[0].number == number
+        curves.record(number, 2, [0.0])
+    assert len(scored) == 200

@@ -12,7 +12,7 @@ import pytest
 
 from nnlo.errors import DataError
 from nnlo.optimize.objective import FigureOfMerit
-from nnlo.optimize.results import ranked, write_results
+from nnlo.optimize.results import rank_trials, write_results
 from nnlo.optimize.trial import Status, Trial
 
 LOSS, ACCURACY = FigureOfMerit.of("val_loss,min"), FigureOfMerit.of("val_acc,max")
@@ -46,7 +46,7 @@ def test_the_best_comes_first(tmp_path: Path, merit: FigureOfMerit, wanted: list
     """Trials 0 and 2 are as good: by number then."""
     trials = [trial(number, figure) for number, figure in enumerate((0.5, 0.75, 0.5, 0.25))]
     for order in permutations(trials):
-        assert [one.number for one in ranked(order, merit)] == wanted
+        assert [one.number for one in rank_trials(order, merit)] == wanted
     assert [row[0] for row in rows(tmp_path, *trials, merit=merit)[1:]] == list(map(str, wanted))
 
 

@@ -1,4 +1,4 @@
-"""Search spaces: what a uniform draw becomes, that nothing is lost on the way, and what is refused."""
+"""Search spaces: the mapping to the unit cube, round trips, and invalid input."""
 
 from __future__ import annotations
 

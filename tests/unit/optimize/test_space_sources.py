@@ -13,7 +13,7 @@ from nnlo.errors import OptionsError
 from nnlo.model.source import load_model
 from nnlo.optimize.space import Categorical, Dimension, Integer, Real
 from nnlo.optimize.space_file import space_of_file
-from nnlo.optimize.space_skopt import space_of_skopt
+from nnlo.optimize.space_skopt import space_from_skopt
 
 YAML = """
 kernel_size: {type: integer, low: 2, high: 7}
@@ -127,7 +127,7 @@ def test_dimensions_of_skopt() -> None:
         skopt.Categorical([0, 0.1, 0.5, "1e-1", None, True], name="momentum"),
         skopt.Categorical(["relu"], name="activation"),
     ]
-    found = space_of_skopt(given, "model 'm'").dimensions
+    found = space_from_skopt(given, "model 'm'").dimensions
     assert found == WANTED
     assert [types(one) for one in found] == [types(one) for one in WANTED]
 
@@ -135,7 +135,7 @@ def test_dimensions_of_skopt() -> None:
 @pytest.mark.parametrize("name", ["mnist", "mlp", "cifar10", "topclass"])
 def test_ready_made_models_have_a_space(name: str) -> None:
     theirs = load_model(name).parameter_range
-    assert space_of_skopt(theirs, name).names == tuple(one.name for one in theirs)
+    assert space_from_skopt(theirs, name).names == tuple(one.name for one in theirs)
 
 
 @pytest.mark.parametrize(
@@ -152,5 +152,5 @@ def test_ready_made_models_have_a_space(name: str) -> None:
 )
 def test_refused_dimensions_name_the_model(given: list[Any], said: str) -> None:
     with pytest.raises(OptionsError) as refused:
-        space_of_skopt(given, "model 'm'")
+        space_from_skopt(given, "model 'm'")
     assert str(refused.value).startswith("model 'm': get_model.parameter_range: ") and said in str(refused.value)

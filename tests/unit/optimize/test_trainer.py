@@ -1,4 +1,4 @@
-"""What a block keeps of a trial that the coordinator ends."""
+"""The outcome and the weights of a trial that the coordinator stops."""
 
 from __future__ import annotations
 
@@ -14,48 +14,56 @@ from nnlo import Algo
 from nnlo.comm.costs import Costs
 from nnlo.comm.mpi.world import drive
 from nnlo.comm.virtual import VirtualWorld
+from nnlo.optimize.block import CoordinatorLink
 from nnlo.optimize.objective import FigureOfMerit
-from nnlo.optimize.protocol import EpochDecision, Outcome, Verdict, Work
-from nnlo.optimize.trainer import Asks, ManagerTrainer
+from nnlo.optimize.protocol import EpochDecision, EpochVerdict, Outcome, Work
+from nnlo.optimize.trainer import ManagerTrainer, ReportingCallback
 from nnlo.optimize.trial import Status
 from nnlo.training.checkpoint.serialize import deserialize
 from tests.support.jobs import Rows, labelled, train_here
 
 
-def test_the_weights_are_those_that_the_last_figure_is_of() -> None:
+class ScriptedLink(CoordinatorLink):
+    """Records the reported values, and stops the trial after its second epoch."""
+
+    def __init__(self) -> None:
+        self.values: list[float] = []
+
+    async def epoch(self, epoch: int, value: float) -> EpochVerdict:
+        self.values.append(value)
+        return EpochVerdict(EpochDecision.STOP if epoch == 2 else EpochDecision.ON, until=9)
+
+    async def asked(self) -> EpochVerdict:
+        return EpochVerdict(EpochDecision.ON)
+
+
+def test_the_weights_are_those_that_the_last_metric_was_measured_with() -> None:
     """Validations take as long as several batches, during which the training goes on."""
-    said: list[float] = []
 
-    async def epoch(number: int, figure: float) -> Verdict:
-        said.append(figure)
-        return Verdict(EpochDecision.STOP if number == 2 else EpochDecision.ON, until=9)
-
-    async def asked() -> Verdict:
-        return Verdict(EpochDecision.ON)
-
-    talk: Any = SimpleNamespace(epoch=epoch, asked=asked)
-    asks, held = Asks(talk, FigureOfMerit.of("val_loss"), known=0), labelled(40, seed=1)
+    link = ScriptedLink()
+    callback, held = ReportingCallback(link, FigureOfMerit.of("val_loss"), known=0), labelled(40, seed=1)
     run = train_here(
         VirtualWorld(2, costs=Costs(compute=1e-3, offload=1e-4)), Rows(*labelled(80), 8), Algo("sgd", lr=0.1),
-        lambda: nn.Linear(8, 4), epochs=9, val=Rows(*held, 8), callbacks=[asks],
+        lambda: nn.Linear(8, 4), epochs=9, val=Rows(*held, 8), callbacks=[callback],
     )  # fmt: skip
-    found = deserialize(asks.weights(run.model), "a block")["safetensors"].numpy().tobytes()
+    found = deserialize(callback.weights(run.model), "a block")["safetensors"].numpy().tobytes()
     ended, measured = run.state, load(found)
     x, y = map(torch.from_numpy, held)
     loss = nn.functional.cross_entropy(x @ measured["weight"].T + measured["bias"], y).item()
-    assert len(said) == 2 and abs(loss - said[-1]) < 1e-6
+    assert len(link.values) == 2 and abs(loss - link.values[-1]) < 1e-6
     assert not torch.equal(measured["weight"], ended["weight"]), "the training had gone on"
 
 
 @pytest.mark.parametrize("say", [EpochDecision.REST, EpochDecision.STOP, EpochDecision.LEAVE])
-def test_a_trial_that_was_over_before_the_verdict_is_done_with_its_last_figure_and_weights(say: EpochDecision) -> None:
+def test_a_trial_that_was_over_before_the_verdict_is_done_with_its_last_metric_and_weights(say: EpochDecision) -> None:
     """Small models train for epochs while the figure of an earlier one is on its way."""
     history = {"outcome": "done", "epochs": [{"val_loss": 3.0}, {"val_loss": 2.0}]}
     manager = SimpleNamespace(callbacks=[], history=history, model=nn.Linear(1, 1))
-    group: Any = SimpleNamespace(manager=lambda *_: manager, train=lambda manager: history)
-    talk: Any = SimpleNamespace(last=Verdict(say))
+    group: Any = SimpleNamespace(build_manager=lambda *_: manager, train=lambda manager: history)
+    link = ScriptedLink()
+    link.last = EpochVerdict(say)
     trainer = ManagerTrainer(group, FigureOfMerit.of("val_loss"), None)
-    outcome, weights = drive(trainer.train(talk, Work(0, {}, 1), talk))
+    outcome, weights = drive(trainer.train(link, Work(0, {}, 1), link))
     assert outcome == Outcome(Status.DONE, figures=(3.0, 2.0))
     assert weights
     found = load(deserialize(weights(), "a block")["safetensors"].numpy().tobytes())

@@ -1,0 +1,312 @@
+"""Turns the options of OptimizationDriver into a search: its space, its plan, and the manager of each trial."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+from nnlo.cli.command import Command
+from nnlo.cli.resolve import ResolvedConfig, manager_of
+from nnlo.data.fold import Fold
+from nnlo.data.lists import summary_of
+from nnlo.errors import OptionsError
+from nnlo.logs import set_up
+from nnlo.manager import MPIManager
+from nnlo.manager.checks import check_split
+from nnlo.optimize.arguments import ExampleArguments, SearchArguments, check_searcher_options
+from nnlo.optimize.command import build_command
+from nnlo.optimize.cross_validation import FileFold, file_folds, fold_groups, pool_files
+from nnlo.optimize.files import SearchFiles
+from nnlo.optimize.launch import dry_run_trial
+from nnlo.optimize.objective import FigureOfMerit
+from nnlo.optimize.plan import Plan
+from nnlo.optimize.pruners import pruner_of
+from nnlo.optimize.search import Limits, Search
+from nnlo.optimize.searchers import SEARCHERS
+from nnlo.optimize.space import Space
+from nnlo.optimize.space_file import space_of_file
+from nnlo.optimize.space_skopt import space_from_skopt
+from nnlo.optimize.trial import Parameters, Trial
+from nnlo.options import build, flag_of, plain
+from nnlo.runtime.launcher import launched_rank
+from nnlo.topology import Blocks
+from nnlo.training.config.applicable import fitted
+from nnlo.training.config.checkpoint import CheckpointArguments
+from nnlo.training.config.core import OutputArguments, names_for_models, names_of, second_names
+from nnlo.training.config.devices import DeviceArguments
+from nnlo.training.config.faults import SurvivalArguments
+from nnlo.training.config.reading import ReadingArguments
+from nnlo.training.io.atomic import joined
+
+#: Options that no trial's result depends on. They are not stored, and may differ when a search is resumed.
+JOB_OPTIONS = {
+    name
+    for section in (
+        SearchArguments,
+        ExampleArguments,
+        CheckpointArguments,
+        OutputArguments,
+        SurvivalArguments,
+        DeviceArguments,
+    )
+    for name in names_of(section)
+} - {"on_bad_file"}
+#: Options whose value decides which other options have an effect.
+SELECTOR_OPTIONS = ("mode", "optimizer", "graph", "schedule")
+#: Options of TrainingDriver that a search refuses.
+SINGLE_TRAINING_OPTIONS = ("check_data", "report", "save_model", "restore", "keep_best")
+#: The most combinations of other options with which a value of the search space is checked.
+MAX_COMBINATIONS = 64
+
+
+class SearchConfig:
+    """The search that the options describe, on one rank. Creating it also sets up the log.
+
+    Args:
+        parser: The command whose options these are.
+        user_options: The options that the user has given, by name.
+        comm: The communicator of all ranks of the search.
+
+    Attributes:
+        resolved: The model, the data and the training options that all trials share.
+        device_options: This rank's device, as arguments of its trials' managers; empty until it is assigned.
+
+    Raises:
+        OptionsError: If the search cannot work.
+    """
+
+    def __init__(self, parser: Command, user_options: Mapping[str, Any], comm: Any) -> None:
+        self._parser = parser
+        self._comm = comm
+        self.search = build(SearchArguments, user_options)
+        check_searcher_options(self.search.hyper_opt, user_options)
+        self._options = {**user_options, **build(ExampleArguments, user_options).as_model_option(user_options)}
+        self.output = build(OutputArguments, user_options)
+        self.checkpoints = build(CheckpointArguments, user_options)
+        for name in SINGLE_TRAINING_OPTIONS:
+            if name in user_options:
+                advice = "give --opt-restore to go on with a search" if name == "restore" else "drop it"
+                raise OptionsError(f"{flag_of(name)} is for one training: {advice}")
+        set_up(self.output.level, self.output.log_file, launched_rank())
+        self.resolved = ResolvedConfig.of(parser, self._options)
+        self.source = self.resolved.source
+        if "model_params" in self.source.defaults:
+            self._options = {"model_params": self.source.defaults["model_params"], **self._options}
+        self.blocks = Blocks.of(comm.size, self.search.block_size)
+        self.devices = build(DeviceArguments, user_options)
+        self.device_options: dict[str, Any] = {}
+        self.objective = FigureOfMerit.of(self.search.figure_of_merit)
+        self.objective.check(self._metric_names())
+        self._check_folds()
+
+    # The search space.
+
+    def load_space(self) -> Space:
+        """Read the search space from --search-space, or else from the model, and check it. Raises OptionsError."""
+        if self.search.search_space is not None:
+            space = space_of_file(self.search.search_space)
+        else:
+            space = space_from_skopt(self.source.parameter_range, f"model '{self.source.name}'")
+        aliases = {alias: name for alias, name in second_names().items() if alias not in self.source.parameters}
+        space = Space(
+            replace(dimension, name=aliases.get(dimension.name, dimension.name)) for dimension in space.dimensions
+        )
+        self._check_names(space.names)
+        self._check_values(space)
+        return space
+
+    def _check_names(self, names: Sequence[str]) -> None:
+        searchable = {*self.source.parameters, *names_for_models()} - {"model_params", "optimizer_params"}
+        if unknown := [name for name in names if name not in searchable]:
+            parameters = ", ".join(self.source.parameters) or "none"
+            raise OptionsError(
+                f"the search space has {', '.join(unknown)}, which is neither a parameter of model "
+                f"'{self.source.name}' ({parameters}) nor an option of training: rename or drop it"
+            )
+
+    def _check_values(self, space: Space) -> None:
+        """Raises OptionsError for an option or a value that no trial can have, whatever the others are."""
+        grids = {
+            dimension.name: dimension.grid(2)
+            for dimension in space.dimensions
+            if dimension.name not in self.source.parameters
+        }
+        for name, values in grids.items():
+            for value in values:
+                self._check_option_is_used(name, _combinations({**grids, name: [value]}))
+
+    def _check_option_is_used(self, name: str, points: Sequence[Parameters]) -> None:
+        """Raises OptionsError unless one of these points gives a valid trial that reads the option `name`."""
+        problems = []
+        for parameters in points:
+            options = self.trial_options(parameters)
+            try:
+                self.resolved.changed(self._parser, options).algo()
+            except OptionsError as error:
+                problems.append(str(error))
+            else:
+                if name in options:
+                    return
+                problems.append("no trial would read it: drop it")
+        raise OptionsError(f"the search space has {name} {_format_value(points[0][name])}: {problems[0]}")
+
+    # The data and the metrics of trials.
+
+    def _check_folds(self) -> None:
+        train_split = build(ReadingArguments, self._options).train_split
+        if self.search.n_fold > 1 and train_split is not None:
+            raise OptionsError("--n-fold splits the data by itself: drop --train-split")
+        check_split(train_split, self.resolved.val_list, None)
+        if self.search.fold_by == "files":
+            self._file_folds()
+
+    def _file_folds(self) -> list[FileFold]:
+        """The folds, made of whole files. Raises OptionsError if there are fewer files than folds."""
+        files = pool_files(self.resolved.train_list, self.resolved.val_list)
+        return file_folds(files, self.search.n_fold, self.resolved.training.seed)
+
+    def _fold_data(self, fold: Fold) -> dict[str, Any]:
+        """The training and validation data of a fold, as arguments of its manager."""
+        if self.search.fold_by == "files":
+            files = self._file_folds()[fold.number]
+            return {"train_list": list(files.train_files), "val_list": list(files.val_files), "train_split": None}
+        return {"train_list": pool_files(self.resolved.train_list, self.resolved.val_list), "val_list": None}
+
+    def _metric_names(self) -> list[str]:
+        """The names of the losses and metrics that a trial reports."""
+        names = ["loss", *(metric.name for metric in self.resolved.algo().metrics)]
+        splits_data = self.search.n_fold > 1 or build(ReadingArguments, self._options).train_split is not None
+        validates = splits_data or self.resolved.val_list is not None
+        return [*names, *(f"val_{name}" for name in names if validates)]
+
+    # A single trial.
+
+    def trial_options(self, parameters: Parameters) -> dict[str, Any]:
+        """The user's options, updated with a trial's hyperparameters, without those that the trial does not read.
+
+        By default a trial has a checkpoint after every epoch, so that a killed search loses only the running epochs.
+        """
+        searched_options = {name: value for name, value in parameters.items() if name not in self.source.parameters}
+        model_params = {name: value for name, value in parameters.items() if name in self.source.parameters}
+        options = {
+            "checkpoint_interval": 1,
+            **self._options,
+            **self._parser.checked(searched_options, "the search space"),
+            "model_params": {**self._options.get("model_params", {}), **model_params},
+        }
+        return fitted(options, options, [name for name in SELECTOR_OPTIONS if name in searched_options])
+
+    def build_manager(self, comm: Any, parameters: Parameters, **options: Any) -> MPIManager:
+        """Build the manager of a trial, or of one of its folds, on the ranks of `comm`."""
+        overrides = {"output": None, "verbose": False, "report": False, "checkpoint": None, **self.device_options}
+        overrides |= options
+        if self.search.n_fold > 1:
+            overrides |= self._fold_data(options["train_split"])
+        return manager_of(self._parser, self.trial_options(parameters), comm, **overrides)
+
+    def trial_command(self, trial: Trial) -> str:
+        """The shell command that trains a trial again, on as many ranks as trained it or one of its folds."""
+        used = self.trial_options(trial.parameters)
+        parameters = {
+            name: value for name, value in trial.parameters.items() if name in used or name in self.source.parameters
+        }
+        options = {name: value for name, value in self._stored_options().items() if name in used}
+        if "output" in self._options:
+            options["output"] = plain(self._options["output"])
+        ranks = len(fold_groups(range(self.blocks.size), self.search.n_fold)[0].ranks)
+        return f"mpirun -np {ranks} {build_command(parameters, options, self.source.parameters)}"
+
+    # The whole search.
+
+    @property
+    def folder(self) -> Path:
+        """The output folder of the search."""
+        stem = f"{self.source.name}_{self.output.trial_name}" if self.output.trial_name else self.source.name
+        return self.checkpoints.checkpoint or self.output.output / f"{stem}_search"
+
+    def build_plan(self, space: Space) -> Plan:
+        """Describe the search over `space`. Raises OptionsError."""
+        search = self.search
+        searcher = search.build_searcher(space)
+        seconds = math.inf if search.seconds is None else search.seconds
+        names = ("hyper_opt", "pruner", "random_state", "n_fold", "fold_by", *SEARCHERS[search.hyper_opt].settings)
+        return Plan(
+            searcher,
+            pruner_of(search.pruner, self.resolved.training.epochs, searcher.trials),
+            self.objective,
+            limits=Limits(search.target_objective, seconds, search.max_failures),
+            folder=self.folder,
+            restore=search.opt_restore,
+            overwrite=self.output.overwrite,
+            settings={  # the keys are stored in the journal
+                **{name: getattr(search, name) for name in names},
+                "training": self._stored_options(),
+                "of the model": plain(self.source.defaults),
+                **self._data_summaries(),
+            },
+            files=SearchFiles(self.folder, f"search of {self.source.name}", self.trial_command),
+            verbose=True,
+            folds=search.n_fold,
+        )
+
+    def _data_summaries(self) -> dict[str, str]:
+        """Summaries of the data files, to notice changes on resuming. Only rank 0, which has the journal, needs them."""
+        if self._comm.rank != 0:
+            return {}
+        lists = {"--train-data": self.resolved.train_list, "--val-data": self.resolved.val_list}
+        return {flag: summary_of(files, flag) for flag, files in lists.items()}
+
+    def _stored_options(self) -> dict[str, Any]:
+        """The user's options that trials depend on, in types that JSON supports."""
+        return {name: plain(value) for name, value in self._options.items() if name not in JOB_OPTIONS}
+
+
+def print_dry_run(comm: Any, config: SearchConfig, space: Space, trials: int) -> None:
+    """Print the search space, and a description of a typical trial, without training. All ranks call this."""
+    if comm.rank == 0:
+        names = ", ".join(space.names)
+        print(
+            f"{config.source.name}: {config.blocks}, {trials} trials over {names}; each is like this one:", flush=True
+        )
+    report = dry_run_trial(comm, config.blocks, space, config.build_manager, config.search.n_fold)
+    if report is not None:
+        print(report, flush=True)
+
+
+def print_summary(search: Search, files: SearchFiles) -> None:
+    """Print the best trial and the files that were written.
+
+    Raises:
+        WriteError: After printing, if a file of the search is missing.
+    """
+    best = search.best
+    if best is None:
+        lines = ["no trial ended well"]
+    else:
+        values = ", ".join(f"{name}={_format_value(value)}" for name, value in best.parameters.items())
+        result = f"{search.figure.name} {best.figure:.4g}"
+        lines = [f"best of {len(search.ended)} trials: #{best.number}, {result} ({values})"]
+    if search.closing:
+        lines.append(f"ended early: {search.closing}")
+    lines += [f"  {path}" for path in files.paths]
+    print("\n".join(lines), flush=True)
+    if error := joined([search.unwritten, files.write_error]):
+        raise error
+
+
+def _combinations(grids: Mapping[str, Sequence[Any]]) -> list[Parameters]:
+    """All combinations of these values or, if there are more than MAX_COMBINATIONS, that many at random."""
+    if math.prod(map(len, grids.values())) <= MAX_COMBINATIONS:
+        return [dict(zip(grids, values, strict=True)) for values in product(*grids.values())]
+    rng = random.Random(0)
+    return [{name: rng.choice(values) for name, values in grids.items()} for _ in range(MAX_COMBINATIONS)]
+
+
+def _format_value(value: Any) -> str:
+    """A value as text, rounded for reading; the files have all digits."""
+    return f"{value:.4g}" if isinstance(value, float) else str(value)
