@@ -255,7 +255,7 @@ class SearchConfig:
         )
 
     def _data_summaries(self) -> dict[str, str]:
-        """Summaries of the data files, to notice changes on resuming. Only rank 0, which has the journal, needs them."""
+        """Summaries of the data files, to notice changes on resuming. Only rank 0 needs them, for the journal."""
         if self._comm.rank != 0:
             return {}
         lists = {"--train-data": self.resolved.train_list, "--val-data": self.resolved.val_list}

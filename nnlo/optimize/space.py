@@ -47,7 +47,7 @@ class Dimension(ABC):
 
     @abstractmethod
     def to_unit(self, value: Any) -> float:
-        """The position of a value on the unit interval; for an integer or a choice, well inside the part that it owns."""
+        """The position of a value on the unit interval; for an integer or a choice, well inside its own part."""
 
     @abstractmethod
     def grid(self, points: int) -> Sequence[Value]:

@@ -1,4 +1,4 @@
-"""Asynchronous successive halving: the best trials of a rung are promoted to the next one without waiting for the others.
+"""Asynchronous successive halving: the best trials of a rung are promoted without waiting for the others.
 
 Li et al. 2020 (arXiv 1810.05934), Algorithm 2, with one bracket.
 """

@@ -112,7 +112,7 @@ class _ReplayedStudy:
 
 
 def search_events(ended: Sequence[Observation], running: Sequence[Candidate]) -> list[Candidate]:
-    """The events of a search in order: each trial as `Candidate` when its point was chosen, and as `Observation` when it ended.
+    """The events of a search in order: a `Candidate` when a point was chosen, an `Observation` when its trial ended.
 
     Paused trials come last in `ended`, so a trial that ended after them may be listed at an index below its `after`;
     `max` puts its `Observation` after its `Candidate` nevertheless.

@@ -205,7 +205,7 @@ def test_options_may_need_one_another(space: str, configure: Callable[..., tuple
 
 
 @pytest.mark.parametrize(
-    ("space", "said"),
+    ("space", "message"),
     [
         ("{optimizer: [adam, adamw], momentum: [0.5, 0.9]}", " has momentum 0.5: no trial would read it: drop it"),
         ("{optimizer: [sgd, adamm]}", ": --optimizer: unknown value 'adamm'"),
