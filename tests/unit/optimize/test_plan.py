@@ -252,16 +252,16 @@ def test_weights_of_a_trial_that_is_no_longer_the_best_do_not_stay(tmp_path: Pat
     first = Trial(0, {"lr": 0.5, "optimizer": "sgd"}, Status.RESTING, figure=0.25, figures=(0.25,))
     search.trials = {0: first}
     files = SearchFiles(tmp_path, "search")
-    files.told(search, first, pack_weights(nn.Linear(2, 2)))
+    files.on_trial_ended(search, first, pack_weights(nn.Linear(2, 2)))
     files.finish(search)
-    assert set(files.weights) <= set(files.left)
+    assert set(files.weights) <= set(files.paths)
     search.trials = {
         0: replace(first, figure=0.75, figures=(0.25, 0.75)),
         1: Trial(1, {"lr": 0.25, "optimizer": "sgd"}, Status.PRUNED, figure=0.5, figures=(0.5,)),
     }
-    files.left = []
+    files.paths = []
     files.finish(search)
-    assert not any(path.exists() or path in files.left for path in files.weights)
+    assert not any(path.exists() or path in files.paths for path in files.weights)
 
 
 def test_weights_that_could_not_be_written_are_not_those_of_an_earlier_best(tmp_path: Path) -> None:
@@ -270,12 +270,12 @@ def test_weights_that_could_not_be_written_are_not_those_of_an_earlier_best(tmp_
         files, search = SearchFiles(tmp_path, "search"), began(plan(None))
         first, second = (Trial(n, {"lr": 0.5, "optimizer": "sgd"}, Status.DONE, figure=0.5 - n / 4) for n in (0, 1))
         search.trials = {0: first}
-        files.told(search, first, pack_weights(nn.Linear(2, 2)))
+        files.on_trial_ended(search, first, pack_weights(nn.Linear(2, 2)))
         search.trials = {0: first, 1: second}
         with small_files(10):
-            files.told(search, second, None if lost else pack_weights(nn.Linear(2, 2)))
+            files.on_trial_ended(search, second, None if lost else pack_weights(nn.Linear(2, 2)))
         files.finish(search)
-        assert (files.unwritten is None) == lost
+        assert (files.write_error is None) == lost
         assert not any(path.exists() for path in (*files.weights, files.origin))
 
 
