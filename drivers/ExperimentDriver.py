@@ -19,11 +19,11 @@ from nnlo.comm.agreement import broadcast_result, run_on_all_sync
 from nnlo.errors import OptionsError
 from nnlo.experiments import dinno_import as dinno_files
 from nnlo.experiments.experiment import Experiment, ExperimentOptions
-from nnlo.experiments.planner import PROG, Experimenter
-from nnlo.experiments.pool import Trained
-from nnlo.experiments.runner import run_all, trained
-from nnlo.experiments.runs import Trains
-from nnlo.experiments.yaml_document import Document
+from nnlo.experiments.planner import PROG, ExperimentPlanner
+from nnlo.experiments.pool import RunOutput
+from nnlo.experiments.runner import train_all_runs, train_run
+from nnlo.experiments.runs import RunFactory
+from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.logs import LOG, set_up
 from nnlo.options import Options, build, fields_of, option, plain_type
 from nnlo.runtime.launcher import check_single, launched_rank
@@ -70,24 +70,24 @@ def command() -> Command:
     return Command(PROG, DESCRIPTION, [ExperimentArguments], version=nnlo.__version__)
 
 
-class TrainingOptions(Trains):
+class TrainingOptions(RunFactory):
     """The options of TrainingDriver, except those in FILES."""
 
     def __init__(self) -> None:
         self._line = resolve.command()
 
-    def check(self, name: str, value: Any) -> Any:
+    def check_option(self, name: str, value: Any) -> Any:
         if name in FILES:
             raise OptionsError(f"'{name}' is not for an experiment, whose runs leave all in its folder: drop it")
         if name in OF_ALL and self._line.field(name) is None:
             raise OptionsError(f"{name} is the same for all runs: move it to 'experiment'")
         return self._line.checked({name: value})[name]
 
-    def sweeps(self, name: str) -> bool:
+    def can_sweep(self, name: str) -> bool:
         found = self._line.hint(name)
         return found is not None and plain_type(found)[0] not in (tuple, list)
 
-    def bare(self, options: Mapping[str, Any]) -> dict[str, Any]:
+    def mode_independent_options(self, options: Mapping[str, Any]) -> dict[str, Any]:
         left = {name: value for name, value in options.items() if name != "mode" and not readers(name)}
         task = ResolvedConfig.of(self._line, options)
         if MODES[task.training.mode].votes:
@@ -95,28 +95,30 @@ class TrainingOptions(Trains):
         optimizer = build(OptimizerArguments, *task.layers)
         return left | {name: value for name in OF_OPTIMIZER if (value := getattr(optimizer, name)) is not None}
 
-    def manager(self, options: Mapping[str, Any], comm: Any, **changes: Any) -> MPIManager:
+    def build_manager(self, options: Mapping[str, Any], comm: Any, **changes: Any) -> MPIManager:
         return manager_of(self._line, options, comm, **changes)
 
 
-def experimenter_of(arguments: ExperimentArguments, warns: bool = True) -> Experimenter:
+def experimenter_of(arguments: ExperimentArguments, warns: bool = True) -> ExperimentPlanner:
     """Read the experiment's file and check its runs. Raises OptionsError if one of them cannot work.
 
     warns: whether to warn of settings of other programs that mean nothing here.
     """
     assert arguments.file is not None
-    trains, document, passed = TrainingOptions(), Document(arguments.file), []
-    if dinno_files.is_one(document):
-        document, passed = dinno_files.translated(document)
+    trains = TrainingOptions()
+    document = YamlDocument(arguments.file)
+    passed = []
+    if dinno_files.is_dinno_file(document):
+        document, passed = dinno_files.translate_dinno_file(document)
     if passed and warns and launched_rank() == 0:
         LOG.warning("%s: without meaning here: %s", arguments.file, ", ".join(passed))
     asked = {"folder": arguments.folder, "virtual": arguments.virtual, "verbose": arguments.verbose}
-    experiment = Experiment.read(document, trains).changed(**{name: one for name, one in asked.items() if one})
+    experiment = Experiment.read(document, trains).with_options(**{name: one for name, one in asked.items() if one})
     if experiment.options.virtual:
         check_single()
     elif arguments.processes is not None:
         raise OptionsError("--processes is for --virtual: over MPI, each run takes all ranks")
-    return Experimenter(document, experiment, trains, arguments.only)
+    return ExperimentPlanner(document, experiment, trains, arguments.only)
 
 
 def experiment(argv: Sequence[str] | None = None) -> None:
@@ -126,7 +128,7 @@ def experiment(argv: Sequence[str] | None = None) -> None:
     set_up("warning", None, launched_rank())
     every: Callable[[Any], Any] = alone if arguments.virtual else partial(run_on_all_sync, undo=lambda _: None)
     experimenter = every(lambda: experimenter_of(arguments))
-    run_all(
+    train_all_runs(
         experimenter,
         alone if arguments.virtual else broadcast_result,
         partial(train_one, arguments),
@@ -135,15 +137,15 @@ def experiment(argv: Sequence[str] | None = None) -> None:
 
 
 @cache
-def _read_once(arguments: ExperimentArguments) -> Experimenter:
+def _read_once(arguments: ExperimentArguments) -> ExperimentPlanner:
     """The experiment in a process that trains some of its runs: reading it takes the longer the more runs it has."""
     return experimenter_of(arguments, warns=False)
 
 
-def train_one(arguments: ExperimentArguments, name: str) -> Trained:
+def train_one(arguments: ExperimentArguments, name: str) -> RunOutput:
     """Train the run of that name in a process of its own, on the virtual clock."""
     experimenter = _read_once(arguments)
-    found = trained(experimenter, next(one for one in experimenter.runs if one.name == name))
+    found = train_run(experimenter, next(one for one in experimenter.runs if one.name == name))
     assert found is not None
     return found
 

@@ -16,7 +16,7 @@ from nnlo.cli.command import Command, run
 from nnlo.errors import DataError, OptionsError
 from nnlo.experiments.file_names import METRIC_CHARACTERS, file_stems, slug
 from nnlo.experiments.plots.comparison import draw_metric
-from nnlo.experiments.results import AXES, Result, read_result
+from nnlo.experiments.results import AXES, RunResult, read_result
 from nnlo.options import Options, build, option
 from nnlo.runtime.launcher import check_single
 from nnlo.training.plots.style import check_picture
@@ -65,9 +65,9 @@ def command() -> Command:
     return Command(PROG, DESCRIPTION, [Plot], version=nnlo.__version__)
 
 
-def read(options: Plot) -> list[Result]:
+def read(options: Plot) -> list[RunResult]:
     """The selected runs; with several experiments, their names begin with that of the folder. Raises OptionsError."""
-    found: list[Result] = []
+    found: list[RunResult] = []
     for folder, name in zip(options.folders, options.names(), strict=True):
         paths = in_order(Path(folder))
         if not paths:
@@ -75,7 +75,7 @@ def read(options: Plot) -> list[Result]:
         for result in map(read_result, paths):
             if not options.only or result.name.startswith(options.only):
                 told = f"{name}: {result.name}" if len(options.folders) > 1 else result.name
-                found.append(Result(**{**vars(result), "name": told}))
+                found.append(RunResult(**{**vars(result), "name": told}))
     if not found:
         raise OptionsError(f"--only {','.join(options.only)}: no run has such a name")
     known = list(dict.fromkeys(name for one in found for name in one.metrics()))

@@ -55,7 +55,7 @@ class Preempted(NnloError):
 
 
 class PreemptedWithoutCheckpoint(Preempted):
-    """A signal stopped the job, and there is no checkpoint to go on from. Drivers exit with 1."""
+    """A signal stopped the job, and there is no checkpoint to resume from. Drivers exit with 1."""
 
     exit_code = 1
 
@@ -82,7 +82,8 @@ class PeerLost(NnloError):
 
     def __init__(self, peer: int, reason: str = "it no longer answers") -> None:
         super().__init__(f"rank {peer} is lost: {reason}")
-        self.peer, self.reason = peer, reason
+        self.peer = peer
+        self.reason = reason
 
 
 class StrandedError(NnloError):
@@ -99,9 +100,11 @@ def describe(error: BaseException) -> str:
 
 
 def located(error: BaseException, known: str | None = None) -> str:
-    """The same with the innermost line of the user's own code, unless that is in the file `known`:
+    """Describe an exception with the innermost line of the user's code: "KeyError: 'gain' in layers.py, line 12".
 
-    "KeyError: 'gain' in layers.py, line 12".
+    Args:
+        error: The exception.
+        known: A file that the caller's message names already; a line in it is left out.
     """
     libraries = {Path(__file__).parent, *(Path(sysconfig.get_path(name)) for name in ("stdlib", "purelib", "platlib"))}
     for frame in reversed(traceback.extract_tb(error.__traceback__)):

@@ -35,32 +35,33 @@ def set_up(level: str, file: Path | None, rank: int) -> None:
 
     Raises OptionsError if the file cannot be written or is not a log of nnlo.
     """
-    own = logging.getLevelName(level.upper())
-    screen = Screen()
-    screen.addFilter(lambda record: on_screen(record, own, rank))
+    level_number = logging.getLevelName(level.upper())
+    screen = _ScreenHandler()
+    screen.addFilter(lambda record: _is_on_screen(record, level_number, rank))
     handlers: list[logging.Handler] = [screen]
     if file is not None:
-        check_log(file)
+        _check_log_file(file)
         try:
-            handlers.append(LineFile(file))
+            handlers.append(_AppendingHandler(file))
         except OSError as error:
             raise OptionsError(f"--log-file {file}: {error.strerror}: name a file that can be written") from None
-    form = Line(rank)
+    formatter = _LineFormatter(rank)
     for handler in handlers:
-        handler.setFormatter(form)
+        handler.setFormatter(formatter)
     for handler in LOG.handlers:
         handler.close()
-    LOG.handlers, LOG.propagate = handlers, False
-    LOG.setLevel(own)
+    LOG.handlers = handlers
+    LOG.propagate = False
+    LOG.setLevel(level_number)
 
 
-def check_log(path: Path) -> None:
+def _check_log_file(path: Path) -> None:
     """Raises OptionsError if the file exists and is not a log of nnlo, so that nothing is appended to it."""
     if not path.is_file():
         return
     with path.open("rb") as file:
-        begin = file.readline(200)
-    if begin and not LINE.match(begin):
+        first_line = file.readline(200)
+    if first_line and not LINE.match(first_line):
         raise OptionsError(f"--log-file {path} is there and is no log of nnlo: name another file")
 
 
@@ -70,27 +71,28 @@ def note_error(text: str) -> None:
         LOG.error("%s", text, extra=OFF_SCREEN)
 
 
-def on_screen(record: logging.LogRecord, level: int, rank: int) -> bool:
+def _is_on_screen(record: logging.LogRecord, level: int, rank: int) -> bool:
     """Whether the process of rank `rank` shows this record on its screen."""
-    shown: int = getattr(record, "screen", record.levelno)
-    return shown >= (level if getattr(record, "rank", rank) == 0 else max(level, logging.WARNING))
+    screen_level: int = getattr(record, "screen", record.levelno)
+    return screen_level >= (level if getattr(record, "rank", rank) == 0 else max(level, logging.WARNING))
 
 
-class Line(logging.Formatter):
+class _LineFormatter(logging.Formatter):
     """Formats the log lines of the process of one rank; its clock starts now."""
 
     def __init__(self, rank: int) -> None:
         super().__init__()
-        self._rank, self._began = rank, time.time()
+        self._rank = rank
+        self._start = time.time()
 
     def format(self, record: logging.LogRecord) -> str:
         rank = getattr(record, "rank", self._rank)
         level = f"{record.levelname.lower()}: " if record.levelno >= logging.WARNING else ""
-        seconds = max(0.0, record.created - self._began)
+        seconds = max(0.0, record.created - self._start)
         return f"{seconds:8.3f} s  {'worker' if rank else 'master'} {rank}  {level}{super().format(record)}"
 
 
-class Screen(logging.StreamHandler):  # type: ignore[type-arg]
+class _ScreenHandler(logging.StreamHandler):  # type: ignore[type-arg]
     """Writes to stderr; a progress bar is cleared for the line and redrawn below it."""
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -98,7 +100,7 @@ class Screen(logging.StreamHandler):  # type: ignore[type-arg]
             super().emit(record)
 
 
-class LineFile(logging.Handler):
+class _AppendingHandler(logging.Handler):
     """Appends each line with a single write, so that lines of several processes on a host do not interleave.
 
     The first line that cannot be written is followed by a warning on the screen.
@@ -106,7 +108,9 @@ class LineFile(logging.Handler):
 
     def __init__(self, path: Path) -> None:
         super().__init__()
-        self._path, self._file, self._failed = path, -1, False
+        self._path = path
+        self._file = -1
+        self._failed = False
         self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o666)
 
     def emit(self, record: logging.LogRecord) -> None:

@@ -58,12 +58,25 @@ def option(
     also: str | None = None,
     several: bool = False,
 ) -> Any:
-    """Declare one field of an `Options` class: its default, its help text and its limits.
+    """Declare one field of an `Options` class.
 
-    `choices` is a function, so that plug-ins registered later are offered too; its result may accept more names than it
-    lists (aliases). A `positional` option has no flag; if it is a tuple, it takes any number of words. With
-    `flag=False` the field is internal: it has no flag and is not recorded. `also` is a second name for it. A path with
-    `several=True` takes several words, as a shell makes of a glob; its value is what `join_paths` makes of them.
+    Args:
+        default: The default value.
+        help: The text in `--help`.
+        metavar: The name of the value in `--help`.
+        choices: Returns the allowed names. It is a function, so that plug-ins registered later are offered too. Its
+            result may accept more names than it lists (aliases).
+        at_least: The smallest allowed value.
+        at_most: The largest allowed value.
+        above: An exclusive lower limit.
+        below: An exclusive upper limit.
+        positional: Whether the option is given without a flag; a tuple then takes any number of words.
+        flag: If False, the field is internal: it has no flag and is not recorded.
+        also: A second name for the option.
+        several: Whether a path takes several words, as a shell makes of a glob; `join_paths` makes one value of them.
+
+    Returns:
+        The field of the dataclass.
     """
     metadata = {
         "help": help,
@@ -84,6 +97,7 @@ def option(
 
 
 def flag_of(name: str) -> str:
+    """The flag of an option: --train-data for train_data."""
     return "--" + name.replace("_", "-")
 
 
@@ -150,12 +164,12 @@ def plain(value: Any) -> Any:
 
 def checked(field: dataclasses.Field[Any], hint: Any, value: Any) -> Any:
     """`value` converted to the field's type and checked against its limits and choices. Raises OptionsError."""
-    value = checked_type(field.name, value, hint)
-    check_limits(field, value)
-    return checked_choice(field, value)
+    value = _convert_type(field.name, value, hint)
+    _check_limits(field, value)
+    return _resolve_choice(field, value)
 
 
-def checked_type(name: str, value: Any, hint: Any) -> Any:
+def _convert_type(name: str, value: Any, hint: Any) -> Any:
     """`value` converted to the type of its hint, if nothing is lost by that. Raises OptionsError."""
     kind, optional = plain_type(hint)
     value = unboxed(value)
@@ -167,9 +181,9 @@ def checked_type(name: str, value: Any, hint: Any) -> Any:
         return expanded(value)
     if kind is tuple and isinstance(value, (list, str)):
         value = tuple(split_words(value) if isinstance(value, str) else value)
-    if isinstance(value, kind) and not (kind is int and isinstance(value, bool)) and has_names(value):
+    if isinstance(value, kind) and not (kind is int and isinstance(value, bool)) and _has_string_names(value):
         return value
-    raise OptionsError(f"{flag_of(name)} must be {wanted(kind)}, not {value!r}")
+    raise OptionsError(f"{flag_of(name)} must be {_describe_type(kind)}, not {value!r}")
 
 
 def unboxed(value: Any) -> Any:
@@ -209,7 +223,7 @@ def plain_type(hint: Any) -> tuple[type, bool]:
     return typing.get_origin(hint) or hint, optional
 
 
-def has_names(value: Any) -> bool:
+def _has_string_names(value: Any) -> bool:
     """Whether the items of a tuple, or the keys of a dictionary, are strings; True for any other value."""
     return not isinstance(value, (tuple, dict)) or all(isinstance(name, str) for name in value)
 
@@ -217,7 +231,7 @@ def has_names(value: Any) -> bool:
 #: How None is written on the command line.
 NONE = ("none", "null")
 
-WANTED = {
+TYPE_DESCRIPTIONS = {
     int: "a whole number",
     float: "a number",
     str: "a text",
@@ -228,25 +242,26 @@ WANTED = {
 }
 
 
-def wanted(kind: type) -> str:
-    return WANTED.get(kind, f"a {kind.__name__}")
+def _describe_type(kind: type) -> str:
+    return TYPE_DESCRIPTIONS.get(kind, f"a {kind.__name__}")
 
 
 LIMITS = {"at_least": operator.ge, "at_most": operator.le, "above": operator.gt, "below": operator.lt}
 
 
-def check_limits(field: dataclasses.Field[Any], value: Any) -> None:
-    flag, limits = flag_of(field.name), field.metadata
+def _check_limits(field: dataclasses.Field[Any], value: Any) -> None:
+    flag = flag_of(field.name)
+    limits = field.metadata
     if isinstance(value, bool) or not isinstance(value, (int, float)):
         return
     if isinstance(value, float) and not math.isfinite(value):
         raise OptionsError(f"{flag} must be a finite number, not {value}")
-    for limit, fits in LIMITS.items():
-        if (bound := limits.get(limit)) is not None and not fits(value, bound):
+    for limit, is_within in LIMITS.items():
+        if (bound := limits.get(limit)) is not None and not is_within(value, bound):
             raise OptionsError(f"{flag} must be {limit.replace('_', ' ')} {bound:g}, not {value}")
 
 
-def checked_choice(field: dataclasses.Field[Any], value: Any) -> Any:
+def _resolve_choice(field: dataclasses.Field[Any], value: Any) -> Any:
     """`value`, or its lower-case form if only that is one of the choices. Raises OptionsError.
 
     "none" is None where that is the default, so that what a model suggests can be switched off.
@@ -258,12 +273,13 @@ def checked_choice(field: dataclasses.Field[Any], value: Any) -> Any:
         return value.lower()
     if value.lower() in NONE and field.default is None:
         return None
-    near = nearest(value, known)
-    hint = f" (did you mean {near[0]}?)" if near else ""
+    similar = nearest(value, known)
+    hint = f" (did you mean {similar[0]}?)" if similar else ""
     raise OptionsError(f"{flag_of(field.name)}: unknown value {value!r}: choose one of {', '.join(known)}{hint}")
 
 
 def split_words(text: str) -> list[str]:
+    """Split a comma-separated list, without spaces and empty items."""
     return [word.strip() for word in text.split(",") if word.strip()]
 
 
@@ -282,12 +298,12 @@ def parse_params(text: str) -> dict[str, Any]:
 
 def unique_dict(pairs: Sequence[tuple[Any, Any]]) -> dict[Any, Any]:
     """Return the dictionary of these (key, value) pairs. Raises OptionsError if a key comes twice."""
-    found = {}
+    result = {}
     for key, value in pairs:
-        if key in found:
+        if key in result:
             raise OptionsError(f"{key!r} comes twice: drop one")
-        found[key] = value
-    return found
+        result[key] = value
+    return result
 
 
 def _parse_json(text: str) -> Any:
@@ -299,7 +315,7 @@ def _parse_json(text: str) -> Any:
         raise too_deep from None
     level = [content]
     for _ in range(MAX_DEPTH + 1):
-        inner = (one.values() if isinstance(one, dict) else one for one in level if isinstance(one, (dict, list)))
+        inner = (node.values() if isinstance(node, dict) else node for node in level if isinstance(node, (dict, list)))
         level = [item for items in inner for item in items]
         if not level:
             return content
@@ -338,6 +354,6 @@ def parse_value(name: str, text: str, hint: Any) -> Any:
             text = expand_path(text)
         return kind(text) if kind in (int, float, Path) else text
     except ValueError:
-        raise OptionsError(f"{flag_of(name)} must be {wanted(kind)}, not {text!r}") from None
+        raise OptionsError(f"{flag_of(name)} must be {_describe_type(kind)}, not {text!r}") from None
     except OptionsError as error:
         raise OptionsError(f"{flag_of(name)}: {error}") from None

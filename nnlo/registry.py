@@ -20,11 +20,12 @@ class Registry(Generic[T]):
 
     def __init__(self, kind: str, flag: str = "") -> None:
         self.kind = kind
-        self.where = f"{flag}: " if flag else ""
+        self._prefix = f"{flag}: " if flag else ""
         self._entries: dict[str, T] = {}
         self._aliases: dict[str, str] = {}
 
     def register(self, name: str, entry: T, aliases: tuple[str, ...] = ()) -> T:
+        """Add an entry and return it. Raises ValueError if its name or an alias is taken."""
         for key in (name, *aliases):
             if key in self._entries or key in self._aliases:
                 raise ValueError(f"{self.kind} '{key}' is registered twice")
@@ -38,9 +39,9 @@ class Registry(Generic[T]):
             return name
         if name in self._aliases:
             return self._aliases[name]
-        near = nearest(name, self.names)
-        hint = f" (did you mean {near[0]}?)" if near else ""
-        raise OptionsError(f"{self.where}unknown {self.kind} '{name}': choose one of {', '.join(self)}{hint}")
+        similar = nearest(name, self.names)
+        hint = f" (did you mean {similar[0]}?)" if similar else ""
+        raise OptionsError(f"{self._prefix}unknown {self.kind} '{name}': choose one of {', '.join(self)}{hint}")
 
     @property
     def names(self) -> list[str]:
@@ -58,10 +59,12 @@ class Registry(Generic[T]):
 
 
 #: The similarity, from 0 to 1, from which on one name may be a misspelling of another.
-ALIKE = 0.7
+MIN_SIMILARITY = 0.7
 
 
 def nearest(name: str, known: Iterable[str], count: int = 1) -> list[str]:
     """Up to `count` known names that `name` may be a misspelling of, the most similar first; case is ignored."""
-    folded = {one.casefold(): one for one in known}
-    return [folded[one] for one in difflib.get_close_matches(name.casefold(), folded, count, ALIKE)]
+    folded = {candidate.casefold(): candidate for candidate in known}
+    return [
+        folded[candidate] for candidate in difflib.get_close_matches(name.casefold(), folded, count, MIN_SIMILARITY)
+    ]

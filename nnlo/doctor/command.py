@@ -11,8 +11,9 @@ from pathlib import Path
 from typing import NoReturn
 
 from nnlo.cli.command import Command, run
-from nnlo.doctor.run import Guard, Look
-from nnlo.doctor.verdict import as_plain, as_text, exit_code
+from nnlo.doctor.guard import CrashGuard
+from nnlo.doctor.run import CheckRunner
+from nnlo.doctor.verdict import exit_code, format_verdicts, verdicts_to_json
 from nnlo.errors import OptionsError
 from nnlo.options import Options, build, option, split_paths
 from nnlo.runtime.launcher import launched_rank
@@ -23,7 +24,7 @@ DESCRIPTION = "Check whether MPI, cores, GPUs, network and disks are ready for t
 
 
 @dataclass(frozen=True, kw_only=True)
-class Looked(Options):
+class DoctorOptions(Options):
     """Checks"""
 
     data: Path = option(
@@ -42,32 +43,34 @@ class Looked(Options):
 
 
 def command() -> Command:
-    return Command(PROG, DESCRIPTION, [Looked], version=__version__)
+    return Command(PROG, DESCRIPTION, [DoctorOptions], version=__version__)
 
 
-def text_of(found: Look, as_json: bool) -> str:
+def _format_report(checks: CheckRunner, as_json: bool) -> str:
     if not as_json:
-        return as_text(found.told)
+        return format_verdicts(checks.verdicts)
     return json.dumps(
-        as_plain(found.told, {"version": __version__, "ranks": found.ranks, "hosts": found.hosts}), indent=1
+        verdicts_to_json(checks.verdicts, {"version": __version__, "ranks": checks.ranks, "hosts": checks.hosts}),
+        indent=1,
     )
 
 
-def look(argv: Sequence[str] | None) -> int:
+def run_doctor(argv: Sequence[str] | None) -> int:
     """Run the checks and return the exit code.
 
     Only the launcher's rank 0 prints, even if MPI gives each process a job of its own. All others return 0, because
     launchers end a job as soon as one of its processes exits with another code.
     """
-    options = build(Looked, command().parse(argv))
-    found, first = Look(options.data, options.output), launched_rank() == 0
-    with Guard(options.timeout, speaks=first) as guard:
-        found.look(lambda: guard.expect(text_of(found, options.json) + "\n"))
-    if not first:
+    options = build(DoctorOptions, command().parse(argv))
+    checks = CheckRunner(options.data, options.output)
+    is_first = launched_rank() == 0
+    with CrashGuard(options.timeout, prints=is_first) as guard:
+        checks.run(lambda: guard.set_message(_format_report(checks, options.json) + "\n"))
+    if not is_first:
         return 0
-    print(text_of(found, options.json), flush=True)
-    return exit_code(found.told)
+    print(_format_report(checks, options.json), flush=True)
+    return exit_code(checks.verdicts)
 
 
 def main(argv: Sequence[str] | None = None) -> NoReturn:
-    run(PROG, lambda: look(argv))
+    run(PROG, lambda: run_doctor(argv))

@@ -13,13 +13,15 @@ from pathlib import Path
 
 from nnlo.doctor.verdict import FAIL, OK, WARN, Verdict
 
-#: The free space that a run needs at least, and the size of the file written as a test, in bytes.
-LEAST_ROOM, TRIED = 100 << 20, 1 << 20
+#: The free space that a run needs at least, in bytes.
+MIN_FREE_BYTES = 100 << 20
+#: The size of the file that is written as a test, in bytes.
+TEST_FILE_BYTES = 1 << 20
 #: How many files of a list are opened at most.
-MOST_FILES = 20
+MAX_FILES = 20
 #: Filters that HDF5 or h5py may include, and their identifiers.
-BUILT_IN = {"gzip": 1, "shuffle": 2, "fletcher32": 3, "szip": 4, "lzf": 32000}
-BUSY = (errno.EAGAIN, errno.EACCES, errno.EWOULDBLOCK)
+BUILT_IN_FILTERS = {"gzip": 1, "shuffle": 2, "fletcher32": 3, "szip": 4, "lzf": 32000}
+LOCKED_ERRNOS = (errno.EAGAIN, errno.EACCES, errno.EWOULDBLOCK)
 
 
 def files_of(data: Path) -> list[str]:
@@ -31,22 +33,22 @@ def files_of(data: Path) -> list[str]:
     return [str(data)] if os.path.isfile(data) and data.suffix in (".h5", ".hdf5") else read_list(data, "--data")
 
 
-def locks(data: Path) -> Verdict:
+def check_locks(data: Path) -> Verdict:
     """Whether file locks work in the data's folder, and whether another process has locked one of the files."""
     names = files_of(data)
     for name in names:
-        if holder := held(name):
+        if holder := _lock_holder(name):
             fix = "wait until that process has closed the file, or end it"
             return Verdict("file locks", FAIL, f"{name} is locked, open for writing in {holder}", fix)
     folder = data if os.path.isdir(data) else Path(names[0]).parent
-    fault = lock_fault(folder)
-    if fault:
+    error_text = _try_locking(folder)
+    if error_text:
         fix = "nnlo reads without locks; for other programs set HDF5_USE_FILE_LOCKING=FALSE"
-        return Verdict("file locks", WARN, f"{folder}: {fault}", fix)
+        return Verdict("file locks", WARN, f"{folder}: {error_text}", fix)
     return Verdict("file locks", OK, f"they work in {folder.absolute()}" + (", and no file is locked" if names else ""))
 
 
-def held(name: str) -> str:
+def _lock_holder(name: str) -> str:
     """The process that holds an exclusive lock on the file; empty if none does, or the file cannot be opened."""
     try:
         descriptor = os.open(name, os.O_RDONLY)
@@ -55,13 +57,13 @@ def held(name: str) -> str:
     try:
         fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except OSError as error:
-        return holder_of(os.fstat(descriptor)) if error.errno in BUSY else ""
+        return _find_lock_holder(os.fstat(descriptor)) if error.errno in LOCKED_ERRNOS else ""
     finally:
         os.close(descriptor)
     return ""
 
 
-def holder_of(file: os.stat_result) -> str:
+def _find_lock_holder(file: os.stat_result) -> str:
     """The process that has locked the file, from /proc/locks: '1: FLOCK ADVISORY WRITE 4711 08:01:1234 0 EOF'."""
     with suppress(OSError):
         for line in Path("/proc/locks").read_text().splitlines():
@@ -71,7 +73,7 @@ def holder_of(file: os.stat_result) -> str:
     return "another process, perhaps of another host"
 
 
-def lock_fault(folder: Path) -> str:
+def _try_locking(folder: Path) -> str:
     """The error when a new file in that folder is locked; empty if it works, or no file can be written there."""
     import h5py
 
@@ -88,56 +90,57 @@ def lock_fault(folder: Path) -> str:
     return ""
 
 
-def filters(data: Path) -> Verdict:
+def check_filters(data: Path) -> Verdict:
     """Whether the HDF5 filters that the files need are installed; without files, lists those that are."""
     import h5py
 
-    names, needed = files_of(data), set[str]()
-    for name in names[:MOST_FILES]:
-        lack = filters_in(name, needed)
-        if lack:
-            return Verdict("HDF5 filters", FAIL, f"{name}: {lack[0]}", lack[1])
+    names = files_of(data)
+    needed = set[str]()
+    for name in names[:MAX_FILES]:
+        missing = _find_missing_filter(name, needed)
+        if missing:
+            return Verdict("HDF5 filters", FAIL, f"{name}: {missing[0]}", missing[1])
     if names:
-        looked = f"{min(len(names), MOST_FILES)} of {len(names)} files"
-        return Verdict("HDF5 filters", OK, f"all that {looked} need: {', '.join(sorted(needed)) or 'none'}")
-    here = [name for name, number in BUILT_IN.items() if h5py.h5z.filter_avail(number)]
+        opened = f"{min(len(names), MAX_FILES)} of {len(names)} files"
+        return Verdict("HDF5 filters", OK, f"all that {opened} need: {', '.join(sorted(needed)) or 'none'}")
+    available = [name for name, number in BUILT_IN_FILTERS.items() if h5py.h5z.filter_avail(number)]
     more = (
         " and those of hdf5plugin"
         if importlib.util.find_spec("hdf5plugin")
         else "; more come with pip install hdf5plugin"
     )
-    return Verdict("HDF5 filters", OK, ", ".join(here) + more)
+    return Verdict("HDF5 filters", OK, ", ".join(available) + more)
 
 
-def filters_in(name: str, needed: set[str]) -> tuple[str, str] | None:
+def _find_missing_filter(name: str, needed: set[str]) -> tuple[str, str] | None:
     """The first filter missing for the file, and the fix; None if there is none. Adds the names of all to `needed`."""
     import h5py
 
     from nnlo.data.hdf5.files import filters_of, missing_filter, open_file
 
-    known = {number: label for label, number in BUILT_IN.items()}
+    known = {number: label for label, number in BUILT_IN_FILTERS.items()}
     with open_file(name) as file:
-        found: list[h5py.Dataset] = []
-        file.visititems(lambda _, item: found.append(item) if isinstance(item, h5py.Dataset) else None)
-        for dataset in found:
+        datasets: list[h5py.Dataset] = []
+        file.visititems(lambda _, item: datasets.append(item) if isinstance(item, h5py.Dataset) else None)
+        for dataset in datasets:
             needed |= {known.get(code) or word.decode(errors="replace") for code, _, _, word in filters_of(dataset)}
-        return next((lack for dataset in found if (lack := missing_filter(dataset))), None)
+        return next((missing for dataset in datasets if (missing := missing_filter(dataset))), None)
 
 
-def room(output: Path) -> Verdict:
+def check_free_space(output: Path) -> Verdict:
     """Whether the output folder is writable and has enough free space for a run with checkpoints."""
-    there = next(path for path in (output, *output.absolute().parents) if path.exists())
+    existing = next(path for path in (output, *output.absolute().parents) if path.exists())
     fix = "name a folder with room in --output, or make some"
     try:
-        with tempfile.NamedTemporaryFile(dir=there) as file:
-            file.write(bytes(TRIED))
+        with tempfile.NamedTemporaryFile(dir=existing) as file:
+            file.write(bytes(TEST_FILE_BYTES))
             file.flush()
             os.fsync(file.fileno())
     except OSError as error:
         return Verdict("free space", FAIL, f"{output} cannot be written into ({error.strerror})", fix)
-    free = shutil.disk_usage(there).free
+    free = shutil.disk_usage(existing).free
     output = output.absolute()
-    told = f"{free / 2**30:.1f} GiB" if free >= 2**30 else f"{free >> 20} MiB"
-    if free < LEAST_ROOM:
-        return Verdict("free space", FAIL, f"{output} has {told} free, less than {LEAST_ROOM >> 20} MiB", fix)
-    return Verdict("free space", OK, f"{output} has {told} free")
+    size = f"{free / 2**30:.1f} GiB" if free >= 2**30 else f"{free >> 20} MiB"
+    if free < MIN_FREE_BYTES:
+        return Verdict("free space", FAIL, f"{output} has {size} free, less than {MIN_FREE_BYTES >> 20} MiB", fix)
+    return Verdict("free space", OK, f"{output} has {size} free")

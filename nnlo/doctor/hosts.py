@@ -9,46 +9,56 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from nnlo.doctor.verdict import OK, WARN, Verdict, ranks_text
+from nnlo.doctor.verdict import OK, WARN, Verdict, format_ranks
 from nnlo.errors import OptionsError
 from nnlo.manager.devices import VisibleDevices, dealt, told
 from nnlo.runtime.threads import Place, about_binding, fair_threads, own_place
 from nnlo.training.config.devices import DeviceArguments
 
-UNBOUND = "start without binding: mpirun --bind-to none (Open MPI), mpirun -bind-to none (MPICH), srun --cpu-bind=none"
+UNBIND_FIX = (
+    "start without binding: mpirun --bind-to none (Open MPI), mpirun -bind-to none (MPICH), srun --cpu-bind=none"
+)
 MASTERS = (0,)
 DRIVER = Path("/proc/driver/nvidia/version")
 
 
 @dataclass(frozen=True)
-class Facts:
-    """What one rank reports: its host, the cores that it may use, and how many cores the host has (`of_host`).
+class RankInfo:
+    """What one rank reports about its place.
 
-    `threads`: OMP_NUM_THREADS, 0 if it is not set. `gpus`: the names of the GPUs that torch sees. `visible`:
-    CUDA_VISIBLE_DEVICES. `driver`: whether the host has the NVIDIA driver.
+    Attributes:
+        host: The name of its host.
+        cores: The cores that it may use.
+        host_cores: How many cores the host has.
+        threads: OMP_NUM_THREADS; 0 if it is not set.
+        gpus: The names of the GPUs that torch sees.
+        visible: CUDA_VISIBLE_DEVICES.
+        driver: Whether the host has the NVIDIA driver.
     """
 
     host: str
     cores: list[int]
-    of_host: int
+    host_cores: int
     threads: int
     gpus: list[str]
     visible: str = ""
     driver: bool = False
 
     @classmethod
-    def own(cls) -> Facts:
+    def of_this_process(cls) -> RankInfo:
+        """Collect the information about this process."""
         host, cores = own_place()
-        threads, visible = os.environ.get("OMP_NUM_THREADS", ""), os.environ.get("CUDA_VISIBLE_DEVICES", "")
-        own = int(threads) if threads.isdigit() else 0
-        return cls(host, list(cores), os.cpu_count() or 1, own, gpu_names(), visible, DRIVER.exists())
+        threads = os.environ.get("OMP_NUM_THREADS", "")
+        visible = os.environ.get("CUDA_VISIBLE_DEVICES", "")
+        thread_count = int(threads) if threads.isdigit() else 0
+        return cls(host, list(cores), os.cpu_count() or 1, thread_count, _gpu_names(), visible, DRIVER.exists())
 
     @property
     def place(self) -> Place:
         return self.host, self.cores
 
 
-def gpu_names() -> list[str]:
+def _gpu_names() -> list[str]:
     """The names of the GPUs that torch sees; none if torch could not be imported."""
     torch = sys.modules.get("torch")
     if torch is None or not torch.cuda.is_available():
@@ -56,81 +66,88 @@ def gpu_names() -> list[str]:
     return [torch.cuda.get_device_name(number) for number in range(torch.cuda.device_count())]
 
 
-def by_host(job: Sequence[Facts]) -> dict[str, list[int]]:
+def ranks_by_host(job: Sequence[RankInfo]) -> dict[str, list[int]]:
     """The ranks of each host."""
-    return {host: [rank for rank, one in enumerate(job) if one.host == host] for host in Counter(f.host for f in job)}
+    return {
+        host: [rank for rank, info in enumerate(job) if info.host == host]
+        for host in Counter(info.host for info in job)
+    }
 
 
-def hosts(job: Sequence[Facts]) -> Verdict:
-    spread = ", ".join(f"{ranks_text(ranks)} on {host}" for host, ranks in by_host(job).items())
+def check_hosts(job: Sequence[RankInfo]) -> Verdict:
+    """List the ranks of each host."""
+    spread = ", ".join(f"{format_ranks(ranks)} on {host}" for host, ranks in ranks_by_host(job).items())
     return Verdict("hosts", OK, spread)
 
 
-def cores(job: Sequence[Facts]) -> Verdict:
+def check_cores(job: Sequence[RankInfo]) -> Verdict:
     """Whether the launcher or the batch system binds the ranks of a host to too few of its cores."""
-    places = [one.place for one in job]
-    for host, ranks in by_host(job).items():
-        cores_there = job[ranks[0]].of_host
-        if warning := about_binding(ranks[0], places, MASTERS, cores_there):
-            found, _, fix = warning.partition(": ")
-            return Verdict("cores", WARN, found, fix)
+    places = [info.place for info in job]
+    for host, ranks in ranks_by_host(job).items():
+        host_cores = job[ranks[0]].host_cores
+        if warning := about_binding(ranks[0], places, MASTERS, host_cores):
+            finding, _, fix = warning.partition(": ")
+            return Verdict("cores", WARN, finding, fix)
         allowed = set().union(*(job[rank].cores for rank in ranks))
-        if len(allowed) == 1 < cores_there:
-            told = f"{ranks_text(ranks)} on {host} may use 1 of its {cores_there} cores, number {min(allowed)}"
-            return Verdict("cores", WARN, told, UNBOUND)
-    return Verdict("cores", OK, f"{'; '.join(masks(job))}, torch gets {threads(job)}")
+        if len(allowed) == 1 < host_cores:
+            finding = f"{format_ranks(ranks)} on {host} may use 1 of its {host_cores} cores, number {min(allowed)}"
+            return Verdict("cores", WARN, finding, UNBIND_FIX)
+    return Verdict("cores", OK, f"{'; '.join(_describe_core_masks(job))}, torch gets {_describe_threads(job)}")
 
 
-def masks(job: Sequence[Facts]) -> list[str]:
+def _describe_core_masks(job: Sequence[RankInfo]) -> list[str]:
     """How many of its host's cores each rank may use, as text; equal ranks are listed together."""
-    alike: dict[tuple[int, int], list[int]] = {}
-    for rank, one in enumerate(job):
-        alike.setdefault((len(one.cores), one.of_host), []).append(rank)
-    return [f"{ranks_text(ranks)} may use {some} of {all_} cores" for (some, all_), ranks in alike.items()]
+    ranks_by_count: dict[tuple[int, int], list[int]] = {}
+    for rank, info in enumerate(job):
+        ranks_by_count.setdefault((len(info.cores), info.host_cores), []).append(rank)
+    return [
+        f"{format_ranks(ranks)} may use {allowed} of {total} cores"
+        for (allowed, total), ranks in ranks_by_count.items()
+    ]
 
 
-def threads(job: Sequence[Facts]) -> str:
+def _describe_threads(job: Sequence[RankInfo]) -> str:
     """The number of threads that torch will use on each rank of a training with one master, as text."""
     if job[0].threads:
-        return f"{threads_text(job[0].threads)} a rank (OMP_NUM_THREADS)"
+        return f"{_format_threads(job[0].threads)} a rank (OMP_NUM_THREADS)"
     if len(job) == 1:
-        return threads_text(len(job[0].cores))
-    alike: dict[int, list[int]] = {}
+        return _format_threads(len(job[0].cores))
+    ranks_by_count: dict[int, list[int]] = {}
     for rank in range(len(job)):
-        alike.setdefault(fair_threads(rank, [one.place for one in job], MASTERS), []).append(rank)
-    if len(alike) == 1:
-        return f"{threads_text(*alike)} a rank"
-    return ", ".join(f"{threads_text(count)} on {ranks_text(ranks)}" for count, ranks in alike.items())
+        ranks_by_count.setdefault(fair_threads(rank, [info.place for info in job], MASTERS), []).append(rank)
+    if len(ranks_by_count) == 1:
+        return f"{_format_threads(*ranks_by_count)} a rank"
+    return ", ".join(f"{_format_threads(count)} on {format_ranks(ranks)}" for count, ranks in ranks_by_count.items())
 
 
-def threads_text(count: int) -> str:
+def _format_threads(count: int) -> str:
     return f"{count} thread{'s' * (count != 1)}"
 
 
-def gpus(job: Sequence[Facts]) -> Verdict:
+def check_gpus(job: Sequence[RankInfo]) -> Verdict:
     """Which GPU each worker would get in a training with one master, which itself gets none."""
-    if not any(one.gpus for one in job):
-        return no_gpu(job)
-    sights = [VisibleDevices(one.host, one.visible, len(one.gpus)) for one in job]
+    if not any(info.gpus for info in job):
+        return _check_without_gpus(job)
+    visible = [VisibleDevices(info.host, info.visible, len(info.gpus)) for info in job]
     users = range(1, len(job)) if len(job) > 1 else [0]
     try:
-        devices = dealt(DeviceArguments(), sights, users)
+        devices = dealt(DeviceArguments(), visible, users)
     except OptionsError as error:
-        found, fix = str(error).removeprefix("--device auto: ").split(": ", 1)
-        return Verdict("GPUs", WARN, found, fix)
-    models = ", ".join(dict.fromkeys(name for one in job for name in one.gpus))
-    found = f"{told(sights, devices)} ({models})"
-    several = Counter((sights[rank], devices[rank]) for rank in users)
-    (sight, device), most = several.most_common(1)[0]
-    if most > 1:
+        finding, fix = str(error).removeprefix("--device auto: ").split(": ", 1)
+        return Verdict("GPUs", WARN, finding, fix)
+    models = ", ".join(dict.fromkeys(name for info in job for name in info.gpus))
+    finding = f"{told(visible, devices)} ({models})"
+    user_counts = Counter((visible[rank], devices[rank]) for rank in users)
+    (shared_by, device), sharers = user_counts.most_common(1)[0]
+    if sharers > 1:
         fix = "that works, and they share its memory and time; for one each start a worker a GPU"
-        return Verdict("GPUs", WARN, f"{found}; {most} workers share {device} of {sight.host}", fix)
-    return Verdict("GPUs", OK, found)
+        return Verdict("GPUs", WARN, f"{finding}; {sharers} workers share {device} of {shared_by.host}", fix)
+    return Verdict("GPUs", OK, finding)
 
 
-def no_gpu(job: Sequence[Facts]) -> Verdict:
+def _check_without_gpus(job: Sequence[RankInfo]) -> Verdict:
     """The verdict if torch sees no GPU: a warning if a host has the NVIDIA driver nevertheless."""
-    driver = next((one.host for one in job if one.driver), None)
+    driver = next((info.host for info in job if info.driver), None)
     if driver is None:
         return Verdict("GPUs", OK, "none: ranks compute on the CPU")
     fix = "install torch with CUDA (https://pytorch.org), or ask the batch system for GPUs"

@@ -7,18 +7,18 @@ import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
-from nnlo.doctor.hosts import Facts, by_host
+from nnlo.doctor.hosts import RankInfo, ranks_by_host
 from nnlo.doctor.verdict import OK, WARN, Verdict
 from nnlo.runtime.mpi_library import Library
 
 SHM = Path("/dev/shm")
 #: With fewer free bytes in SHM, MPI may crash.
-LEAST_SHM = 64 << 20
+MIN_SHM_BYTES = 64 << 20
 #: MPICH's constant for CUDA, MPIX_GPU_SUPPORT_CUDA.
 CUDA_GPUS = 0
 
 
-def own_memory() -> Verdict:
+def check_shared_memory() -> Verdict:
     """Whether the system provides shared memory of the kind that ranks on the same host exchange updates through."""
     from nnlo.comm.shm.host import check_system
 
@@ -28,28 +28,30 @@ def own_memory() -> Verdict:
         fix = "ranks exchange MPI messages instead; sharing needs Linux, and a container that allows memfd_create"
         return Verdict("shared memory", WARN, f"none ({error})", fix)
     free = shutil.disk_usage(SHM).free if SHM.is_dir() else 0
-    if free < LEAST_SHM:
+    if free < MIN_SHM_BYTES:
         fix = "give the container more, docker run --shm-size=1g"
         return Verdict("shared memory", WARN, f"works; MPI's own, {SHM}, has {free >> 20} MiB free", fix)
     return Verdict("shared memory", OK, "works")
 
 
-def shared(job: Sequence[Facts], reached: Sequence[bool]) -> list[Verdict]:
-    """A warning if ranks on the same host cannot share memory; empty if all can. reached: whether each rank can."""
-    apart = [host for host, ranks in by_host(job).items() if len(ranks) > 1 and not all(reached[r] for r in ranks)]
-    if not apart:
+def check_host_sharing(job: Sequence[RankInfo], can_share: Sequence[bool]) -> list[Verdict]:
+    """A warning if ranks on the same host cannot share memory; empty if all can. can_share: whether each rank can."""
+    hosts = [
+        host for host, ranks in ranks_by_host(job).items() if len(ranks) > 1 and not all(can_share[r] for r in ranks)
+    ]
+    if not hosts:
         return []
     fix = "start the ranks of a host within one container and network namespace; until then MPI carries what they say"
-    return [Verdict("shared memory", WARN, f"ranks of {', '.join(apart)} cannot reach one another's memory", fix)]
+    return [Verdict("shared memory", WARN, f"ranks of {', '.join(hosts)} cannot reach one another's memory", fix)]
 
 
-def cuda_aware(library: Library) -> Verdict:
+def check_cuda_aware(library: Library) -> Verdict:
     """Whether MPI can read GPU memory. For information only: nnlo always passes it host memory."""
-    said = "yes" if reads_gpus(library) else "no"
-    return Verdict("CUDA-aware MPI", OK, f"{said}; not needed: what ranks exchange goes through the host's memory")
+    answer = "yes" if _has_cuda_support(library) else "no"
+    return Verdict("CUDA-aware MPI", OK, f"{answer}; not needed: what ranks exchange goes through the host's memory")
 
 
-def reads_gpus(library: Library) -> bool:
+def _has_cuda_support(library: Library) -> bool:
     """The answer of the MPI extension that tells this, Open MPI's or MPICH's; False if there is neither."""
     loaded = ctypes.CDLL(str(library.path) if library.path else None)
     if hasattr(loaded, "MPIX_Query_cuda_support"):

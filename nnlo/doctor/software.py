@@ -18,26 +18,27 @@ IMPORTED = ("torch", "numpy", "h5py")
 PACKAGES = ("nnlo", *IMPORTED, "mpi4py")
 
 
-def versions() -> Verdict:
-    faults = [fault for name in IMPORTED if (fault := import_fault(name))]
-    found = ", ".join([f"Python {platform.python_version()}", *(f"{name} {version_of(name)}" for name in PACKAGES)])
-    missing = [name for name in PACKAGES if version_of(name) == "missing"]
-    if not faults and not missing:
-        return Verdict("versions", OK, found)
+def check_versions() -> Verdict:
+    """Whether all required packages are installed and can be imported."""
+    errors = [error for name in IMPORTED if (error := _try_import(name))]
+    finding = ", ".join([f"Python {platform.python_version()}", *(f"{name} {_version_of(name)}" for name in PACKAGES)])
+    missing = [name for name in PACKAGES if _version_of(name) == "missing"]
+    if not errors and not missing:
+        return Verdict("versions", OK, finding)
     fix = f"pip install {' '.join(missing)}" if missing else "install again what cannot be imported"
     if "nnlo" in missing:  # that name is another project's on the package index
         fix = "run pip install . in nnlo's source folder"
-    return Verdict("versions", FAIL, "; ".join([found, *faults]), fix)
+    return Verdict("versions", FAIL, "; ".join([finding, *errors]), fix)
 
 
-def version_of(name: str) -> str:
+def _version_of(name: str) -> str:
     try:
         return importlib.metadata.version(name)
     except importlib.metadata.PackageNotFoundError:
         return "missing"
 
 
-def import_fault(name: str) -> str:
+def _try_import(name: str) -> str:
     """The reason why a package cannot be imported; empty if it can."""
     try:
         importlib.import_module(name)
@@ -46,19 +47,19 @@ def import_fault(name: str) -> str:
     return ""
 
 
-def wheels() -> Verdict:
+def check_wheels() -> Verdict:
     """Whether there is more than one MPI wheel: they overwrite each other's mpirun.
 
     Processes that the other library's mpirun starts do not find each other: each believes that it is alone.
     """
-    found = installed_wheels()
-    if len(found) > 1:
-        return Verdict("MPI wheels", FAIL, f"{' and '.join(found)} are in one environment", reinstall(found))
-    return Verdict("MPI wheels", OK, "".join(found) or "none, so MPI comes from elsewhere")
+    installed = installed_wheels()
+    if len(installed) > 1:
+        return Verdict("MPI wheels", FAIL, f"{' and '.join(installed)} are in one environment", reinstall(installed))
+    return Verdict("MPI wheels", OK, "".join(installed) or "none, so MPI comes from elsewhere")
 
 
-def loops() -> Verdict:
-    """Whether the loops in C are there that are to take over from torch."""
+def check_c_loops() -> Verdict:
+    """Whether the C extension, which replaces some element-wise operations of torch, is compiled."""
     from nnlo.tensors.fused import LIBRARY, suits
 
     if LIBRARY is None and suits():
@@ -67,26 +68,28 @@ def loops() -> Verdict:
     return Verdict("C loops", OK, "compiled" if LIBRARY else "none for this processor: torch does their work")
 
 
-def mpi(library: Library, size: int) -> Verdict:
+def check_mpi(library: Library, size: int) -> Verdict:
     """Whether all processes that were started form one MPI job; without a launcher, whether the mpirun in PATH fits."""
     if size == 1:
         try:
             check_alone(library)
         except OptionsError as error:
-            return refusal(error)
-    if found := launcher():
-        return Verdict("MPI", OK, f"{library} joins {size} of the {found.size} processes that {found.name} started")
-    near = shutil.which("mpirun")
-    family = family_of(Path(near)) if near else None
+            return mpi_load_failure(error)
+    if started_by := launcher():
+        return Verdict(
+            "MPI", OK, f"{library} joins {size} of the {started_by.size} processes that {started_by.name} started"
+        )
+    mpirun = shutil.which("mpirun")
+    family = family_of(Path(mpirun)) if mpirun else None
     if family in (None, library.family):
         return Verdict("MPI", OK, f"{library}, in one process; mpirun -np 4 nnlo doctor looks at a job")
     fix = f"start ranks with {own_mpirun(library) or f'the mpirun of {library.name}'}"
-    return Verdict("MPI", WARN, f"{library}, and the mpirun at hand, {near}, is {family}'s", fix)
+    return Verdict("MPI", WARN, f"{library}, and the mpirun at hand, {mpirun}, is {family}'s", fix)
 
 
-def refusal(error: OptionsError | ImportError) -> Verdict:
+def mpi_load_failure(error: OptionsError | ImportError) -> Verdict:
     """The verdict for an error when MPI is loaded; in an OptionsError, the fix follows the first colon."""
     if isinstance(error, ImportError):
         return Verdict("MPI", FAIL, f"cannot be looked at ({describe(error)})", "install what it names first")
-    found, _, fix = str(error).partition(": ")
-    return Verdict("MPI", FAIL, found, fix)
+    finding, _, fix = str(error).partition(": ")
+    return Verdict("MPI", FAIL, finding, fix)

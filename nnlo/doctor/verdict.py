@@ -6,10 +6,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
-OK, WARN, FAIL = "ok", "warn", "fail"
+OK = "ok"
+WARN = "warn"
+FAIL = "fail"
 #: Each status as it is printed, from the best to the worst.
-SHOWN = {OK: "ok", WARN: "warn", FAIL: "FAIL"}
-ORDER = list(SHOWN)
+STATUS_LABELS = {OK: "ok", WARN: "warn", FAIL: "FAIL"}
+ORDER = list(STATUS_LABELS)
 GAP = "  "
 #: What must not differ between ranks, and the fix.
 SAME_EVERYWHERE = {"versions": "install the same versions on all hosts"}
@@ -25,27 +27,33 @@ class Verdict:
     fix: str = ""
 
 
-def merged(told: Sequence[Sequence[Verdict]]) -> list[Verdict]:
-    """Merge the verdicts of all ranks, `told` in the order of ranks, into one for each name."""
-    names = dict.fromkeys(verdict.name for one in told for verdict in one)
-    return [one_of(name, [(rank, v) for rank, one in enumerate(told) for v in one if v.name == name]) for name in names]
+def merge_verdicts(by_rank: Sequence[Sequence[Verdict]]) -> list[Verdict]:
+    """Merge the verdicts of all ranks, `by_rank` in the order of ranks, into one for each name."""
+    names = dict.fromkeys(verdict.name for verdicts in by_rank for verdict in verdicts)
+    return [
+        _merge_one_check(
+            name,
+            [(rank, verdict) for rank, verdicts in enumerate(by_rank) for verdict in verdicts if verdict.name == name],
+        )
+        for name in names
+    ]
 
 
-def one_of(name: str, told: Sequence[tuple[int, Verdict]]) -> Verdict:
+def _merge_one_check(name: str, ranked: Sequence[tuple[int, Verdict]]) -> Verdict:
     """Merge verdicts of one name, each with its rank: the worst status, with the ranks' findings if they differ."""
     by_verdict: dict[Verdict, list[int]] = {}
-    for rank, verdict in told:
+    for rank, verdict in ranked:
         by_verdict.setdefault(verdict, []).append(rank)
     if len(by_verdict) == 1:
-        return told[0][1]
-    worst = max((verdict for _, verdict in told), key=lambda verdict: ORDER.index(verdict.status))
-    found = "; ".join(f"{verdict.found} ({ranks_text(ranks)})" for verdict, ranks in by_verdict.items())
+        return ranked[0][1]
+    worst = max((verdict for _, verdict in ranked), key=lambda verdict: ORDER.index(verdict.status))
+    findings = "; ".join(f"{verdict.found} ({format_ranks(ranks)})" for verdict, ranks in by_verdict.items())
     if worst.status == OK and name in SAME_EVERYWHERE:
-        return Verdict(name, FAIL, found, SAME_EVERYWHERE[name])
-    return Verdict(name, worst.status, found, worst.fix)
+        return Verdict(name, FAIL, findings, SAME_EVERYWHERE[name])
+    return Verdict(name, worst.status, findings, worst.fix)
 
 
-def ranks_text(ranks: Sequence[int]) -> str:
+def format_ranks(ranks: Sequence[int]) -> str:
     """Ranks as text, for example 'rank 3' or 'ranks 0-2, 5'."""
     spans: list[list[int]] = []
     for rank in ranks:
@@ -57,25 +65,25 @@ def ranks_text(ranks: Sequence[int]) -> str:
     return f"rank {text}" if len(ranks) == 1 else f"ranks {text}"
 
 
-def counts(verdicts: Sequence[Verdict]) -> dict[str, int]:
+def _count_statuses(verdicts: Sequence[Verdict]) -> dict[str, int]:
     return {status: sum(verdict.status == status for verdict in verdicts) for status in ORDER}
 
 
 def exit_code(verdicts: Sequence[Verdict]) -> int:
-    return int(counts(verdicts)[FAIL] > 0)
+    return int(_count_statuses(verdicts)[FAIL] > 0)
 
 
-def as_text(verdicts: Sequence[Verdict]) -> str:
+def format_verdicts(verdicts: Sequence[Verdict]) -> str:
     """A line for each verdict, and one with the number of each status."""
     width = max((len(verdict.name) for verdict in verdicts), default=0)
     lines = [
-        GAP.join((f"{SHOWN[v.status]:4}", f"{v.name:{width}}", f"{v.found}: {v.fix}" if v.fix else v.found))
+        GAP.join((f"{STATUS_LABELS[v.status]:4}", f"{v.name:{width}}", f"{v.found}: {v.fix}" if v.fix else v.found))
         for v in verdicts
     ]
-    found = counts(verdicts)
-    return "\n".join([*lines, ", ".join(f"{found[status]} {SHOWN[status]}" for status in ORDER)])
+    totals = _count_statuses(verdicts)
+    return "\n".join([*lines, ", ".join(f"{totals[status]} {STATUS_LABELS[status]}" for status in ORDER)])
 
 
-def as_plain(verdicts: Sequence[Verdict], about: Mapping[str, Any]) -> dict[str, Any]:
+def verdicts_to_json(verdicts: Sequence[Verdict], about: Mapping[str, Any]) -> dict[str, Any]:
     """The verdicts and their counts in plain values, for JSON, with the entries of `about`."""
-    return {**about, "counts": counts(verdicts), "verdicts": [asdict(verdict) for verdict in verdicts]}
+    return {**about, "counts": _count_statuses(verdicts), "verdicts": [asdict(verdict) for verdict in verdicts]}

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from nnlo.errors import OptionsError
-from nnlo.experiments.runs import Run, Trains, short
-from nnlo.experiments.yaml_document import Document
+from nnlo.experiments.runs import Run, RunFactory, format_value
+from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.training.config.core import DataArguments, ModelArguments, names_of
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import ReadingArguments
@@ -17,55 +17,76 @@ from nnlo.training.config.weights import WeightsArguments
 CONDITIONS = {"seed", "workers"}.union(
     *map(names_of, (ModelArguments, WeightsArguments, DataArguments, ReadingArguments))
 )
-ALONE = {"mode": "dsgd", "graph": "none"}
+ISOLATED_WORKERS = {"mode": "dsgd", "graph": "none"}
 #: With one worker, this exchanges nothing.
-TOGETHER = {"mode": "allreduce"}
+SINGLE_PROCESS = {"mode": "allreduce"}
 
 
-def baselines_of(document: Document, runs: Sequence[Run], alone: Mapping[str, Any], trains: Trains) -> tuple[Run, ...]:
-    """A pair of baselines for all runs under the same conditions, with the other options of the first of them.
+def create_baselines(
+    document: YamlDocument, runs: Sequence[Run], solo_options: Mapping[str, Any], factory: RunFactory
+) -> tuple[Run, ...]:
+    """Create a pair of baselines for each set of runs with the same CONDITIONS.
 
-    They have neither its mode nor what only some modes read, its masters, teams or delays, but those in `alone`. Raises
-    OptionsError, with the line, if the options of a run cannot be combined.
+    A baseline has the options of the first run of its set, without its mode, masters, teams and delays.
+
+    Args:
+        document: The experiment's file, for error messages.
+        runs: The runs of the experiment.
+        solo_options: Options of the baselines, which override those of the runs.
+        factory: Tells which options depend on the mode.
+
+    Raises:
+        OptionsError: If the options of a run cannot be combined.
     """
-    options = [{"workers": one.workers, **bare(document, one, alone, trains)} for one in runs]
-    merged = [{**{name: own[name] for name in own if name != "data_split"}, "workers": 1} for own in options]
+    options = [{"workers": run.workers, **_baseline_options(document, run, solo_options, factory)} for run in runs]
+    single_worker = [
+        {**{name: run_options[name] for name in run_options if name != "data_split"}, "workers": 1}
+        for run_options in options
+    ]
     return (
-        *distinct("each alone", runs, options, ALONE),
-        *distinct("one process, all data", runs, merged, TOGETHER),
+        *_distinct_runs("each alone", runs, options, ISOLATED_WORKERS),
+        *_distinct_runs("one process, all data", runs, single_worker, SINGLE_PROCESS),
     )
 
 
-def bare(document: Document, run: Run, alone: Mapping[str, Any], trains: Trains) -> dict[str, Any]:
+def _baseline_options(
+    document: YamlDocument, run: Run, solo_options: Mapping[str, Any], factory: RunFactory
+) -> dict[str, Any]:
     try:
-        common = trains.bare(run.options)
+        common = factory.mode_independent_options(run.options)
     except OptionsError as error:
         document.fail(run.place, f"run '{run.name}': {error}")
-    dropped = names_of(RanksArguments) | ({"rounds"} if "epochs" in alone else set())
-    return {**{name: value for name, value in common.items() if name not in dropped}, **alone}
+    dropped = names_of(RanksArguments) | ({"rounds"} if "epochs" in solo_options else set())
+    return {**{name: value for name, value in common.items() if name not in dropped}, **solo_options}
 
 
-def distinct(
+def _distinct_runs(
     name: str, runs: Sequence[Run], options: Sequence[Mapping[str, Any]], mode: Mapping[str, Any]
 ) -> list[Run]:
     """One run for each set of conditions in `options`; if there are several, the names tell in what they differ."""
-    kinds: list[dict[str, Any]] = []
-    found = []
-    for run, own in zip(runs, options, strict=True):
-        kind = {key: value for key, value in own.items() if key in CONDITIONS}
-        if kind not in kinds:
-            kinds.append(kind)
-            found.append((run, own))
-    differ = [key for key in dict.fromkeys(key for kind in kinds for key in kind) if varies(key, kinds)]
+    condition_sets: list[dict[str, Any]] = []
+    first_runs = []
+    for run, run_options in zip(runs, options, strict=True):
+        conditions = {key: value for key, value in run_options.items() if key in CONDITIONS}
+        if conditions not in condition_sets:
+            condition_sets.append(conditions)
+            first_runs.append((run, run_options))
+    keys = dict.fromkeys(key for conditions in condition_sets for key in conditions)
+    differing = [
+        key for key in keys if any(conditions.get(key) != condition_sets[0].get(key) for conditions in condition_sets)
+    ]
     names = [
-        " ".join([name, *(f"{key}={short(kind[key])}" for key in differ if kind.get(key) is not None)])
-        for kind in kinds
+        " ".join(
+            [name, *(f"{key}={format_value(conditions[key])}" for key in differing if conditions.get(key) is not None)]
+        )
+        for conditions in condition_sets
     ]
     return [
-        Run(told, {**{key: own[key] for key in own if key != "workers"}, **mode}, run.place, own["workers"])
-        for told, (run, own) in zip(names, found, strict=True)
+        Run(
+            full_name,
+            {**{key: run_options[key] for key in run_options if key != "workers"}, **mode},
+            run.place,
+            run_options["workers"],
+        )
+        for full_name, (run, run_options) in zip(names, first_runs, strict=True)
     ]
-
-
-def varies(key: str, kinds: Sequence[Mapping[str, Any]]) -> bool:
-    return any(kind.get(key) != kinds[0].get(key) for kind in kinds)

@@ -13,15 +13,15 @@ from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.io.atomic import replacing
 
 
-class Batches(Callback):
+class UpdateLog(Callback):
     """Collects, for each update, the samples processed so far, its staleness, its loss and its metrics."""
 
     def __init__(self) -> None:
         self._columns: dict[str, list[float]] = {}
 
     def check(self, measured: Collection[str]) -> None:
-        trained = (name for name in measured if not name.startswith("val_"))
-        self._columns = {name: [] for name in ("samples", "staleness", *trained)}
+        training_metrics = (name for name in measured if not name.startswith("val_"))
+        self._columns = {name: [] for name in ("samples", "staleness", *training_metrics)}
 
     def on_train_batch_end(self, batch: int, logs: Logs) -> None:
         for name, column in self._columns.items():
@@ -29,11 +29,11 @@ class Batches(Callback):
                 column.append(logs[name])
 
     def __getstate__(self) -> dict[str, Any]:
-        """What another process needs to write them."""
+        """Pickle only the columns: they are all that another process needs to write them."""
         return {"_columns": self._columns}
 
     def write(self, path: Path) -> None:
         """Write each quantity, by its name in the logs, as a float64 tensor of shape (updates,)."""
-        known = {name: torch.tensor(column, dtype=torch.float64) for name, column in self._columns.items() if column}
+        tensors = {name: torch.tensor(column, dtype=torch.float64) for name, column in self._columns.items() if column}
         with replacing(path) as scratch:
-            save_file(known, scratch)
+            save_file(tensors, scratch)

@@ -23,11 +23,17 @@ class Delay(Options):
 
     def __str__(self) -> str:
         """The kind and all settings that differ from their defaults, in the short form."""
-        said = {one.name: getattr(self, one.name) for one in fields(self) if getattr(self, one.name) != one.default}
-        return ":".join(filter(None, [kind_of(self), ",".join(f"{name}={value:g}" for name, value in said.items())]))
+        changed = [field.name for field in fields(self) if getattr(self, field.name) != field.default]
+        settings = ",".join(f"{name}={getattr(self, name):g}" for name in changed)
+        return f"{self.kind}:{settings}" if settings else self.kind
+
+    @property
+    def kind(self) -> str:
+        """The name under which the class is registered."""
+        return next(name for name in DELAYS if DELAYS[name] is type(self))
 
     def recorded(self) -> dict[str, Any]:
-        return {"kind": kind_of(self), **super().recorded()}
+        return {"kind": self.kind, **super().recorded()}
 
     def check_workers(self, workers: int) -> None:
         """Raises OptionsError if the delay is for a worker that does not exist."""
@@ -38,7 +44,7 @@ class Delay(Options):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Constant(Delay):
+class ConstantDelay(Delay):
     """The same delay for all workers and batches."""
 
     mean: float = option(0.01, help="seconds", at_least=0)
@@ -48,7 +54,7 @@ class Constant(Delay):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Gaussian(Delay):
+class GaussianDelay(Delay):
     """Normally distributed, with 0 instead of negative values."""
 
     mean: float = option(0.01, help="seconds", at_least=0)
@@ -59,7 +65,7 @@ class Gaussian(Delay):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Exponential(Delay):
+class ExponentialDelay(Delay):
     """Exponentially distributed."""
 
     mean: float = option(0.01, help="seconds", at_least=0)
@@ -69,7 +75,7 @@ class Exponential(Delay):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Straggler(Delay):
+class StragglerDelay(Delay):
     """Every batch of one worker is delayed, those of all others never."""
 
     mean: float = option(0.09, help="seconds", at_least=0)
@@ -85,42 +91,39 @@ class Straggler(Delay):
 
 DELAYS: Registry[type[Delay]] = Registry("kind of delay")
 DELAYS.register("none", Delay)
-DELAYS.register("constant", Constant)
-DELAYS.register("gaussian", Gaussian)
-DELAYS.register("exponential", Exponential)
-DELAYS.register("straggler", Straggler)
+DELAYS.register("constant", ConstantDelay)
+DELAYS.register("gaussian", GaussianDelay)
+DELAYS.register("exponential", ExponentialDelay)
+DELAYS.register("straggler", StragglerDelay)
 
 
-def kind_of(delay: Delay) -> str:
-    return next(name for name in DELAYS if DELAYS[name] is type(delay))
-
-
-def delay_of(given: Any) -> Delay:
+def parse_delay(spec: Any) -> Delay:
     """Parse `kind`, the short form `kind:name=value,...`, or a mapping that contains `kind`. Raises OptionsError."""
-    settings = in_a_word(given) if isinstance(given, str) else given
+    settings = spec
+    if isinstance(spec, str):
+        kind_name, _, params = spec.partition(":")
+        settings = {**parse_params(params), "kind": kind_name}
     if not isinstance(settings, Mapping) or not isinstance(settings.get("kind"), str):
-        raise OptionsError(f"expected a kind, one of {', '.join(DELAYS)}, or {{kind: ..., mean: ...}}, not {given!r}")
+        raise OptionsError(f"expected a kind, one of {', '.join(DELAYS)}, or {{kind: ..., mean: ...}}, not {spec!r}")
     kind = DELAYS[settings["kind"]]
     known = [field.name for field in fields(kind)]
-    rest = {str(name): literal(one) if isinstance(one, str) else one for name, one in settings.items()}
-    del rest["kind"]
-    if unknown := sorted(set(rest) - set(known)):
+    values = {str(name): literal(value) if isinstance(value, str) else value for name, value in settings.items()}
+    del values["kind"]
+    if unknown := sorted(set(values) - set(known)):
         raise OptionsError(f"{settings['kind']} has no setting '{unknown[0]}': it has {', '.join(known) or 'none'}")
     try:
-        return kind(**rest)
+        return kind(**values)
     except OptionsError as error:
         raise OptionsError(str(error).removeprefix("--")) from None
 
 
-def in_a_word(text: str) -> dict[str, Any]:
-    kind, _, rest = text.partition(":")
-    return {**parse_params(rest), "kind": kind}
+def make_delay_sampler(delay: Delay, seed: int, workers: Sequence[int]) -> Callable[[int], float]:
+    """Return a function that draws the delay of a rank's next batch, in seconds.
 
-
-def drawn(delay: Delay, seed: int, workers: Sequence[int]) -> Callable[[int], float]:
-    """A function that draws the delay of a rank's next batch, in seconds, from the random stream of its worker.
-
-    workers: the number of each rank's worker.
+    Args:
+        delay: The distribution of the delays.
+        seed: The run's seed; each worker has a random stream of its own.
+        workers: The number of each rank's worker.
     """
     streams: dict[int, np.random.Generator] = {}
 

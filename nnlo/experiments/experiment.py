@@ -11,14 +11,15 @@ from typing import Any
 
 from nnlo.comm.costs import Costs
 from nnlo.errors import OptionsError
-from nnlo.experiments.baselines import baselines_of
-from nnlo.experiments.runs import Run, Trains, check_names, checked, entries, runs_of
-from nnlo.experiments.yaml_document import Document
+from nnlo.experiments.baselines import create_baselines
+from nnlo.experiments.runs import Run, RunFactory, check_names, check_setting, normalized_entries, parse_runs
+from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.options import Options, fields_of, hints_of, option, plain
 from nnlo.text.yaml_reader import convert_option, is_null
 
-EVALUATE_ON, FIGURES = ("validation", "train"), ("together", "separate")
-EVERY = re.compile(r"[1-9]\d*( rounds?)?")
+EVALUATE_ON = ("validation", "train")
+PLOT_LAYOUTS = ("together", "separate")
+INTERVAL = re.compile(r"[1-9]\d*( rounds?)?")
 COSTS = ("compute", "jitter", "latency", "bandwidth")
 
 
@@ -26,24 +27,26 @@ COSTS = ("compute", "jitter", "latency", "bandwidth")
 class ExperimentOptions(Options):
     """The options of an experiment itself, as opposed to those of its trainings."""
 
-    name: str | None = option(None, help="its name, in that of its folder (default that of the file)")
-    folder: Path = option(Path("experiments"), help="where its folder is made")
+    name: str | None = option(None, help="the name in the output folder's name (default that of the file)")
+    folder: Path = option(Path("experiments"), help="where to create the output folder")
     virtual: bool = option(False, help="run in one process, on the virtual clock")
     solo: bool = option(False, help="also train each worker alone on its own samples, and one process on all of them")
-    evaluate_on: str = option("validation", help="which samples are validated on", choices=lambda: EVALUATE_ON)
+    evaluate_on: str = option("validation", help="the samples to validate on", choices=lambda: EVALUATE_ON)
     evaluate_every: str | None = option(
         None, help="batches between two validations, or as '20 rounds' (default an epoch)"
     )
-    show: tuple[str, ...] = option((), help="metrics in the table and in pictures (default all)", metavar="NAME,...")
+    show: tuple[str, ...] = option((), help="metrics in the table and in plots (default all)", metavar="NAME,...")
     keep_batches: bool = option(False, help="keep the loss and metrics of each update as well")
-    writeout: bool = option(True, help="leave files, and not the table on the terminal alone")
-    verbose: bool = option(False, help="show how each run gets on")
-    figures: str = option("together", help="one picture a metric, or one for each axis too", choices=lambda: FIGURES)
+    writeout: bool = option(True, help="write files besides printing the table")
+    verbose: bool = option(False, help="show the progress of each run")
+    figures: str = option(
+        "together", help="one plot per metric, or one for each axis too", choices=lambda: PLOT_LAYOUTS
+    )
 
     def check(self) -> None:
-        if self.evaluate_every is not None and not EVERY.fullmatch(self.evaluate_every):
-            given = self.evaluate_every
-            raise OptionsError(f"--evaluate-every must be batches, such as 100, or '20 rounds', not {given!r}")
+        if self.evaluate_every is not None and not INTERVAL.fullmatch(self.evaluate_every):
+            value = self.evaluate_every
+            raise OptionsError(f"--evaluate-every must be batches, such as 100, or '20 rounds', not {value!r}")
 
     def batches_between(self, round_batches: int) -> int | None:
         """The number of batches between validations, given that of a round; None to validate only after each epoch."""
@@ -55,52 +58,60 @@ class ExperimentOptions(Options):
 
 @dataclass(frozen=True)
 class Experiment:
-    """An experiment: its own options, its runs and the costs on the virtual clock.
+    """An experiment, as read from its file.
 
-    `references`: the baseline runs that `solo` adds. `alone`: the options that `solo` sets for them.
+    Attributes:
+        options: Its own options.
+        runs: The runs that the file lists, with sweeps expanded.
+        costs: The costs on the virtual clock.
+        baselines: The runs that `solo` adds.
+        solo_options: The options that `solo` sets for them.
     """
 
     options: ExperimentOptions
     runs: tuple[Run, ...]
     costs: Costs = field(default_factory=Costs)
-    references: tuple[Run, ...] = ()
-    alone: Mapping[str, Any] = field(default_factory=dict)
+    baselines: tuple[Run, ...] = ()
+    solo_options: Mapping[str, Any] = field(default_factory=dict)
+
+    @property
+    def all_runs(self) -> tuple[Run, ...]:
+        """The runs, followed by the baselines."""
+        return (*self.runs, *self.baselines)
 
     @classmethod
-    def read(cls, document: Document, trains: Trains) -> Experiment:
+    def read(cls, document: YamlDocument, factory: RunFactory) -> Experiment:
         """Read an experiment. Raises OptionsError, with file and line, for anything unknown, invalid or duplicate."""
         content = document.content
         if not isinstance(content, Mapping) or not {"experiment", "runs"} >= content.keys() or "runs" not in content:
             document.fail((), "expected 'experiment:' and 'runs:', and nothing else beside them")
-        given = {} if is_null(content.get("experiment")) else content["experiment"]
-        if not isinstance(given, Mapping):
+        settings = {} if is_null(content.get("experiment")) else content["experiment"]
+        if not isinstance(settings, Mapping):
             document.fail(("experiment",), "expected lines of the form 'option: value'")
-        own, common, others = divided(document, given, trains)
-        options = made(document, ExperimentOptions, own)
+        own, common, others = _split_settings(document, settings, factory)
+        options = _build_options(document, own)
         if options.name is None:
             options = replace(options, name=document.path.stem)
-        runs = runs_of(document, content["runs"], common, trains)
-        alone = alone_in(document, others.get("solo", {}), trains)
-        references = baselines_of(document, runs, alone, trains) if options.solo else ()
-        check_names(document, runs, references)
-        return cls(options, runs, costs_in(document, others.get("costs", {})), references, alone)
+        runs = parse_runs(document, content["runs"], common, factory)
+        solo_options = _parse_solo_options(document, others.get("solo", {}), factory)
+        baselines = create_baselines(document, runs, solo_options, factory) if options.solo else ()
+        check_names(document, runs, baselines)
+        return cls(options, runs, _parse_costs(document, others.get("costs", {})), baselines, solo_options)
 
-    def changed(self, **options: Any) -> Experiment:
+    def with_options(self, **options: Any) -> Experiment:
         """A copy with some of the experiment's own options replaced."""
         return replace(self, options=replace(self.options, **options))
 
     def with_workers(self, workers: Callable[[Run], int]) -> Experiment:
         """A copy in which `workers` tells the number of workers of each run that does not set it."""
-        runs, references = (
-            tuple(replace(one, workers=one.workers or workers(one)) for one in some)
-            for some in (self.runs, self.references)
-        )
-        return replace(self, runs=runs, references=references)
+        runs = tuple(replace(run, workers=run.workers or workers(run)) for run in self.runs)
+        baselines = tuple(replace(run, workers=run.workers or workers(run)) for run in self.baselines)
+        return replace(self, runs=runs, baselines=baselines)
 
     def recorded(self) -> dict[str, Any]:
-        """The experiment in plain values, in the format of its file, but for what leaves the results as they are."""
+        """The experiment in plain values, in the format of its file, without options that do not affect results."""
         own = {name: value for name, value in self.options.recorded().items() if name not in ("folder", "verbose")}
-        own["solo"] = plain(self.alone) or own["solo"]
+        own["solo"] = plain(self.solo_options) or own["solo"]
         own["costs"] = {name: getattr(self.costs, name) for name in COSTS}
         return {
             "experiment": {name: value for name, value in own.items() if value is not None},
@@ -108,67 +119,68 @@ class Experiment:
         }
 
 
-def divided(
-    document: Document, given: Mapping[str, Any], trains: Trains
+def _split_settings(
+    document: YamlDocument, settings: Mapping[str, Any], factory: RunFactory
 ) -> tuple[dict[str, Any], dict[str, Any], dict[str, Any]]:
     """Divide settings into the experiment's own options, those common to all runs, and the mappings solo and costs."""
-    names = [one.name for one in fields_of(ExperimentOptions)]
+    names = [option_field.name for option_field in fields_of(ExperimentOptions)]
     own: dict[str, Any] = {}
     common: dict[str, Any] = {}
     others: dict[str, Any] = {}
-    for name, value, place in entries(document, given, ("experiment",)):
+    for name, value, place in normalized_entries(document, settings, ("experiment",)):
         if name == "solo" and isinstance(value, Mapping):
-            own[name], others[name] = True, value
+            own[name] = True
+            others[name] = value
         elif name in names:
             own[name] = value
         elif name == "costs":
             others[name] = value
         else:
-            common[name] = checked(document, trains, name, value, place)
+            common[name] = check_setting(document, factory, name, value, place)
     return own, common, others
 
 
-def made(document: Document, section: type[ExperimentOptions], own: Mapping[str, Any]) -> ExperimentOptions:
+def _build_options(document: YamlDocument, own: Mapping[str, Any]) -> ExperimentOptions:
     """Build the options; each is first checked by itself, so that an error can name its line."""
-    lists = [one.name for one in fields_of(section) if one.default == ()]
+    list_options = [option_field.name for option_field in fields_of(ExperimentOptions) if option_field.default == ()]
     converted = {}
     for name, value in own.items():
-        if isinstance(value, list) and name not in lists:
+        if isinstance(value, list) and name not in list_options:
             document.fail(("experiment", name), f"{name} is the same for all runs: give a single value, not a list")
         try:
-            converted[name] = convert_option(name, value, hints_of(section)[name])
-            section(**{name: converted[name]})
+            converted[name] = convert_option(name, value, hints_of(ExperimentOptions)[name])
+            ExperimentOptions(**{name: converted[name]})
         except OptionsError as error:
             document.fail(("experiment", name), str(error).removeprefix("--").replace("-", "_", 1))
-    return section(**converted)
+    return ExperimentOptions(**converted)
 
 
-def alone_in(document: Document, given: Mapping[str, Any], trains: Trains) -> dict[str, Any]:
+def _parse_solo_options(document: YamlDocument, settings: Mapping[str, Any], factory: RunFactory) -> dict[str, Any]:
     """The options that `solo` sets for its runs, checked."""
-    found = {}
-    for name, value, place in entries(document, given, ("experiment", "solo")):
-        found[name] = checked(document, trains, name, value, place)
-        if isinstance(found[name], list):
+    options = {}
+    for name, value, place in normalized_entries(document, settings, ("experiment", "solo")):
+        options[name] = check_setting(document, factory, name, value, place)
+        if isinstance(options[name], list):
             document.fail(place, f"solo: {name} is the same for all its runs: give a single value, not a list")
-    return found
+    return options
 
 
-def costs_in(document: Document, given: Any) -> Costs:
+def _parse_costs(document: YamlDocument, settings: Any) -> Costs:
     """The costs that the virtual clock simulates, from the setting `costs`. Raises OptionsError, with the line."""
-    if not isinstance(given, Mapping):
-        document.fail(("experiment", "costs"), f"costs: expected settings such as {{compute: 1e-4}}, not {given!r}")
-    found = {}
-    for name, said in given.items():
+    if not isinstance(settings, Mapping):
+        document.fail(("experiment", "costs"), f"costs: expected settings such as {{compute: 1e-4}}, not {settings!r}")
+    costs = {}
+    for name, raw in settings.items():
         place = ("experiment", "costs", str(name))
         if name not in COSTS:
             document.fail(place, f"costs: unknown setting '{name}': it has {', '.join(COSTS)}")
         try:
-            value = math.inf if said == ".inf" else float(said)
+            value = math.inf if raw == ".inf" else float(raw)
         except (TypeError, ValueError):
             value = math.nan
         if not value >= 0:
-            document.fail(place, f"costs: {name} must be a number, at least 0, not {said!r}")
-        found[str(name)] = value
-    if found.get("bandwidth") == 0:
+            document.fail(place, f"costs: {name} must be a number, at least 0, not {raw!r}")
+        costs[str(name)] = value
+    if costs.get("bandwidth") == 0:
         document.fail(("experiment", "costs", "bandwidth"), "costs: bandwidth must be above 0")
-    return Costs(**found)
+    return Costs(**costs)

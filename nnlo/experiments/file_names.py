@@ -8,9 +8,9 @@ from collections import Counter
 from collections.abc import Iterable
 from hashlib import blake2b
 
-#: File systems allow 255 bytes, and prefixes and endings need some of them.
+#: File systems allow 255 bytes, and prefixes and extensions need some of them.
 MAX_BYTES = 200
-#: What the file of a metric keeps besides: the colon of `file.py:function`.
+#: Further characters that the file name of a metric keeps: the colon of `file.py:function`.
 METRIC_CHARACTERS = ":"
 
 
@@ -25,7 +25,7 @@ def truncate(name: str) -> str:
 
 
 def file_stems(names: Iterable[str], keep: str = "") -> dict[str, str]:
-    """Give each name a file name of its own, without an ending.
+    """Give each name a file name of its own, without an extension.
 
     It is the name's `slug`. A hash of the name is appended if that is too long, or if another name has the same one on
     a file system that ignores case.

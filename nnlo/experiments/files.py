@@ -20,13 +20,13 @@ import yaml
 from nnlo.data.lists import summary_of
 from nnlo.data.prepare import ready
 from nnlo.errors import DataError, OptionsError
-from nnlo.experiments.batches import Batches
+from nnlo.experiments.batches import UpdateLog
 from nnlo.experiments.experiment import Experiment
 from nnlo.experiments.file_names import file_stems, truncate
 from nnlo.experiments.plots.figures import draw_all, draw_graph
-from nnlo.experiments.results import Result, read_result
+from nnlo.experiments.results import RunResult, read_result
 from nnlo.experiments.runs import Run
-from nnlo.experiments.summary import as_csv
+from nnlo.experiments.summary import format_csv
 from nnlo.model import load_model
 from nnlo.text.yaml_reader import format_yaml
 from nnlo.topology.mixing import Mixing
@@ -34,34 +34,33 @@ from nnlo.training.config.core import ModelArguments
 from nnlo.training.io.atomic import replacing
 from nnlo.training.plots.style import try_drawing
 
-DATE = "[0-9]" * 4 + "-[0-9][0-9]" * 2
+DATE_GLOB = "[0-9]" * 4 + "-[0-9][0-9]" * 2
 INPUTS = "inputs.json"
 #: The options that name lists of files, and all that name files to read.
-LISTS = ("train_data", "val_data")
-NAMED = ("model", "weights", "graph_file", *LISTS)
+FILE_LIST_OPTIONS = ("train_data", "val_data")
+INPUT_OPTIONS = ("model", "weights", "graph_file", *FILE_LIST_OPTIONS)
 
 
-def inputs_of(runs: Sequence[Run]) -> dict[str, str]:
-    """What the files hold that the runs name: a hash for each; and the ready-made data sets of runs that name none."""
-    options = [(name, run.options.get(name)) for run in runs for name in NAMED]
-    found = {str(path): name for name, path in options if path is not None}
-    sets = {data_set(run.options) for run in runs} - {None}
+def fingerprint_inputs(runs: Sequence[Run]) -> dict[str, str]:
+    """Fingerprint the inputs: a hash for each file that the runs name, and the ready-made data sets that they use."""
+    options = [(name, run.options.get(name)) for run in runs for name in INPUT_OPTIONS]
+    option_of_path = {str(path): name for name, path in options if path is not None}
+    data_sets = {_ready_made_data_set(run.options) for run in runs} - {None}
     hashes = {}
-    for path, name in found.items():
+    for path, name in option_of_path.items():
         with suppress(DataError, OSError):  # a ready-made model, or missing files, which their run reports
-            hashes[path] = summary_of(path, path) if name in LISTS else hashed(path)
-    return {**hashes, **dict.fromkeys(map(str, sets), "ready-made")}
+            if name in FILE_LIST_OPTIONS:
+                hashes[path] = summary_of(path, path)
+            else:
+                hashes[path] = blake2b(Path(path).read_bytes(), digest_size=8).hexdigest()
+    return {**hashes, **dict.fromkeys(map(str, data_sets), "ready-made")}
 
 
-def data_set(options: Mapping[str, Any]) -> str | None:
+def _ready_made_data_set(options: Mapping[str, Any]) -> str | None:
     """The ready-made data set that a run trains on; None if it names files."""
     if options.get("train_data") is not None or options.get("data") is not None:
         return options.get("data")
     return ready(load_model(options.get("model", ModelArguments.model)).data_sets)
-
-
-def hashed(path: str) -> str:
-    return blake2b(Path(path).read_bytes(), digest_size=8).hexdigest()
 
 
 class ExperimentFiles:
@@ -72,100 +71,107 @@ class ExperimentFiles:
     """
 
     def __init__(self, experiment: Experiment, today: datetime.date | None = None) -> None:
-        self._experiment, self._recorded = experiment, experiment.recorded()
+        self._experiment = experiment
+        self._description = experiment.recorded()
         self.title = experiment.options.name or "experiment"
-        folder, name = experiment.options.folder, truncate(re.sub(r"[^\w.=+-]+", "_", self.title))
-        self._stems = file_stems(run.name for run in (*experiment.runs, *experiment.references))
-        self._inputs = inputs_of(experiment.runs)
-        earlier = [path for path in folder.glob(f"{DATE}_{name}*") if self._same(path)]
+        folder = experiment.options.folder
+        name = truncate(re.sub(r"[^\w.=+-]+", "_", self.title))
+        self._stems = file_stems(run.name for run in experiment.all_runs)
+        self._inputs = fingerprint_inputs(experiment.runs)
+        earlier = [path for path in folder.glob(f"{DATE_GLOB}_{name}*") if self._is_same_experiment(path)]
         day = (today or datetime.date.today()).isoformat()
-        ends = itertools.chain([""], (f"_{number}" for number in itertools.count(2)))
-        paths = (folder / f"{day}_{name}{end}" for end in ends)
-        self.path = max(earlier) if earlier else next(path for path in paths if self._resolved(path) is None)
+        suffixes = itertools.chain([""], (f"_{number}" for number in itertools.count(2)))
+        paths = (folder / f"{day}_{name}{suffix}" for suffix in suffixes)
+        self.path = max(earlier) if earlier else next(path for path in paths if self._read_description(path) is None)
 
-    def _same(self, path: Path) -> bool:
+    def _is_same_experiment(self, path: Path) -> bool:
         """Whether `path` is the folder of this experiment, with the same models and data."""
         try:
             inputs = json.loads((path / INPUTS).read_text(encoding="utf-8"))
         except (OSError, ValueError):
             return False
-        return bool(inputs == self._inputs and self._resolved(path) == self._recorded)
+        return bool(inputs == self._inputs and self._read_description(path) == self._description)
 
-    def _resolved(self, path: Path) -> Any:
+    def _read_description(self, path: Path) -> Any:
         """The description of the experiment whose folder `path` is; None if there is none that can be read."""
         try:
             return yaml.safe_load((path / "experiment.yaml").read_text(encoding="utf-8"))
         except (OSError, yaml.YAMLError, UnicodeDecodeError):
             return None
 
-    def open(self, versions: Mapping[str, str], graphs: Mapping[str, Mixing]) -> None:
+    def create(self, versions: Mapping[str, str], graphs: Mapping[str, Mixing]) -> None:
         """Create the folder, and write the description, versions and graphs. Raises OptionsError if that fails."""
         try:
             (self.path / "runs").mkdir(parents=True, exist_ok=True)
-            self.write("experiment.yaml", format_yaml(self._recorded))
-            self.write("versions.json", json.dumps(dict(versions), indent=1) + "\n")
-            self.write(INPUTS, json.dumps(self._inputs, indent=1) + "\n")
+            self._write("experiment.yaml", format_yaml(self._description))
+            self._write("versions.json", json.dumps(dict(versions), indent=1) + "\n")
+            self._write(INPUTS, json.dumps(self._inputs, indent=1) + "\n")
             for name, stem in file_stems(graphs).items():
-                self.graph(name, stem, graphs[name])
+                self._write_graph(name, stem, graphs[name])
         except (OSError, DataError) as error:
             raise OptionsError(f"{self.path}: cannot be written: {error}: name another 'folder'") from None
 
-    def write(self, name: str, text: str) -> None:
+    def _write(self, name: str, text: str) -> None:
         with replacing(self.path / name) as scratch:
             scratch.write_text(text, encoding="utf-8")
 
-    def _path_of(self, run: Run) -> Path:
+    def _result_path(self, run: Run) -> Path:
         """The file of the run's result: the one without a hash in its name, if the folder has that for this run."""
-        plain = self.path / "runs" / run.file
-        path = plain.with_name(f"{self._stems[run.name]}.json")
-        return plain if path != plain and os.path.exists(plain) and read_result(plain).name == run.name else path
+        unhashed = self.path / "runs" / run.file_name
+        path = unhashed.with_name(f"{self._stems[run.name]}.json")
+        return (
+            unhashed
+            if path != unhashed and os.path.exists(unhashed) and read_result(unhashed).name == run.name
+            else path
+        )
 
-    def result(self, run: Run) -> Result | None:
+    def load_result(self, run: Run) -> RunResult | None:
         """The result of the run; None if it is not complete."""
-        path = self._path_of(run)
+        path = self._result_path(run)
         if not path.exists():
             return None
-        found = read_result(path)
-        return found if found.done else None
+        result = read_result(path)
+        return result if result.is_complete else None
 
-    def keep(self, run: Run, result: Result, batches: Batches | None) -> None:
-        path = self._path_of(run)
-        if batches is not None:
-            batches.write(path.with_suffix(".safetensors"))
+    def save_result(self, run: Run, result: RunResult, update_log: UpdateLog | None) -> None:
+        """Write the result of the run, and its log of updates if it has one."""
+        path = self._result_path(run)
+        if update_log is not None:
+            update_log.write(path.with_suffix(".safetensors"))
         result.write(path)
 
-    def graph(self, name: str, stem: str, mixing: Mixing) -> None:
+    def _write_graph(self, name: str, stem: str, mixing: Mixing) -> None:
         """Write the edges of a graph, and a plot of it if matplotlib is installed."""
         edges = sorted({(min(i, j), max(i, j)) for i in range(mixing.nodes) for j in mixing.heard_by(i)})
-        self.write(f"graph_{stem}.txt", "".join(f"{i} {j}\n" for i, j in edges))
+        self._write(f"graph_{stem}.txt", "".join(f"{i} {j}\n" for i, j in edges))
         graph = nx.empty_graph(mixing.nodes)
         graph.add_edges_from(edges)
         draw = partial(draw_graph, title=f"{self.title}: {name}", graph=graph, gap=mixing.gap)
         try_drawing(self.path / f"graph_{stem}.png", draw)
 
-    def finish(self, results: Sequence[Result]) -> list[Path]:
+    def write_summary(self, results: Sequence[RunResult]) -> list[Path]:
         """Write the table and the plots; returns their paths."""
         options = self._experiment.options
-        self.write("summary.csv", as_csv(results, options.show))
+        self._write("summary.csv", format_csv(results, options.show))
         separate = options.figures == "separate"
-        pictures = draw_all(self.path / "figures", self.title, results, separate, options.show)
-        return [self.path / "summary.csv", *pictures]
+        plots = draw_all(self.path / "figures", self.title, results, separate, options.show)
+        return [self.path / "summary.csv", *plots]
 
 
-class NoFiles(ExperimentFiles):
+class NullExperimentFiles(ExperimentFiles):
     """Writes nothing, for experiments without `writeout`."""
 
     def __init__(self, experiment: Experiment) -> None:
         self.title = experiment.options.name or "experiment"
 
-    def open(self, versions: Mapping[str, str], graphs: Mapping[str, Mixing]) -> None:
+    def create(self, versions: Mapping[str, str], graphs: Mapping[str, Mixing]) -> None:
         pass
 
-    def result(self, run: Run) -> Result | None:
+    def load_result(self, run: Run) -> RunResult | None:
         return None
 
-    def keep(self, run: Run, result: Result, batches: Batches | None) -> None:
+    def save_result(self, run: Run, result: RunResult, update_log: UpdateLog | None) -> None:
         pass
 
-    def finish(self, results: Sequence[Result]) -> list[Path]:
+    def write_summary(self, results: Sequence[RunResult]) -> list[Path]:
         return []

@@ -13,11 +13,11 @@ from nnlo.comm.costs import Host
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.lists import file_list
 from nnlo.errors import NnloError, OptionsError
-from nnlo.experiments.delays import Delay, drawn
+from nnlo.experiments.delays import Delay, make_delay_sampler
 from nnlo.experiments.experiment import Experiment
-from nnlo.experiments.results import measured
-from nnlo.experiments.runs import Run, Trains
-from nnlo.experiments.yaml_document import Document
+from nnlo.experiments.results import expected_metrics
+from nnlo.experiments.runs import Run, RunFactory
+from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.manager import MPIManager
 from nnlo.manager.data_setup import training_intake
 from nnlo.topology import Topology
@@ -27,60 +27,76 @@ T = TypeVar("T")
 PROG = "ExperimentDriver"
 
 
-class Experimenter:
-    """Builds the managers of all runs on one rank, after a check of each. Raises OptionsError if a run cannot work.
+class ExperimentPlanner:
+    """Checks all runs of an experiment on one rank, and builds their communicators and managers.
 
-    only: prefixes of the names of the runs to train; all runs if empty. `graphs`: the mixing weights of the runs'
-    communication graphs, by name, with one entry per round if several take turns.
+    Args:
+        document: The experiment's file, for error messages.
+        experiment: The experiment.
+        factory: Builds the managers.
+        only: Prefixes of the names of the runs to train; all runs if empty.
+
+    Attributes:
+        experiment: The experiment, with a number of workers for every run.
+        runs: The runs to train.
+        graphs: The mixing weights of their graphs, by name; a time-varying graph has one entry per round.
+
+    Raises:
+        OptionsError: If a run cannot work.
     """
 
-    def __init__(self, document: Document, experiment: Experiment, trains: Trains, only: Sequence[str] = ()) -> None:
-        self._document, self._trains = document, trains
+    def __init__(
+        self, document: YamlDocument, experiment: Experiment, factory: RunFactory, only: Sequence[str] = ()
+    ) -> None:
+        self._document = document
+        self._factory = factory
         self.virtual = experiment.options.virtual
-        workers = self._workers([*experiment.runs, *experiment.references])
+        workers = self._default_workers(experiment.all_runs)
         self.experiment = experiment.with_workers(workers)
-        every = [*self.experiment.runs, *self.experiment.references]
-        self.runs = [one for one in every if not only or one.name.startswith(tuple(only))]
+        all_runs = self.experiment.all_runs
+        self.runs = [run for run in all_runs if not only or run.name.startswith(tuple(only))]
         if not self.runs:
-            names = ", ".join(one.name for one in every)
+            names = ", ".join(run.name for run in all_runs)
             raise OptionsError(f"--only {','.join(only)}: no run has such a name: there are {names}")
         self.graphs: dict[str, Mixing] = {}
-        for one in self.runs:
-            self._attempt(one, self._note)
-        self._check_shown(every)
+        for run in self.runs:
+            self._call_for_run(run, self._check_and_add_graph)
+        self._check_shown_metrics(all_runs)
 
-    def _workers(self, runs: Sequence[Run]) -> Callable[[Run], int]:
-        """The number of workers of a run that does not set it."""
-        largest, unset = max(runs, key=lambda one: one.ranks), any(one.workers is None for one in runs)
+    def _default_workers(self, runs: Sequence[Run]) -> Callable[[Run], int]:
+        """Return a function that gives the number of workers of a run that does not set it."""
+        largest = max(runs, key=lambda run: run.ranks)
+        has_unset = any(run.workers is None for run in runs)
         if self.virtual:
-            most = max(one.workers or 0 for one in runs)
-            if not most:
+            most_workers = max(run.workers or 0 for run in runs)
+            if not most_workers:
                 self._document.fail(("experiment",), "--virtual needs to know how many workers: give 'workers: 10'")
-            return lambda one: most
-        found, needed = int(world_comm().size), largest.ranks
-        if found < 2:
+            return lambda run: most_workers
+        world_size = int(world_comm().size)
+        needed = largest.ranks
+        if world_size < 2:
             raise OptionsError(f"{PROG} needs ranks: mpirun -np {needed or 4} {PROG} ..., or --virtual")
-        if needed > found or (needed < found and not unset):
+        if needed > world_size or (needed < world_size and not has_unset):
             places = (*largest.place, "workers"), ("experiment", "workers")
-            fix = f"{largest.workers} workers take {needed} ranks, not {found}: mpirun -np {needed}"
+            fix = f"{largest.workers} workers take {needed} ranks, not {world_size}: mpirun -np {needed}"
             self._document.fail(next(filter(self._document.has, places)), fix)
-        return lambda one: one.filling(found)
+        return lambda run: run.max_workers(world_size)
 
-    def _attempt(self, one: Run, work: Callable[[Run], T]) -> T:
+    def _call_for_run(self, run: Run, work: Callable[[Run], T]) -> T:
         """Call `work`; its errors are raised with the line and the name of the run."""
         try:
-            return work(one)
+            return work(run)
         except NnloError as error:
-            self._document.fail(one.place, f"run '{one.name}': {error}")
+            self._document.fail(run.place, f"run '{run.name}': {error}")
 
-    def _checked(self, one: Run) -> MPIManager:
-        """A manager of the run, which can be trained."""
-        assert one.workers is not None
-        one.delay.check_workers(one.workers)
-        masters = one.shape[0] - 1
-        if masters > 0 and one.workers % masters:
-            raise OptionsError(f"{one.workers} workers cannot be divided equally among {masters} masters: change one")
-        manager = self.manager(one, VirtualWorld(one.ranks))
+    def _check_run(self, run: Run) -> MPIManager:
+        """Build a manager of the run on a virtual world, and check that it can train."""
+        assert run.workers is not None
+        run.delay.check_workers(run.workers)
+        masters = run.masters_and_team_size[0] - 1
+        if masters > 0 and run.workers % masters:
+            raise OptionsError(f"{run.workers} workers cannot be divided equally among {masters} masters: change one")
+        manager = self.build_manager(run, VirtualWorld(run.ranks))
         manager.close()
         job = manager.job
         job.algorithm.check(job.topology.workers, job.epochs)
@@ -88,74 +104,77 @@ class Experimenter:
             raise OptionsError("--hogwild needs shared memory, which --virtual does not simulate: drop one of them")
         return manager
 
-    def _figures(self, one: Run) -> set[str]:
-        """The names of the figures that the run will have."""
-        manager = self._checked(one)
-        return measured(manager.job, manager.val_list is not None or manager.job.train_split is not None)
+    def _metric_names(self, run: Run) -> set[str]:
+        """The names of the metrics that the run will have."""
+        manager = self._check_run(run)
+        return expected_metrics(manager.job, manager.val_list is not None or manager.job.train_split is not None)
 
-    def _note(self, one: Run) -> None:
+    def _check_and_add_graph(self, run: Run) -> None:
         """Check the run, and add its graph to `graphs`, with its size in the name if one of another size has that."""
-        job, workers = self._checked(one).job, one.workers or 0
+        job = self._check_run(run).job
+        workers = run.workers or 0
         if job.algorithm.pattern is not Pattern.GOSSIP:
             return
         algorithm = job.gossip
-        turns, name = algorithm.mixings(workers), str(algorithm.graph)
-        names = [name] if len(turns) == 1 else [f"{name}, round {number}" for number in range(1, len(turns) + 1)]
+        mixings = algorithm.mixings(workers)
+        name = str(algorithm.graph)
+        names = [name] if len(mixings) == 1 else [f"{name}, round {number}" for number in range(1, len(mixings) + 1)]
         if names[0] in self.graphs and self.graphs[names[0]].nodes != workers:
-            names = [f"{one} of {workers}" for one in names]
+            names = [f"{label} of {workers}" for label in names]
         if algorithm.graph.graph != "none":
-            self.graphs |= zip(names, turns, strict=True)
+            self.graphs |= zip(names, mixings, strict=True)
 
-    def _check_shown(self, every: Iterable[Run]) -> None:
-        """Runs that are left out count too: this may be one of several processes that train the experiment's runs."""
+    def _check_shown_metrics(self, runs: Iterable[Run]) -> None:
+        """Check `show` against all runs, selected or not: other commands may train the others."""
         if not self.experiment.options.show:
             return
-        known = set[str]().union(*(self._attempt(one, self._figures) for one in every))
+        known = set[str]().union(*(self._call_for_run(run, self._metric_names) for run in runs))
         if unknown := [name for name in self.experiment.options.show if name not in known]:
-            complaint = f"show: no run has '{unknown[0]}': there are {', '.join(sorted(known))}"
-            self._document.fail(("experiment", "show"), complaint)
+            problem = f"show: no run has '{unknown[0]}': there are {', '.join(sorted(known))}"
+            self._document.fail(("experiment", "show"), problem)
 
     def check_data(self) -> None:
-        """Build the model of each run, and plan how to deal its data to its workers. Raises OptionsError."""
-        for one in self.runs:
-            self._attempt(one, self._deal)
+        """Build the model of each run, and plan how its data are divided among its workers. Raises OptionsError."""
+        for run in self.runs:
+            self._call_for_run(run, self._check_run_data)
 
-    def _deal(self, one: Run) -> None:
-        manager = self.manager(one, VirtualWorld(one.ranks))
+    def _check_run_data(self, run: Run) -> None:
+        manager = self.build_manager(run, VirtualWorld(run.ranks))
         manager.close()
         manager.job.builder.build_model()
         job = replace(manager.job, train_files=file_list(manager.train_list, "--train-data"))
         VirtualWorld(1).run(partial(training_intake, job=job))
 
-    def world(self, one: Run) -> Any:
+    def create_world(self, run: Run) -> Any:
         """The communicator of the run, or a virtual one; None on a rank that takes no part in it."""
-        ranks = one.ranks
+        ranks = run.ranks
         if self.virtual:
             hosts = [Host((rank,)) for rank in range(ranks)]
-            return VirtualWorld(ranks, hosts=hosts, costs=self.experiment.costs, seed=seed_of(one))
+            return VirtualWorld(ranks, hosts=hosts, costs=self.experiment.costs, seed=_seed_of(run))
         comm = world_comm()
         if ranks == comm.size:
             return comm
-        part = comm.Split(int(comm.rank >= ranks), comm.rank)
-        return part if comm.rank < ranks else None
+        sub_comm = comm.Split(int(comm.rank >= ranks), comm.rank)
+        return sub_comm if comm.rank < ranks else None
 
-    def manager(self, one: Run, comm: Any) -> MPIManager:
+    def build_manager(self, run: Run, comm: Any) -> MPIManager:
+        """Build the manager of the run on `comm`, with its delays and the experiment's validation settings."""
         options = self.experiment.options
         delay = None
-        if type(one.delay) is not Delay:
-            nodes = Topology.of(one.ranks, *one.shape).nodes
-            delay = drawn(one.delay, seed_of(one), [node.worker for node in nodes])
+        if type(run.delay) is not Delay:
+            nodes = Topology.of(run.ranks, *run.masters_and_team_size).nodes
+            delay = make_delay_sampler(run.delay, _seed_of(run), [node.worker for node in nodes])
         changes = {"output": None, "verbose": options.verbose, "report": False, "delay": delay}
-        manager = self._trains.manager(one.options, comm, **changes)
+        manager = self._factory.build_manager(run.options, comm, **changes)
         if options.evaluate_on == "train":
             if manager.job.train_split is not None:
                 raise OptionsError("train_split has no effect with 'evaluate_on: train': drop one of them")
             manager.val_list = manager.train_list
-        if "validate_every" not in one.options:
-            every = options.batches_between(manager.job.round_batches)
-            manager.job = replace(manager.job, validate_every=every)
+        if "validate_every" not in run.options:
+            interval = options.batches_between(manager.job.round_batches)
+            manager.job = replace(manager.job, validate_every=interval)
         return manager
 
 
-def seed_of(one: Run) -> int:
-    return int(one.options.get("seed", 0))
+def _seed_of(run: Run) -> int:
+    return int(run.options.get("seed", 0))

@@ -1,4 +1,4 @@
-"""Processes that train runs beside this one, since a run on the virtual clock keeps only one core busy."""
+"""A pool of processes that train runs, since a run on the virtual clock keeps only one core busy."""
 
 from __future__ import annotations
 
@@ -16,98 +16,109 @@ from typing import TypeAlias
 import torch
 
 from nnlo.errors import TrainingError
-from nnlo.experiments.batches import Batches
-from nnlo.experiments.results import Result, failed
+from nnlo.experiments.batches import UpdateLog
+from nnlo.experiments.results import RunResult, failure_result
 from nnlo.experiments.runs import Run
-from nnlo.runtime.threads import allowed_cores
 
-Trained: TypeAlias = "tuple[Result, Batches | None]"
+RunOutput: TypeAlias = "tuple[RunResult, UpdateLog | None]"
 
-#: A new process takes seconds to import torch, so none is started for experiments that are over by then.
-LEAD = 5.0
-#: Seconds between checks whether the runs have run out before such a process is ready.
-LOOK = 0.1
-KILLED = "its process has ended too early, perhaps killed for want of memory: lower --processes"
+#: A new process takes seconds to import torch, so none is started for experiments shorter than this.
+START_DELAY_SECONDS = 5.0
+#: Seconds between checks, while a process starts, whether any run is left for it.
+POLL_SECONDS = 0.1
+KILLED_MESSAGE = "its process has ended too early, perhaps killed for want of memory: lower --processes"
 #: Not forked: torch's threads do not survive that.
-FRESH = multiprocessing.get_context("spawn")
+SPAWN_CONTEXT = multiprocessing.get_context("spawn")
 
 
-def taken(left: deque[Run]) -> Iterator[Run]:
-    """Take runs from `left` until none is left; several threads may do so."""
-    while left:
+def take_runs(pending: deque[Run]) -> Iterator[Run]:
+    """Take runs from `pending` until none is left; several threads may do so."""
+    while pending:
         try:
-            yield left.popleft()
+            yield pending.popleft()
         except IndexError:
             return
 
 
-class Helpers:
-    """While this context is open, up to `count` processes take runs from `left`, too; at its end, they are done.
+class RunPool:
+    """A context in which further processes take runs from the queue that this process works on.
 
-    train: trains the run of that name in another process, and has to be picklable. keep: called with each result, from
-    several threads. If this process is interrupted, the others end as well.
+    Leaving it waits for their runs. If this process is interrupted, they are terminated.
+
+    Args:
+        count: The largest number of further processes.
+        pending: The queue of runs.
+        train: Trains the run of that name in another process; it must be picklable.
+        on_result: Called with each run, its result and its log of updates, from several threads.
     """
 
     def __init__(
-        self, count: int, left: deque[Run], train: Callable[[str], Trained], keep: Callable[..., None]
+        self, count: int, pending: deque[Run], train: Callable[[str], RunOutput], on_result: Callable[..., None]
     ) -> None:
-        self._left, self._train, self._keep, self._over = left, train, keep, threading.Event()
+        self._pending = pending
+        self._train = train
+        self._on_result = on_result
+        self._closing = threading.Event()
         self._processes: list[multiprocessing.process.BaseProcess] = []
-        self._count, self._threads = count, ThreadPoolExecutor(max(1, count))
-        self._helping: list[Future[None]] = []
-        self._given_up = False
-        self._cores = torch.get_num_threads()
+        self._count = count
+        self._threads = ThreadPoolExecutor(max(1, count))
+        self._futures: list[Future[None]] = []
+        self._aborted = False
+        self._torch_threads = torch.get_num_threads()
 
     def __enter__(self) -> None:
-        torch.set_num_threads(max(1, self._cores // (1 + self._count)))
-        self._helping = [self._threads.submit(self._help) for _ in range(self._count)]
+        torch.set_num_threads(max(1, self._torch_threads // (1 + self._count)))
+        self._futures = [self._threads.submit(self._supervise_process) for _ in range(self._count)]
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
-        self._over.set()
+        self._closing.set()
         try:
-            for one in self._helping if kind is None else ():
-                one.result()
+            if kind is None:
+                for future in self._futures:
+                    future.result()
         finally:  # also if this process is interrupted while it waits
-            self._given_up = True
-            self._left.clear()
+            self._aborted = True
+            self._pending.clear()
             for process in self._processes:
                 process.terminate()
             self._threads.shutdown()
-            torch.set_num_threads(self._cores)
+            torch.set_num_threads(self._torch_threads)
 
-    def _help(self) -> None:
+    def _supervise_process(self) -> None:
         """Start a process and give it runs, one after another."""
-        if self._over.wait(LEAD):
+        if self._closing.wait(START_DELAY_SECONDS):
             return
-        ours, theirs = FRESH.Pipe()
-        process = FRESH.Process(target=serve, args=(theirs, self._train, torch.get_num_threads()), daemon=True)
+        connection, child_connection = SPAWN_CONTEXT.Pipe()
+        process = SPAWN_CONTEXT.Process(
+            target=_serve_runs, args=(child_connection, self._train, torch.get_num_threads()), daemon=True
+        )
         process.start()
         self._processes.append(process)
-        theirs.close()
-        with ours:
-            while not ours.poll(LOOK):
-                if self._over.is_set():
+        child_connection.close()
+        with connection:
+            while not connection.poll(POLL_SECONDS):
+                if self._closing.is_set():
                     process.terminate()
                     return
-            ours.recv()
-            self._hand_out(ours)
+            connection.recv()
+            self._dispatch_runs(connection)
         process.join()
 
-    def _hand_out(self, connection: Connection) -> None:
+    def _dispatch_runs(self, connection: Connection) -> None:
         """Have the process at the other end train runs until none is left, or until it dies."""
-        for one in taken(self._left):
+        for run in take_runs(self._pending):
             try:
-                connection.send(one.name)
-                found: Trained = connection.recv()
+                connection.send(run.name)
+                outcome: RunOutput = connection.recv()
             except (EOFError, OSError):
-                if not self._given_up:
-                    self._keep(one, failed(one, TrainingError(KILLED), True), None)
+                if not self._aborted:
+                    self._on_result(run, failure_result(run, TrainingError(KILLED_MESSAGE), virtual=True), None)
                 return
-            self._keep(one, *found)
+            self._on_result(run, *outcome)
         connection.send(None)
 
 
-def serve(connection: Connection, train: Callable[[str], Trained], threads: int) -> None:
+def _serve_runs(connection: Connection, train: Callable[[str], RunOutput], threads: int) -> None:
     """Train the runs whose names come, until None does."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the process at the other end gets it too, and ends this one
     torch.set_num_threads(threads)
@@ -115,8 +126,3 @@ def serve(connection: Connection, train: Callable[[str], Trained], threads: int)
         connection.send(None)
         while (name := connection.recv()) is not None:
             connection.send(train(name))
-
-
-def cores() -> int:
-    """How many cores this process may use."""
-    return len(allowed_cores())

@@ -22,22 +22,33 @@ Point = dict[str, Any]
 
 AXES = {"epoch": "epochs", "updates": "rounds", "seconds": "seconds", "bytes": "bytes"}
 """The quantities of horizontal axes: {name in a point: name of the axis}."""
-OF_NODES = ("forward_passes", "own_epochs")
+NODE_COUNTERS = ("forward_passes", "own_epochs")
 """What is recorded of the nodes of a graph besides metrics; shown only on request."""
-ON_GRAPH = ("consensus", "consensus_max", "consensus_unit", *OF_NODES)
+GRAPH_METRICS = ("consensus", "consensus_max", "consensus_unit", *NODE_COUNTERS)
 
 
-def measured(job: Job, validates: bool) -> set[str]:
-    """The names of the figures that a training's points will have."""
+def expected_metrics(job: Job, validates: bool) -> set[str]:
+    """The names of the metrics that a training's points will have."""
     if not validates:
         return {"loss"}
-    on_graph = ON_GRAPH if job.algorithm.pattern is Pattern.GOSSIP else ()
+    on_graph = GRAPH_METRICS if job.algorithm.pattern is Pattern.GOSSIP else ()
     return {*on_graph, *(f"val_{name}" for name in job.metric_names)}
 
 
 @dataclass(frozen=True)
-class Result:
-    """The options, outcome and `points` of one run; on a graph, `nodes` in a point holds the figures of each worker."""
+class RunResult:
+    """The result of one run. The fields are the keys of its JSON file.
+
+    Attributes:
+        name: The run's name.
+        options: Its options, as in the experiment's file.
+        outcome: "done", "stopped", or "failed: ..." or "diverged: ..." with the reason.
+        seconds: The training time.
+        workers: The number of workers.
+        points: The metrics over time; on a graph, `nodes` in a point holds those of each worker.
+        epochs: The epochs of the history, without the entries of single ranks.
+        virtual: Whether the run was on the virtual clock.
+    """
 
     name: str
     options: Mapping[str, Any]
@@ -49,7 +60,7 @@ class Result:
     virtual: bool = False
 
     @property
-    def done(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether the run is complete, perhaps because a rule such as early stopping ended it."""
         return self.outcome in ("done", "stopped")
 
@@ -59,44 +70,44 @@ class Result:
 
     def metrics(self, show: Sequence[str] = ()) -> list[str]:
         """The names of the metrics in its points; only those in `show`, if any are given."""
-        names = dict.fromkeys(name for point in self.points for name, value in point.items() if is_number(value))
+        names = dict.fromkeys(name for point in self.points for name, value in point.items() if _is_number(value))
         known = [name for name in names if name not in (*AXES, "samples")]
         if not show:
             return known
         nodes: Mapping[str, Any] = next(iter(self.last.get("nodes", {}).values()), {})
-        return [name for name in show if name in known or (name in OF_NODES and name in nodes)]
+        return [name for name in show if name in known or (name in NODE_COUNTERS and name in nodes)]
 
     def best(self, metric: str) -> float:
-        """The best `typical` value of the run, the smallest for a loss or a distance; for OF_NODES the last one.
+        """The best value of the run, which is the smallest for a loss or a distance.
 
-        NaN for a user's own metric.
+        For NODE_COUNTERS it is the last value, and for a user's own metric NaN.
         """
-        if metric in OF_NODES:
-            return typical(self.last, metric)
-        values = [value for point in self.points if math.isfinite(value := typical(point, metric))]
-        if not values or ":" in metric:  # nobody has said whether more of a user's own metric is better
+        if metric in NODE_COUNTERS:
+            return metric_value(self.last, metric)
+        values = [value for point in self.points if math.isfinite(value := metric_value(point, metric))]
+        if not values or ":" in metric:  # the direction of a user's own metric is unknown
             return math.nan
-        return float(max(values) if rises(metric) else min(values))
+        return float(max(values) if is_higher_better(metric) else min(values))
 
     def write(self, path: Path) -> None:
         with replacing(path) as scratch:
-            scratch.write_text(json.dumps(finite(vars(self)), indent=1) + "\n", encoding="utf-8")
+            scratch.write_text(json.dumps(_to_strict_json(vars(self)), indent=1) + "\n", encoding="utf-8")
 
 
-def read_result(path: Path) -> Result:
+def read_result(path: Path) -> RunResult:
     """Read a result. Raises DataError if the file does not contain one."""
     try:
-        return Result(**json.loads(path.read_text(encoding="utf-8")))
+        return RunResult(**json.loads(path.read_text(encoding="utf-8")))
     except (OSError, ValueError, TypeError) as error:
         raise DataError(f"{path}: is no result of a run: {str(error).splitlines()[0]}") from None
 
 
-def failed(run: Run, error: Exception, virtual: bool) -> Result:
+def failure_result(run: Run, error: Exception, virtual: bool) -> RunResult:
     """The result of a training that raised `error`."""
-    return Result(run.name, run.recorded(), f"failed: {error}", 0.0, run.workers or 0, [], [], virtual)
+    return RunResult(run.name, run.recorded(), f"failed: {error}", 0.0, run.workers or 0, [], [], virtual)
 
 
-def result_of(run: Run, history: Mapping[str, Any], virtual: bool) -> Result:
+def result_from_history(run: Run, history: Mapping[str, Any], virtual: bool) -> RunResult:
     """The result of a training, from its history."""
     epochs = [{key: value for key, value in entry.items() if key != "ranks"} for entry in history["epochs"]]
     samples = history["train_samples"]
@@ -104,52 +115,53 @@ def result_of(run: Run, history: Mapping[str, Any], virtual: bool) -> Result:
         {**{name: entry[name] for name in ("samples", "seconds", "loss")}, "epoch": entry["samples"] / samples}
         for entry in epochs
     ]
-    return Result(
+    return RunResult(
         run.name,
         run.recorded(),
-        divergence(points) or history["outcome"],
+        _divergence_outcome(points) or history["outcome"],
         history["seconds"],
         Topology.of(history["ranks"], *(history["arguments"][name] for name in ("n_masters", "n_processes"))).workers,
-        placed(points, epochs),
+        add_running_totals(points, epochs),
         epochs,
         virtual,
     )
 
 
-def divergence(points: Sequence[Point]) -> str | None:
+def _divergence_outcome(points: Sequence[Point]) -> str | None:
     """The outcome of a run whose last loss is inf or nan; None for any other."""
-    for last in points[-1:]:
-        name = "val_loss" if "val_loss" in last else "loss"
-        if not math.isfinite(typical(last, name)):
-            return f"diverged: {name} was inf or nan at the end"
-    return None
+    if not points:
+        return None
+    name = "val_loss" if "val_loss" in points[-1] else "loss"
+    return None if math.isfinite(metric_value(points[-1], name)) else f"diverged: {name} was inf or nan at the end"
 
 
-def placed(points: Sequence[Mapping[str, Any]], epochs: Sequence[Mapping[str, Any]]) -> list[Point]:
+def add_running_totals(points: Sequence[Mapping[str, Any]], epochs: Sequence[Mapping[str, Any]]) -> list[Point]:
     """The points with their numbers of updates and bytes so far, interpolated by samples between the ends of epochs."""
     ends = [0.0, *(float(entry["samples"]) for entry in epochs)]
-    found = [dict(point) for point in points]
-    for name, of_entry in (("updates", updates), ("bytes", travelled)):
-        totals = np.cumsum([0.0, *map(of_entry, epochs)])
-        for point, total in zip(found, np.interp([point["samples"] for point in points], ends, totals), strict=True):
+    extended = [dict(point) for point in points]
+    for name, count_in_epoch in (("updates", epoch_updates), ("bytes", epoch_bytes)):
+        totals = np.cumsum([0.0, *map(count_in_epoch, epochs)])
+        for point, total in zip(extended, np.interp([point["samples"] for point in points], ends, totals), strict=True):
             point[name] = float(total)
-    return found
+    return extended
 
 
-def updates(entry: Mapping[str, Any]) -> float:
+def epoch_updates(entry: Mapping[str, Any]) -> float:
+    """The number of updates in an epoch of the history."""
     return float(entry["updates"])
 
 
-def travelled(entry: Mapping[str, Any]) -> float:
+def epoch_bytes(entry: Mapping[str, Any]) -> float:
+    """The bytes sent in both directions in an epoch of the history."""
     return float(entry["bytes_up"] + entry["bytes_down"])
 
 
-def rises(metric: str) -> bool:
+def is_higher_better(metric: str) -> bool:
     """Whether higher values of the metric are better."""
     return not any(word in metric for word in ("loss", "consensus", "mse", "mae", "error"))
 
 
-def spread(result: Result, metric: str) -> Iterator[tuple[float, float]]:
+def node_ranges(result: RunResult, metric: str) -> Iterator[tuple[float, float]]:
     """Yield the smallest and the largest value over the workers at each point where they have values of their own."""
     for point in result.points:
         values = [node[metric] for node in point.get("nodes", {}).values() if node.get(metric) is not None]
@@ -157,21 +169,23 @@ def spread(result: Result, metric: str) -> Iterator[tuple[float, float]]:
             yield min(values), max(values)
 
 
-def typical(point: Mapping[str, Any], metric: str) -> float:
+def metric_value(point: Mapping[str, Any], metric: str) -> float:
     """The mean over the workers if they have values of their own, else that of the single model; nan if unknown."""
     values = [node[metric] for node in point.get("nodes", {}).values() if node.get(metric) is not None]
-    own = point.get(metric)
-    return sum(values) / len(values) if values else math.nan if own is None else float(own)
+    model_value = point.get(metric)
+    if values:
+        return float(sum(values) / len(values))
+    return math.nan if model_value is None else float(model_value)
 
 
-def is_number(value: Any) -> bool:
+def _is_number(value: Any) -> bool:
     return isinstance(value, (int, float)) and not isinstance(value, bool)
 
 
-def finite(value: Any) -> Any:
+def _to_strict_json(value: Any) -> Any:
     """`value` in types that JSON supports, with None for inf and nan."""
     if isinstance(value, float) and not math.isfinite(value):
         return None
     if isinstance(value, Mapping):
-        return {str(name): finite(one) for name, one in value.items()}
-    return [finite(one) for one in value] if isinstance(value, (list, tuple)) else value
+        return {str(name): _to_strict_json(item) for name, item in value.items()}
+    return [_to_strict_json(item) for item in value] if isinstance(value, (list, tuple)) else value

@@ -12,108 +12,118 @@ from typing import Any
 
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.errors import DataError, OptionsError, TrainingError
-from nnlo.experiments.batches import Batches
-from nnlo.experiments.files import ExperimentFiles, NoFiles
-from nnlo.experiments.planner import Experimenter
-from nnlo.experiments.pool import Helpers, Trained, cores, taken
-from nnlo.experiments.results import Result, failed, result_of, typical
+from nnlo.experiments.batches import UpdateLog
+from nnlo.experiments.files import ExperimentFiles, NullExperimentFiles
+from nnlo.experiments.planner import ExperimentPlanner
+from nnlo.experiments.pool import RunOutput, RunPool, take_runs
+from nnlo.experiments.results import RunResult, failure_result, metric_value, result_from_history
 from nnlo.experiments.runs import Run
-from nnlo.experiments.summary import as_text
+from nnlo.experiments.summary import format_table
+from nnlo.runtime.threads import allowed_cores
 from nnlo.training.history import versions
 
-OnFirst = Callable[[Callable[[], Any]], Any]
+RankZeroCall = Callable[[Callable[[], Any]], Any]
 """Calls a function on rank 0 and returns its result, or raises its error, on all ranks."""
 
 
-class Record:
-    """Rank 0's record of the experiment. `results`: those of the runs trained by this command, by name."""
+class _ResultRecorder:
+    """Stores and prints the results on rank 0. `results` has those of the runs that this command trained, by name."""
 
     files: ExperimentFiles
 
-    def __init__(self, experimenter: Experimenter) -> None:
-        self._experimenter, self._experiment = experimenter, experimenter.experiment
-        self._all = [*self._experiment.runs, *self._experiment.references]
-        self.results: dict[str, Result] = {}
-        self._turn = threading.Lock()
+    def __init__(self, planner: ExperimentPlanner) -> None:
+        self._planner = planner
+        self._experiment = planner.experiment
+        self.results: dict[str, RunResult] = {}
+        self._lock = threading.Lock()
 
     def begin(self) -> list[str]:
         """Check models and data, then create the folder; returns the names of the runs that are already complete."""
-        self._experimenter.check_data()
+        self._planner.check_data()
         options = self._experiment.options
-        self.files = (ExperimentFiles if options.writeout else NoFiles)(self._experiment)
-        self.files.open(versions(), self._experimenter.graphs)
-        complete = [one.name for one in self._all if self.files.result(one)]
-        asked = self._experimenter.runs
-        there = len({one.name for one in asked}.intersection(complete))
+        self.files = (ExperimentFiles if options.writeout else NullExperimentFiles)(self._experiment)
+        self.files.create(versions(), self._planner.graphs)
+        complete = [run.name for run in self._experiment.all_runs if self.files.load_result(run)]
+        selected = self._planner.runs
+        complete_count = len({run.name for run in selected}.intersection(complete))
         where = self.files.path if options.writeout else options.name
-        done = f", {there} of them complete" if there else ""
-        print(f"{where}: {len(asked)} run{'s' * (len(asked) != 1)}{done}", flush=True)
+        note = f", {complete_count} of them complete" if complete_count else ""
+        print(f"{where}: {len(selected)} run{'s' * (len(selected) != 1)}{note}", flush=True)
         return complete
 
-    def keep(self, one: Run, result: Result, batches: Batches | None) -> None:
+    def add_result(self, run: Run, result: RunResult, update_log: UpdateLog | None) -> None:
         """Record a result; several threads may do so."""
-        with self._turn:
-            self.results[one.name] = result
-            self.files.keep(one, result, batches)
-            print(f"{one.name}: {told(result, self._experiment.options.show)}", flush=True)
+        with self._lock:
+            self.results[run.name] = result
+            self.files.save_result(run, result, update_log)
+            print(f"{run.name}: {_format_result(result, self._experiment.options.show)}", flush=True)
 
     def end(self) -> None:
         """Write the table and the plots of the runs trained now and of those completed earlier, selected or not.
 
         Raises TrainingError if any of them failed.
         """
-        known = (self.results.get(one.name) or self.files.result(one) for one in self._all)
-        results = [one for one in known if one is not None]
-        left = self.files.finish(results)
-        text = as_text(results, self._experiment.options.show)
-        print("\n".join([text, *(f"  {path}" for path in left)]), flush=True)
-        if faults := [f"{one.name}: {one.outcome}" for one in results if not one.done]:
-            raise TrainingError(f"{len(faults)} of {len(results)} runs failed: {'; '.join(faults)}")
+        known = (self.results.get(run.name) or self.files.load_result(run) for run in self._experiment.all_runs)
+        results = [result for result in known if result is not None]
+        paths = self.files.write_summary(results)
+        text = format_table(results, self._experiment.options.show)
+        print("\n".join([text, *(f"  {path}" for path in paths)]), flush=True)
+        if failures := [f"{result.name}: {result.outcome}" for result in results if not result.is_complete]:
+            raise TrainingError(f"{len(failures)} of {len(results)} runs failed: {'; '.join(failures)}")
 
 
-def run_all(
-    experimenter: Experimenter, on_first: OnFirst, elsewhere: Callable[[str], Trained], processes: int | None
+def train_all_runs(
+    planner: ExperimentPlanner,
+    on_rank_zero: RankZeroCall,
+    train_by_name: Callable[[str], RunOutput],
+    processes: int | None,
 ) -> None:
     """Train the selected runs that are not complete yet.
 
-    elsewhere: trains the run of that name in another process. processes: how many train on the virtual clock at the
-    same time; None for one per core. Raises OptionsError or DataError before any training if one of the runs cannot
-    work, and TrainingError at the end if any failed.
+    Args:
+        planner: The checked experiment.
+        on_rank_zero: Calls a function on rank 0 for all ranks.
+        train_by_name: Trains the run of that name in another process.
+        processes: How many runs train at the same time on the virtual clock; None for one per core.
+
+    Raises:
+        OptionsError, DataError: Before any training, if one of the runs cannot work.
+        TrainingError: At the end, if any run failed.
     """
-    record = Record(experimenter)
-    complete = set(on_first(record.begin))
-    left = deque(one for one in experimenter.runs if one.name not in complete)
-    most = (processes or cores()) if experimenter.virtual else 1
-    with Helpers(max(0, min(most, len(left)) - 1), left, elsewhere, record.keep):
-        for one in taken(left):
-            if (found := trained(experimenter, one)) is not None:
-                record.keep(one, *found)
+    recorder = _ResultRecorder(planner)
+    complete = set(on_rank_zero(recorder.begin))
+    pending = deque(run for run in planner.runs if run.name not in complete)
+    parallel = (processes or len(allowed_cores())) if planner.virtual else 1
+    with RunPool(max(0, min(parallel, len(pending)) - 1), pending, train_by_name, recorder.add_result):
+        for run in take_runs(pending):
+            if (outcome := train_run(planner, run)) is not None:
+                recorder.add_result(run, *outcome)
     # All ranks wait here: one that left early would keep a core busy in MPI_Finalize until the others arrive.
-    on_first(record.end)
+    on_rank_zero(recorder.end)
 
 
-def trained(experimenter: Experimenter, one: Run) -> Trained | None:
+def train_run(planner: ExperimentPlanner, run: Run) -> RunOutput | None:
     """Train one run on its ranks; None on all but rank 0. A failure, such as divergence, is a result too."""
-    world = experimenter.world(one)
+    world = planner.create_world(run)
     if world is None:
         return None
-    manager = experimenter.manager(one, world)
-    batches = Batches() if experimenter.experiment.options.keep_batches else None
-    manager.callbacks += [batches] if batches else []
+    manager = planner.build_manager(run, world)
+    update_log = UpdateLog() if planner.experiment.options.keep_batches else None
+    manager.callbacks += [update_log] if update_log else []
     virtual = isinstance(world, VirtualWorld)
     try:
         history = manager.train()
     except (OptionsError, DataError, TrainingError) as error:
-        return (failed(one, error, virtual), None) if virtual or world.rank == 0 else None
-    return None if history is None else (result_of(one, history, virtual), batches)
+        return (failure_result(run, error, virtual), None) if virtual or world.rank == 0 else None
+    return None if history is None else (result_from_history(run, history, virtual), update_log)
 
 
-def told(result: Result, show: tuple[str, ...]) -> str:
+def _format_result(result: RunResult, show: tuple[str, ...]) -> str:
     """The result of a run in one line of text."""
-    if not result.done:
+    if not result.is_complete:
         return result.outcome
-    found = {name: typical(result.last, name) for name in result.metrics(show)}
+    metrics = {name: metric_value(result.last, name) for name in result.metrics(show)}
     clock = "on the virtual clock" if result.virtual else "of training"
-    figures = ", ".join(f"{name} {value:.4g}" for name, value in found.items())
+    values = ", ".join(f"{name} {value:.4g}" for name, value in metrics.items())
     early = ", stopped early" if result.outcome == "stopped" else ""
-    return f"{figures} after {result.seconds:.3g} s {clock}{early}"
+    return f"{values} after {result.seconds:.3g} s {clock}{early}"

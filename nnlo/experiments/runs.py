@@ -1,6 +1,6 @@
-"""The runs in an experiment file: options of training, `workers` and `delays`; lists of values mean several runs.
+"""The runs in an experiment's file: options of training, `workers` and `delays`.
 
-Grid expansion: an entry with lists of values stands for one run per combination of their items.
+An entry with lists of values is a sweep: it stands for one run per combination of their items.
 """
 
 from __future__ import annotations
@@ -14,59 +14,64 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from nnlo.errors import OptionsError
-from nnlo.experiments.delays import Delay, delay_of
+from nnlo.experiments.delays import Delay, parse_delay
 from nnlo.experiments.file_names import slug
-from nnlo.experiments.yaml_document import Document, Place
+from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.manager import MPIManager
 from nnlo.options import build, plain
-from nnlo.text.yaml_reader import convert_untyped, is_null
+from nnlo.text.yaml_reader import KeyPath, convert_untyped, is_null
 from nnlo.topology import Topology
 from nnlo.training.config.applicable import fitted, lost
 from nnlo.training.config.core import second_names
 from nnlo.training.config.ranks import RanksArguments
 
-Options = dict[str, Any]
+RunOptions = dict[str, Any]
 
 
-def grid(
-    name: str, options: Mapping[str, Any], fitted: Callable[[Options], Options] = dict
-) -> list[tuple[str, Options]]:
-    """The (name, options) of each run.
+def expand_grid(
+    name: str, options: Mapping[str, Any], drop_unused: Callable[[RunOptions], RunOptions] = dict
+) -> list[tuple[str, RunOptions]]:
+    """Expand the lists in `options` into the (name, options) of a run for each combination of their items.
 
-    fitted: leaves out what has no effect in a run. If others of the grid have all that is left, it is no run.
+    Args:
+        name: The start of each run's name; the values of the swept options follow.
+        options: The options; each list is swept.
+        drop_unused: Removes the options that have no effect in a run. A run that is redundant after that is left out.
     """
-    lists = [key for key, value in options.items() if isinstance(value, list)]
-    combinations = [dict(zip(lists, one, strict=True)) for one in itertools.product(*(options[key] for key in lists))]
-    runs = [fitted({**options, **picked}) for picked in combinations]
-    left = [{key: run[key] for key in lists if key in run} for run in runs]
-    covered = _find_covered(left)
+    swept = [key for key, value in options.items() if isinstance(value, list)]
+    combinations = [
+        dict(zip(swept, values, strict=True)) for values in itertools.product(*(options[key] for key in swept))
+    ]
+    runs = [drop_unused({**options, **picked}) for picked in combinations]
+    swept_values = [{key: run[key] for key in swept if key in run} for run in runs]
+    covered = _find_covered(swept_values)
     return [
-        (" ".join([name, *(f"{key}={short(value)}" for key, value in left[place].items())]), run)
-        for place, run in enumerate(runs)
-        if left[place] == combinations[place] or place not in covered
+        (" ".join([name, *(f"{key}={format_value(value)}" for key, value in swept_values[index].items())]), run)
+        for index, run in enumerate(runs)
+        if swept_values[index] == combinations[index] or index not in covered
     ]
 
 
-def _find_covered(runs: Sequence[Options]) -> set[int]:
-    """The places of the runs whose options an earlier run has too, or any run that has more besides them."""
+def _find_covered(runs: Sequence[RunOptions]) -> set[int]:
+    """The indices of the runs whose options an earlier run has too, or any run that has more besides them."""
     covered = set()
     for keys in {tuple(run) for run in runs}:
         seen = {repr([run[key] for key in keys]) for run in runs if run.keys() > set(keys)}
-        for place, run in enumerate(runs):
+        for index, run in enumerate(runs):
             if tuple(run) == keys:
                 values = repr(list(run.values()))
                 if values in seen:
-                    covered.add(place)
+                    covered.add(index)
                 seen.add(values)
     return covered
 
 
-def short(value: Any) -> str:
+def format_value(value: Any) -> str:
     """A value as it appears in the name of a run, without spaces."""
     if isinstance(value, Mapping):
-        return ",".join(f"{key}={short(one)}" for key, one in value.items()) or "none"
+        return ",".join(f"{key}={format_value(item)}" for key, item in value.items()) or "none"
     if isinstance(value, (list, tuple)):
-        return f"[{','.join(map(short, value))}]"
+        return f"[{','.join(map(format_value, value))}]"
     return f"{value:g}" if isinstance(value, float) else str(value)
 
 
@@ -76,35 +81,41 @@ MAX_RUNS = 10_000
 
 @dataclass(frozen=True)
 class Run:
-    """One training: its `options` for TrainingDriver, and the `place` of its entry in the file.
+    """One training of an experiment.
 
-    workers: their number; None for as many as the ranks allow.
+    Attributes:
+        name: Its name, which is unique in the experiment.
+        options: Its options for TrainingDriver.
+        place: The entry in the file that it comes from.
+        workers: The number of workers; None for as many as the ranks allow.
+        delay: The artificial delay of its batches.
     """
 
     name: str
     options: Mapping[str, Any]
-    place: Place
+    place: KeyPath
     workers: int | None = None
     delay: Delay = field(default_factory=Delay)
 
     @property
-    def file(self) -> str:
+    def file_name(self) -> str:
+        """The name of its result's file, unless that needs a hash (see `file_stems`)."""
         return f"{slug(self.name)}.json"
 
     @property
-    def shape(self) -> tuple[int, int]:
+    def masters_and_team_size(self) -> tuple[int, int]:
         """The number of masters, and of ranks in each worker."""
-        asked = build(RanksArguments, self.options)
-        return asked.n_masters, asked.n_processes
+        ranks = build(RanksArguments, self.options)
+        return ranks.n_masters, ranks.n_processes
 
     @property
     def ranks(self) -> int:
         """How many ranks it takes; 0 if its number of workers is not set."""
-        return 0 if self.workers is None else Topology.taken(self.workers, *self.shape)
+        return 0 if self.workers is None else Topology.taken(self.workers, *self.masters_and_team_size)
 
-    def filling(self, ranks: int) -> int:
-        """How many workers it can have on so many ranks."""
-        masters, processes = self.shape
+    def max_workers(self, ranks: int) -> int:
+        """The largest number of workers that fit into `ranks` ranks."""
+        masters, processes = self.masters_and_team_size
         return (ranks - masters) // processes
 
     def recorded(self) -> dict[str, Any]:
@@ -113,121 +124,133 @@ class Run:
         return {name: value for name, value in {**own, **plain(self.options)}.items() if value is not None}
 
 
-class Trains(ABC):
+class RunFactory(ABC):
     """What experiments need to know about trainings: their options, and how to build a manager from them."""
 
     @abstractmethod
-    def check(self, name: str, value: Any) -> Any:
+    def check_option(self, name: str, value: Any) -> Any:
         """The value converted to the type of the option. Raises OptionsError."""
 
     @abstractmethod
-    def sweeps(self, name: str) -> bool:
+    def can_sweep(self, name: str) -> bool:
         """Whether a list stands for several values of the option, because a single value is never a list."""
 
     @abstractmethod
-    def bare(self, options: Mapping[str, Any]) -> dict[str, Any]:
+    def mode_independent_options(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """The options without the mode and those that only some modes read, with the optimizer settings in effect."""
 
     @abstractmethod
-    def manager(self, options: Mapping[str, Any], comm: Any, **changes: Any) -> MPIManager:
-        """The manager of a training on `comm`; `changes`: its arguments that override options. Raises OptionsError."""
+    def build_manager(self, options: Mapping[str, Any], comm: Any, **changes: Any) -> MPIManager:
+        """Build the manager of a training on `comm`; `changes` override its arguments. Raises OptionsError."""
 
 
-def workers_of(given: Any) -> int:
+def _parse_workers(value: Any) -> int:
     """Check a number of workers. Raises OptionsError."""
-    if isinstance(given, str):
+    if isinstance(value, str):
         with suppress(ValueError):
-            given = int(given)
-    if not isinstance(given, int) or isinstance(given, bool) or given < 1:
-        raise OptionsError(f"workers must be a whole number, at least 1, not {given!r}")
-    return given
+            value = int(value)
+    if not isinstance(value, int) or isinstance(value, bool) or value < 1:
+        raise OptionsError(f"workers must be a whole number, at least 1, not {value!r}")
+    return value
 
 
-def delays_of(given: Any) -> Delay:
+def _parse_delays(spec: Any) -> Delay:
     try:
-        return delay_of(str(given) if isinstance(given, str) else convert_untyped(given))
+        return parse_delay(str(spec) if isinstance(spec, str) else convert_untyped(spec))
     except OptionsError as error:
         raise OptionsError(f"delays: {error}") from None
 
 
 #: The settings of a run that are not options of training, with their checks.
-OWN: Mapping[str, Callable[[Any], Any]] = {"workers": workers_of, "delays": delays_of}
+RUN_SETTINGS: Mapping[str, Callable[[Any], Any]] = {"workers": _parse_workers, "delays": _parse_delays}
 ALIASES = {"delay": "delays", **second_names()}
 
 
-def entries(document: Document, given: Mapping[Any, Any], place: Place) -> Iterator[tuple[str, Any, Place]]:
+def normalized_entries(
+    document: YamlDocument, settings: Mapping[Any, Any], place: KeyPath
+) -> Iterator[tuple[str, Any, KeyPath]]:
     """Yield (option, value, place) for each entry, with normalised names. Raises OptionsError for a duplicate."""
     seen: set[str] = set()
-    for key, value in given.items():
-        plain = str(key).replace("-", "_")
-        name, where = ALIASES.get(plain, plain), (*place, str(key))
+    for key, value in settings.items():
+        spelling = str(key).replace("-", "_")
+        name = ALIASES.get(spelling, spelling)
+        where = (*place, str(key))
         if name in seen:
             document.fail(where, f"'{name}' comes twice, under two spellings: drop one")
         seen.add(name)
         yield name, value, where
 
 
-def checked(document: Document, trains: Trains, name: str, value: Any, place: Place) -> Any:
+def check_setting(document: YamlDocument, factory: RunFactory, name: str, value: Any, place: KeyPath) -> Any:
     """The checked value of an option, item by item if a list means several runs. Raises OptionsError with the line."""
-    check = OWN.get(name, lambda one: trains.check(name, one))
+    check = RUN_SETTINGS.get(name, lambda item: factory.check_option(name, item))
     try:
-        if isinstance(value, list) and (name in OWN or trains.sweeps(name)):
+        if isinstance(value, list) and (name in RUN_SETTINGS or factory.can_sweep(name)):
             if not value:
                 raise OptionsError(f"{name}: an empty list stands for no run: name a value")
-            return [check(one) for one in value]
+            return [check(item) for item in value]
         return check(value)
     except OptionsError as error:
         document.fail(place, str(error))
 
 
-def runs_of(document: Document, given: Any, common: Mapping[str, Any], trains: Trains) -> tuple[Run, ...]:
+def parse_runs(
+    document: YamlDocument, run_entries: Any, common: Mapping[str, Any], factory: RunFactory
+) -> tuple[Run, ...]:
     """All runs of the file. Raises OptionsError with the line.
 
     common: options for all runs; those that have no effect in a run are left out there.
     """
-    if not isinstance(given, list) or not given:
+    if not isinstance(run_entries, list) or not run_entries:
         document.fail(("runs",), "expected a list of runs, each with a name")
-    _check_run_count(document, given, common, trains)
-    entered = [runs_in(document, one, ("runs", number), common, trains) for number, one in enumerate(given)]
-    (_, first), *others = entered
-    for name, complaint in first:
-        if all((name, complaint) in idle for _, idle in others):
-            document.fail(("experiment", name), complaint)
-    return tuple(run for runs, _ in entered for run in runs)
+    _check_run_count(document, run_entries, common, factory)
+    expansions = [
+        _parse_entry(document, entry, ("runs", number), common, factory) for number, entry in enumerate(run_entries)
+    ]
+    (_, first), *others = expansions
+    for name, problem in first:
+        if all((name, problem) in unused for _, unused in others):
+            document.fail(("experiment", name), problem)
+    return tuple(run for runs, _ in expansions for run in runs)
 
 
-def _check_run_count(document: Document, given: Sequence[Any], common: Mapping[str, Any], trains: Trains) -> None:
+def _check_run_count(
+    document: YamlDocument, run_entries: Sequence[Any], common: Mapping[str, Any], factory: RunFactory
+) -> None:
     """Raises OptionsError, before any list is expanded, if the entries stand for more than MAX_RUNS runs."""
     count = 0
-    for number, entry in enumerate(given):
+    for number, entry in enumerate(run_entries):
         place = ("runs", number)
-        title_of(document, entry, place)
-        options = {**common, **{name: value for name, value, _ in entries(document, entry, place)}}
+        _entry_name(document, entry, place)
+        options = {**common, **{name: value for name, value, _ in normalized_entries(document, entry, place)}}
         lists = {name: value for name, value in options.items() if isinstance(value, list)}
-        count += math.prod(len(value) or 1 for name, value in lists.items() if name in OWN or trains.sweeps(name))
+        count += math.prod(
+            len(value) or 1 for name, value in lists.items() if name in RUN_SETTINGS or factory.can_sweep(name)
+        )
         if count > MAX_RUNS:
             problem = f"the lists up to here make {count:,} runs, more than the limit of {MAX_RUNS:,}"
             document.fail(place, f"{problem}: shorten them, or search with OptimizationDriver")
 
 
-def runs_in(
-    document: Document, given: Any, place: Place, common: Mapping[str, Any], trains: Trains
+def _parse_entry(
+    document: YamlDocument, entry: Any, place: KeyPath, common: Mapping[str, Any], factory: RunFactory
 ) -> tuple[list[Run], list[tuple[str, str]]]:
-    """The runs of one entry, and a pair (option, complaint) for whatever in `common` has no effect in any of them."""
-    title = title_of(document, given, place)
-    said = list(entries(document, {key: value for key, value in given.items() if key != "name"}, place))
-    own = {name: checked(document, trains, name, value, where) for name, value, where in said}
-    runs = expanded(title, common, own)
-    idle = list(lost({**common, **own}, [options for _, options in runs]))
-    for name, _, where in said:
-        for complaint in (complaint for other, complaint in idle if other == name):
-            document.fail(where, complaint)
-    return [run_of(name, options, place) for name, options in runs], idle
+    """The runs of one entry, and a pair (option, message) for whatever in `common` has no effect in any of them."""
+    title = _entry_name(document, entry, place)
+    settings = list(normalized_entries(document, {key: value for key, value in entry.items() if key != "name"}, place))
+    own = {name: check_setting(document, factory, name, value, where) for name, value, where in settings}
+    runs = _expand_entry(title, common, own)
+    unused = list(lost({**common, **own}, [options for _, options in runs]))
+    for name, _, where in settings:
+        for other, problem in unused:
+            if other == name:
+                document.fail(where, problem)
+    return [_make_run(name, options, place) for name, options in runs], unused
 
 
-def title_of(document: Document, given: Any, place: Place) -> str:
+def _entry_name(document: YamlDocument, entry: Any, place: KeyPath) -> str:
     """The name in an entry. Raises OptionsError with the line."""
-    name = given.get("name") if isinstance(given, Mapping) else None
+    name = entry.get("name") if isinstance(entry, Mapping) else None
     if isinstance(name, str) and name.strip() and not is_null(name):
         return str(name)
     if isinstance(name, list):
@@ -238,25 +261,27 @@ def title_of(document: Document, given: Any, place: Place) -> str:
     document.fail(place, "a run needs a name: give 'name: ...' and options of training")
 
 
-def expanded(name: str, common: Mapping[str, Any], own: Mapping[str, Any]) -> list[tuple[str, dict[str, Any]]]:
+def _expand_entry(name: str, common: Mapping[str, Any], own: Mapping[str, Any]) -> list[tuple[str, dict[str, Any]]]:
     """The (name, options) of each run that an entry expands to, first by `mode`."""
-    given = {"mode": None, **common, **own}
-    if given["mode"] is None:
-        del given["mode"]
-    varied = [key for key, value in given.items() if isinstance(value, list)]
-    return grid(name, given, lambda options: fitted(options, own, varied))
+    settings = {"mode": None, **common, **own}
+    if settings["mode"] is None:
+        del settings["mode"]
+    varied = [key for key, value in settings.items() if isinstance(value, list)]
+    return expand_grid(name, settings, lambda options: fitted(options, own, varied))
 
 
-def run_of(name: str, options: dict[str, Any], place: Place) -> Run:
-    own = {"workers": options.pop("workers", None), "delay": options.pop("delays", Delay())}
-    return Run(name, options, place, **own)
+def _make_run(name: str, options: dict[str, Any], place: KeyPath) -> Run:
+    workers = options.pop("workers", None)
+    delay = options.pop("delays", Delay())
+    return Run(name, options, place, workers, delay)
 
 
-def check_names(document: Document, runs: Sequence[Run], taken: Sequence[Run] = ()) -> None:
-    """Raises OptionsError if two runs have the same name, or a run that of one in `taken`, which `solo` adds."""
-    seen, others = set[str](), {run.name for run in taken}
+def check_names(document: YamlDocument, runs: Sequence[Run], baselines: Sequence[Run] = ()) -> None:
+    """Raises OptionsError if two runs have the same name, or a run has that of a baseline."""
+    seen = set[str]()
+    baseline_names = {run.name for run in baselines}
     for run in runs:
-        if run.name in others:
+        if run.name in baseline_names:
             document.fail(run.place, f"the run '{run.name}' has the name of one that 'solo' adds: name it otherwise")
         if run.name in seen:
             document.fail(run.place, f"the run '{run.name}' has the name of another one: name it otherwise")

@@ -11,8 +11,7 @@ from typing import Any, NoReturn
 
 from nnlo.errors import OptionsError
 from nnlo.text.decoding import TextError
-from nnlo.text.yaml_reader import SPECIAL_WORDS, read_yaml
-from nnlo.text.yaml_reader import Place as Place
+from nnlo.text.yaml_reader import SPECIAL_WORDS, KeyPath, read_yaml
 
 
 def _is_stored_by_first_release(path: Path) -> bool:
@@ -26,7 +25,7 @@ def _is_stored_by_first_release(path: Path) -> bool:
     return False
 
 
-class Document:
+class YamlDocument:
     """A YAML file, with its `content` as `read_yaml` returns it.
 
     Raises OptionsError if the file cannot be read as YAML, has a duplicate key or exceeds a limit.
@@ -40,10 +39,12 @@ class Document:
             where = f", line {error.line}" if error.line else ": cannot be read"
             raise OptionsError(f"{path}{where}: {error}: {error.fix or 'give a YAML file'}") from None
 
-    def saying(self, content: Any, places: Mapping[Place, Place]) -> Document:
-        """A document with other content whose errors name lines of the same file.
+    def with_content(self, content: Any, places: Mapping[KeyPath, KeyPath]) -> YamlDocument:
+        """Return a document with other content, whose errors name lines of the same file.
 
-        places: for each entry of `content`, the place of the original entry.
+        Args:
+            content: The new content.
+            places: For each entry of `content`, the place of the original entry.
         """
         other = copy.copy(self)
         other.content = content
@@ -61,6 +62,6 @@ class Document:
             known = known[:-1]
         return self._lines.get(known, 1)
 
-    def fail(self, place: Sequence[str | int], complaint: str) -> NoReturn:
+    def fail(self, place: Sequence[str | int], problem: str) -> NoReturn:
         """Raises OptionsError with the file and the line of the entry, or of the nearest enclosing one."""
-        raise OptionsError(f"{self.path}, line {self._line(place)}: {complaint}")
+        raise OptionsError(f"{self.path}, line {self._line(place)}: {problem}")

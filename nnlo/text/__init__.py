@@ -1,1 +1,1 @@
-"""The readers of what people type: encodings, paths with variables, YAML and JSON."""
+"""Readers of user-written text: encodings, paths with variables, YAML and JSON."""

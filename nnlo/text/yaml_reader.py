@@ -30,7 +30,7 @@ MAX_VALUES = 100_000
 #: The limit of entries in one list or mapping.
 MAX_ENTRIES = 10_000
 
-Place = tuple[str | int, ...]
+KeyPath = tuple[str | int, ...]
 """The keys and indices that lead to an entry, for example ("runs", 2, "lr")."""
 
 #: Unquoted words that are plain texts for other YAML readers, but constants or keywords with a dash for this one.
@@ -49,7 +49,7 @@ class Unquoted(str):
     __slots__ = ()
 
 
-def read_yaml(path: Path, texts: re.Pattern[str] | None = None) -> tuple[Any, dict[Place, int]]:
+def read_yaml(path: Path, texts: re.Pattern[str] | None = None) -> tuple[Any, dict[KeyPath, int]]:
     """Read a YAML or JSON file.
 
     Args:
@@ -79,10 +79,10 @@ def _normalize_spacing(text: str, is_json: bool) -> str:
     """Replace what looks like spacing in an editor but is none in YAML. Every line keeps its number."""
     if is_json:
         return re.sub(r"(?m)^ *//.*", "", text.replace("\t", " "))
-    text = re.sub(r"(?m)^[ \xa0]+|:\xa0", lambda found: found[0].replace("\xa0", " "), text)
+    text = re.sub(r"(?m)^[ \xa0]+|:\xa0", lambda match: match[0].replace("\xa0", " "), text)
     if re.search(r"(?m)^ +[^\s#]", text):  # next to lines indented with spaces, the width of a tab would be a guess
         return text
-    return re.sub(r"(?m)^\t+", lambda found: found[0].replace("\t", "  "), text)
+    return re.sub(r"(?m)^\t+", lambda match: match[0].replace("\t", "  "), text)
 
 
 def _fail(mark: Any, problem: str, fix: str = "") -> NoReturn:
@@ -95,14 +95,14 @@ class _TreeBuilder:
 
     events: Iterator[Any]
     texts: re.Pattern[str] | None
-    lines: dict[Place, int] = field(default_factory=dict)
+    lines: dict[KeyPath, int] = field(default_factory=dict)
     #: The content, the number of values and the depth of each anchor that is complete.
     anchors: dict[str, tuple[Any, int, int]] = field(default_factory=dict)
     values: int = 0
     #: The deepest level reached within the node that is being built.
     deepest: int = 0
 
-    def build(self) -> tuple[Any, dict[Place, int]]:
+    def build(self) -> tuple[Any, dict[KeyPath, int]]:
         content = None
         roots: Iterator[Any] = (event for event in self.events if isinstance(event, yaml.NodeEvent))
         for root in roots:
@@ -112,7 +112,7 @@ class _TreeBuilder:
             content = self._node(root, ())
         return None if is_null(content) else content, self.lines
 
-    def _node(self, event: Any, place: Place) -> Any:
+    def _node(self, event: Any, place: KeyPath) -> Any:
         if isinstance(event, yaml.AliasEvent):
             if event.anchor not in self.anchors:
                 _fail(event.start_mark, f"no complete &{event.anchor} precedes this alias", "put a glob in quotes")
@@ -163,14 +163,14 @@ class _TreeBuilder:
                 _fail(event.start_mark, f"more than the limit of {MAX_ENTRIES:,} entries in a row", "use fewer")
             yield number, event
 
-    def _sequence(self, place: Place) -> list[Any]:
+    def _sequence(self, place: KeyPath) -> list[Any]:
         content = []
         for number, event in self._entries():
             self.lines[(*place, number)] = event.start_mark.line + 1
             content.append(self._node(event, (*place, number)))
         return content
 
-    def _mapping(self, place: Place) -> dict[str, Any]:
+    def _mapping(self, place: KeyPath) -> dict[str, Any]:
         content: dict[str, Any] = {}
         merged: dict[str, Any] = {}
         for _, event in self._entries():

@@ -63,7 +63,7 @@ def test_a_line_does_not_run_into_the_bar(capsys: pytest.CaptureFixture[str]) ->
     assert "epoch 1/2" in after
 
 
-def test_a_file_tells_the_run_and_the_screen_its_beginning(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_file_logs_the_run_and_the_screen_its_beginning(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     set_up("info", tmp_path / "log", 0)
     trained(VirtualWorld(3), verbose=True)
     lines = told(tmp_path / "log")
@@ -82,7 +82,7 @@ def test_a_file_tells_the_run_and_the_screen_its_beginning(tmp_path: Path, capsy
     assert not any(word in screen for word in ("begins on", "training data:", "training ends", "ranks 0"))
 
 
-def test_debugging_tells_ranges_and_validations(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_debug_level_logs_batches_and_validations(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     set_up("debug", tmp_path / "log", 0)
     trained(VirtualWorld(3))
     lines = told(tmp_path / "log")
@@ -102,14 +102,14 @@ def test_warnings_alone_where_asked(tmp_path: Path, capsys: pytest.CaptureFixtur
     assert (tmp_path / "log").read_text() == "" and capsys.readouterr().err == ""
 
 
-def test_a_lost_worker_is_told(tmp_path: Path) -> None:
+def test_a_lost_worker_is_logged(tmp_path: Path) -> None:
     set_up("warning", tmp_path / "log", 0)
     trained(VirtualWorld(4, costs=Costs(notice=0.001), faults=[Fault(2, 2, FaultKind.DIE)]))
     (line,) = told(tmp_path / "log")
     assert re.fullmatch(r"master 0  warning: rank 2 is lost: it no longer answers \(on .+\); workers left: 2", line)
 
 
-def test_refused_updates_are_told_more_and_more_seldom(tmp_path: Path) -> None:
+def test_refused_updates_are_logged_less_and_less_often(tmp_path: Path) -> None:
     set_up("warning", tmp_path / "log", 0)
     bad = np.full_like(X, np.inf)
     with pytest.raises(TrainingError):
@@ -176,7 +176,7 @@ def test_a_folder_is_refused_without_a_word_at_the_end(tmp_path: Path) -> None:
     )
 
 
-def test_a_disk_that_is_full_is_told_of_once(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_disk_that_is_full_is_reported_once(capsys: pytest.CaptureFixture[str]) -> None:
     set_up("warning", Path("/dev/full"), 0)
     for _ in range(3):
         note_error("lost")

@@ -46,11 +46,11 @@ def held_open(path: Path) -> Iterator[int]:
 @pytest.mark.parametrize("name", ["x.h5", "train.list"])
 def test_a_file_that_another_process_has_locked(data: Path, name: str) -> None:
     with held_open(data / "x.h5") as pid:
-        told = files.locks(data / name)
+        told = files.check_locks(data / name)
     assert told.status == FAIL
     assert told.found == f"{data / 'x.h5'} is locked, open for writing in process {pid}"
     assert told.fix == "wait until that process has closed the file, or end it"
-    assert files.locks(data / name).status == OK
+    assert files.check_locks(data / name).status == OK
 
 
 def test_a_disk_without_locks(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -58,7 +58,7 @@ def test_a_disk_without_locks(data: Path, monkeypatch: pytest.MonkeyPatch) -> No
         raise OSError(37, "No locks available")
 
     monkeypatch.setattr(files.fcntl, "flock", none)
-    told = files.locks(data)
+    told = files.check_locks(data)
     assert told.status == WARN and "No locks available" in told.found and "HDF5_USE_FILE_LOCKING=FALSE" in told.fix
 
 
@@ -79,16 +79,16 @@ def test_a_filter_that_is_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         space = h5py.h5s.create_simple((20, 8))
         group = file.create_group("deep")
         h5py.h5d.create(group.id, b"features", h5py.h5t.NATIVE_FLOAT, space, dcpl=made)
-    told = files.filters(path)
+    told = files.check_filters(path)
     assert told.status == FAIL and told.fix == fix
     assert told.found == f"{path}: 'deep/features' needs the HDF5 filter 305 ()"
 
 
 def test_filters_that_are_here(data: Path) -> None:
-    assert files.filters(data / "train.list").found == "all that 1 of 1 files need: gzip, shuffle"
-    assert files.filters(data).found == "all that 1 of 1 files need: gzip, shuffle"
+    assert files.check_filters(data / "train.list").found == "all that 1 of 1 files need: gzip, shuffle"
+    assert files.check_filters(data).found == "all that 1 of 1 files need: gzip, shuffle"
     (data / "empty").mkdir()
-    assert files.filters(data / "empty").found.startswith("gzip, shuffle")
+    assert files.check_filters(data / "empty").found.startswith("gzip, shuffle")
 
 
 def test_a_full_disk(tmp_path: Path) -> None:
@@ -97,7 +97,7 @@ def test_a_full_disk(tmp_path: Path) -> None:
     if os.geteuid() or subprocess.run(["mount", "-t", "tmpfs", "-o", "size=512k", "tmpfs", small]).returncode:
         pytest.skip("only root mounts a small disk")
     try:
-        told = files.room(small / "runs" / "first")
+        told = files.check_free_space(small / "runs" / "first")
     finally:
         subprocess.run(["umount", small], check=True)
     assert told.status == FAIL and told.fix == "name a folder with room in --output, or make some"
@@ -110,6 +110,6 @@ def test_a_full_disk(tmp_path: Path) -> None:
 def test_little_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free: int, status: str, said: str) -> None:
     usage = namedtuple("usage", "total used free")
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usage(1 << 40, 0, free))
-    told = files.room(tmp_path)
+    told = files.check_free_space(tmp_path)
     assert told.status == status and said in told.found
     assert not list(tmp_path.iterdir())

@@ -1,4 +1,4 @@
-"""Files written for nn_distributed_training: what they come to, and what they are refused for."""
+"""Files written for nn_distributed_training: their translation, and their errors."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from safetensors.torch import load_file
 from nnlo.drivers import ExperimentDriver
 from nnlo.drivers.ExperimentDriver import ExperimentArguments, experimenter_of
 from nnlo.errors import OptionsError
-from nnlo.experiments.dinno_import import translated
-from nnlo.experiments.planner import Experimenter
+from nnlo.experiments.dinno_import import translate_dinno_file
+from nnlo.experiments.planner import ExperimentPlanner
 from nnlo.experiments.results import read_result
-from nnlo.experiments.yaml_document import Document
+from nnlo.experiments.yaml_document import YamlDocument
 from tests.unit.experiments.test_experiments import drive
 
 METRICS = ["forward_pass_count", "validation_loss", "consensus_error", "top1_accuracy", "current_epoch"]
@@ -60,7 +60,7 @@ def published(**changes: Any) -> dict[str, Any]:
     return {"experiment": {**experiment, **changes}, "problem_configs": problems}
 
 
-def experimenter(tmp_path: Path, content: Any) -> Experimenter:
+def experimenter(tmp_path: Path, content: Any) -> ExperimentPlanner:
     path = tmp_path / "theirs.yaml"
     path.write_text(content if isinstance(content, str) else yaml.safe_dump(content, sort_keys=False))
     return experimenter_of(ExperimentArguments(file=path, virtual=True))
@@ -72,7 +72,7 @@ def test_the_published_settings(tmp_path: Path) -> None:
     assert (options.name, options.folder, options.solo) == ("some", Path("results"), False)
     assert {run.workers for run in found.runs} == {10}
     assert options.show == ("forward_passes", "val_loss", "consensus_unit", "val_acc", "own_epochs")
-    _, passed = translated(Document(tmp_path / "theirs.yaml"))
+    _, passed = translate_dinno_file(YamlDocument(tmp_path / "theirs.yaml"))
     assert passed == ["data_dir", "profile", "use_cuda", "val_batch_size"]
     common = {
         "model": "conv1", "data_split": "label", "loss": "categorical_crossentropy", "graph": "cycle", "batch": 64,
@@ -87,7 +87,7 @@ def test_the_published_settings(tmp_path: Path) -> None:
         "dsgt": {**common, **plain, "mode": "dsgt", "lr": 0.005, "init_grads": True},
         "dsgd": {**common, **plain, "mode": "dsgd", "lr": 0.005, "dsgd_mu": 0.001, "dsgd_order": "combine-then-adapt"},
     }  # fmt: skip
-    dinno, dsgt, _ = (found.manager(run, found.world(run)).job for run in found.runs)
+    dinno, dsgt, _ = (found.build_manager(run, found.create_world(run)).job for run in found.runs)
     assert (dinno.rounds, dinno.validate_every, dsgt.validate_every) == (2000, 20 * 10 * 2, 20 * 10)
 
 
@@ -137,7 +137,7 @@ TEXT = yaml.safe_dump(published(), sort_keys=False)
         ("  loss: NLL", "  loss: NLL\n  seed: x", "line 9: --seed must be a whole number, not 'x'"),
     ],
 )
-def test_a_complaint_names_the_line_of_their_file(tmp_path: Path, old: str, new: str, complaint: str) -> None:
+def test_an_error_names_the_line_of_their_file(tmp_path: Path, old: str, new: str, complaint: str) -> None:
     assert old in TEXT
     with pytest.raises(OptionsError) as raised:
         experimenter(tmp_path, TEXT.replace(old, new, 1))

@@ -19,16 +19,25 @@ from nnlo import MPIManager
 from nnlo.drivers import ExperimentDriver, PlotResults
 from nnlo.drivers.ExperimentDriver import TrainingOptions
 from nnlo.errors import DataError, OptionsError
-from nnlo.experiments.delays import delay_of, drawn
+from nnlo.experiments.delays import make_delay_sampler, parse_delay
 from nnlo.experiments.experiment import Experiment
 from nnlo.experiments.file_names import slug
 from nnlo.experiments.files import ExperimentFiles
-from nnlo.experiments.planner import Experimenter
-from nnlo.experiments.plots.comparison import as_in_names, grouped
-from nnlo.experiments.results import Result, placed, read_result, result_of, rises, spread, typical
-from nnlo.experiments.runs import grid
-from nnlo.experiments.summary import as_csv, as_text
-from nnlo.experiments.yaml_document import Document
+from nnlo.experiments.planner import ExperimentPlanner
+from nnlo.experiments.plots.comparison import format_options
+from nnlo.experiments.plots.grouping import group_runs
+from nnlo.experiments.results import (
+    RunResult,
+    add_running_totals,
+    is_higher_better,
+    metric_value,
+    node_ranges,
+    read_result,
+    result_from_history,
+)
+from nnlo.experiments.runs import expand_grid
+from nnlo.experiments.summary import format_csv, format_table
+from nnlo.experiments.yaml_document import YamlDocument
 
 SMALL = """
 experiment:
@@ -48,10 +57,10 @@ runs:
 """
 
 
-def document(tmp_path: Path, text: str) -> Document:
+def document(tmp_path: Path, text: str) -> YamlDocument:
     path = tmp_path / "some.yaml"
     path.write_text(text)
-    return Document(path)
+    return YamlDocument(path)
 
 
 def experiment(tmp_path: Path, text: str) -> Experiment:
@@ -66,16 +75,16 @@ def test_lists_stand_for_runs(tmp_path: Path) -> None:
     assert [run.name for run in runs] == ["graph lr=0.05", "graph lr=0.1", "server"]
     assert [run.options["lr"] for run in runs] == [0.05, 0.1, 0.05]
     assert all(run.options["epochs"] == 2 and run.options["seed"] == 4 for run in runs)
-    assert [run.file for run in runs] == ["graph_lr=0.05.json", "graph_lr=0.1.json", "server.json"]
+    assert [run.file_name for run in runs] == ["graph_lr=0.05.json", "graph_lr=0.1.json", "server.json"]
 
 
-def test_what_a_run_says_wins_over_what_all_have_in_common(tmp_path: Path) -> None:
+def test_options_of_a_run_override_common_ones(tmp_path: Path) -> None:
     (run,) = experiment(tmp_path, "experiment: {epochs: 3, batch: 10}\nruns: [{name: one, batch: 20}]").runs
     assert run.options == {"epochs": 3, "batch": 20}
 
 
 def test_a_grid() -> None:
-    found = grid("x", {"a": [1, 2], "b": [0.5, 1e-5], "c": (3, 4)})
+    found = expand_grid("x", {"a": [1, 2], "b": [0.5, 1e-5], "c": (3, 4)})
     assert [name for name, _ in found] == ["x a=1 b=0.5", "x a=1 b=1e-05", "x a=2 b=0.5", "x a=2 b=1e-05"]
     assert found[3][1] == {"a": 2, "b": 1e-5, "c": (3, 4)}
 
@@ -88,16 +97,16 @@ runs:
   - {name: b, workers: [1, 8], delay: [none, "straggler:mean=0.1,worker=1"]}
 """
     first, *others = experiment(tmp_path, text).runs
-    assert (first.workers, first.delay, first.options) == (4, delay_of("constant:mean=0.01"), {})
+    assert (first.workers, first.delay, first.options) == (4, parse_delay("constant:mean=0.01"), {})
     assert [(one.name, one.workers, one.delay) for one in others] == [
-        ("b workers=1 delays=none", 1, delay_of("none")),
-        ("b workers=1 delays=straggler:mean=0.1", 1, delay_of({"kind": "straggler", "mean": 0.1})),
-        ("b workers=8 delays=none", 8, delay_of("none")),
-        ("b workers=8 delays=straggler:mean=0.1", 8, delay_of({"kind": "straggler", "mean": 0.1})),
+        ("b workers=1 delays=none", 1, parse_delay("none")),
+        ("b workers=1 delays=straggler:mean=0.1", 1, parse_delay({"kind": "straggler", "mean": 0.1})),
+        ("b workers=8 delays=none", 8, parse_delay("none")),
+        ("b workers=8 delays=straggler:mean=0.1", 8, parse_delay({"kind": "straggler", "mean": 0.1})),
     ]
 
 
-def test_what_all_have_in_common_is_for_the_modes_that_read_it(tmp_path: Path) -> None:
+def test_common_options_are_for_the_modes_that_read_it(tmp_path: Path) -> None:
     text = "experiment: {graph: [cycle, star], lr: 0.1}\nruns: [{name: a, mode: [dsgt, allreduce]}, {name: b}]"
     assert {run.name: run.options for run in experiment(tmp_path, text).runs} == {
         "a mode=dsgt graph=cycle": {"mode": "dsgt", "graph": "cycle", "lr": 0.1},
@@ -151,8 +160,8 @@ def test_what_is_recorded_describes_the_same_experiment(tmp_path: Path) -> None:
     first = experiment(tmp_path, text)
     again = experiment(tmp_path, yaml.safe_dump(first.recorded()))
     assert again.recorded() == first.recorded() and again.options == first.options
-    assert [(one.name, one.options, one.workers, one.delay) for one in (*again.runs, *again.references)] == [
-        (one.name, one.options, one.workers, one.delay) for one in (*first.runs, *first.references)
+    assert [(one.name, one.options, one.workers, one.delay) for one in (*again.runs, *again.baselines)] == [
+        (one.name, one.options, one.workers, one.delay) for one in (*first.runs, *first.baselines)
     ]
 
 
@@ -162,15 +171,15 @@ def test_baselines_for_each_set_of_conditions(tmp_path: Path) -> None:
 experiment: {solo: true, seed: [1, 2], data_split: [even, label], delays: "constant:mean=1"}
 runs: [{name: a, mode: dsgt, lr: [0.1, 0.2]}, {name: b}]
 """
-    found = {one.name: one for one in experiment(tmp_path, text).references}
+    found = {one.name: one for one in experiment(tmp_path, text).baselines}
     assert list(found) == [
         *(f"each alone seed={seed} data_split={split}" for seed in (1, 2) for split in ("even", "label")),
         *(f"one process, all data seed={seed}" for seed in (1, 2)),
     ]
     last = found["each alone seed=2 data_split=label"]
     assert (last.options["seed"], last.options["data_split"], last.options["lr"]) == (2, "label", 0.1)
-    assert {one.delay for one in found.values()} == {delay_of("none")}
-    names = [one.name for one in experiment(tmp_path, "experiment: {solo: true}\nruns: [{name: a}]").references]
+    assert {one.delay for one in found.values()} == {parse_delay("none")}
+    names = [one.name for one in experiment(tmp_path, "experiment: {solo: true}\nruns: [{name: a}]").baselines]
     assert names == ["each alone", "one process, all data"]
 
 
@@ -239,17 +248,17 @@ def test_numbers_as_people_write_them(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_a_complaint_names_the_line(tmp_path: Path, text: str, line: int, complaint: str) -> None:
+def test_an_error_names_the_line(tmp_path: Path, text: str, line: int, complaint: str) -> None:
     with pytest.raises(OptionsError, match=rf"some\.yaml, line {line}: .*{complaint}"):
         experiment(tmp_path, text)
 
 
 def test_a_file_that_cannot_be_read(tmp_path: Path) -> None:
     with pytest.raises(OptionsError, match=r"nowhere\.yaml: cannot be read"):
-        Document(tmp_path / "nowhere.yaml")
+        YamlDocument(tmp_path / "nowhere.yaml")
     (tmp_path / "bytes.yaml").write_bytes(b"\xff\xfe\x00")
     with pytest.raises(OptionsError, match="not a text file"):
-        Document(tmp_path / "bytes.yaml")
+        YamlDocument(tmp_path / "bytes.yaml")
 
 
 # Delays.
@@ -266,10 +275,10 @@ def test_a_file_that_cannot_be_read(tmp_path: Path) -> None:
     ],
 )
 def test_delays(given: Any, mean: float) -> None:
-    seconds = drawn(delay_of(given), seed=1, workers=range(3))
+    seconds = make_delay_sampler(parse_delay(given), seed=1, workers=range(3))
     found = [seconds(2) for _ in range(3000)]
     assert np.mean(found) == pytest.approx(mean, rel=0.06) and min(found) >= 0
-    again = drawn(delay_of(given), seed=1, workers=range(3))
+    again = make_delay_sampler(parse_delay(given), seed=1, workers=range(3))
     for _ in range(10):
         again(1)
     assert [again(2) for _ in range(5)] == found[:5]
@@ -278,7 +287,7 @@ def test_delays(given: Any, mean: float) -> None:
 
 
 def test_a_delay_is_never_less_than_none() -> None:
-    seconds = drawn(delay_of({"kind": "gaussian", "mean": 0.0, "std": 1.0}), seed=0, workers=range(2))
+    seconds = make_delay_sampler(parse_delay({"kind": "gaussian", "mean": 0.0, "std": 1.0}), seed=0, workers=range(2))
     found = [seconds(1) for _ in range(100)]
     assert min(found) == 0 and Counter(found)[0] > 30
 
@@ -286,14 +295,14 @@ def test_a_delay_is_never_less_than_none() -> None:
 # Results.
 
 
-def result(name: str = "a", **more: Any) -> Result:
+def result(name: str = "a", **more: Any) -> RunResult:
     points = [
         {"samples": 10 * k, "updates": k, "seconds": 0.1 * k, "bytes": 100.0 * k, "val_loss": 1 / k, "val_acc": k / 10}
         for k in (1, 2, 3)
     ]
     epochs = [{"epoch": 1, "updates": 3, "bytes_up": 200, "bytes_down": 100, "staleness": {"histogram": [2, 1]}}]
     known = {"name": name, "options": {}, "outcome": "done", "seconds": 0.3, "workers": 2, "points": points}
-    return Result(**{**known, "epochs": epochs, **more})
+    return RunResult(**{**known, "epochs": epochs, **more})
 
 
 def test_updates_and_bytes_of_a_point_lie_between_the_ends_of_epochs() -> None:
@@ -301,7 +310,7 @@ def test_updates_and_bytes_of_a_point_lie_between_the_ends_of_epochs() -> None:
         {"samples": 100, "updates": 10, "bytes_up": 50, "bytes_down": 50},
         {"samples": 300, "updates": 20, "bytes_up": 0, "bytes_down": 100},
     ]
-    assert placed([{"samples": 50}, {"samples": 200}, {"samples": 300}], epochs) == [
+    assert add_running_totals([{"samples": 50}, {"samples": 200}, {"samples": 300}], epochs) == [
         {"samples": 50, "updates": 5.0, "bytes": 50.0},
         {"samples": 200, "updates": 20.0, "bytes": 150.0},
         {"samples": 300, "updates": 30.0, "bytes": 200.0},
@@ -318,53 +327,53 @@ def test_a_result_goes_through_its_file(tmp_path: Path) -> None:
         read_result(tmp_path / "torn.json")
 
 
-def test_a_figure_that_was_not_finite() -> None:
+def test_a_metric_that_was_not_finite() -> None:
     point = {"samples": 1, "val_loss": None, "nodes": {"1": {"val_loss": None}}}
-    assert math.isnan(typical(point, "val_loss")) and math.isnan(result(points=[point]).best("val_loss"))
+    assert math.isnan(metric_value(point, "val_loss")) and math.isnan(result(points=[point]).best("val_loss"))
 
 
 def test_best_values_and_the_nodes() -> None:
     one = result()
     assert (one.best("val_loss"), one.best("val_acc")) == (1 / 3, 0.3)
-    assert [rises(name) for name in ("val_acc", "val_loss", "consensus")] == [True, False, False]
+    assert [is_higher_better(name) for name in ("val_acc", "val_loss", "consensus")] == [True, False, False]
     point = {"val_acc": 0.9, "nodes": {"1": {"val_acc": 0.5}, "2": {"val_acc": 0.7}}}
-    assert typical(point, "val_acc") == pytest.approx(0.6) and typical({"val_acc": 0.9}, "val_acc") == 0.9
-    assert list(spread(result(points=[point]), "val_acc")) == [(0.5, 0.7)]
+    assert metric_value(point, "val_acc") == pytest.approx(0.6) and metric_value({"val_acc": 0.9}, "val_acc") == 0.9
+    assert list(node_ranges(result(points=[point]), "val_acc")) == [(0.5, 0.7)]
 
 
 def test_the_table() -> None:
-    lines = list(csv.DictReader(as_csv([result("a"), result("b", points=[])]).splitlines()))
+    lines = list(csv.DictReader(format_csv([result("a"), result("b", points=[])]).splitlines()))
     assert lines[0]["run"] == "a" and lines[0]["updates"] == "3" and lines[0]["bytes"] == "300"
     assert float(lines[0]["best_val_acc"]) == 0.3 and lines[1]["val_acc"] == ""
     on_graph = {"val_acc": 0.9, "nodes": {"1": {"val_acc": 0.5}, "2": {"val_acc": 0.7}}}
-    (line,) = csv.DictReader(as_csv([result(points=[on_graph])]).splitlines())
+    (line,) = csv.DictReader(format_csv([result(points=[on_graph])]).splitlines())
     ends = {name: float(line[name]) for name in ("val_acc", "least_val_acc", "greatest_val_acc", "val_acc_of_the_mean")}
     assert ends == pytest.approx(dict(zip(ends, (0.6, 0.5, 0.7, 0.9), strict=True)))
-    text = as_text([result("a"), result("a longer name")]).splitlines()
+    text = format_table([result("a"), result("a longer name")]).splitlines()
     assert text[0].startswith("run ") and len({len(line) for line in text}) == 1
 
 
-def test_runs_stand_together_by_what_they_were_made_for() -> None:
+def test_runs_are_grouped_by_what_they_were_made_for() -> None:
     """At most six in a panel; who lacks the option that panels go by is in all of them."""
     algorithms, graphs = ("DiNNO", "DSGT", "DSGD"), ("cycle", "star")
     names = [f"{one} graph={graph}" for one in algorithms for graph in graphs]
-    groups = grouped([*names, "each alone"])
+    groups = group_runs([*names, "each alone"])
     assert [(group.title, list(group.members)) for group in groups] == [
         (f"graph={graph}", [*algorithms, "each alone"]) for graph in graphs
     ]
     assert groups[1].members == {**{one: f"{one} graph=star" for one in algorithms}, "each alone": "each alone"}
-    assert [(group.title, list(group.members)) for group in grouped(names)] == [("", names)]
-    fixed = grouped([*names, "one star"], fixed={"one star": {"graph": "star", "lr": "0.1"}})
+    assert [(group.title, list(group.members)) for group in group_runs(names)] == [("", names)]
+    fixed = group_runs([*names, "one star"], fixed={"one star": {"graph": "star", "lr": "0.1"}})
     assert [list(group.members) for group in fixed] == [[*algorithms], [*algorithms, "one star"]]
 
 
-def test_runs_stand_together_by_as_few_options_as_can_be() -> None:
+def test_runs_are_grouped_by_as_few_options_as_can_be() -> None:
     made = [f"a lr={lr} batch={batch} split={split}" for lr in (1, 2, 3) for batch in (8, 9) for split in "xy"]
-    groups = grouped([*made, "b split=x"], most=4)
+    groups = group_runs([*made, "b split=x"], max_size=4)
     assert [(group.title, list(group.members)) for group in groups] == [
         (f"lr={lr}, batch={batch}", ["a split=x", "a split=y", "b split=x"]) for lr in (1, 2, 3) for batch in (8, 9)
     ]
-    plain = grouped([str(number) for number in range(14)])
+    plain = group_runs([str(number) for number in range(14)])
     assert [len(group.members) for group in plain] == [4, 5, 5]
     assert [name for group in plain for name in group.members] == [str(number) for number in range(14)]
 
@@ -375,7 +384,7 @@ runs:
   - {name: a, mode: dsgt, workers: 3}
   - {name: b, mode: dsgt, workers: 3, delays: [none, "straggler:mean=0.5"], lr: [0.1, 0.25]}
 """
-    found = [as_in_names(run.recorded()) for run in experiment(tmp_path, runs).runs]
+    found = [format_options(run.recorded()) for run in experiment(tmp_path, runs).runs]
     assert [one["delays"] for one in found] == ["none", "none", "none", "straggler:mean=0.5", "straggler:mean=0.5"]
     assert [one["lr"] for one in found[1:]] == ["0.1", "0.25"] * 2
 
@@ -388,18 +397,18 @@ def test_names_of_files() -> None:
 def test_a_folder_of_its_own_day_by_day(tmp_path: Path) -> None:
     """What was begun goes on in its folder on another day; another experiment of that name has one of its own."""
     texts = SMALL, SMALL.replace("seed: 4", "seed: 5")
-    first, changed = (experiment(tmp_path, text).changed(folder=tmp_path) for text in texts)
+    first, changed = (experiment(tmp_path, text).with_options(folder=tmp_path) for text in texts)
     monday, tuesday = datetime.date(2026, 3, 2), datetime.date(2026, 3, 3)
     files = ExperimentFiles(first, monday)
-    files.open({"nnlo": "1"}, {})
+    files.create({"nnlo": "1"}, {})
     assert files.path == tmp_path / "2026-03-02_some"
     assert ExperimentFiles(first, tuesday).path == files.path
     assert ExperimentFiles(changed, tuesday).path == tmp_path / "2026-03-03_some"
     numbered = ExperimentFiles(changed, monday)
-    numbered.open({"nnlo": "1"}, {})
+    numbered.create({"nnlo": "1"}, {})
     assert numbered.path == tmp_path / "2026-03-02_some_2"
     assert ExperimentFiles(changed, tuesday).path == numbered.path and ExperimentFiles(first, monday).path == files.path
-    assert ExperimentFiles(first.changed(virtual=True), monday).path == tmp_path / "2026-03-02_some_3"
+    assert ExperimentFiles(first.with_options(virtual=True), monday).path == tmp_path / "2026-03-02_some_3"
 
 
 def test_another_model_or_other_data_are_another_experiment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -412,10 +421,10 @@ def test_another_model_or_other_data_are_another_experiment(tmp_path: Path, monk
     for place in (None, *places):
         if place:
             place.write_text("a.h5\nb.h5\n")
-        files = ExperimentFiles(experiment(tmp_path, text).changed(folder=tmp_path), datetime.date(2026, 3, 2))
-        files.open({}, {})
+        files = ExperimentFiles(experiment(tmp_path, text).with_options(folder=tmp_path), datetime.date(2026, 3, 2))
+        files.create({}, {})
         found.append(files.path.name)
-        assert ExperimentFiles(experiment(tmp_path, text).changed(folder=tmp_path)).path == files.path
+        assert ExperimentFiles(experiment(tmp_path, text).with_options(folder=tmp_path)).path == files.path
     assert found == [f"2026-03-02_some{end}" for end in ("", "_2", "_3", "_4")]
 
 
@@ -425,8 +434,8 @@ def test_files_of_the_same_size_are_told_apart(tmp_path: Path, monkeypatch: pyte
     text, found = SMALL.replace("  model: mlp", "  model: mlp\n  train_data: a.list"), []
     for content in ("one", "two", "one"):
         Path("a.h5").write_text(content)
-        files = ExperimentFiles(experiment(tmp_path, text).changed(folder=tmp_path), datetime.date(2026, 3, 2))
-        files.open({}, {})
+        files = ExperimentFiles(experiment(tmp_path, text).with_options(folder=tmp_path), datetime.date(2026, 3, 2))
+        files.create({}, {})
         found.append(files.path.name)
     assert found == ["2026-03-02_some", "2026-03-02_some_2", "2026-03-02_some"]
 
@@ -436,8 +445,8 @@ def test_another_ready_made_data_set_is_another_experiment(tmp_path: Path, monke
     found = []
     for name in ("digits", "mnist"):
         monkeypatch.setattr("nnlo.experiments.files.ready", lambda sets, name=name: name)
-        files = ExperimentFiles(experiment(tmp_path, SMALL).changed(folder=tmp_path))
-        files.open({}, {})
+        files = ExperimentFiles(experiment(tmp_path, SMALL).with_options(folder=tmp_path))
+        files.create({}, {})
         found.append(files.path)
     assert found[0] != found[1]
 
@@ -446,22 +455,22 @@ def test_a_worker_of_several_ranks_counts_once(tmp_path: Path) -> None:
     (run,) = experiment(tmp_path, "runs: [{name: a, n_processes: 2}]").runs
     history = {"epochs": [], "validations": [], "train_samples": 9, "ranks": 5, "seconds": 1.0, "outcome": "done"}
     arguments = {"n_masters": 1, "n_processes": 2}
-    assert result_of(run, {**history, "arguments": arguments}, virtual=True).workers == 2
+    assert result_from_history(run, {**history, "arguments": arguments}, virtual=True).workers == 2
 
 
 def test_the_description_in_the_folder_can_be_run_again(tmp_path: Path) -> None:
-    first = experiment(tmp_path, "runs: [{name: '1e5'}, {name: '1.5'}, {name: 'no'}]").changed(folder=tmp_path)
+    first = experiment(tmp_path, "runs: [{name: '1e5'}, {name: '1.5'}, {name: 'no'}]").with_options(folder=tmp_path)
     files = ExperimentFiles(first)
-    files.open({}, {})
-    again = Experiment.read(Document(files.path / "experiment.yaml"), TrainingOptions())
+    files.create({}, {})
+    again = Experiment.read(YamlDocument(files.path / "experiment.yaml"), TrainingOptions())
     assert [run.name for run in again.runs] == ["1e5", "1.5", "no"]
-    assert ExperimentFiles(first.changed(verbose=True)).path == files.path, "how much is shown changes no result"
+    assert ExperimentFiles(first.with_options(verbose=True)).path == files.path, "how much is shown changes no result"
 
 
 def test_workers_alone_need_no_number_of_workers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("nnlo.experiments.planner.world_comm", lambda: SimpleNamespace(size=4))
     text = "experiment: {model: mlp, solo: true}\nruns: [{name: a}, {name: b, workers: 2}]"
-    found = Experimenter(document(tmp_path, text), experiment(tmp_path, text), TrainingOptions()).experiment
+    found = ExperimentPlanner(document(tmp_path, text), experiment(tmp_path, text), TrainingOptions()).experiment
     assert [run.workers for run in found.runs] == [3, 2]
 
 
@@ -489,7 +498,7 @@ def test_workers_fill_the_ranks(size: int, workers: list[int], tmp_path: Path, m
         "experiment: {model: mlp}\n"
         "runs: [{name: a}, {name: b, n_masters: 3}, {name: c, n_processes: 2}, {name: d, n_processes: 2, workers: 2}]"
     )
-    found = Experimenter(document(tmp_path, text), experiment(tmp_path, text), TrainingOptions()).experiment
+    found = ExperimentPlanner(document(tmp_path, text), experiment(tmp_path, text), TrainingOptions()).experiment
     assert [run.workers for run in found.runs] == workers
 
 
@@ -497,12 +506,12 @@ def test_ranks_for_masters_are_asked_for(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setattr("nnlo.experiments.planner.world_comm", lambda: SimpleNamespace(size=5))
     text = "runs: [{name: a, model: mlp, n_masters: 3, workers: 4}]"
     with pytest.raises(OptionsError, match="4 workers take 7 ranks, not 5: mpirun -np 7"):
-        Experimenter(document(tmp_path, text), experiment(tmp_path, text), TrainingOptions())
+        ExperimentPlanner(document(tmp_path, text), experiment(tmp_path, text), TrainingOptions())
 
 
 def test_the_baseline_of_votes_has_a_rate_for_gradients(tmp_path: Path) -> None:
     text = "experiment: {model: mlp, solo: true, workers: 2}\nruns: [{name: a, mode: vote}]"
-    assert all(run.options.get("lr", 1.0) > 5e-4 for run in experiment(tmp_path, text).references)
+    assert all(run.options.get("lr", 1.0) > 5e-4 for run in experiment(tmp_path, text).baselines)
 
 
 # The drivers.

@@ -1,4 +1,4 @@
-"""What the pictures of experiments say and show; an .svg holds their words as text."""
+"""What the plots of experiments say and show; an .svg holds their words as text."""
 
 from __future__ import annotations
 
@@ -13,21 +13,23 @@ import pytest
 
 from nnlo.drivers import PlotResults
 from nnlo.experiments.plots import figures
-from nnlo.experiments.plots.comparison import Line, draw_metric, furthest, grouped, taking_turns
-from nnlo.experiments.plots.figures import draw_all, draw_graph, in_common
-from nnlo.experiments.results import Result, result_of
+from nnlo.experiments.plots.comparison import axis_end, draw_metric
+from nnlo.experiments.plots.figures import common_label, draw_all, draw_graph
+from nnlo.experiments.plots.grouping import group_runs
+from nnlo.experiments.plots.lines import RunLine, assign_dashes
+from nnlo.experiments.results import RunResult, result_from_history
 from nnlo.experiments.runs import Run
 
 LONG = "a run whose name is much longer than others, as it says that momentum=%s is what it has beside them"
 
 
-def result(name: str, values: Sequence[float], pace: float = 1.0, **more: Any) -> Result:
+def result(name: str, values: Sequence[float], pace: float = 1.0, **more: Any) -> RunResult:
     points = [
         {"epoch": k / 2, "samples": 50 * k, "updates": k, "seconds": pace * k, "bytes": 1e6 * k, "val_acc": value}
         for k, value in enumerate(values, 1)
     ]
     known = {"name": name, "options": {}, "outcome": "done", "seconds": 1.0, "workers": 2, "epochs": []}
-    return Result(**{**known, "points": points, **more})
+    return RunResult(**{**known, "points": points, **more})
 
 
 def words(picture: Path) -> list[str]:
@@ -57,7 +59,7 @@ def test_epochs_of_a_run_without_validation_are_of_all_samples() -> None:
         "epochs": [entry], "validations": [], "train_samples": 60, "outcome": "done", "seconds": 1.0, "ranks": 3,
         "arguments": {"n_masters": 1, "n_processes": 1},
     }  # fmt: skip
-    assert result_of(Run("a", {}, ()), history, True).points[0]["epoch"] == 0.5
+    assert result_from_history(Run("a", {}, ()), history, True).points[0]["epoch"] == 0.5
 
 
 def test_a_name_is_whole_however_long_and_all_fits(tmp_path: Path) -> None:
@@ -72,18 +74,18 @@ def test_a_name_is_whole_however_long_and_all_fits(tmp_path: Path) -> None:
     assert imread(tmp_path / "a.png")[:, -5:, :3].min() == 1.0
 
 
-def test_lines_that_coincide_take_turns() -> None:
+def test_overlapping_lines_get_different_dashes() -> None:
     same, other = [0.1, 0.5, 0.9], [0.9, 0.6, 0.2]
     runs = result("a", same), result("b", other), result("c", same), result("d", same, pace=3.0), result("e", [0.1])
-    lines = [Line(one.name, one, "-", "red") for one in runs]
-    assert [one.turn for one in taking_turns(lines, "val_acc", ["seconds"])] == [0, 0, 1, 0, 2]
-    assert [one.turn for one in taking_turns(lines, "val_acc", ["epoch", "seconds"])] == [0, 0, 1, 2, 3]
+    lines = [RunLine(one.name, one, "-", "red") for one in runs]
+    assert [one.slot for one in assign_dashes(lines, "val_acc", ["seconds"])] == [0, 0, 1, 0, 2]
+    assert [one.slot for one in assign_dashes(lines, "val_acc", ["epoch", "seconds"])] == [0, 0, 1, 2, 3]
 
 
 def test_a_baseline_is_within_the_panel() -> None:
     """Also one that is far slower than the runs that it is for."""
     runs = [result("a", [0.1] * 5), result("one process", [0.1] * 5, pace=10.0, workers=1)]
-    assert furthest(runs, "seconds") == 20.0 and furthest(runs, "updates") == 5
+    assert axis_end(runs, "seconds") == 20.0 and axis_end(runs, "updates") == 5
 
 
 def test_real_and_virtual_seconds_do_not_share_an_axis(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -104,23 +106,23 @@ def test_real_and_virtual_seconds_do_not_share_an_axis(tmp_path: Path, capsys: p
     assert all(f"{folder}: a" in told for folder in folders) and "rounds" in told and "real seconds" not in told
 
 
-def test_a_metric_that_no_run_has_any_more_has_no_picture(tmp_path: Path) -> None:
+def test_a_metric_that_no_run_has_any_more_has_no_plot(tmp_path: Path) -> None:
     """All runs have diverged."""
     assert draw_all(tmp_path, "some", [result("a", [math.nan, math.nan])], separate=False) == []
 
 
 def test_runs_in_one_panel_are_named() -> None:
-    assert in_common(["a"]) == "a"
-    assert in_common(["sgd lr=1 seed=1", "sgd lr=1 seed=2"]) == "sgd lr=1 (2 runs)"
-    assert in_common(["sgd", "adam"]) == "sgd, adam"
-    assert len(in_common([f"run{number}" for number in range(99)])) <= 80
+    assert common_label(["a"]) == "a"
+    assert common_label(["sgd lr=1 seed=1", "sgd lr=1 seed=2"]) == "sgd lr=1 (2 runs)"
+    assert common_label(["sgd", "adam"]) == "sgd, adam"
+    assert len(common_label([f"run{number}" for number in range(99)])) <= 80
 
 
 def test_a_sweep_of_one_option_fills_its_panels():
-    assert [len(group.members) for group in grouped([f"a seed={seed}" for seed in range(18)])] == [6, 6, 6]
+    assert [len(group.members) for group in group_runs([f"a seed={seed}" for seed in range(18)])] == [6, 6, 6]
 
 
-def test_many_runs_are_spread_over_pictures(tmp_path, monkeypatch):
+def test_many_runs_are_spread_over_plots(tmp_path, monkeypatch):
     drawn = {}
     monkeypatch.setattr(figures, "draw_metric", lambda path, results, **_: drawn.update({path.name: list(results)}))
     runs = [result(f"a seed={seed}", [0.1]) for seed in range(200)]

@@ -15,21 +15,21 @@ import pytest
 
 from nnlo.drivers import ExperimentDriver
 from nnlo.drivers.ExperimentDriver import ExperimentArguments
-from nnlo.experiments import pool as helpers
-from nnlo.experiments.pool import Helpers, Trained
-from nnlo.experiments.results import Result
+from nnlo.experiments import pool
+from nnlo.experiments.pool import RunOutput, RunPool
+from nnlo.experiments.results import RunResult
 from nnlo.experiments.runs import Run
 
 LONG = 60.0
 
 
-def train(name: str) -> Trained:
+def train(name: str) -> RunOutput:
     """What stands for a training: the result tells which process did it."""
     if name == "deadly":
         os._exit(1)
     if name == "long":
         time.sleep(LONG)
-    return Result(name, {"pid": os.getpid()}, "done", 1.0, 2, [], []), None
+    return RunResult(name, {"pid": os.getpid()}, "done", 1.0, 2, [], []), None
 
 
 def runs(*names: str) -> deque[Run]:
@@ -37,56 +37,56 @@ def runs(*names: str) -> deque[Run]:
 
 
 @pytest.fixture
-def kept() -> dict[str, Result]:
+def kept() -> dict[str, RunResult]:
     return {}
 
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     """Processes start at once, and need not import anything."""
-    monkeypatch.setattr(helpers, "LEAD", 0.0)
-    monkeypatch.setattr(helpers, "FRESH", multiprocessing.get_context("fork"))
+    monkeypatch.setattr(pool, "START_DELAY_SECONDS", 0.0)
+    monkeypatch.setattr(pool, "SPAWN_CONTEXT", multiprocessing.get_context("fork"))
 
 
-def helped(left: deque[Run], kept: dict[str, Result]) -> Helpers:
-    return Helpers(1, left, train, lambda one, result, batches: kept.update({one.name: result}))
+def make_pool(left: deque[Run], kept: dict[str, RunResult]) -> RunPool:
+    return RunPool(1, left, train, lambda one, result, batches: kept.update({one.name: result}))
 
 
 @pytest.mark.parametrize("way", ["fork", "spawn"])
-def test_another_process_takes_runs(way: str, kept: dict[str, Result], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(helpers, "FRESH", multiprocessing.get_context(way))
+def test_another_process_takes_runs(way: str, kept: dict[str, RunResult], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pool, "SPAWN_CONTEXT", multiprocessing.get_context(way))
     left = runs("a", "b", "c")
-    with helped(left, kept):
+    with make_pool(left, kept):
         while left:
             time.sleep(0.01)
     assert list(kept) == ["a", "b", "c"]
     assert len({result.options["pid"] for result in kept.values()} - {os.getpid()}) == 1
 
 
-def test_a_process_that_dies_costs_its_run_alone(kept: dict[str, Result]) -> None:
+def test_a_process_that_dies_costs_its_run_alone(kept: dict[str, RunResult]) -> None:
     left = runs("a", "deadly", "b")
-    with helped(left, kept):
+    with make_pool(left, kept):
         while "deadly" not in kept:
             time.sleep(0.01)
-        assert [one.name for one in left] == ["b"] and kept["a"].done
+        assert [one.name for one in left] == ["b"] and kept["a"].is_complete
     assert kept["deadly"].outcome.startswith("failed: its process has ended too early")
 
 
-def test_what_is_over_soon_starts_no_process(kept: dict[str, Result], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(helpers, "LEAD", 60.0)
-    monkeypatch.delattr(helpers, "FRESH")
+def test_a_short_experiment_starts_no_process(kept: dict[str, RunResult], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pool, "START_DELAY_SECONDS", 60.0)
+    monkeypatch.delattr(pool, "SPAWN_CONTEXT")
     began = time.monotonic()
-    with helped(runs(), kept):
+    with make_pool(runs(), kept):
         pass
-    assert time.monotonic() - began < helpers.LEAD
+    assert time.monotonic() - began < pool.START_DELAY_SECONDS
 
 
 @pytest.mark.parametrize("waits", [False, True], ids=["while it trains", "while it waits"])
-def test_an_interrupt_ends_the_others(waits: bool, kept: dict[str, Result], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_interrupt_ends_the_others(waits: bool, kept: dict[str, RunResult], monkeypatch: pytest.MonkeyPatch) -> None:
     left, began = runs("a", "long", "b"), time.monotonic()
     if waits:
         monkeypatch.setattr(Future, "result", interrupted)
-    with pytest.raises(KeyboardInterrupt), helped(left, kept):
+    with pytest.raises(KeyboardInterrupt), make_pool(left, kept):
         while len(left) > 1:
             time.sleep(0.01)
         if not waits:
@@ -104,13 +104,13 @@ def test_an_error_in_keeping_a_result_is_raised() -> None:
         raise OSError("disk full")
 
     left = runs("a")
-    with pytest.raises(OSError, match="disk full"), Helpers(1, left, train, keep):
+    with pytest.raises(OSError, match="disk full"), RunPool(1, left, train, keep):
         while left:
             time.sleep(0.01)
 
 
 def test_a_run_by_itself_is_that_of_the_experiment(tmp_path: Path) -> None:
-    """The result travels between processes, with the figures of each batch."""
+    """The result travels between processes, with the metrics of each batch."""
     path = tmp_path / "small.yaml"
     path.write_text(
         "experiment: {workers: 2, model: mlp, epochs: 1, lr: 0.1, optimizer: sgd, keep_batches: true, batch: 100}\n"

@@ -1,4 +1,4 @@
-"""What users have named stays text in plots, file names and CSV files, and no picture fails a run."""
+"""What users have named stays text in plots, file names and CSV files, and no plot fails a run."""
 
 import csv
 import io
@@ -12,9 +12,10 @@ from matplotlib.figure import Figure
 
 from nnlo.drivers import ExperimentDriver, PlotResults
 from nnlo.experiments.file_names import file_stems
-from nnlo.experiments.plots.comparison import draw_metric, grouped
+from nnlo.experiments.plots.comparison import draw_metric
 from nnlo.experiments.plots.figures import draw_all
-from nnlo.experiments.summary import as_csv, as_text
+from nnlo.experiments.plots.grouping import group_runs
+from nnlo.experiments.summary import format_csv, format_table
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plots import View, draw
 from nnlo.optimize.results import write_results
@@ -85,10 +86,10 @@ def test_a_search_is_drawn_whatever_its_names(tmp_path):
 
 def test_runs_whose_labels_would_be_alike_are_all_drawn():
     names = ["a", *(f"{name} x={x}" for name in "abc" for x in (1, 2, 3))]
-    assert all("a" in group.members.values() and len(group.members) == 4 for group in grouped(names))
+    assert all("a" in group.members.values() and len(group.members) == 4 for group in group_runs(names))
 
 
-def test_a_training_loses_only_the_picture_that_fails(tmp_path, broken_pictures, caplog):
+def test_a_training_loses_only_the_plot_that_fails(tmp_path, broken_pictures, caplog):
     files = OutputFiles(tmp_path, "m", "t", wanted=OutputSelection(report=True))
     files.curves.write_text("of an earlier run")
     assert files.write({**history(2), "trial": "\udce9"}) == (files.history, files.report)
@@ -96,7 +97,7 @@ def test_a_training_loses_only_the_picture_that_fails(tmp_path, broken_pictures,
     assert f"{files.curves}: the plot is left out (RuntimeError: no canvas)" in caplog.text
 
 
-def test_a_picture_that_cannot_be_written_costs_no_other(tmp_path, caplog):
+def test_a_plot_that_cannot_be_written_costs_no_other(tmp_path, caplog):
     (tmp_path / "best.png").mkdir()
     assert [path.name for path in draw(tmp_path, search_view())] == ["parallel.png", "dependence.png"]
     assert "best.png: the plot is left out (Is a directory)" in caplog.text
@@ -114,7 +115,7 @@ def test_every_name_gets_a_file_of_its_own():
     assert file_stems(reversed(names)) == stems
 
 
-def test_pictures_of_metrics_stay_in_their_folder(tmp_path):
+def test_plots_of_metrics_stay_in_their_folder(tmp_path):
     point = {"epoch": 1, "updates": 1, "seconds": 1.0, "bytes": 1, "val_d/../../m.py:f": 1.0, "val_m.py:f": 2.0}
     paths = draw_all(tmp_path / "figures", "e", [result("a", [], points=[point])], False)
     assert [path.name for path in paths] == ["val_d_.._.._m.py:f.png", "val_m.py:f.png"]
@@ -158,8 +159,8 @@ def test_the_table_of_a_search_has_no_formulas(tmp_path):
 def test_the_summary_of_an_experiment_has_no_formulas_and_all_metrics():
     metric = "val_a, b.py:f"
     runs = [result("-dropout", [], points=[{metric: -1.0, "nodes": {"1": {metric: -2.0}}}])]
-    head, row = parse(as_csv(runs))
+    head, row = parse(format_csv(runs))
     assert len(head) == len(row)
     assert row[0] == "'-dropout"
     assert row[-5:] == ["-2.0", "", "-2.0", "-2.0", "-1.0"]
-    assert as_text(runs).splitlines()[0].endswith(metric)
+    assert format_table(runs).splitlines()[0].endswith(metric)

@@ -13,8 +13,8 @@ from nnlo.drivers import TrainingDriver
 from nnlo.drivers.ExperimentDriver import TrainingOptions
 from nnlo.errors import DataError, OptionsError
 from nnlo.experiments.experiment import Experiment
-from nnlo.experiments.files import inputs_of
-from nnlo.experiments.yaml_document import Document
+from nnlo.experiments.files import fingerprint_inputs
+from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.optimize.space_file import space_of_file
 from nnlo.text.decoding import MAX_LIST_BYTES
 from nnlo.text.yaml_reader import convert_untyped, format_yaml, read_yaml
@@ -40,7 +40,7 @@ def read_config(path):
 
 
 def read_experiment(path):
-    return Experiment.read(Document(path), TRAINS)
+    return Experiment.read(YamlDocument(path), TRAINS)
 
 
 def read_graph(path):
@@ -197,9 +197,9 @@ def test_stored_experiments_keep_their_meaning(tmp_path, dump):
 def test_an_experiment_notices_other_files_in_its_folder_or_glob(path, tmp_path, pattern):
     runs = read_experiment(write(path, f"runs: [{{name: a, train_data: '{tmp_path}/{pattern}'}}]")).runs
     write(tmp_path / "a.h5", "a")
-    before = inputs_of(runs)
+    before = fingerprint_inputs(runs)
     write(tmp_path / "b.h5", "b")
-    assert inputs_of(runs) != before
+    assert fingerprint_inputs(runs) != before
 
 
 WORDS = st.from_regex(
