@@ -18,7 +18,7 @@ from nnlo.registry import Registry
 
 
 @dataclass(frozen=True, kw_only=True)
-class Delay(Options):
+class BatchDelay(Options):
     """The base class of all kinds, and the kind `none`: no delay."""
 
     def __str__(self) -> str:
@@ -44,7 +44,7 @@ class Delay(Options):
 
 
 @dataclass(frozen=True, kw_only=True)
-class ConstantDelay(Delay):
+class ConstantDelay(BatchDelay):
     """The same delay for all workers and batches."""
 
     mean: float = option(0.01, help="seconds", at_least=0)
@@ -54,7 +54,7 @@ class ConstantDelay(Delay):
 
 
 @dataclass(frozen=True, kw_only=True)
-class GaussianDelay(Delay):
+class GaussianDelay(BatchDelay):
     """Normally distributed, with 0 instead of negative values."""
 
     mean: float = option(0.01, help="seconds", at_least=0)
@@ -65,7 +65,7 @@ class GaussianDelay(Delay):
 
 
 @dataclass(frozen=True, kw_only=True)
-class ExponentialDelay(Delay):
+class ExponentialDelay(BatchDelay):
     """Exponentially distributed."""
 
     mean: float = option(0.01, help="seconds", at_least=0)
@@ -75,7 +75,7 @@ class ExponentialDelay(Delay):
 
 
 @dataclass(frozen=True, kw_only=True)
-class StragglerDelay(Delay):
+class StragglerDelay(BatchDelay):
     """Every batch of one worker is delayed, those of all others never."""
 
     mean: float = option(0.09, help="seconds", at_least=0)
@@ -89,15 +89,15 @@ class StragglerDelay(Delay):
         return self.mean if worker == self.worker else 0.0
 
 
-DELAYS: Registry[type[Delay]] = Registry("kind of delay")
-DELAYS.register("none", Delay)
+DELAYS: Registry[type[BatchDelay]] = Registry("kind of delay")
+DELAYS.register("none", BatchDelay)
 DELAYS.register("constant", ConstantDelay)
 DELAYS.register("gaussian", GaussianDelay)
 DELAYS.register("exponential", ExponentialDelay)
 DELAYS.register("straggler", StragglerDelay)
 
 
-def parse_delay(spec: Any) -> Delay:
+def parse_delay(spec: Any) -> BatchDelay:
     """Parse `kind`, the short form `kind:name=value,...`, or a mapping that contains `kind`. Raises OptionsError."""
     settings = spec
     if isinstance(spec, str):
@@ -117,7 +117,7 @@ def parse_delay(spec: Any) -> Delay:
         raise OptionsError(str(error).removeprefix("--")) from None
 
 
-def make_delay_sampler(delay: Delay, seed: int, workers: Sequence[int]) -> Callable[[int], float]:
+def make_delay_sampler(delay: BatchDelay, seed: int, workers: Sequence[int]) -> Callable[[int], float]:
     """Return a function that draws the delay of a rank's next batch, in seconds.
 
     Args:

@@ -13,7 +13,7 @@ from nnlo.comm.costs import Host
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.lists import file_list
 from nnlo.errors import NnloError, OptionsError
-from nnlo.experiments.delays import Delay, make_delay_sampler
+from nnlo.experiments.delays import BatchDelay, make_delay_sampler
 from nnlo.experiments.experiment import Experiment
 from nnlo.experiments.results import expected_metrics
 from nnlo.experiments.runs import Run, RunFactory
@@ -161,7 +161,7 @@ class ExperimentPlanner:
         """Build the manager of the run on `comm`, with its delays and the experiment's validation settings."""
         options = self.experiment.options
         delay = None
-        if type(run.delay) is not Delay:
+        if type(run.delay) is not BatchDelay:
             nodes = Topology.of(run.ranks, *run.masters_and_team_size).nodes
             delay = make_delay_sampler(run.delay, _seed_of(run), [node.worker for node in nodes])
         changes = {"output": None, "verbose": options.verbose, "report": False, "delay": delay}

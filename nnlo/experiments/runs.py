@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from nnlo.errors import OptionsError
-from nnlo.experiments.delays import Delay, parse_delay
+from nnlo.experiments.delays import BatchDelay, parse_delay
 from nnlo.experiments.file_names import slug
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.manager import MPIManager
@@ -95,7 +95,7 @@ class Run:
     options: Mapping[str, Any]
     place: KeyPath
     workers: int | None = None
-    delay: Delay = field(default_factory=Delay)
+    delay: BatchDelay = field(default_factory=BatchDelay)
 
     @property
     def file_name(self) -> str:
@@ -154,7 +154,7 @@ def _parse_workers(value: Any) -> int:
     return value
 
 
-def _parse_delays(spec: Any) -> Delay:
+def _parse_delays(spec: Any) -> BatchDelay:
     try:
         return parse_delay(str(spec) if isinstance(spec, str) else convert_untyped(spec))
     except OptionsError as error:
@@ -272,7 +272,7 @@ def _expand_entry(name: str, common: Mapping[str, Any], own: Mapping[str, Any]) 
 
 def _make_run(name: str, options: dict[str, Any], place: KeyPath) -> Run:
     workers = options.pop("workers", None)
-    delay = options.pop("delays", Delay())
+    delay = options.pop("delays", BatchDelay())
     return Run(name, options, place, workers, delay)
 
 

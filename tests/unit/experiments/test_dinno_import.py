@@ -12,8 +12,8 @@ import torch
 import yaml
 from safetensors.torch import load_file
 
+from nnlo.cli.experiment import ExperimentArguments, load_planner
 from nnlo.drivers import ExperimentDriver
-from nnlo.drivers.ExperimentDriver import ExperimentArguments, experimenter_of
 from nnlo.errors import OptionsError
 from nnlo.experiments.dinno_import import translate_dinno_file
 from nnlo.experiments.planner import ExperimentPlanner
@@ -63,7 +63,7 @@ def published(**changes: Any) -> dict[str, Any]:
 def experimenter(tmp_path: Path, content: Any) -> ExperimentPlanner:
     path = tmp_path / "theirs.yaml"
     path.write_text(content if isinstance(content, str) else yaml.safe_dump(content, sort_keys=False))
-    return experimenter_of(ExperimentArguments(file=path, virtual=True))
+    return load_planner(ExperimentArguments(file=path, virtual=True))
 
 
 def test_the_published_settings(tmp_path: Path) -> None:

@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 from matplotlib.figure import Figure
 
-from nnlo.drivers import ExperimentDriver, PlotResults
+from nnlo.drivers import ExperimentDriver
 from nnlo.experiments.file_names import file_stems
 from nnlo.experiments.plots.comparison import draw_metric
 from nnlo.experiments.plots.figures import draw_all
 from nnlo.experiments.plots.grouping import group_runs
+from nnlo.experiments.plots.selection import list_result_files
 from nnlo.experiments.summary import format_csv, format_table
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plots import View, draw
@@ -126,7 +127,7 @@ def test_an_experiment_keeps_runs_of_similar_names_apart(tmp_path, monkeypatch, 
     monkeypatch.chdir(tmp_path)
     names = ["pt>5", "pt<5", "a/b", "A/b"]
     folder = run_experiment(names)
-    paths = PlotResults.in_order(folder)
+    paths = list_result_files(folder)
     assert [json.loads(path.read_text())["name"] for path in paths] == names
     paths[-1].rename(folder / "runs" / "A_b.json")  # as in format 1, where case tells files apart
     paths[-2].rename(folder / "runs" / "a_b.json")

@@ -3,14 +3,16 @@
 import json
 from pathlib import Path
 
+import h5py
+import numpy as np
 import pytest
 import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from nnlo.cli.experiment import TrainingRunFactory
 from nnlo.data.lists import read_list
-from nnlo.drivers import TrainingDriver
-from nnlo.drivers.ExperimentDriver import TrainingOptions
+from nnlo.drivers import ExperimentDriver, TrainingDriver
 from nnlo.errors import DataError, OptionsError
 from nnlo.experiments.experiment import Experiment
 from nnlo.experiments.files import fingerprint_inputs
@@ -21,7 +23,7 @@ from nnlo.text.yaml_reader import convert_untyped, format_yaml, read_yaml
 from nnlo.topology.graphs import GraphOptions
 
 COMMAND = TrainingDriver.command()
-TRAINS = TrainingOptions()
+FACTORY = TrainingRunFactory()
 seeded = settings(derandomize=True, database=None, deadline=None, max_examples=60)
 
 
@@ -40,7 +42,7 @@ def read_config(path):
 
 
 def read_experiment(path):
-    return Experiment.read(YamlDocument(path), TRAINS)
+    return Experiment.read(YamlDocument(path), FACTORY)
 
 
 def read_graph(path):
@@ -90,6 +92,9 @@ def test_graphs_from_spreadsheets(path, text):
         ("rounds: None", None),
         ("model_params:\n\ta:\xa01\n\tb:\n\t\tc: 2", {"a": 1, "b": {"c": 2}}),
         ("overwrite: yes", True),
+        ("class_weights: [1, 2.5, 3]", ("1", "2.5", "3")),
+        ("feature_columns: [pt, eta, 007, no]", ("pt", "eta", "007", "no")),
+        ("ignore_label: -1", -1),
         ("output: ~", Path("/home/me")),
         ("output: $SCRATCH/run", Path("/scratch/run")),
         ("model: ~/net.py", "/home/me/net.py"),
@@ -111,6 +116,39 @@ def test_what_the_shell_leaves_on_the_command_line(monkeypatch):
     monkeypatch.setenv("SCRATCH", "/scratch")
     given = COMMAND.parse(["--output", "$SCRATCH/run", "--log-file", "a$SCRATCH", "--val-data", "none"])
     assert given == {"output": Path("/scratch/run"), "log_file": Path("a$SCRATCH"), "val_data": None}
+
+
+def test_columns_and_weights_train_alike_from_flags_a_config_and_an_experiment(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    table = np.zeros(40, [("pt", "f4"), ("eta", "f4"), ("run", "i8"), ("kind", "i4")])
+    table["pt"], table["eta"] = np.random.default_rng(0).normal(size=(2, 40))
+    table["kind"] = np.arange(40) % 4 - 1
+    with h5py.File("jets.h5", "w") as file:
+        file["jets"] = table
+    common = (
+        "model: mlp, model_params: {inputs: 2, classes: 3}, train_data: jets.h5, val_data: jets.h5, batch: 10, "
+        "epochs: 1, mode: allreduce, label_columns: [kind]"
+    )
+    typed = "class_weights: [1, 2, 3], feature_columns: [pt, eta], ignore_label: -1"
+
+    def train(name, config, *flags):
+        write(tmp_path / "config.yaml", f"{{{config}}}")
+        with pytest.raises(SystemExit, match="0"):
+            TrainingDriver.main(["--config", "config.yaml", "--trial-name", name, *flags])
+        return json.loads(Path(f"mlp_{name}_history.json").read_text())["epochs"][-1]["val_loss"]
+
+    flags = ["--feature-columns", "pt,eta", "--ignore-label", "-1"]
+    expected = train("flags", common, *flags, "--class-weights", "1,2,3")
+    assert train("config", f"{common}, {typed}") == expected
+    runs = "[{name: weighted}, {name: even, class_weights: [1, 1, 1]}]"
+    write(tmp_path / "e.yaml", f"experiment: {{workers: 1, {common}, {typed}}}\nruns: {runs}")
+    ExperimentDriver.experiment(["e.yaml", "--virtual", "--processes", "1"])
+    results = {file.stem: json.loads(file.read_text()) for file in tmp_path.glob("experiments/*/runs/*.json")}
+    assert results.keys() == {"weighted", "even"}
+    assert results["weighted"]["points"][-1]["val_loss"] == pytest.approx(expected, rel=1e-6)
+    assert results["even"]["points"][-1]["val_loss"] != pytest.approx(expected, rel=1e-3)
+    (stored,) = tmp_path.glob("experiments/*/experiment.yaml")
+    assert read_experiment(stored).recorded()["runs"] == yaml.safe_load(stored.read_text())["runs"]
 
 
 def test_values_in_experiments_and_search_spaces(path, monkeypatch):

@@ -1,0 +1,154 @@
+"""The options of ExperimentDriver, and how an experiment is loaded and run from them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import cache, partial
+from pathlib import Path
+from typing import Any
+
+from nnlo import MPIManager
+from nnlo.algos import MODES
+from nnlo.cli import resolve
+from nnlo.cli.resolve import ResolvedConfig, manager_of
+from nnlo.comm.agreement import broadcast_result, run_on_all_sync
+from nnlo.errors import OptionsError
+from nnlo.experiments.dinno_import import is_dinno_file, translate_dinno_file
+from nnlo.experiments.experiment import Experiment, ExperimentOptions
+from nnlo.experiments.planner import PROG, ExperimentPlanner
+from nnlo.experiments.pool import RunOutput
+from nnlo.experiments.runner import train_all_runs, train_run
+from nnlo.experiments.runs import RunFactory
+from nnlo.experiments.yaml_document import YamlDocument
+from nnlo.logs import LOG, set_up
+from nnlo.options import Options, build, fields_of, option, plain_type
+from nnlo.runtime.launcher import check_single, launched_rank
+from nnlo.training.config.core import OptimizerArguments, readers
+
+EXCLUDED_OPTIONS = (
+    "output", "trial_name", "overwrite", "checkpoint", "restore", "record", "replay", "config", "evaluate", "csv",
+    "jsonl", "save_best", "dry_run", "check_data",
+)  # fmt: skip
+"""Options of training that an experiment's runs cannot have, since their results go to the experiment's own folder."""
+
+EXPERIMENT_OPTIONS = {"costs"}.union(field.name for field in fields_of(ExperimentOptions))
+OPTIMIZER_OPTIONS = ("optimizer", "lr", "momentum")
+
+
+@dataclass(frozen=True, kw_only=True)
+class ExperimentArguments(Options):
+    """Experiment"""
+
+    file: Path | None = option(None, help="file that describes the experiment", metavar="FILE.yaml", positional=True)
+    virtual: bool = option(False, help="simulate any number of workers on a virtual clock, without mpirun")
+    folder: Path | None = option(
+        None, help="where to create the output folder, instead of the place given in the file", metavar="DIR"
+    )
+    only: tuple[str, ...] = option(
+        (), help="run only trainings whose names start with one of these", metavar="NAME,..."
+    )
+    processes: int | None = option(
+        None,
+        help="with --virtual, how many runs to train at the same time; one per core unless given",
+        metavar="N",
+        at_least=1,
+    )
+    verbose: bool = option(False, help="show the progress of each run")
+
+    def check(self) -> None:
+        if self.file is None:
+            raise OptionsError(f"name the file of an experiment: {PROG} FILE.yaml")
+
+
+class TrainingRunFactory(RunFactory):
+    """Checks the options of runs and builds their managers as TrainingDriver does, except for EXCLUDED_OPTIONS."""
+
+    def __init__(self) -> None:
+        self._command = resolve.command()
+
+    def check_option(self, name: str, value: Any) -> Any:
+        if name in EXCLUDED_OPTIONS:
+            raise OptionsError(f"'{name}' is not for an experiment, whose runs leave all in its folder: drop it")
+        if name in EXPERIMENT_OPTIONS and self._command.field(name) is None:
+            raise OptionsError(f"{name} is the same for all runs: move it to 'experiment'")
+        return self._command.checked({name: value})[name]
+
+    def can_sweep(self, name: str) -> bool:
+        hint = self._command.hint(name)
+        return hint is not None and plain_type(hint)[0] not in (tuple, list)
+
+    def mode_independent_options(self, options: Mapping[str, Any]) -> dict[str, Any]:
+        common = {name: value for name, value in options.items() if name != "mode" and not readers(name)}
+        config = ResolvedConfig.of(self._command, options)
+        if MODES[config.training.mode].votes:
+            config = config.changed(self._command, common)
+        optimizer = build(OptimizerArguments, *config.layers)
+        return common | {name: value for name in OPTIMIZER_OPTIONS if (value := getattr(optimizer, name)) is not None}
+
+    def build_manager(self, options: Mapping[str, Any], comm: Any, **changes: Any) -> MPIManager:
+        return manager_of(self._command, options, comm, **changes)
+
+
+def load_planner(arguments: ExperimentArguments, warns: bool = True) -> ExperimentPlanner:
+    """Read the experiment's file and check its runs.
+
+    Args:
+        arguments: The command line.
+        warns: Whether to warn of ignored settings in a file of nn_distributed_training.
+
+    Raises:
+        OptionsError: If the file is invalid, or one of its runs cannot work.
+    """
+    assert arguments.file is not None
+    factory = TrainingRunFactory()
+    document = YamlDocument(arguments.file)
+    ignored: list[str] = []
+    if is_dinno_file(document):
+        document, ignored = translate_dinno_file(document)
+    if ignored and warns and launched_rank() == 0:
+        LOG.warning("%s: without meaning here: %s", arguments.file, ", ".join(ignored))
+    overrides = {"folder": arguments.folder, "virtual": arguments.virtual, "verbose": arguments.verbose}
+    experiment = Experiment.read(document, factory).with_options(
+        **{name: value for name, value in overrides.items() if value}
+    )
+    if experiment.options.virtual:
+        check_single()
+    elif arguments.processes is not None:
+        raise OptionsError("--processes is for --virtual: over MPI, each run takes all ranks")
+    return ExperimentPlanner(document, experiment, factory, arguments.only)
+
+
+def run_experiment(arguments: ExperimentArguments) -> None:
+    """Train the runs of the experiment and write their results; all ranks must call it."""
+    if arguments.virtual:
+        check_single()
+    set_up("warning", None, launched_rank())
+    on_all_ranks: Callable[[Any], Any] = (
+        _call_directly if arguments.virtual else partial(run_on_all_sync, undo=lambda _: None)
+    )
+    planner = on_all_ranks(lambda: load_planner(arguments))
+    train_all_runs(
+        planner,
+        _call_directly if arguments.virtual else broadcast_result,
+        partial(train_run_by_name, arguments),
+        arguments.processes,
+    )
+
+
+@cache
+def _load_planner_once(arguments: ExperimentArguments) -> ExperimentPlanner:
+    """The experiment in a process that trains some of its runs: reading it takes the longer the more runs it has."""
+    return load_planner(arguments, warns=False)
+
+
+def train_run_by_name(arguments: ExperimentArguments, name: str) -> RunOutput:
+    """Train the run of that name in a process of its own, on the virtual clock."""
+    planner = _load_planner_once(arguments)
+    output = train_run(planner, next(run for run in planner.runs if run.name == name))
+    assert output is not None
+    return output
+
+
+def _call_directly(work: Callable[[], Any]) -> Any:
+    return work()
