@@ -47,7 +47,7 @@ def steps(workload: str) -> dict[str, float]:
     }
 
 
-def measured(workload: str, keeps: bool) -> dict[str, float]:
+def measure_allocation(workload: str, keeps: bool) -> dict[str, float]:
     command = [sys.executable, __file__, "--here", workload, *(["--keep"] if keeps else [])]
     found: dict[str, float] = figures(command)
     return found
@@ -67,8 +67,8 @@ def main() -> None:
         return
     for workload in WORKLOADS:
         contenders = {
-            DEFAULT: partial(measured, workload, False),
-            "freed memory kept": partial(measured, workload, True),
+            DEFAULT: partial(measure_allocation, workload, False),
+            "freed memory kept": partial(measure_allocation, workload, True),
         }
         out = arguments.out / f"allocation_{workload}.json" if arguments.out else None
         report(interleaved(contenders, arguments.rounds), DEFAULT, "steps_per_second", out)

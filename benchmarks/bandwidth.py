@@ -83,16 +83,16 @@ TRAININGS = {
 
 
 @dataclass(frozen=True)
-class Part:
-    """The flags of all its trainings, those of each contender, and what takes figures from the files of one."""
+class BenchmarkPart:
+    """The flags of all its trainings, those of each contender, and what takes results from the files of one."""
 
     common: list[str]
     contenders: dict[str, str]
     figures: Callable[[Path], dict[str, float]]
 
 
-def one_round(hosts: Hosts, part: Part, names: list[str]) -> list[tuple[str, dict[str, float]]]:
-    """The figures of these contenders. They train one after another in one job, which imports torch only once."""
+def one_round(hosts: Hosts, part: BenchmarkPart, names: list[str]) -> list[tuple[str, dict[str, float]]]:
+    """The results of these contenders. They train one after another in one job, which imports torch only once."""
     with tempfile.TemporaryDirectory() as folder:
         folders = {name: Path(folder, str(place)) for place, name in enumerate(names)}
         files = ["--trial-name", "run", "--no-save-model", "--output"]
@@ -147,17 +147,17 @@ def reached(validations: list[dict[str, float]]) -> dict[str, float]:
     return {"target": next(when, math.inf), "epoch": last["seconds"] / last["epoch"]}
 
 
-def parts(wanted: list[str], source: Path, folder: Path) -> Iterator[tuple[str, Part]]:
+def parts(wanted: list[str], source: Path, folder: Path) -> Iterator[tuple[str, BenchmarkPart]]:
     """Each part with its name; writes the data to `folder`."""
     if "mlp" in wanted:
         flags = ["--train-data", str(MLP.write(folder)), "--timeline", "--epochs", "1", *MLP.flags]
-        yield "mlp", Part(flags, EXCHANGES, exchange)
+        yield "mlp", BenchmarkPart(flags, EXCHANGES, exchange)
     if "mnist" in wanted and not source.is_dir():
         print(f"no mnist: --source {source} is no folder")
     elif "mnist" in wanted:
         lists = prepare("mnist", folder, source)
         flags = ["--train-data", str(lists.train_list), "--val-data", str(lists.test_list), *MNIST.split()]
-        yield "mnist", Part(flags, TRAININGS, training)
+        yield "mnist", BenchmarkPart(flags, TRAININGS, training)
 
 
 def measure(arguments: argparse.Namespace, hosts: Hosts, folder: Path) -> None:

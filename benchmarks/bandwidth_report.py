@@ -15,12 +15,12 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 BASE = "dense"
-#: The figures of each round, by contender.
+#: The results of each round, by contender.
 Found: TypeAlias = Mapping[str, list[dict[str, float]]]
 #: The same by part and rate.
 Everything: TypeAlias = dict[str, dict[str, Found]]
 
-#: The main figure of each part, in seconds, and its heading.
+#: The main result of each part, in seconds, and its heading.
 FIGURES = {"mlp": ("exchange", "an exchange"), "mnist": ("target", "to 97 %")}
 HEADINGS = {
     "mlp": "An exchange of 10 million parameters",
@@ -29,7 +29,7 @@ HEADINGS = {
 
 
 def table(part: str, by_rate: Mapping[str, Found]) -> str:
-    """A Markdown table with a row per contender: for each rate the main figure, the speed-up over `BASE`, an epoch."""
+    """A Markdown table with a row per contender: for each rate the main result, the speed-up over `BASE`, an epoch."""
     key, called = FIGURES[part]
     sized = part == "mlp"
     columns = [f"{rate}: {called}, s | times as fast | an epoch, s" for rate in by_rate]

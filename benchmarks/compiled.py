@@ -33,7 +33,7 @@ MOST = 4
 TORCH, LOOPS = "torch", "loops in C"
 
 
-def acts() -> Mapping[str, Callable[[], object]]:
+def vector_operations() -> Mapping[str, Callable[[], object]]:
     """What workers and masters do with a vector, by name."""
     n, layout = ELEMENTS, Layout.of(nn.Linear(ELEMENTS, 1, bias=False))
     gradient, x, centre = 1e-3 * torch.randn(n), torch.randn(n), torch.randn(n)
@@ -75,12 +75,12 @@ def milliseconds(act: Callable[[], object]) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--out", type=Path, help="JSON file for all figures")
+    parser.add_argument("--out", type=Path, help="JSON file for all results")
     arguments = parser.parse_args()
     if fused.LIBRARY is None:
         parser.exit(1, "nnlo's loops in C are not compiled: `nnlo doctor` says why\n")
     torch.set_num_threads(1)
-    known = acts()
+    known = vector_operations()
 
     def measured(library: object) -> dict[str, float]:
         with mock.patch.object(fused, "LIBRARY", library):

@@ -4,7 +4,7 @@
     python benchmarks/convergence.py --quick
     python benchmarks/convergence.py --shapes --out shapes.json    # results of papers, for docs.pictures.modes
 
-Workers run on the virtual clock, so there can be more of them than cores, and the same seed gives the same figures. The
+Workers run on the virtual clock, so there can be more of them than cores, and the same seed gives the same results. The
 table takes about a quarter of an hour on a free core, and so do the shapes; with --quick each takes a minute or two.
 """
 
@@ -90,7 +90,7 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="a sixth of the data and few workers: a minute or two")
     parser.add_argument("--modes", nargs="+", choices=SETTINGS, default=list(SETTINGS), metavar="NAME")
     parser.add_argument("--shapes", action="store_true", help="what papers show, instead of the table")
-    parser.add_argument("--out", type=Path, help="JSON file for all figures")
+    parser.add_argument("--out", type=Path, help="JSON file for all results")
     arguments = parser.parse_args()
     lists = prepare("mnist", source=arguments.source)
     save = partial(write, arguments.out)

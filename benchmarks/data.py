@@ -75,7 +75,7 @@ def write(folder: Path, layout: str) -> Path:
     return listed
 
 
-def longer(listed: Path, times: int) -> Path:
+def write_repeated_list(listed: Path, times: int) -> Path:
     """A list that names each file so many times."""
     made = listed.with_suffix(f".{times}")
     made.write_text("\n".join(times * listed.read_text().splitlines()))
@@ -93,7 +93,7 @@ def commands(lists: dict[str, Path]) -> dict[str, Command]:
         return training(MNIST, listed, SGD, WORKERS), WORKERS + 1
 
     limits = {name: held(layout, "--unpack") for layout, name in LIMITS.items()}
-    files = {name: read(longer(listed, TOO_MANY)) for name, listed in lists.items()}
+    files = {name: read(write_repeated_list(listed, TOO_MANY)) for name, listed in lists.items()}
     return {MEMORY: held("contiguous"), **limits, KEPT: read(lists["gzip"]), **files}
 
 
@@ -105,7 +105,7 @@ def table(speeds: Speeds) -> str:
     return "\n".join(lines)
 
 
-class First(nnlo.Callback):
+class FirstUpdateTimer(nnlo.Callback):
     """Measures the seconds until the first update."""
 
     seconds = 0.0
@@ -122,7 +122,7 @@ def rank(listed: str) -> None:
     """Runs on each rank of a launch: one epoch. Rank 0 prints the results."""
     from mpi4py import MPI
 
-    first, algo, model = First(), nnlo.Algo("sgd", lr=RATE), nnlo.ModelPytorch(None, MNIST.model)
+    first, algo, model = FirstUpdateTimer(), nnlo.Algo("sgd", lr=RATE), nnlo.ModelPytorch(None, MNIST.model)
     data, options = nnlo.H5Data(BATCH), {"callbacks": [first], "output": None}
     history = nnlo.MPIManager(MPI.COMM_WORLD, data, algo, model, 1, listed, None, **options).train()
     if history is not None:
@@ -134,7 +134,7 @@ def longer_lists(listed: Path) -> dict[str, dict[str, float]]:
     """Train for one epoch on the list and on longer ones."""
     found = {}
     for times in LONGER:
-        found[f"{times} x"] = ranks_of(__file__, WORKERS + 1, longer(listed, times))
+        found[f"{times} x"] = ranks_of(__file__, WORKERS + 1, write_repeated_list(listed, times))
         print(f"{times:3} x {FILES} files: a worker's peak {found[f'{times} x']['peak_mib']:.0f} MiB, ", end="")
         print(f"first update after {found[f'{times} x']['first_s']:.2f} s", flush=True)
     return found
@@ -165,7 +165,7 @@ def print_reading_costs(lists: dict[str, Path]) -> None:
     torch.set_num_threads(1)
     print("| CPU us per sample | consecutive | stratified |\n| --- | --- | --- |")
     for layout, listed in lists.items():
-        costs = reading_costs(longer(listed, TOO_MANY))
+        costs = reading_costs(write_repeated_list(listed, TOO_MANY))
         print(f"| {layout} | {costs['consecutive']:.2f} | {costs['stratified']:.2f} |", flush=True)
 
 
@@ -173,7 +173,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--seconds", type=float, default=1.0, help="that each contender computes in a round")
-    parser.add_argument("--out", type=Path, help="JSON file for all figures")
+    parser.add_argument("--out", type=Path, help="JSON file for all results")
     parser.add_argument("--reading", action="store_true", help="only measure the CPU time of reading, by order")
     parser.add_argument("--rank", help=argparse.SUPPRESS)
     arguments = parser.parse_args()

@@ -51,7 +51,7 @@ def turns(parameters: int) -> int:
     return max(8, min(1000, 2 * 10**8 // parameters))
 
 
-class Touch(torch.autograd.Function):
+class NoOpFunction(torch.autograd.Function):
     """A model without any computation: its gradient stays as it is."""
 
     @staticmethod
@@ -69,7 +69,7 @@ class Vector(nn.Module):
         self.weights = nn.Parameter(torch.zeros(parameters))
 
     def forward(self, x: Tensor) -> Tensor:
-        return Touch.apply(self.weights, x)  # type: ignore[no-any-return,no-untyped-call]
+        return NoOpFunction.apply(self.weights, x)  # type: ignore[no-any-return,no-untyped-call]
 
 
 class Builder(ModelBuilder):
@@ -125,7 +125,7 @@ class Exchanges(Trace):
             self.seconds.append(time.perf_counter() - began)
 
 
-def trained(comm: Any, parameters: int, way: str) -> list[float]:
+def time_exchanges(comm: Any, parameters: int, way: str) -> list[float]:
     """The seconds of each of the worker's exchanges, on rank 1."""
     trace = Exchanges()
     if comm.rank == 1:
@@ -144,15 +144,15 @@ def rank(parameters: int) -> None:
 
     comm, found = MPI.COMM_WORLD, {}
     for way in CONTENDERS:
-        seconds = trained(comm, parameters, way) if way in WAYS else limit(comm, parameters, trains=way == COLD)
+        seconds = time_exchanges(comm, parameters, way) if way in WAYS else limit(comm, parameters, trains=way == COLD)
         if comm.rank == 1:
             found[way] = 1e6 * statistics.median(seconds[WARM_UP:])
     if found:
         print(json.dumps(found), flush=True)
 
 
-def measured(parameters: int, rounds: int) -> dict[str, list[dict[str, float]]]:
-    """The figures of each round, by contender."""
+def measure_rounds(parameters: int, rounds: int) -> dict[str, list[dict[str, float]]]:
+    """The results of each round, by contender."""
     found = []
     for _ in range(rounds):
         found.append(ranks_of(__file__, 2, parameters))
@@ -174,13 +174,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--sizes", type=float, nargs="+", default=SIZES, help="numbers of parameters")
-    parser.add_argument("--out", type=Path, help="JSON file for all figures")
+    parser.add_argument("--out", type=Path, help="JSON file for all results")
     parser.add_argument("--rank", type=int, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.rank:
         rank(arguments.rank)
         return
-    found = {size: measured(size, arguments.rounds) for size in map(int, arguments.sizes)}
+    found = {size: measure_rounds(size, arguments.rounds) for size in map(int, arguments.sizes)}
     head = [f"| parameters | {' | '.join(CONTENDERS)} |", "| --- " * (1 + len(CONTENDERS)) + "|"]
     print("", *head, *(row(size, figures) for size, figures in found.items()), sep="\n")
     if arguments.out is not None:

@@ -93,7 +93,7 @@ def schedule(number: int) -> tuple[str, VirtualWorld, int, set[int]]:
     return mode, VirtualWorld(size, costs=costs, faults=faults, seed=number), masters, {one.peer for one in faults}
 
 
-def trained(number: int) -> tuple[str, int, str | None]:
+def run_with_faults(number: int) -> tuple[str, int, str | None]:
     """The mode, the number of lost workers, and what is wrong; None if nothing is."""
     mode, world, masters, struck = schedule(number)
     algo = Algo(**{"optimizer": None, "loss": "mae", "metrics": (), **MODES[mode]})
@@ -124,7 +124,7 @@ def main() -> None:
     for number in range(arguments.first, arguments.first + arguments.count):
         if time.monotonic() > until:
             break
-        mode, gone, fault = trained(number)
+        mode, gone, fault = run_with_faults(number)
         done[mode], lost, faults = done[mode] + 1, lost + gone, faults + (fault is not None)
         if fault:
             print(f"schedule {number}, {mode}: {fault}", flush=True)

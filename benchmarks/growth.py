@@ -82,7 +82,7 @@ class TinyTrainer(Trainer):
 
 
 def run_trials(trials: int) -> None:
-    """A random search on one block, with its record, table and pictures."""
+    """A random search on one block, with its record, table and plots."""
     folder = Path("search")
     searcher = SEARCHERS["random"](space_of({"lr": {"low": 0.001, "high": 0.1}}), 0, trials)
     files = SearchFiles(folder, "search")
@@ -92,7 +92,7 @@ def run_trials(trials: int) -> None:
 
 
 def run_experiment(runs: int) -> None:
-    """An experiment with its results, table and pictures."""
+    """An experiment with its results, table and plots."""
     common = {"workers": 1, "model": "mlp", "model_params": {"inputs": 8, "classes": 2}, "epochs": 2, "batch": 20}
     data = {"train_data": "data.list", "val_data": "data.list", "show": ["val_loss"]}
     sweep = {"name": "run", "seed": list(range(runs))}
@@ -116,7 +116,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for name, (_, size) in works.items():
         parser.add_argument(f"--{name}", type=int, default=size, help=f"the smaller number of {name}; 0 for none")
-    parser.add_argument("--out", type=Path, help="write the figures to this JSON file")
+    parser.add_argument("--out", type=Path, help="write the results to this JSON file")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     print("| work | sizes | wall, s | ratio | processor, s | ratio |\n" + "| --- " * 6 + "|")

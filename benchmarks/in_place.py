@@ -87,7 +87,7 @@ def samples(listed: Path) -> tuple[Tensor, Tensor]:
     return torch.tensor(x), torch.tensor(y)
 
 
-def tracked(nodes: Nodes, mix: Mix, rounds: int) -> str:
+def run_dsgt(nodes: Nodes, mix: Mix, rounds: int) -> str:
     """DSGT: x <- W x - rate y, then y <- W y + the change of the gradients."""
     y = g = [nodes.gradient(node) for node in range(NODES)]
     for _ in range(rounds):
@@ -98,7 +98,7 @@ def tracked(nodes: Nodes, mix: Mix, rounds: int) -> str:
     return f"; the y add up to {float(share):.2f} of the gradients' sum"
 
 
-def descended(nodes: Nodes, mix: Mix, rounds: int) -> str:
+def run_dsgd(nodes: Nodes, mix: Mix, rounds: int) -> str:
     """DSGD: x <- W x, then a gradient step."""
     rate, nothing = RATE, [torch.zeros_like(one) for one in nodes.x]
     for _ in range(rounds):
@@ -114,7 +114,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=2000)
     arguments = parser.parse_args()
     torch.set_num_threads(1)
-    for name, train in (("DSGT", tracked), ("DSGD", descended)):
+    for name, train in (("DSGT", run_dsgt), ("DSGD", run_dsgd)):
         for how in (Nodes.snapshots, Nodes.in_place):
             nodes = Nodes(arguments.graph)
             said = train(nodes, partial(how, nodes), arguments.rounds)

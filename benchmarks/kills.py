@@ -59,15 +59,15 @@ def main() -> None:
     parser.add_argument("--transport", default="auto", choices=("auto", "shm", "mpi"))
     parser.add_argument("--mpirun", default="mpirun", help="Open MPI's, where another one is on the PATH")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--out", type=Path, help="JSON file for all figures")
+    parser.add_argument("--out", type=Path, help="JSON file for all results")
     arguments = parser.parse_args()
     found: dict[str, list[dict[str, Any]]] = {mode: [] for mode in arguments.modes}
     with tempfile.TemporaryDirectory() as folder:
-        listed = written(Path(folder))
+        listed = write_data(Path(folder))
         while missing := [mode for mode in arguments.modes if killed(found[mode]) < arguments.kills]:
             for mode in missing:
                 chance = random.Random(f"{arguments.seed} {mode} {len(found[mode])}")
-                job = Killing(mode, arguments.workers, arguments.transport, arguments.mpirun, chance)
+                job = KillScenario(mode, arguments.workers, arguments.transport, arguments.mpirun, chance)
                 found[mode].append(job.run(listed, Path(folder)))
                 print(f"{killed(found[mode])}/{arguments.kills}  {mode:26} {found[mode][-1]}", flush=True)
                 if found[mode][-1]["fault"] and not found[mode][-1]["killed"]:
@@ -83,7 +83,7 @@ def killed(results: list[dict[str, Any]]) -> int:
     return sum(len(result["killed"]) for result in results)
 
 
-def written(folder: Path) -> Path:
+def write_data(folder: Path) -> Path:
     """Write HDF5 files of random samples; returns the list that names them."""
     rng = np.random.default_rng(0)
     names = [folder / f"{number}.h5" for number in range(4)]
@@ -95,7 +95,7 @@ def written(folder: Path) -> Path:
     return folder / "train.list"
 
 
-class Killing:
+class KillScenario:
     """One job, and which of its workers are killed when."""
 
     def __init__(self, mode: str, workers: int, transport: str, mpirun: str, chance: random.Random) -> None:
@@ -161,7 +161,7 @@ class Killing:
             for pid in self._processes(f"OMPI_COMM_WORLD_RANK={rank}"):
                 os.kill(pid, signal.SIGKILL)
                 self._killed.append(rank)
-            late += noticed(log, rank, job)
+            late += seconds_until_noticed(log, rank, job)
         return late
 
     def _fault(self, code: int, folder: Path) -> str | None:
@@ -180,7 +180,9 @@ class Killing:
     def _processes(self, variable: str) -> list[int]:
         """The processes of this job that have this variable in their environment."""
         return [
-            pid for pid in map(int, filter(str.isdigit, os.listdir("/proc"))) if {variable, self._mark} <= told(pid)
+            pid
+            for pid in map(int, filter(str.isdigit, os.listdir("/proc")))
+            if {variable, self._mark} <= environment_of(pid)
         ]
 
     def _left(self, seconds: float) -> list[int]:
@@ -190,7 +192,7 @@ class Killing:
         return left
 
 
-def noticed(log: Path, rank: int, job: subprocess.Popen[bytes]) -> list[float]:
+def seconds_until_noticed(log: Path, rank: int, job: subprocess.Popen[bytes]) -> list[float]:
     """The seconds until the log reports the lost rank; empty if it does not within two seconds."""
     killed = time.monotonic()
     while time.monotonic() < killed + 2 and job.poll() is None:
@@ -200,7 +202,7 @@ def noticed(log: Path, rank: int, job: subprocess.Popen[bytes]) -> list[float]:
     return []
 
 
-def told(pid: int) -> set[str]:
+def environment_of(pid: int) -> set[str]:
     """The environment of a process, as NAME=VALUE."""
     try:
         return set(Path(f"/proc/{pid}/environ").read_bytes().decode(errors="replace").split("\0"))

@@ -33,7 +33,7 @@ def figures(command: Sequence[str], **variables: str) -> Any:
 
 
 def ranks_of(script: str, ranks: int, *arguments: object, **variables: str) -> Any:
-    """The figures that `script --rank ARGUMENTS` prints on this many ranks."""
+    """The results that `script --rank ARGUMENTS` prints on this many ranks."""
     command = ["mpirun", "-np", str(ranks), sys.executable, script, "--rank", *map(str, arguments)]
     return figures(command, **variables)
 

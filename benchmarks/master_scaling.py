@@ -1,10 +1,10 @@
 """How many updates one master can apply, and what trees of masters, infrequent exchanges and compression gain.
 
     python benchmarks/master_scaling.py --rounds 20 --out .
-    python benchmarks/master_scaling.py --measured master_scaling.json --out .    # new forecasts from these figures
+    python benchmarks/master_scaling.py --measured master_scaling.json --out .    # new forecasts from these results
 
 It first measures real ranks (`scaling_ranks.py`), which take turns: one master and 1 to 12 workers with a tiny model.
-From the core time that 1, 4 and 12 workers and their master need, and a master in between with 1 and with 4 workers,
+From the core time that 1, 4 and 12 workers and their master need, and an aggregator with 1 and with 4 workers,
 the virtual clock forecasts the other runs on the cores that other processes left free (`scaling_forecast.py`); the
 forecast should be within 15 % of the measurement. It then forecasts runs for which this machine has too few cores: each
 rank has a core of its own, on hosts with `--cores` that are joined by a network. The rounds take ten minutes, and the
@@ -66,7 +66,7 @@ Rows = list[dict[str, Any]]
 
 
 def measure(rounds: int, seconds: float) -> Found:
-    """The figures of each round, by name."""
+    """The results of each round, by name."""
     large = {name: (1, Setting(LARGE, options)) for name, options in CODECS.items()}
     found: Found = {}
     for group in ({**KNOWN, **TRIED}, large):
@@ -121,7 +121,7 @@ def alone(own: Prices, machine: Machine) -> Rows:
 def shapes(ranks: int) -> dict[str, tuple[int, Setting]]:
     """The settings to compare for this many ranks, a power of 4, each with its number of workers.
 
-    With R the square root of `ranks`, a tree has a head, R - 1 masters below it, and R workers below each of these.
+    With R the square root of `ranks`, a tree has a root, R - 1 masters below it, and R workers below each of these.
     """
     root = round(ranks**0.5)
     behind = (root - 1) * root
@@ -160,7 +160,7 @@ def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--seconds", type=float, default=1.0, help="of each training in a round")
-    parser.add_argument("--measured", type=Path, help="figures of an earlier run, in the stead of rounds")
+    parser.add_argument("--measured", type=Path, help="results of an earlier run, instead of rounds")
     parser.add_argument("--ranks", type=int, default=RANKS[-1], help="the most that are forecast")
     parser.add_argument("--batch-seconds", type=float, default=0.01, help="of a worker's batch in that forecast")
     parser.add_argument("--cores", type=int, default=32, help="of a host there, and its ranks")

@@ -5,7 +5,7 @@
     python benchmarks/mixing.py -- --shuffle-buffer 10000
 
 MNIST is small enough to be shuffled as a whole. With `--shuffle-buffer`, it is mixed as larger data are. Flags after
-`--` go to `TrainingDriver`. The two workers are synchronous, so that a seed always gives the same figures.
+`--` go to `TrainingDriver`. The two workers are synchronous, so that a seed always gives the same results.
 """
 
 from __future__ import annotations

@@ -93,7 +93,7 @@ def table(rows: Sequence[dict[str, Any]]) -> str:
 
 def cells(own: Sequence[dict[str, Any]]) -> list[str]:
     """The results of one searcher over all seeds: medians, but the mean of the idle time."""
-    counts, seconds = (middle([row[key] for row in own]) for key in ("evaluations", "seconds"))
+    counts, seconds = (median_or_none([row[key] for row in own]) for key in ("evaluations", "seconds"))
     return [
         f"more than {own[0]['budget']}" if counts == math.inf else f"{counts:.0f}",
         "" if seconds == math.inf else f"{seconds:.1f}",
@@ -104,12 +104,12 @@ def cells(own: Sequence[dict[str, Any]]) -> list[str]:
     ]
 
 
-def middle(values: Sequence[float | None]) -> float:
+def median_or_none(values: Sequence[float | None]) -> float:
     """The median, where None is greater than any number."""
     return median(math.inf if value is None else value for value in values)
 
 
-def parsed() -> argparse.Namespace:
+def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for name, budget in BUDGETS.items():
         help_text = f"evaluations of {FUNCTIONS[name].name} in a search; 0: none"
@@ -121,12 +121,12 @@ def parsed() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, default=3, help="of --real")
     parser.add_argument("--trials", type=int, default=8, help="of --real without a pruner")
     parser.add_argument("--epochs", type=int, default=9, help="of --real")
-    parser.add_argument("--out", type=Path, help="JSON file for all figures")
+    parser.add_argument("--out", type=Path, help="JSON file for all results")
     return parser.parse_args()
 
 
 def main() -> None:
-    arguments = parsed()
+    arguments = parse_arguments()
     budgets = {name: getattr(arguments, name) for name in BUDGETS}
     save = partial(write, arguments.out)
     rows = measure_all(runs(budgets, arguments.blocks, arguments.seeds), arguments.jobs, save)

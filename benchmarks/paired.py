@@ -11,14 +11,14 @@ from pathlib import Path
 def interleaved(
     contenders: Mapping[str, Callable[[], dict[str, float]]], rounds: int
 ) -> dict[str, list[dict[str, float]]]:
-    """Run each contender once per round; returns the figures of each round, by contender."""
+    """Run each contender once per round; returns the results of each round, by contender."""
     return repeated(lambda: ((name, measure()) for name, measure in contenders.items()), rounds)
 
 
 def repeated(
     one_round: Callable[[], Iterable[tuple[str, dict[str, float]]]], rounds: int
 ) -> dict[str, list[dict[str, float]]]:
-    """The same if `one_round` runs all contenders, and gives the name and the figures of each."""
+    """The same if `one_round` runs all contenders, and gives the name and the results of each."""
     found: dict[str, list[dict[str, float]]] = {}
     for turn in range(rounds):
         for name, figures in one_round():
@@ -41,7 +41,7 @@ def ratios(found: Mapping[str, list[dict[str, float]]], name: str, base: str, ke
 
 
 def report(found: Mapping[str, list[dict[str, float]]], base: str, key: str, out: Path | None) -> None:
-    """Print a table, and write all figures as JSON to `out`, if given."""
+    """Print a table, and write all results as JSON to `out`, if given."""
     middle = medians(found)
     print(f"\n{'':32} {key:>20}  ratio to {base}: median (lowest, highest)")
     for name in found:

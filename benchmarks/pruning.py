@@ -84,7 +84,7 @@ def compared(searches: dict[str, Epochs]) -> dict[str, dict[str, float]]:
     }
 
 
-def searched(folder: Path, pruner: str, trials: int, epochs: int, seed: int) -> Epochs:
+def run_search(folder: Path, pruner: str, trials: int, epochs: int, seed: int) -> Epochs:
     data = prepare("digits", folder)
     space, output = folder / "space.yaml", folder / f"{pruner}-{seed}"
     space.write_text(SPACE)
@@ -104,7 +104,7 @@ def measure(rounds: int, trials: int, epochs: int) -> list[dict[str, dict[str, f
     with tempfile.TemporaryDirectory() as folder:
         for turn in range(rounds):
             numbers = {pruner: trials if pruner == "none" else MORE * trials for pruner in PRUNERS}
-            searches = {one: searched(Path(folder), one, number, epochs, turn) for one, number in numbers.items()}
+            searches = {one: run_search(Path(folder), one, number, epochs, turn) for one, number in numbers.items()}
             found.append(compared(searches))
             for name, figures in found[-1].items():
                 print(f"round {turn + 1}/{rounds}  {name:20} {line(figures)}", flush=True)

@@ -29,11 +29,11 @@ MOST = 400
 
 @dataclass(frozen=True)
 class Prices:
-    """Core times in seconds. A master in between sends one message for several workers, with a row for each.
+    """Core times in seconds. An aggregator sends one message for several workers, with a row for each.
 
     batch: a worker's time for a batch. exchange, master: the times of a worker and of its master for an update and its
-    reply. head, relay: the times of the head and of a master in between for a message between them and its reply, to
-    which the head adds `row` and the master in between `relay_row` for each worker's update. wake: the delay until a
+    reply. head, relay: the times of the root and of an aggregator for a message between them and its reply, to
+    which the root adds `row` and the aggregator `relay_row` for each worker's update. wake: the delay until a
     message is noticed. crowding: the share by which a worker's times grow each time that the ranks per core double from
     `ranks`, those in the measurement.
     """
@@ -65,10 +65,10 @@ def prices_of(
     relayed: tuple[Figures, Figures] | None = None,
     crowd: tuple[float, float, Figures] | None = None,
 ) -> Prices:
-    """The costs from measured figures.
+    """The costs from measured results.
 
     one: one worker. busy: enough workers to keep all cores busy, so that each finds the caches filled by others; rare:
-    the same if they exchange after every 8th batch. relayed: 1 and 4 workers below a master in between. crowd: the
+    the same if they exchange after every 8th batch. relayed: 1 and 4 workers below an aggregator. crowd: the
     ranks per core in `busy` and in a run with more workers, and that run; in `one`, each rank has a core.
     """
     busy = busy or one

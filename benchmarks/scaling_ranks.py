@@ -29,7 +29,7 @@ UNLIMITED = 10**9
 
 @dataclass(frozen=True)
 class Setting:
-    """What is trained: the number of parameters, options of `Algo`, and the number of masters including the head."""
+    """What is trained: the number of parameters, options of `Algo`, and the number of masters including the root."""
 
     parameters: int = 1000
     options: Mapping[str, Any] = field(default_factory=dict)
@@ -85,7 +85,7 @@ class Tally:
     def figures(self) -> dict[str, float]:
         """The batches/s, and the core time per update in microseconds by kind of rank.
 
-        rows: how many updates a master in between sends as one message. others: the cores that other processes used.
+        rows: how many updates an aggregator sends as one message. others: the cores that other processes used.
         """
         setting, used, batches = self._setting, self._spent() - self._before, self._contender.samples() - self._batches
         topology = Topology.of(self._workers + setting.masters, setting.masters)

@@ -18,7 +18,7 @@ Rows = Sequence[Mapping[str, Any]]
 
 def markdown(everything: Mapping[str, Any]) -> str:
     parts = (
-        priced(everything["prices"]),
+        price_table(everything["prices"]),
         compared(everything["tried"]),
         crossed([{"name": "one master, a core for each rank", **row} for row in everything["alone"]], "workers"),
         crossed(everything["many"], "ranks"),
@@ -32,7 +32,7 @@ def table(head: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 
-def priced(prices: Mapping[str, float]) -> str:
+def price_table(prices: Mapping[str, float]) -> str:
     ranks, growth = prices["ranks"], prices["crowding"]
     times = {name.replace("_", " "): p for name, p in prices.items() if name not in ("ranks", "crowding")}
     more = f"a worker's, for twice the {ranks:g} ranks per core"

@@ -80,7 +80,7 @@ class Evaluation(Trainer):
         return Outcome(Status.DONE), None
 
 
-class Timed(Searcher):
+class TimedSearcher(Searcher):
     """Wraps a searcher, and measures the core time in seconds for choosing each point."""
 
     def __init__(self, inner: Searcher) -> None:
@@ -101,7 +101,7 @@ class Timed(Searcher):
 def on_blocks(name: str, blocks: int, function: Function, seed: int, budget: int) -> Found:
     """Search until the minimum is reached, or for `budget` evaluations."""
     iterations = budget // POPULATION if name == "genetic" else budget
-    searcher = Timed(SEARCHERS[name](function.space, seed, iterations))
+    searcher = TimedSearcher(SEARCHERS[name](function.space, seed, iterations))
     limits = Limits(target=function.target)
 
     def make(clock: Callable[[], float]) -> tuple[Search, Watcher]:

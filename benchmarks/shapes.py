@@ -52,13 +52,13 @@ def measure(lists: Prepared, quick: bool, save: Save) -> None:
         data = Draws(lists.train_list, BATCH, batches // divisor)
         for name, flags in settings.items():
             for workers in numbers[:2] if quick else numbers:
-                rows.append({"shape": shape, "name": name, **one(flags, workers, data, judged_on)})
+                rows.append({"shape": shape, "name": name, **train_one(flags, workers, data, judged_on)})
                 told = "{shape:9} {name:28} {workers:3} workers  accuracy {accuracy:.4f}  last loss {last:.3f}"
                 print(told.format(**rows[-1], last=rows[-1]["losses"][-1]), f" {rows[-1]['wall']:4.0f} s", flush=True)
                 save(rows)
 
 
-def one(flags: str, workers: int, data: Draws, judged_on: Any) -> dict[str, Any]:
+def train_one(flags: str, workers: int, data: Draws, judged_on: Any) -> dict[str, Any]:
     """The results of one training: its final accuracy, and its loss curve."""
     began = time.perf_counter()
     losses = Losses()

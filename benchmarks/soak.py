@@ -42,7 +42,7 @@ class Network(ModelBuilder):
         return torch.nn.Sequential(torch.nn.Linear(INPUTS, 64), torch.nn.ReLU(), torch.nn.Linear(64, CLASSES))
 
 
-class Resident(Callback):
+class MemoryRecorder(Callback):
     """Records the resident memory of rank 0 in bytes after every `every` updates."""
 
     def __init__(self, every: int) -> None:
@@ -68,7 +68,7 @@ def main() -> None:
     parser.add_argument("--exchanges", type=int, default=100_000)
     parser.add_argument("--mode", default="downpour")
     given = parser.parse_args()
-    comm, watched = MPI.COMM_WORLD, Resident(max(1, given.exchanges // 200))
+    comm, watched = MPI.COMM_WORLD, MemoryRecorder(max(1, given.exchanges // 200))
     algo = Algo("sgd", lr=0.01, mode=given.mode) if MODES[given.mode].needs_optimizer else Algo(None, mode=given.mode)
     folder = tempfile.mkdtemp() if comm.rank == 0 else None
     base = comm.bcast(folder)

@@ -21,7 +21,7 @@ LAUNCHED = "NNLO_BENCHMARK_LAUNCHED"
 RANKS = 3
 
 
-class Marks:
+class PhaseTimer:
     """The seconds between consecutive marks, by what happened in them."""
 
     def __init__(self, since: float) -> None:
@@ -34,7 +34,7 @@ class Marks:
 
 def rank(train_list: str) -> None:
     """Runs on each rank of a launch; rank 0 prints its marks."""
-    marks = Marks(float(os.environ[LAUNCHED]))
+    marks = PhaseTimer(float(os.environ[LAUNCHED]))
     marks.mark("mpirun and the interpreter", STARTED)
     from mpi4py import MPI
 
@@ -63,7 +63,7 @@ def rank(train_list: str) -> None:
         print(json.dumps(marks.seconds), flush=True)
 
 
-def launched(train_list: str) -> dict[str, float]:
+def launch_and_time(train_list: str) -> dict[str, float]:
     from launch import ranks_of
 
     found: dict[str, float] = ranks_of(__file__, RANKS, train_list, **{LAUNCHED: str(time.time())})
@@ -73,7 +73,7 @@ def launched(train_list: str) -> dict[str, float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--out", type=Path, help="JSON file for all figures")
+    parser.add_argument("--out", type=Path, help="JSON file for all results")
     parser.add_argument("--rank", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.rank:
@@ -84,7 +84,7 @@ def main() -> None:
 
     with tempfile.TemporaryDirectory() as folder:
         listed = str(WORKLOADS["mnist"].write(Path(folder)))
-        found = interleaved({"start": partial(launched, listed)}, arguments.rounds)
+        found = interleaved({"start": partial(launch_and_time, listed)}, arguments.rounds)
     print("\n| on rank 0 | seconds |\n| --- | --- |")
     for what, seconds in medians(found)["start"].items():
         print(f"| {what} | {seconds:.2f} |")

@@ -46,7 +46,7 @@ ALONE, EACH, BARE, WARM = "nobody waits", "a core each", "without nnlo", "spin, 
 STAMP = struct.Struct("q")
 
 
-class Piece:
+class WorkItem:
     """A piece of work of a few milliseconds."""
 
     def __init__(self) -> None:
@@ -85,9 +85,9 @@ async def measure(transport: Transport, busy: int, warm: bool) -> dict[str, Any]
     else:
         found["idle"] = await idle(transport, channels[1])
     if wakes:
-        wake(transport, list(channels.values()), watch_the_clock if warm else Piece())
+        wake(transport, list(channels.values()), watch_the_clock if warm else WorkItem())
     elif not computes:
-        found["late"] = await woken(transport, channels[1])
+        found["late"] = await wake_latencies(transport, channels[1])
     else:
         compute(SECONDS / 3)
     everything = [json.loads(told) for told in await transport.allgather(json.dumps(found).encode())]
@@ -108,7 +108,7 @@ def wake(transport: Transport, channels: list[Channel], between: Callable[[], No
 
 def compute(seconds: float) -> int:
     """The number of pieces of work done in this time."""
-    piece, pieces, end = Piece(), 0, time.perf_counter() + seconds
+    piece, pieces, end = WorkItem(), 0, time.perf_counter() + seconds
     while time.perf_counter() < end:
         piece()
         pieces += 1
@@ -123,7 +123,7 @@ async def idle(transport: Transport, channel: Any) -> float:
     return (cpu_seconds() - used) / (time.perf_counter() - began)
 
 
-async def woken(transport: Transport, channel: Any) -> list[float]:
+async def wake_latencies(transport: Transport, channel: Any) -> list[float]:
     """The microseconds from the sending of each message until this rank continues."""
     late = []
     while True:
@@ -186,7 +186,7 @@ def bare(kind: type[Socket | Doorbell], busy: int, waiting: int) -> dict[str, fl
 
 
 def ring(bells: list[Socket | Doorbell]) -> None:
-    piece = Piece()
+    piece = WorkItem()
     for bell in bells:
         piece()
         bell.ring()
@@ -216,7 +216,7 @@ def rank(transport: str, wait: str, busy: int) -> None:
         print(json.dumps(found), flush=True)
 
 
-def launched(ranks: int, busy: int, transport: str, wait: str) -> dict[str, float]:
+def launch_ranks(ranks: int, busy: int, transport: str, wait: str) -> dict[str, float]:
     found: dict[str, float] = ranks_of(__file__, ranks, transport, wait, busy)
     return found
 
@@ -225,7 +225,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--ranks", type=int, nargs="+", default=[3, 5, 7, 15])
-    parser.add_argument("--out", type=Path, help="JSON file for all figures")
+    parser.add_argument("--out", type=Path, help="JSON file for all results")
     parser.add_argument("--rank", nargs=3, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     torch.set_num_threads(1)
@@ -234,12 +234,12 @@ def main() -> None:
         rank(transport, wait, int(busy))
         return
     cores = len(os.sched_getaffinity(0))
-    contenders = {ALONE: partial(launched, cores, cores, "shm", ALONE)}
+    contenders = {ALONE: partial(launch_ranks, cores, cores, "shm", ALONE)}
     for transport in ("shm", "mpi"):
         for ranks in arguments.ranks:
-            contenders[f"{ranks} ranks, {transport}"] = partial(launched, ranks, cores, transport, "sleep")
+            contenders[f"{ranks} ranks, {transport}"] = partial(launch_ranks, ranks, cores, transport, "sleep")
         for wait in ("sleep", "spin", WARM):
-            contenders[f"{EACH}, {transport}, {wait}"] = partial(launched, 2, 1, transport, wait)
+            contenders[f"{EACH}, {transport}, {wait}"] = partial(launch_ranks, 2, 1, transport, wait)
     for name, kind in (("doorbell", Doorbell), ("socket", Socket)):
         for ranks in arguments.ranks:
             contenders[f"{ranks} ranks, {name} {BARE}"] = partial(bare, kind, cores, ranks - cores)
