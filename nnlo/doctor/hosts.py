@@ -11,7 +11,6 @@ from pathlib import Path
 
 from nnlo.doctor.verdict import OK, WARN, Verdict, format_ranks
 from nnlo.errors import OptionsError
-from nnlo.manager.devices import VisibleDevices, dealt, told
 from nnlo.runtime.threads import Place, about_binding, fair_threads, own_place
 from nnlo.training.config.devices import DeviceArguments
 
@@ -128,6 +127,9 @@ def check_gpus(job: Sequence[RankInfo]) -> Verdict:
     """Which GPU each worker would get in a training with one master, which itself gets none."""
     if not any(info.gpus for info in job):
         return _check_without_gpus(job)
+    # nnlo.manager imports torch, and the doctor has to run without it.
+    from nnlo.manager.devices import VisibleDevices, dealt, told
+
     visible = [VisibleDevices(info.host, info.visible, len(info.gpus)) for info in job]
     users = range(1, len(job)) if len(job) > 1 else [0]
     try:
