@@ -224,8 +224,8 @@ def test_a_check_that_raises_is_a_verdict() -> None:
 
 GUARDED = """
 import os, sys, time
-from nnlo.doctor.guard import Guard
-with Guard(0.5, {prints}) as guard:
+from nnlo.doctor.guard import CrashGuard
+with CrashGuard(0.5, {prints}) as guard:
     guard.set_message("found so far\\n")
     {act}
     guard.set_message("")
