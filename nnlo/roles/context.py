@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import nn
 
 from nnlo.comm.base import Transport
+from nnlo.data.plan import TrainingDataPlan, ValidationDataPlan
 from nnlo.model import Replica
 from nnlo.optim import Group
 from nnlo.roles.plan import ExchangePlan
@@ -19,9 +20,6 @@ from nnlo.tensors.flat import Layout
 from nnlo.training.checkpoint.contents import Restored, fingerprint
 from nnlo.training.job import Job
 from nnlo.training.signals import Signals
-
-if TYPE_CHECKING:
-    from nnlo.manager.data_setup import TrainingDataPlan, ValidationDataPlan
 
 
 @dataclass(frozen=True)

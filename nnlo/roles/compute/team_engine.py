@@ -156,7 +156,7 @@ class TeamMember(TeamEngine):
     """Carries out the commands of its leader."""
 
     def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
-        sums = len(job.metric_names)
+        sums = len(job.sum_names)
         arena = Arena(context.layout, sums, transport.storage(Arena.nbytes(context.layout, sums)))
         gradient = torch.zeros_like(arena.vector)
         super().__init__(transport, job, context, arena.vector, gradient, arena, torch.zeros_like(arena.sums))

@@ -79,7 +79,7 @@ class Coordinator(ABC):
 
         self._stopwatch = Stopwatch(transport)
         seconds = self._stopwatch.seconds
-        self.recorder = Recorder(job.metric_names, seconds)
+        self.recorder = Recorder(job.sum_names, seconds)
         self._step_recorder = StepRecorder(self.recorder, callbacks, self._epoch_samples)
         self._failure_detector = FailureDetector(transport, job.survival, self.plan.sync_every, history, seconds)
         self._update_filter = UpdateFilter(self.recorder, job.max_bad_updates, job.algorithm.rate_flag)

@@ -50,7 +50,7 @@ class PeerCoordinator(Coordinator):
         self._workers = list(transport.peers[1:])  # those of the current rounds, some of them perhaps lost
         self._layout = context.layout
         self._pools = context.train_data.pools
-        self._row_size = row_size(len(job.metric_names))
+        self._row_size = row_size(len(job.sum_names))
         self._table_size = len(self._workers) * self._row_size
         self._snapshot_bytes = snapshot_bytes(job, context, len(self._workers))
         self._open_reports(transport)

@@ -30,7 +30,7 @@ REPORT_BYTES = 1 << 16
 
 def snapshot_bytes(job: Job, context: RankContext, workers: int) -> int:
     """The size of an arena with the statistics of all workers, the weights and the buffers."""
-    return Arena.nbytes(context.layout, workers * row_size(len(job.metric_names)))
+    return Arena.nbytes(context.layout, workers * row_size(len(job.sum_names)))
 
 
 @dataclass
@@ -99,7 +99,7 @@ class LocalModel:
 
     def __init__(self, transport: Transport, job: Job, context: RankContext, init: InitContext) -> None:
         plan = context.plan
-        sums = len(job.metric_names)
+        sums = len(job.sum_names)
         self._algorithm = job.algorithm
         self.snapshot_bytes = snapshot_bytes(job, context, init.workers)
         memory = transport.storage(self.snapshot_bytes + REPORT_BYTES)

@@ -75,7 +75,7 @@ class PeerWorker(ABC):
     def _set_group(self, workers: Transport) -> None:
         """Continue with these workers; the state of reductions and codecs is reset."""
         self._workers = workers
-        self._stats_gather = StatsAllGather(workers, len(self._job.metric_names), self.model.arena.sums)
+        self._stats_gather = StatsAllGather(workers, len(self._job.sum_names), self.model.arena.sums)
         self._reducer = self._make_reducer()
         self._partition.resize(workers.rank, workers.size)
 

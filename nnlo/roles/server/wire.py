@@ -40,13 +40,13 @@ class WireFormat:
     @classmethod
     def for_messages(cls, job: Job, layout: Layout) -> WireFormat:
         """The format between a worker and its master or aggregator, if they share no memory."""
-        return cls(layout, len(job.metric_names), job.server.wire(layout), job.server.reply_wire(layout))
+        return cls(layout, len(job.sum_names), job.server.wire(layout), job.server.reply_wire(layout))
 
     @classmethod
     def for_worker(cls, job: Job, plan: ExchangePlan, layout: Layout) -> WireFormat:
         """The format between a worker and its master or aggregator, with the plan's backend."""
         algorithm = job.server
-        sums = len(job.metric_names)
+        sums = len(job.sum_names)
         if plan.backend is Backend.SHARED_MEMORY:  # updates are read where their workers leave them
             levels = algorithm.shared_wire(layout)
             return cls(layout, sums, update_codec=levels, levels=levels, shares_weights=True)
@@ -58,7 +58,7 @@ class WireFormat:
 
         Combined updates are never compressed, and the aggregator computes the delta of each of its workers itself.
         """
-        rows = BatchedHeaderLayout(workers, len(job.metric_names))
+        rows = BatchedHeaderLayout(workers, len(job.sum_names))
         reply_codec = None if plan.replies_delta else job.server.reply_wire(layout)
         return cls(layout, rows.numbers, reply_codec=reply_codec, rows=rows)
 
