@@ -21,7 +21,7 @@ from nnlo.training.config.core import (
 from nnlo.training.formatting import figure, plural
 from nnlo.training.loggers.run_log import log_run
 
-LEFT_OUT = {
+_UNTRAINED = {
     "refused": ("refused as inf or nan, which --check-data looks for", "update"),
     "late": ("too late to be applied", "update"),
     "skipped": ("skipped as unreadable", "batch"),
@@ -29,51 +29,52 @@ LEFT_OUT = {
 """Why samples were not trained on, by the names of their counts in the history, and what is counted."""
 
 
-def make_manager(line: Command, given: Values) -> MPIManager:
+def make_manager(command_line: Command, user_options: Values) -> MPIManager:
     """Set up logging, and build the manager of a training on all ranks."""
-    output = build(OutputArguments, given)
+    output = build(OutputArguments, user_options)
     set_up(output.level, output.log_file, launched_rank())
     log_run()
-    return manager_of(line, given, world_comm())
+    return manager_of(command_line, user_options, world_comm())
 
 
-def summary(manager: MPIManager) -> str:
+def format_summary(manager: MPIManager) -> str:
     """The text to print at the end: the results, any lost samples, and the files written."""
     history = manager.history or {}
     last = history["epochs"][-1] if history["epochs"] else {}
     validated = ", ".join(f"{name} {figure(last[name])}" for name in last if name.startswith("val_"))
-    figures = validated or "not validated (no --val-data)"
+    result = validated or "not validated (no --val-data)"
     epochs = plural(len(history["epochs"]), "epoch")
-    lines = [f"{history['model']}: {epochs} in {history['seconds']:.1f} s, {figures}"]
+    lines = [f"{history['model']}: {epochs} in {history['seconds']:.1f} s, {result}"]
     lines += [f"stopped: {history['stop_reason']}"] if history["stop_reason"] else []
-    for name, (why, unit) in LEFT_OUT.items():
+    for name, (reason, unit) in _UNTRAINED.items():
         if count := sum(entry[name] for entry in history["epochs"]):
             samples = sum(entry[f"{name}_samples"] for entry in history["epochs"])
-            lines.append(f"{why}: {plural(count, unit)} with {plural(samples, 'sample')}")
+            lines.append(f"{reason}: {plural(count, unit)} with {plural(samples, 'sample')}")
     return "\n".join([*lines, *(f"  {path}" for path in manager.files.left)])
 
 
 def evaluate(manager: MPIManager, weights: Path) -> None:
     """Print the loss and metrics of saved weights on the validation data."""
-    figures = manager.evaluate()
-    if figures is not None:
-        told = ", ".join(f"{name} {figure(value)}" for name, value in figures.items())
-        print(f"{manager.job.builder.name}: {told} ({weights})", flush=True)
+    metrics = manager.evaluate()
+    if metrics is not None:
+        text = ", ".join(f"{name} {figure(value)}" for name, value in metrics.items())
+        print(f"{manager.job.builder.name}: {text} ({weights})", flush=True)
 
 
 def train(argv: Sequence[str] | None = None) -> None:
-    line = command()
-    given = run_on_all_sync(lambda: line.parse(argv), undo=lambda _: None)
-    manager = run_on_all_sync(lambda: make_manager(line, given), undo=MPIManager.close)
-    if given.get("check_data"):
+    """Do what the command line asks for: train, or else check the data, make a dry run or evaluate."""
+    command_line = command()
+    user_options = run_on_all_sync(lambda: command_line.parse(argv), undo=lambda _: None)
+    manager = run_on_all_sync(lambda: make_manager(command_line, user_options), undo=MPIManager.close)
+    if user_options.get("check_data"):
         manager.check_data()
-    elif given.get("dry_run"):
-        if (plan := manager.rehearse()) is not None:
-            print(plan, flush=True)
-    elif given.get("evaluate") is not None:
-        evaluate(manager, given["evaluate"])
+    elif user_options.get("dry_run"):
+        if (report := manager.rehearse()) is not None:
+            print(report, flush=True)
+    elif user_options.get("evaluate") is not None:
+        evaluate(manager, user_options["evaluate"])
     elif manager.train() is not None:
-        print(summary(manager), flush=True)
+        print(format_summary(manager), flush=True)
 
 
 def main(argv: Sequence[str] | None = None) -> NoReturn:

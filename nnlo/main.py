@@ -21,23 +21,23 @@ USAGE = f"""usage: {PROG} COMMAND [options]
   doctor  {doctor.DESCRIPTION}
 
 {PROG} COMMAND --help lists the options of a command."""
-GENERAL = {"-h": USAGE, "--help": USAGE, "--version": f"{PROG} {__version__}"}
+_GENERAL = {"-h": USAGE, "--help": USAGE, "--version": f"{PROG} {__version__}"}
 
 
-def tell(words: Sequence[str]) -> None:
+def _print_general(words: Sequence[str]) -> None:
     """Print what an option of `nnlo` itself asks for. Raises OptionsError for anything else."""
-    if not words or words[0] not in GENERAL:
+    if not words or words[0] not in _GENERAL:
         unknown = f"unknown command {words[0]!r}: " if words else ""
         raise OptionsError(f"{unknown}give one of {', '.join(COMMANDS)} ({PROG} --help)")
     if launched_rank() == 0:
-        print(GENERAL[words[0]])
+        print(_GENERAL[words[0]])
 
 
 def main(argv: Sequence[str] | None = None) -> NoReturn:
     words = sys.argv[1:] if argv is None else argv
     if words and words[0] in COMMANDS:
         COMMANDS[words[0]](words[1:])
-    run(PROG, lambda: tell(words))
+    run(PROG, lambda: _print_general(words))
 
 
 if __name__ == "__main__":

@@ -18,8 +18,9 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
-from nnlo.cli.console import make_lasting
+from nnlo.cli.console import protect_streams
 from nnlo.cli.released_flags import RELEASED_FLAGS
+from nnlo.cli.short_help import SHORT_HELP
 from nnlo.errors import MpiFault, NnloError, OptionsError
 from nnlo.logs import LOG, note_error
 from nnlo.options import Options, checked, fields_of, flag_of, hints_of, plain_type, unique_dict
@@ -27,28 +28,56 @@ from nnlo.runtime.launcher import launched_rank
 from nnlo.text.decoding import TextError, expand_path
 from nnlo.text.yaml_reader import convert_option, read_yaml
 
-EPILOG = (
+_EPILOG = (
     "Names can be written with - or _, and shortened if they remain unambiguous. --no-NAME turns a switch off. If an "
     "option is given twice, the last one counts."
 )
 
 
-class Parser(argparse.ArgumentParser):
+class _Parser(argparse.ArgumentParser):
     """An argparse parser that raises OptionsError for errors, and prints its help only on rank 0."""
 
+    @property
+    def full_help_command(self) -> str:
+        """What to type for a list of all options."""
+        return f"{self.prog} {'--help-all' if self.prog in SHORT_HELP else '--help'}"
+
     def error(self, message: str) -> NoReturn:
-        raise OptionsError(f"{message.removeprefix('argument ')} (see {self.prog} --help)")
+        raise OptionsError(f"{message.removeprefix('argument ')} (see {self.full_help_command})")
 
     def _print_message(self, message: str, file: Any = None) -> None:
         if launched_rank() == 0:
             super()._print_message(message, file)
 
 
-class Command:
-    """The command line of one program: `sections` are its `Options` classes, one help group each.
+class _ShortHelpAction(argparse.Action):
+    """Prints the options that most runs need, and examples, and exits."""
 
-    The first line of a class's docstring is the title of its group; classes with the same title share a group.
-    hidden: options that are accepted but not shown.
+    def __call__(self, parser: argparse.ArgumentParser, *_: Any, **__: Any) -> NoReturn:
+        short_help = SHORT_HELP[parser.prog]
+        formatter = parser._get_formatter()
+        formatter.add_usage(parser.usage, [], [])
+        formatter.add_text(parser.description)
+        for group in parser._action_groups:
+            formatter.start_section(group.title)
+            formatter.add_arguments(action for action in group._group_actions if action.dest in short_help.options)
+            formatter.end_section()
+        formatter.add_text(parser.epilog)
+        parser._print_message(f"{formatter.format_help()}\n{short_help.ending}", sys.stdout)
+        parser.exit()
+
+
+class Command:
+    """The command line of one program.
+
+    Args:
+        prog: The program's name. If `SHORT_HELP` has it, `--help` shows the common options and `--help-all` all.
+        description: The first sentence of the help.
+        sections: Its `Options` classes. The first line of a class's docstring is the title of its group in the help;
+            classes with the same title share a group.
+        version: What `--version` prints; empty for no such flag.
+        notes: Text for the end of the help.
+        hidden: Options that are accepted but not shown.
     """
 
     def __init__(
@@ -61,18 +90,18 @@ class Command:
         notes: str = "",
         hidden: Collection[str] = (),
     ) -> None:
-        self.parser = Parser(
+        self.parser = _Parser(
             prog=prog,
-            usage=f"{prog} {' '.join(positionals(sections))}[options]",
+            usage=f"{prog} {' '.join(_format_positionals(sections))}[options]",
             description=description,
-            epilog=f"{notes} {EPILOG}".strip(),
+            epilog=f"{notes} {_EPILOG}".strip(),
             argument_default=argparse.SUPPRESS,
             allow_abbrev=False,
             add_help=False,
             formatter_class=functools.partial(argparse.HelpFormatter, max_help_position=30),
         )
         self._fields: dict[str, tuple[dataclasses.Field[Any], Any]] = {}
-        self._also: dict[str, str] = {}
+        self._aliases: dict[str, str] = {}
         self._groups: dict[str, Any] = {}
         self._add_general(version)
         for section in sections:
@@ -83,7 +112,13 @@ class Command:
 
     def _add_general(self, version: str) -> None:
         group = self.parser.add_argument_group("General")
-        group.add_argument("-h", "--help", action="help", help="show this help and exit")
+        if self.parser.prog in SHORT_HELP:
+            group.add_argument(
+                "-h", "--help", action=_ShortHelpAction, nargs=0, help="show the common options and exit"
+            )
+            group.add_argument("--help-all", action="help", help="show all options and exit")
+        else:
+            group.add_argument("-h", "--help", action="help", help="show this help and exit")
         if version:
             group.add_argument("--version", action="version", version=f"%(prog)s {version}", help="show the version")
         group.add_argument(
@@ -101,8 +136,8 @@ class Command:
                 continue  # shared by several modes: the help shows it once, with the first of them
             self._fields[field.name] = field, hints[field.name]
             if field.metadata["also"]:
-                self._also[field.metadata["also"]] = field.name
-            add_argument(group, field, hints[field.name])
+                self._aliases[field.metadata["also"]] = field.name
+            _add_option(group, field, hints[field.name])
 
     def field(self, name: str) -> dataclasses.Field[Any] | None:
         """The field that declares an option; None for the general ones, such as `config`."""
@@ -114,25 +149,25 @@ class Command:
 
     def parse(self, argv: Sequence[str] | None = None) -> dict[str, Any]:
         """The options that the user gave, by field name; all others are absent. Raises OptionsError."""
-        words = [self._whole(word) for word in (sys.argv[1:] if argv is None else argv)]
+        words = [self._complete_flag(word) for word in (sys.argv[1:] if argv is None else argv)]
         known, unknown = self.parser.parse_known_intermixed_args(words)
         if unknown:
             known_flags = self._flags() if unknown[0].startswith("-") else []
-            raise OptionsError(f"unexpected argument {unknown[0]!r}{self._hint(unknown[0], known_flags)}")
-        given = vars(known)
-        config = given.pop("config", None)
-        for name, value in given.items():
+            raise OptionsError(f"unexpected argument {unknown[0]!r}{self._suggest(unknown[0], known_flags)}")
+        values = vars(known)
+        config = values.pop("config", None)
+        for name, value in values.items():
             if value == [] and not self._fields[name][0].metadata["positional"]:
-                given[name] = "--"  # argparse drops this word, even as a value: --trial-name=--
+                values[name] = "--"  # argparse drops this word, even as a value: --trial-name=--
             elif isinstance(value, str) and plain_type(self.hint(name))[0] is Path and _has_literal_dollar(value):
-                given[name] = Path(value)
-        flags = self.checked(given)
+                values[name] = Path(value)
+        flags = self.checked(values)
         return flags if config is None else {**self._read_config(Path(expand_path(str(config)))), **flags}
 
     def _flags(self) -> list[str]:
         return [flag for action in self.parser._actions for flag in action.option_strings if flag.startswith("--")]
 
-    def _whole(self, word: str) -> str:
+    def _complete_flag(self, word: str) -> str:
         """Complete a shortened flag: `--train_d=a_b` becomes `--train-data=a_b`. Other words are unchanged.
 
         A prefix of exactly one released flag means that flag, whichever flags were added since.
@@ -140,34 +175,35 @@ class Command:
         if not word.startswith("--") or word == "--":
             return word
         name, sign, value = word.partition("=")
-        name, flags = name.replace("_", "-"), self._flags()
-        fits = [name] if name in flags else [flag for flag in flags if flag.startswith(name)]
-        released = [flag for flag in fits if flag in RELEASED_FLAGS.get(self.parser.prog, ())]
+        name = name.replace("_", "-")
+        flags = self._flags()
+        matches = [name] if name in flags else [flag for flag in flags if flag.startswith(name)]
+        released = [flag for flag in matches if flag in RELEASED_FLAGS.get(self.parser.prog, ())]
         if len(released) == 1:
-            fits = released
-        if len(fits) > 1:
-            raise OptionsError(f"{name} is short for several options: choose one of {', '.join(fits)}")
-        if not fits:
-            raise OptionsError(f"unknown option {name}{self._hint(name, flags)}")
-        return fits[0] + sign + value
+            matches = released
+        if len(matches) > 1:
+            raise OptionsError(f"{name} is short for several options: choose one of {', '.join(matches)}")
+        if not matches:
+            raise OptionsError(f"unknown option {name}{self._suggest(name, flags)}")
+        return matches[0] + sign + value
 
-    def _hint(self, name: str, known: Sequence[str]) -> str:
+    def _suggest(self, name: str, known: Sequence[str]) -> str:
         """The end of an error message: the known name that is closest to `name`, or how to list all options."""
         bare = {other.strip("-"): other for other in known}
         near = difflib.get_close_matches(name.strip("-"), bare, 1)
-        return f": did you mean {bare[near[0]]}?" if near else f": {self.parser.prog} --help lists the options"
+        return f": did you mean {bare[near[0]]}?" if near else f": {self.parser.full_help_command} lists the options"
 
     def checked(self, values: Mapping[str, Any], source: str = "") -> dict[str, Any]:
         """Convert and check option values by name. Raises OptionsError, whose message begins with `source`."""
         try:
-            known = {self._also.get(name, name): value for name, value in values.items()}
-            return {name: self._value(name, value) for name, value in known.items()}
+            known = {self._aliases.get(name, name): value for name, value in values.items()}
+            return {name: self._convert(name, value) for name, value in known.items()}
         except OptionsError as error:
             raise OptionsError(f"{source}: {error}" if source else str(error)) from None
 
-    def _value(self, name: str, value: Any) -> Any:
+    def _convert(self, name: str, value: Any) -> Any:
         if name not in self._fields:
-            raise OptionsError(f"unknown option '{name}'{self._hint(name, list(self._fields))}")
+            raise OptionsError(f"unknown option '{name}'{self._suggest(name, list(self._fields))}")
         field, hint = self._fields[name]
         return checked(field, hint, convert_option(name, value, hint, field.metadata["several"]))
 
@@ -177,9 +213,9 @@ class Command:
             if content is None:
                 return {}
             if not isinstance(content, dict):
-                raise OptionsError(f"expected lines of the form 'option: value', not one {kind(content)}")
+                raise OptionsError(f"expected lines of the form 'option: value', not one {_describe_content(content)}")
             pairs = [(key.replace("-", "_"), value) for key, value in content.items()]
-            return self.checked(unique_dict([(self._also.get(name, name), value) for name, value in pairs]))
+            return self.checked(unique_dict([(self._aliases.get(name, name), value) for name, value in pairs]))
         except TextError as error:
             raise OptionsError(f"--config {path}: {error.describe('give a YAML file of options')}") from None
         except OptionsError as error:
@@ -191,49 +227,51 @@ def _has_literal_dollar(path: str) -> bool:
     return "$" in path and not re.match(r"\$(\w+|\{\w+\})/", path)
 
 
-def positionals(sections: Sequence[type[Options]]) -> list[str]:
+def _format_positionals(sections: Sequence[type[Options]]) -> list[str]:
     """The positional options, as the usage line shows them."""
-    kinds = [(field, hints_of(section)) for section in sections for field in fields_of(section)]
+    fields = [(field, hints_of(section)) for section in sections for field in fields_of(section)]
     return [
-        f"{metavar_of(field)}{'...' if takes_several(hints[field.name]) else ''} "
-        for field, hints in kinds
+        f"{_metavar(field)}{'...' if _takes_several(hints[field.name]) else ''} "
+        for field, hints in fields
         if field.metadata["positional"]
     ]
 
 
-def takes_several(hint: Any) -> bool:
+def _takes_several(hint: Any) -> bool:
     return plain_type(hint)[0] is tuple
 
 
-def metavar_of(field: dataclasses.Field[Any]) -> str:
+def _metavar(field: dataclasses.Field[Any]) -> str:
     return str(field.metadata["metavar"] or field.name.split("_")[-1].upper())
 
 
-def add_argument(group: Any, field: dataclasses.Field[Any], hint: Any) -> None:
+def _add_option(group: Any, field: dataclasses.Field[Any], hint: Any) -> None:
     default = default_of(field)
     if plain_type(hint)[0] is bool:
-        add_switch(group, field, default)
+        _add_switch(group, field, default)
         return
     choices = field.metadata["choices"]
     notes = [f"one of {', '.join(choices())}"] if choices else []
-    notes += [] if default in (None, (), {}) else [f"default {shown(default)}"]
+    notes += [] if default in (None, (), {}) else [f"default {format_default(default)}"]
     text = field.metadata["help"] + (f" ({'; '.join(notes)})" if notes else "")
     if field.metadata["positional"]:
-        several = "*" if takes_several(hint) else "?"
-        group.add_argument(field.name, nargs=several, metavar=metavar_of(field), help=escaped(text))
+        several = "*" if _takes_several(hint) else "?"
+        group.add_argument(field.name, nargs=several, metavar=_metavar(field), help=_escape_percent(text))
     else:
         flags = [flag_of(name) for name in (field.name, field.metadata["also"]) if name]
         nargs = "+" if field.metadata["several"] else None
-        group.add_argument(*flags, dest=field.name, nargs=nargs, metavar=metavar_of(field), help=escaped(text))
+        group.add_argument(*flags, dest=field.name, nargs=nargs, metavar=_metavar(field), help=_escape_percent(text))
 
 
 def default_of(field: dataclasses.Field[Any]) -> Any:
     return field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
 
 
-def add_switch(group: Any, field: dataclasses.Field[Any], default: Any) -> None:
+def _add_switch(group: Any, field: dataclasses.Field[Any], default: Any) -> None:
     """Add `--name` and `--no-name`; the help shows the latter only if the switch is on by default."""
-    yes, no, text = flag_of(field.name), flag_of("no_" + field.name), escaped(field.metadata["help"])
+    yes = flag_of(field.name)
+    no = flag_of("no_" + field.name)
+    text = _escape_percent(field.metadata["help"])
     if default:
         group.add_argument(yes, dest=field.name, action=argparse.BooleanOptionalAction, help=f"{text} (default {yes})")
     else:
@@ -241,19 +279,19 @@ def add_switch(group: Any, field: dataclasses.Field[Any], default: Any) -> None:
         group.add_argument(no, dest=field.name, action="store_false", help=argparse.SUPPRESS)
 
 
-def escaped(text: str) -> str:
+def _escape_percent(text: str) -> str:
     """Escape %, which argparse would expand in help texts."""
     return text.replace("%", "%%")
 
 
-def shown(default: Any) -> str:
+def format_default(default: Any) -> str:
     """A default value as it would be written on the command line."""
     if isinstance(default, tuple):
         return ",".join(default)
     return f"{default:g}" if isinstance(default, float) else str(default)
 
 
-def kind(content: Any) -> str:
+def _describe_content(content: Any) -> str:
     """Describe the content of a YAML file in an error message."""
     return "list" if isinstance(content, list) else f"value {str(content)[:40]!r}"
 
@@ -264,7 +302,7 @@ def run(prog: str, main: Callable[[], int | None]) -> NoReturn:
     After an MpiFault, the processes do not know of one another. All but the first exit with 0, so that the launcher
     does not end the first one before it has printed the error.
     """
-    make_lasting()
+    protect_streams()
     atexit.unregister(gc.unfreeze)  # which `nnlo.runtime.fast_import` has registered for scripts
     try:
         code = main()

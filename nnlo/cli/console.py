@@ -1,4 +1,4 @@
-"""Standard output and error of a command, which outlast what is behind them.
+"""Standard output and error streams whose writes never fail.
 
 A training goes on if its messages fill a disk, or if nobody reads them any more, as after `| head`.
 """
@@ -28,15 +28,15 @@ class SafeStream(FileIO):
             return len(data)
 
 
-def lasting(stream: TextIO) -> TextIO:
+def _safe_stream(stream: TextIO) -> TextIO:
     """The same stream, whose writes do not fail."""
-    behind = BufferedWriter(SafeStream(stream.fileno(), "w", closefd=False))
-    return TextIOWrapper(behind, stream.encoding, stream.errors, line_buffering=bool(stream.line_buffering))
+    buffer = BufferedWriter(SafeStream(stream.fileno(), "w", closefd=False))
+    return TextIOWrapper(buffer, stream.encoding, stream.errors, line_buffering=bool(stream.line_buffering))
 
 
-def make_lasting() -> None:
-    """Have the standard streams outlast what is behind them, unless somebody else has replaced them."""
+def protect_streams() -> None:
+    """Keep write errors of the standard streams from ending the program, unless the streams have been replaced."""
     if sys.stdout is sys.__stdout__ and sys.stdout is not None:
-        sys.stdout = lasting(sys.stdout)
+        sys.stdout = _safe_stream(sys.stdout)
     if sys.stderr is sys.__stderr__ and sys.stderr is not None:
-        sys.stderr = lasting(sys.stderr)
+        sys.stderr = _safe_stream(sys.stderr)

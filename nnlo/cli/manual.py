@@ -17,78 +17,80 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from nnlo.cli.command import Command, default_of, shown
+from nnlo.cli.command import Command, default_of, format_default
 
 #: The modules of commands that are not drivers.
-COMMANDS = {"doctor": "nnlo.doctor.command"}
-MARKED = re.compile(r"(<!-- options (\w+)(?: (\w+))? -->\n).*?(<!-- /options -->)", re.DOTALL)
+_COMMANDS = {"doctor": "nnlo.doctor.command"}
+_MARKED = re.compile(r"(<!-- options (\w+)(?: (\w+))? -->\n).*?(<!-- /options -->)", re.DOTALL)
 
 
 def tables(command: Command, only: str | None = None) -> str:
     """A table for each group of options, or only for the one called `only`."""
-    groups = [(group.title, list(rows(command, group))) for group in command.parser._action_groups]
-    return "\n".join(table(title or "", found) for title, found in groups if found and only in (None, title))
+    groups = [(group.title, list(_option_rows(command, group))) for group in command.parser._action_groups]
+    return "\n".join(_format_table(title or "", rows) for title, rows in groups if rows and only in (None, title))
 
 
-def table(title: str, found: list[tuple[str, str, str]]) -> str:
+def _format_table(title: str, rows: list[tuple[str, str, str]]) -> str:
     lines = [f"### {title}", "", "| option | default | description |", "| --- | --- | --- |"]
-    return "\n".join([*lines, *(f"| {' | '.join(map(cell, row))} |" for row in found), ""])
+    return "\n".join([*lines, *(f"| {' | '.join(map(_escape_cell, row))} |" for row in rows), ""])
 
 
-def rows(command: Command, group: argparse._ArgumentGroup) -> Iterator[tuple[str, str, str]]:
+def _option_rows(command: Command, group: argparse._ArgumentGroup) -> Iterator[tuple[str, str, str]]:
     """(option, default, description) of each option in a group, except those that the help hides."""
     for action in group._group_actions:
         field = command.field(action.dest)
         if action.help == argparse.SUPPRESS:
             continue
         if field is None:
-            yield usage(action), "", plain((action.help or "") % {"prog": command.parser.prog})
+            yield _format_flags(action), "", _escape_markdown((action.help or "") % {"prog": command.parser.prog})
         else:
-            yield usage(action), default_text(field), what(field)
+            yield _format_flags(action), _format_default(field), _describe(field)
 
 
-def default_text(field: dataclasses.Field[Any]) -> str:
+def _format_default(field: dataclasses.Field[Any]) -> str:
     """The default as Markdown; empty for None, False and empty collections."""
     default = default_of(field)
     if default is None or default is False or default in ((), {}):
         return ""
-    return "on" if default is True else code(shown(default))
+    return "on" if default is True else _as_code(format_default(default))
 
 
-def what(field: dataclasses.Field[Any]) -> str:
+def _describe(field: dataclasses.Field[Any]) -> str:
     """The description of an option, and its choices."""
     choices = field.metadata["choices"]
-    return plain(field.metadata["help"]) + (f"; one of {', '.join(map(code, choices()))}" if choices else "")
+    return _escape_markdown(field.metadata["help"]) + (
+        f"; one of {', '.join(map(_as_code, choices()))}" if choices else ""
+    )
 
 
-def usage(action: argparse.Action) -> str:
+def _format_flags(action: argparse.Action) -> str:
     """The flags of an option, with a placeholder for the value."""
     metavar = str(action.metavar or "")
-    return ", ".join(code(f"{flag} {metavar}".strip()) for flag in action.option_strings) or code(metavar)
+    return ", ".join(_as_code(f"{flag} {metavar}".strip()) for flag in action.option_strings) or _as_code(metavar)
 
 
-def code(text: str) -> str:
+def _as_code(text: str) -> str:
     return f"`{text}`"
 
 
-def plain(text: str) -> str:
+def _escape_markdown(text: str) -> str:
     """Escape characters that Markdown would interpret."""
     return text.replace("<", "&lt;").replace("*", "\\*")
 
 
-def cell(text: str) -> str:
+def _escape_cell(text: str) -> str:
     """Escape |, which would end a table cell."""
     return text.replace("|", "\\|")
 
 
 def filled(text: str) -> str:
     """`text` with new tables between its markers."""
-    return MARKED.sub(lambda found: f"{found[1]}\n{tables(command_of(found[2]), found[3])}\n{found[4]}", text)
+    return _MARKED.sub(lambda match: f"{match[1]}\n{tables(command_of(match[2]), match[3])}\n{match[4]}", text)
 
 
 def command_of(name: str) -> Command:
     """The command line of a driver, or of a subcommand of `nnlo`."""
-    command: Command = importlib.import_module(COMMANDS.get(name) or f"nnlo.drivers.{name}").command()
+    command: Command = importlib.import_module(_COMMANDS.get(name) or f"nnlo.drivers.{name}").command()
     return command
 
 

@@ -6,18 +6,18 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-import nnlo
-from nnlo import Algo, H5Data, ModelPytorch, MPIManager
 from nnlo.algos import MODES, SHARED
 from nnlo.cli.command import Command
+from nnlo.data.h5 import H5Data
 from nnlo.data.prepare import prepare, preparers, ready
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
-from nnlo.model import ModelSource, load_model
-from nnlo.optim import Schedule
+from nnlo.manager import MPIManager
+from nnlo.model import ModelPytorch, ModelSource, load_model
 from nnlo.optim.flat_optimizer import ALIASES
 from nnlo.options import Options, build, flag_of
 from nnlo.runtime.launcher import launched_rank
+from nnlo.training.algo import Algo
 from nnlo.training.config.applicable import consistent, fitted
 from nnlo.training.config.callbacks import CallbackArguments
 from nnlo.training.config.checkpoint import CheckpointArguments
@@ -37,9 +37,11 @@ from nnlo.training.config.faults import SurvivalArguments
 from nnlo.training.config.legacy import InheritedArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import ReadingArguments
+from nnlo.training.config.run_config import RunConfig
 from nnlo.training.config.weights import WeightsArguments
 from nnlo.training.profiling.session import ObserveArguments
 from nnlo.training.replay import ReplayArguments
+from nnlo.version import __version__
 
 PROG = "TrainingDriver"
 DESCRIPTION = "Train a PyTorch model on several ranks: mpirun -np 3 TrainingDriver --model mnist"
@@ -48,73 +50,110 @@ NOTES = "A model or a ready-made data set can have defaults of its own, which ta
 Values = Mapping[str, Any]
 
 
+#: Default options that hold only for the optimizer that they come with.
+_OPTIMIZER_SETTINGS = ("lr", "momentum", "optimizer_params")
+#: The sections that the history records whole, in this order.
+_RECORDED: tuple[type[Options], ...] = (
+    ModelArguments,
+    WeightsArguments,
+    DataArguments,
+    ReadingArguments,
+    TrainingArguments,
+    SurvivalArguments,
+    CheckpointArguments,
+    ReplayArguments,
+    OutputArguments,
+    ObserveArguments,
+    CallbackArguments,
+)
+
+
 def command() -> Command:
+    """The command line of TrainingDriver."""
     modes = [MODES[name].options for name in MODES]
-    what = [ModelArguments, WeightsArguments, DataArguments, ReadingArguments]
-    how = [TrainingArguments, OptimizerArguments, ScheduleArguments, *SHARED, *modes, RanksArguments, DeviceArguments]
-    survival = [SurvivalArguments, CheckpointArguments, ReplayArguments]
-    left = [OutputArguments, ObserveArguments, CallbackArguments, InheritedArguments]
-    return Command(PROG, DESCRIPTION, [*what, *how, *survival, *left], version=nnlo.__version__, notes=NOTES)
+    inputs = [ModelArguments, WeightsArguments, DataArguments, ReadingArguments]
+    method = [TrainingArguments, OptimizerArguments, ScheduleArguments, *SHARED, *modes]
+    runtime = [RanksArguments, DeviceArguments, SurvivalArguments, CheckpointArguments, ReplayArguments]
+    outputs = [OutputArguments, ObserveArguments, CallbackArguments]
+    sections = [*inputs, *method, *runtime, *outputs, InheritedArguments]
+    return Command(PROG, DESCRIPTION, sections, version=__version__, notes=NOTES)
 
 
-def model_defaults(line: Command, source: ModelSource) -> Values:
+def model_defaults(command_line: Command, source: ModelSource) -> Values:
     """The model's default options. Raises OptionsError for one that models may not set, such as the output folder."""
-    what = f"get_model.defaults of model '{source.name}'"
-    defaults = line.checked(source.defaults, what)
-    if others := sorted(defaults.keys() - names_for_models()):
-        raise OptionsError(f"{what}: {flag_of(others[0])} is for the command line alone: drop it there")
+    origin = f"get_model.defaults of model '{source.name}'"
+    defaults = command_line.checked(source.defaults, origin)
+    if forbidden := sorted(defaults.keys() - names_for_models()):
+        raise OptionsError(f"{origin}: {flag_of(forbidden[0])} is for the command line alone: drop it there")
     return defaults
 
 
 def with_optimizer(defaults: Values, chosen: Values) -> Values:
     """A model's default options, without the settings of its optimizer if another optimizer is chosen."""
-    own = defaults.get("optimizer", OptimizerArguments.optimizer)
-    dropped = () if chosen.get("optimizer", own) == own else ("lr", "momentum", "optimizer_params")
-    return {name: value for name, value in defaults.items() if name not in dropped}
+    model_optimizer = defaults.get("optimizer", OptimizerArguments.optimizer)
+    if chosen.get("optimizer", model_optimizer) == model_optimizer:
+        return dict(defaults)
+    return {name: value for name, value in defaults.items() if name not in _OPTIMIZER_SETTINGS}
 
 
-def layers_of(line: Command, source: ModelSource, suits: Values, given: Values) -> tuple[Values, ...]:
-    """The given options, then the defaults of the mode, of the data set (`suits`) and of the model.
+def layers_of(
+    command_line: Command, source: ModelSource, dataset_defaults: Values, user_options: Values
+) -> tuple[Values, ...]:
+    """The given options, then the defaults of the mode, of the data set and of the model.
 
     Defaults that the given options replace in --optimizer-params, contradict or leave without effect, are dropped.
     Raises OptionsError.
     """
-    own = model_defaults(line, source)
-    mode = build(TrainingArguments, given, suits, own).mode
-    modes = mode_defaults(mode, given)
-    own = with_optimizer(own, {**modes, **given})
-    known = fitted({**consistent(mode, {**own, **suits, **modes}, given), **given}, given, ())
-    for name in given.get("optimizer_params", {}):
-        known.pop(ALIASES.get(name, name), None)
-    return given, *({name: known[name] for name in layer if name in known} for layer in (modes, suits, own))
+    of_model = model_defaults(command_line, source)
+    mode = build(TrainingArguments, user_options, dataset_defaults, of_model).mode
+    of_mode = mode_defaults(mode, user_options)
+    of_model = with_optimizer(of_model, {**of_mode, **user_options})
+    defaults = consistent(mode, {**of_model, **dataset_defaults, **of_mode}, user_options)
+    applicable = fitted({**defaults, **user_options}, user_options, ())
+    for name in user_options.get("optimizer_params", {}):
+        applicable.pop(ALIASES.get(name, name), None)
+    layers = (of_mode, dataset_defaults, of_model)
+    return user_options, *({name: applicable[name] for name in layer if name in applicable} for layer in layers)
 
 
-def mode_defaults(mode: str, given: Values) -> Values:
+def mode_defaults(mode: str, user_options: Values) -> Values:
     """The mode's default options, which override those of the model; see `nnlo.algos.Mode`."""
     defaults = dict(MODES[mode].defaults)
-    if "optimizer" in defaults and given.get("optimizer", defaults["optimizer"]) != defaults["optimizer"]:
-        for name in ("optimizer", "lr", "momentum", "optimizer_params"):
+    if "optimizer" in defaults and user_options.get("optimizer", defaults["optimizer"]) != defaults["optimizer"]:
+        for name in ("optimizer", *_OPTIMIZER_SETTINGS):
             defaults.pop(name, None)
     return defaults
 
 
-def data_lists(data: DataArguments, source: ModelSource, splits: bool, evaluates: bool) -> tuple[Any, Any, Values]:
+def _find_data_lists(
+    data: DataArguments, source: ModelSource, splits: bool, evaluates: bool
+) -> tuple[Any, Any, Values]:
     """The training list, the validation list and, for a ready-made data set, its default options.
 
     The lists are those of the data set in --data, else those given, else the model's own, else those of a data set that
-    is ready for the model. splits: part of the training data is for validation, so only a given validation list is
-    used. evaluates: no training list is needed. Raises OptionsError if there are no data.
+    is ready for the model.
+
+    Args:
+        data: The data options.
+        source: The model.
+        splits: Whether a part of the training data is for validation, so that only a given validation list is used.
+        evaluates: Whether the run only evaluates, and so needs no training list.
+
+    Raises:
+        OptionsError: If there are no data.
     """
-    train, val = data.train_data or source.train_list, data.val_data or (None if splits else source.val_list)
-    if data.data is not None:
-        train = val = None
-    if train is not None or (evaluates and val is not None):
-        return train, val, {}
-    if val is not None:
-        raise OptionsError("--val-data needs --train-data beside it")
+    if data.data is None:
+        train = data.train_data or source.train_list
+        val = data.val_data or (None if splits else source.val_list)
+        if train is not None or (evaluates and val is not None):
+            return train, val, {}
+        if val is not None:
+            raise OptionsError("--val-data needs --train-data beside it")
     name = ready([data.data] if data.data is not None else source.data_sets)
     if name is None:
-        raise no_data(source) if data.data is None else OptionsError(missing(f"--data {data.data}", [data.data]))
+        if data.data is None:
+            raise _no_data_error(source)
+        raise OptionsError(_describe_missing(f"--data {data.data}", [data.data]))
     lists = prepare(name)
     held_out = f"a part of {lists.train_list}" if splits else lists.test_list
     verb, path = ("evaluating", held_out) if evaluates else ("training", lists.train_list)
@@ -124,45 +163,48 @@ def data_lists(data: DataArguments, source: ModelSource, splits: bool, evaluates
     return lists.train_list, None if splits else lists.test_list, preparers[name].suits
 
 
-def no_data(source: ModelSource) -> OptionsError:
+def _no_data_error(source: ModelSource) -> OptionsError:
     """The error if no training data were given and none are at hand for the model."""
     names = source.data_sets
     if not names:
         return OptionsError(f"model '{source.name}' comes without data: name a list of HDF5 files (--train-data)")
-    there = missing(" or ".join(names), names)
-    return OptionsError(f"no --train-data, and {there}, or name a list of HDF5 files")
+    return OptionsError(
+        f"no --train-data, and {_describe_missing(' or '.join(names), names)}, or name a list of HDF5 files"
+    )
 
 
-def missing(what: str, names: Sequence[str]) -> str:
-    return f"{what} is not there: make it with GetData {names[0]} --source FOLDER"
+def _describe_missing(subject: str, names: Sequence[str]) -> str:
+    return f"{subject} is not there: make it with GetData {names[0]} --source FOLDER"
 
 
 @dataclass(frozen=True)
 class ResolvedConfig:
     """What to train: the model, its data, and the options in layers, of which earlier ones take precedence.
 
-    suits: the default options of the data set.
+    Attributes:
+        dataset_defaults: The default options of the data set.
     """
 
     source: ModelSource
     train_list: Any
     val_list: Any
-    suits: Values
+    dataset_defaults: Values
     layers: Sequence[Values]
 
     @classmethod
-    def of(cls, line: Command, given: Values) -> ResolvedConfig:
-        """The task that the given options describe, with defaults in further layers. Raises OptionsError."""
-        source = load_model(build(ModelArguments, given).model)
-        weights, splits = build(WeightsArguments, given), build(ReadingArguments, given).train_split is not None
-        train_list, val_list, suits = data_lists(
-            build(DataArguments, given), source, splits, weights.evaluate is not None
-        )
-        return cls(source, train_list, val_list, suits, layers_of(line, source, suits, given))
+    def of(cls, command_line: Command, user_options: Values) -> ResolvedConfig:
+        """Load the model, find its data, and add their defaults to the options. Raises OptionsError."""
+        source = load_model(build(ModelArguments, user_options).model)
+        evaluates = build(WeightsArguments, user_options).evaluate is not None
+        splits = build(ReadingArguments, user_options).train_split is not None
+        data = build(DataArguments, user_options)
+        train_list, val_list, dataset_defaults = _find_data_lists(data, source, splits, evaluates)
+        layers = layers_of(command_line, source, dataset_defaults, user_options)
+        return cls(source, train_list, val_list, dataset_defaults, layers)
 
-    def changed(self, line: Command, given: Values) -> ResolvedConfig:
+    def changed(self, command_line: Command, user_options: Values) -> ResolvedConfig:
         """The same model and data with other options. Raises OptionsError."""
-        return replace(self, layers=layers_of(line, self.source, self.suits, given))
+        return replace(self, layers=layers_of(command_line, self.source, self.dataset_defaults, user_options))
 
     @property
     def training(self) -> TrainingArguments:
@@ -172,99 +214,84 @@ class ResolvedConfig:
         return make_algo(build(ModelArguments, *self.layers), self.training, self.layers)
 
 
-def manager_of(line: Command, given: Values, comm: Any, **changes: Any) -> MPIManager:
-    """Build the manager of a training on `comm`; `changes` are arguments of the manager that override the options."""
-    output, watched = build(OutputArguments, given), build(ObserveArguments, given)
-    build(InheritedArguments, given)
-    weights = build(WeightsArguments, given)
-    reading, callbacks = build(ReadingArguments, given), build(CallbackArguments, given)
-    ranks, survival = build(RanksArguments, given), build(SurvivalArguments, given)
-    devices = build(DeviceArguments, given)
-    checkpoints, replay = build(CheckpointArguments, given), build(ReplayArguments, given)
-    task = ResolvedConfig.of(line, given)
-    source, layers, training = task.source, task.layers, task.training
-    model, data = build(ModelArguments, *layers), build(DataArguments, *layers)
-    recorded = (model, weights, data, reading, training, survival, checkpoints, replay, output, watched, callbacks)
-    reader = make_data(data, reading, source, given, warns=getattr(comm, "rank", 0) == 0)
-    wanted: dict[str, Any] = dict(
-        train_list=task.train_list,
-        val_list=task.val_list,
-        callbacks=callbacks.build(),
-        schedule=make_schedule(layers),
-        num_masters=ranks.n_masters,
-        num_processes=ranks.n_processes,
-        team_backend=ranks.team_backend,
-        shuffle_buffer=data.shuffle_buffer,
-        export=weights.export,
-        verbose=True,
-        **named(training, "early_stopping", "target_metric", "seed", "rounds", "wait", "transport"),
-        **named(training, "model_accuracy", "worker_accuracy", "max_bad_updates"),
-        **named(reading, "train_split", "data_split", "classes"),
-        **named(output, "output", "trial_name", "overwrite", "save_model", "report"),
-        **survival.recorded(),
-        **checkpoints.recorded(),
-        **replay.recorded(),
-        **devices.recorded(),
-        **watched.recorded(),
-        arguments={
-            **{name: value for section in recorded for name, value in section.recorded().items()},
-            "features_name": reader.features_name,
-            "labels_name": reader.labels_name,
-        },
+def manager_of(command_line: Command, user_options: Values, comm: Any, **changes: Any) -> MPIManager:
+    """Build the manager of a training.
+
+    Args:
+        line: The command line, which checks the model's defaults.
+        given: The options that the user has given.
+        comm: The communicator to train on.
+        changes: Arguments of `MPIManager` that override the options.
+
+    Raises:
+        OptionsError: If the options cannot work.
+    """
+    for section in (*_RECORDED, RanksArguments, DeviceArguments, InheritedArguments):
+        build(section, user_options)  # a wrong option is reported before the model is loaded or data are prepared
+    resolved = ResolvedConfig.of(command_line, user_options)
+    layers = resolved.layers
+    is_rank_zero = getattr(comm, "rank", 0) == 0
+    data = make_data(
+        build(DataArguments, *layers),
+        build(ReadingArguments, user_options),
+        resolved.source,
+        user_options,
+        is_rank_zero,
     )
-    builder = ModelPytorch(comm, source, weights.initial, **model.model_params)
-    return MPIManager(comm, reader, task.algo(), builder, training.epochs, **{**wanted, **changes})
-
-
-def named(section: Options, *names: str) -> Values:
-    """The options of these names in a section."""
-    return {name: getattr(section, name) for name in names}
+    arguments = {name: value for section in _RECORDED for name, value in build(section, *layers).recorded().items()}
+    arguments |= {"features_name": data.features_name, "labels_name": data.labels_name}
+    train_list = changes.pop("train_list", resolved.train_list)
+    val_list = changes.pop("val_list", resolved.val_list)
+    keywords = {"callbacks": build(CallbackArguments, user_options).build(), "verbose": True, "arguments": arguments}
+    config = RunConfig.of(*layers, **{**keywords, **changes})
+    weights = build(WeightsArguments, user_options).initial
+    builder = ModelPytorch(comm, resolved.source, weights, **build(ModelArguments, *layers).model_params)
+    return MPIManager.from_config(config, comm, data, resolved.algo(), builder, train_list, val_list)
 
 
 def make_algo(model: ModelArguments, training: TrainingArguments, layers: Sequence[Values]) -> Algo:
+    """Build the algorithm. Raises OptionsError, also for an option of the user that the mode does not read."""
     check_read(training.mode, layers[0])
     optimizer = build(OptimizerArguments, *layers)
-    wanted = MODES[training.mode].needs_optimizer
+    has_optimizer = MODES[training.mode].needs_optimizer
     return Algo(
-        optimizer.optimizer if wanted else None,
+        optimizer.optimizer if has_optimizer else None,
         mode=training.mode,
         loss=model.loss,
         metrics=model.metrics or None,
         validate_every=training.validate_every,
         amp=training.amp,
-        clip_norm=optimizer.clip_norm if wanted else None,
-        clip_value=optimizer.clip_value if wanted else None,
+        clip_norm=optimizer.clip_norm if has_optimizer else None,
+        clip_value=optimizer.clip_value if has_optimizer else None,
         fused=optimizer.fused,
         mode_options=build(MODES[training.mode].options, *layers),
-        **(optimizer_settings(optimizer) if wanted else {}),
+        **(optimizer_settings(optimizer) if has_optimizer else {}),
     )
 
 
-def make_schedule(layers: Sequence[Values]) -> Schedule:
-    given = build(ScheduleArguments, *layers)
-    return Schedule.of(given.schedule, given.schedule_params, given.warmup)
-
-
 def make_data(
-    data: DataArguments, reading: ReadingArguments, source: ModelSource, given: Values, warns: bool
+    data: DataArguments, reading: ReadingArguments, source: ModelSource, user_options: Values, warns: bool
 ) -> H5Data:
     """The reader of the files. `warns`: whether this rank logs that a function of the model file is not used."""
     return H5Data(
         data.batch,
-        _choose_dataset("features", data.features_name, source.features, given, warns),
-        _choose_dataset("labels", data.labels_name, source.labels, given, warns),
+        _choose_dataset("features", data.features_name, source.features, user_options, warns),
+        _choose_dataset("labels", data.labels_name, source.labels, user_options, warns),
         reading.preload_data,
         cache=reading.cache_data,
         copy_command=reading.copy_command,
-        **named(reading, "feature_columns", "label_columns", "sample_axis", "sample_weights_name"),
+        feature_columns=reading.feature_columns,
+        label_columns=reading.label_columns,
+        sample_axis=reading.sample_axis,
+        sample_weights_name=reading.sample_weights_name,
         class_weights=data.class_weights or None,
         ignore_label=data.ignore_label,
     )
 
 
-def _choose_dataset(what: str, name: str, of_model: Any, given: Values, warns: bool) -> Any:
+def _choose_dataset(kind: str, name: str, of_model: Any, user_options: Values, warns: bool) -> Any:
     """The dataset that an option names, else the model's. The model's function stays with the model's dataset."""
-    if f"{what}_name" not in given:
+    if f"{kind}_name" not in user_options:
         return of_model or name
     if isinstance(of_model, (tuple, list)) and of_model:
         if str(of_model[0]).strip("/") == name.strip("/"):
@@ -273,6 +300,6 @@ def _choose_dataset(what: str, name: str, of_model: Any, given: Values, warns: b
             LOG.warning(
                 "--%s-name %s is read without the function that get_%s() of the model gives for '%s': "
                 "to apply it, change the name there",
-                what, name, what, of_model[0],
+                kind, name, kind, of_model[0],
             )  # fmt: skip
     return name

@@ -4,73 +4,89 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
-from nnlo.data.base import Data
+from nnlo.data.base import Arrays, Data, rows
+from nnlo.data.buffer import each
 from nnlo.data.check import Report, Values, check_file, check_generator
+from nnlo.data.loader import Batch, as_batch
+from nnlo.data.partition import check_classes, one_file
 from nnlo.data.schema import Schema
-from nnlo.errors import DataError
-from nnlo.manager.data_check import DataCheck
-from nnlo.manager.data_probe import FileSummary, inspect_files
-from nnlo.manager.data_setup import training_intake, validation_intake
+from nnlo.errors import DataError, OptionsError
+from nnlo.manager.data_probe import SAMPLE_ROWS, FileSummary, add_data_hint, inspect_files
+from nnlo.manager.data_setup import copy_for_worker, training_intake, validation_intake
+from nnlo.manager.preflight import build_model, make_layout, try_model
+from nnlo.model import check_fit
 from nnlo.topology import Role, Topology
 from nnlo.training.job import Job
 
 
-async def check_job(transport: Transport, job: Job, named: Job) -> list[str]:
+async def check_job_data(transport: Transport, job: Job, original: Job) -> list[str]:
     """Check the training and validation data; returns a report of one line per file, or per worker's generator.
 
-    `named` is the job whose lists give the names to print, since those of `job` may name cached copies. Raises
+    `original` is the job whose lists give the names to print, since those of `job` may name cached copies. Raises
     DataError on every rank if anything is wrong, once rank 0 has printed the report.
     """
-    trial = await run_on_all(transport, partial(DataCheck, job))
-    parts = [("--train-data", job.data, job.train_files, named.train_files)]
+    checker = await run_on_all(transport, partial(_ModelFitCheck, job))
+    lists = [("--train-data", job.data, job.train_files, original.train_files)]
     if job.val_files or job.val_data is not job.data:
-        parts.append(("--val-data", job.val_data, job.val_files, named.val_files))
-    lines, wrong, total = [], 0, 0
+        lists.append(("--val-data", job.val_data, job.val_files, original.val_files))
+    lines = []
+    wrong = 0
+    total = 0
     schema: Schema | None = None
-    for flag, given, files, names in parts:
-        data = copy.copy(given)
+    for flag, reader, files, names in lists:
+        data = copy.copy(reader)
         data.schema = schema if type(data) is type(job.data) else None
-        found = await check_part(transport, job.topology, data, files, names, flag, trial)
+        reports = await _check_list(transport, job.topology, data, files, names, flag, checker)
         schema = data.schema
-        samples = sum(one.samples for one in found)
-        lines += [f"{'WRONG ' * (samples == 0)}{flag}: {samples} samples", *map(str, found)]
-        wrong, total = wrong + (sum(one.wrong for one in found) or samples == 0), total + len(found)
+        samples = sum(report.samples for report in reports)
+        lines += [f"{'WRONG ' * (samples == 0)}{flag}: {samples} samples", *map(str, reports)]
+        wrong += sum(report.wrong for report in reports) or samples == 0
+        total += len(reports)
     if transport.rank == 0:
         print("\n".join(lines), flush=True)
     fault = f"--check-data: {wrong} of {total} files or generators are wrong: see the lines that begin with WRONG"
     await raise_on_all(transport, DataError(fault) if wrong else None)
     if not job.data.makes_batches:  # what is refused of the lists as a whole, such as a split that leaves no sample
-        intake = await training_intake(transport, job)
-        await validation_intake(transport, job, intake.held_out, intake.sample)
+        train_data = await training_intake(transport, job)
+        await validation_intake(transport, job, train_data.held_out, train_data.sample)
     return lines
 
 
-async def check_part(
+async def _check_list(
     transport: Transport,
     topology: Topology,
     data: Data,
     files: list[str],
     names: list[str],
     flag: str,
-    trial: DataCheck,
+    checker: _ModelFitCheck,
 ) -> list[Report]:
     """A report on each file of one list, or on each worker's generator."""
     if data.makes_batches:
-        return await check_generators(transport, topology, data, files, trial)
+        return await _check_generators(transport, topology, data, files, checker)
     summaries = await inspect_files(transport, data, files, flag)
     originals = dict(zip(files, names, strict=True))
-    own = list(zip(files, summaries, strict=True))[transport.rank :: transport.size]
-    mine = await run_on_all(transport, lambda: [_check_file(data, *one, originals, trial) for one in own])
-    told = await all_gather_object(transport, [dataclasses.asdict(one) for one in mine])
-    return [restored(told[i % transport.size][i // transport.size]) for i in range(len(files))]
+    own_files = list(zip(files, summaries, strict=True))[transport.rank :: transport.size]
+    own_reports = await run_on_all(
+        transport, lambda: [_check_file(data, *entry, originals, checker) for entry in own_files]
+    )
+    shares = await all_gather_object(transport, [dataclasses.asdict(entry) for entry in own_reports])
+    return [_report_from_dict(shares[i % transport.size][i // transport.size]) for i in range(len(files))]
 
 
-def _check_file(data: Data, file: str, summary: FileSummary, originals: dict[str, str], trial: DataCheck) -> Report:
+def _check_file(
+    data: Data, file: str, summary: FileSummary, originals: dict[str, str], checker: _ModelFitCheck
+) -> Report:
     """The report on a file; `originals` has the listed name for each path, which may be that of a cached copy."""
     name = originals[file]
     if summary.fault:
@@ -80,27 +96,105 @@ def _check_file(data: Data, file: str, summary: FileSummary, originals: dict[str
         return Report(name, summary.samples, fault=fault)
     if not summary.samples:
         return Report(name)
-    found = check_file(data, file, name, partial(trial, schema=data.schema), trial.dtype)
-    found.misfit = "; ".join(filter(None, [*summary.layout.unwritten, found.misfit]))
-    return found
+    report = check_file(data, file, name, partial(checker, schema=data.schema), checker.dtype)
+    report.misfit = "; ".join(filter(None, [*summary.layout.unwritten, report.misfit]))
+    return report
 
 
-async def check_generators(
-    transport: Transport, topology: Topology, data: Data, files: list[str], trial: DataCheck
+async def _check_generators(
+    transport: Transport, topology: Topology, data: Data, files: list[str], checker: _ModelFitCheck
 ) -> list[Report]:
     """A report on one epoch of each worker's generator; just the first if workers take turns with the same batches."""
     node = topology.nodes[transport.rank]
-    data.worker, data.num_workers = max(0, node.worker - 1), topology.workers
-    data.file_names = files[data.worker :: data.num_workers]
+    data = copy_for_worker(data, max(0, node.worker - 1), topology.workers, files)
     data.reads_files = False
-    looks = node.role is Role.WORKER
-    mine = await run_on_all(transport, partial(check_generator, data, trial, trial.dtype) if looks else lambda: None)
-    alone = mine is not None and not data.reads_files and not data.shards_itself
-    all_told = await all_gather_object(transport, [dataclasses.asdict(mine) if mine else None, alone])
-    told = [all_told[lead] for lead in topology.leads]
-    return [restored(one) for one, _ in (told[:1] if told[0][1] else told)]
+    is_worker = node.role is Role.WORKER
+    own_report = await run_on_all(
+        transport, partial(check_generator, data, checker, checker.dtype) if is_worker else lambda: None
+    )
+    in_turn = own_report is not None and not data.reads_files and not data.shards_itself
+    by_rank = await all_gather_object(transport, [dataclasses.asdict(own_report) if own_report else None, in_turn])
+    by_worker = [by_rank[lead] for lead in topology.leads]
+    return [_report_from_dict(fields) for fields, _ in (by_worker[:1] if by_worker[0][1] else by_worker)]
 
 
-def restored(told: dict[str, Any]) -> Report:
+def _report_from_dict(fields: dict[str, Any]) -> Report:
     """A report that another rank has sent as a dictionary."""
-    return Report(**{**told, "values": [Values(**one) for one in told["values"]]})
+    return Report(**{**fields, "values": [Values(**values) for values in fields["values"]]})
+
+
+class _ModelFitCheck:
+    """Finds data that do not fit the model of `job`. Raises OptionsError if the model cannot be built."""
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self._module = build_model(job)
+        self._layout, _ = make_layout(job, self._module, None)
+        self._classes = None if job.classes is None else check_classes(job.classes)
+
+    @property
+    def dtype(self) -> torch.dtype:
+        """The model's type."""
+        return self._layout.dtype
+
+    def __call__(self, x: Arrays, y: Arrays, first_row: int, schema: Schema | None = None) -> str:
+        """Pass samples through the model, the loss and the metrics, with the checks that a training begins with.
+
+        Args:
+            x: Their features.
+            y: Their labels. Samples of classes that are not trained on are left out.
+            first_row: The row of the first of them in its file.
+            schema: That of their files.
+
+        Returns:
+            What is wrong with them; empty if nothing is.
+        """
+        indices = np.arange(rows(y))
+        if self._classes is not None:
+            classes = one_file(y, "these samples", f"--classes {self._job.classes}", self._job.data.ignore_label)
+            indices = indices[np.isin(classes, self._classes)]
+        find_fault = partial(self._find_fault, x, y)
+        size = max(SAMPLE_ROWS, self._job.data.batch_size)
+        for start in range(0, len(indices), size):
+            batch = indices[start : start + size]
+            if not find_fault(batch):
+                continue
+            if (
+                first_row == start == 0
+                and find_fault(batch[:SAMPLE_ROWS])
+                and find_fault(batch[-1:])
+                and find_fault(batch[:1])
+            ):
+                break  # no fault of single rows: `try_model` reports it as a training does
+            bad = _first_bad(find_fault, batch)
+            return f"row {first_row + bad[0]}: {(find_fault(bad) or find_fault(batch)).partition('; ')[0]}"
+        if first_row == 0 and len(indices):
+            try:
+                with add_data_hint(schema):
+                    try_model(self._job, self._module, self._batch(x, y, indices[:SAMPLE_ROWS]))
+            except OptionsError as error:
+                return str(error)
+        return ""
+
+    def _find_fault(self, x: Arrays, y: Arrays, indices: NDArray[np.int64]) -> str:
+        batch = self._batch(x, y, indices)
+        try:
+            check_fit(self._module, batch.x, batch.y, self._job.loss, self._job.metrics)
+        except OptionsError as error:
+            return str(error)
+        return ""
+
+    def _batch(self, x: Arrays, y: Arrays, indices: NDArray[np.int64]) -> Batch:
+        """The samples at these indices; a single one twice, since a model may squeeze its axis away."""
+        chosen = np.resize(indices, max(SAMPLE_ROWS, len(indices)))
+        x, y = (each(arrays, lambda array: np.asarray(array)[chosen]) for arrays in (x, y))
+        with np.errstate(over="ignore"):  # the report names values that are too large
+            return as_batch(x, y, self.dtype)
+
+
+def _first_bad(find_fault: Callable[[NDArray[np.int64]], str], indices: NDArray[np.int64]) -> NDArray[np.int64]:
+    """Bisect for the first of `indices` with a fault; it is returned as an array of one."""
+    while len(indices) > 1:
+        half = indices[: len(indices) // 2]
+        indices = half if find_fault(half) else indices[len(half) :]
+    return indices

@@ -9,20 +9,19 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 
-import numpy as np
-
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
-from nnlo.data.base import Array, Arrays, Data, as_list, form, rows
+from nnlo.data.base import Data, rows
 from nnlo.data.hdf5.missing import NoDataset, wrong_name
 from nnlo.data.index import Index
+from nnlo.data.plan import ProbeBatch
 from nnlo.data.schema import FileLayout, Schema, describe_repeated_source
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.file_consistency import same_files
 
 #: The number of bad files that an error message names.
-NAMED_FILES = 10
+_NAMED_FILES = 10
 #: The number of samples to try the model on before training.
 SAMPLE_ROWS = 2
 
@@ -46,27 +45,6 @@ class FileSummary:
     absent: Sequence[str] = ()
 
 
-@dataclass(frozen=True)
-class ProbeBatch:
-    """A few samples; `bytes_each` is the size of one, `form` describes it in words, `schema` their files."""
-
-    x: Arrays
-    y: Arrays
-    schema: Schema | None = None
-
-    @property
-    def arrays(self) -> list[Array]:
-        return [np.asarray(a) for a in (*as_list(self.x), *as_list(self.y))]
-
-    @property
-    def bytes_each(self) -> int:
-        return sum(a.nbytes for a in self.arrays) // max(1, rows(self.y))
-
-    @property
-    def form(self) -> str:
-        return form(self.arrays)
-
-
 async def count_files(transport: Transport, data: Data, files: Sequence[str], flag: str, warns: bool = True) -> Index:
     """Inspect the files of a list as `inspect_files` does; with `warns`, warn of rows that were never written.
 
@@ -76,18 +54,23 @@ async def count_files(transport: Transport, data: Data, files: Sequence[str], fl
     Raises:
         DataError: On every rank, naming the bad files.
     """
-    found = await inspect_files(transport, data, files, flag)
-    if files and (wrong := wrong_name(files, [one.absent for one in found], flag)):
+    summaries = await inspect_files(transport, data, files, flag)
+    if files and (wrong := wrong_name(files, [summary.absent for summary in summaries], flag)):
         await raise_on_all(transport, wrong)
-    if faults := [one.fault for one in found if one.fault]:
+    if faults := [summary.fault for summary in summaries if summary.fault]:
         await raise_on_all(transport, DataError(f"{_join_first(faults)}: correct the list ({flag}) or the files"))
-    unwritten = {file: one.layout.unwritten for file, one in zip(files, found, strict=True) if one.layout.unwritten}
+    unwritten = {
+        file: summary.layout.unwritten
+        for file, summary in zip(files, summaries, strict=True)
+        if summary.layout.unwritten
+    }
     if warns and unwritten and transport.rank == 0:
         texts = _join_first([f"{file}: {', '.join(texts)}" for file, texts in unwritten.items()])
         LOG.warning("%s: they are read as zeros or the fill value: complete the files, or drop them (%s)", texts, flag)
-    if warns and transport.rank == 0 and (repeated := describe_repeated_source(files, [one.layout for one in found])):
+    layouts = [summary.layout for summary in summaries]
+    if warns and transport.rank == 0 and (repeated := describe_repeated_source(files, layouts)):
         LOG.warning("%s: list only one of them (%s)", repeated, flag)
-    return Index.of(files, [one.samples for one in found])
+    return Index.of(files, [summary.samples for summary in summaries])
 
 
 async def inspect_files(transport: Transport, data: Data, files: Sequence[str], flag: str) -> list[FileSummary]:
@@ -106,20 +89,22 @@ async def inspect_files(transport: Transport, data: Data, files: Sequence[str], 
         DataError: On every rank, if the ranks have different lists.
     """
     await same_files(transport, files, flag)
-    own = files[transport.rank :: transport.size]
-    told = await all_gather_object(
-        transport, await run_on_all(transport, lambda: [asdict(_inspect(data, file)) for file in own])
+    own_files = files[transport.rank :: transport.size]
+    shares = await all_gather_object(
+        transport, await run_on_all(transport, lambda: [asdict(_inspect(data, file)) for file in own_files])
     )
     summaries = []
     for number, file in enumerate(files):
-        sent = told[number % transport.size][number // transport.size]
-        one = FileSummary(**{**sent, "layout": FileLayout(**sent["layout"])})
-        if one.samples:
+        fields = shares[number % transport.size][number // transport.size]
+        summary = FileSummary(**{**fields, "layout": FileLayout(**fields["layout"])})
+        if summary.samples:
             try:
-                data.schema = (data.schema or Schema(file, one.form, one.layout)).merge(file, one.form, one.layout)
+                data.schema = (data.schema or Schema(file, summary.form, summary.layout)).merge(
+                    file, summary.form, summary.layout
+                )
             except DataError as error:
-                one.fault = str(error)
-        summaries.append(one)
+                summary.fault = str(error)
+        summaries.append(summary)
     return summaries
 
 
@@ -135,8 +120,8 @@ def _inspect(data: Data, file: str) -> FileSummary:
 
 
 def _join_first(texts: Sequence[str]) -> str:
-    more = [f"and {len(texts) - NAMED_FILES} more files"] if len(texts) > NAMED_FILES else []
-    return "; ".join([*texts[:NAMED_FILES], *more])
+    more = [f"and {len(texts) - _NAMED_FILES} more files"] if len(texts) > _NAMED_FILES else []
+    return "; ".join([*texts[:_NAMED_FILES], *more])
 
 
 def first_rows(data: Data, index: Index) -> ProbeBatch:

@@ -6,13 +6,14 @@ import os
 import socket
 from collections import Counter
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+import torch
+
+from nnlo.comm.agreement import all_gather_object, run_on_all
+from nnlo.comm.base import Transport
 from nnlo.errors import OptionsError
 from nnlo.training.config.devices import AUTO, CPU, DeviceArguments
-
-if TYPE_CHECKING:
-    from nnlo.comm.base import Transport
 
 
 class VisibleDevices(NamedTuple):
@@ -25,8 +26,6 @@ class VisibleDevices(NamedTuple):
     @classmethod
     def own(cls) -> VisibleDevices:
         """What this rank sees. Creates no CUDA context, which would take up GPU memory."""
-        import torch
-
         count = torch.cuda.device_count() if torch.cuda.is_available() else 0
         return cls(socket.gethostname(), os.environ.get("CUDA_VISIBLE_DEVICES", ""), count)
 
@@ -42,78 +41,81 @@ class DeviceAssignment(NamedTuple):
         return cls([CPU] * ranks, "")
 
 
-async def deal(transport: Transport, wanted: DeviceArguments, users: Collection[int]) -> DeviceAssignment:
-    """Choose each rank's device by its own `wanted`; they may differ between ranks. Raises OptionsError on all."""
-    from nnlo.comm.agreement import all_gather_object, run_on_all
-
-    sights = [VisibleDevices(*one) for one in await all_gather_object(transport, VisibleDevices.own())]
-    asked = await all_gather_object(transport, wanted.asks)
-    if not any(asked) and not any(sight.gpus for sight in sights):
+async def deal(transport: Transport, options: DeviceArguments, gpu_ranks: Collection[int]) -> DeviceAssignment:
+    """Choose each rank's device by its own `options`; they may differ between ranks. Raises OptionsError on all."""
+    visible_by_rank = [VisibleDevices(*fields) for fields in await all_gather_object(transport, VisibleDevices.own())]
+    required = await all_gather_object(transport, options.asks)
+    if not any(required) and not any(visible.gpus for visible in visible_by_rank):
         return DeviceAssignment.none(transport.size)
-    own = await run_on_all(transport, lambda: dealt(wanted, sights, users)[transport.rank])
-    devices = await all_gather_object(transport, own)
-    return DeviceAssignment(devices, told(sights, devices))
+    own_device = await run_on_all(transport, lambda: dealt(options, visible_by_rank, gpu_ranks)[transport.rank])
+    devices = await all_gather_object(transport, own_device)
+    return DeviceAssignment(devices, told(visible_by_rank, devices))
 
 
-def dealt(wanted: DeviceArguments, sights: Sequence[VisibleDevices], users: Collection[int]) -> list[str]:
-    """The device of each rank, "cpu" for all but `users`. Raises OptionsError if there are too few GPUs.
+def dealt(options: DeviceArguments, visible_by_rank: Sequence[VisibleDevices], gpu_ranks: Collection[int]) -> list[str]:
+    """The device of each rank, "cpu" for all but `gpu_ranks`. Raises OptionsError if there are too few GPUs.
 
-    Ranks that see the same GPUs are assigned them in turn, in the order of `users`. If the launcher gives each rank its
-    own GPUs, each rank uses its first one.
+    Ranks that see the same GPUs are assigned them in turn, in the order of `gpu_ranks`. If the launcher gives each
+    rank its own GPUs, each rank uses its first one.
     """
-    devices = [CPU] * len(sights)
-    seeing = [rank for rank in users if sights[rank].gpus]
-    if wanted.device == CPU or not (wanted.asks or seeing):
+    devices = [CPU] * len(visible_by_rank)
+    with_gpu = [rank for rank in gpu_ranks if visible_by_rank[rank].gpus]
+    if options.device == CPU or not (options.asks or with_gpu):
         return devices
-    check_all_see(wanted, sights, users, seeing)
-    taken: Counter[VisibleDevices] = Counter()
-    for rank in users:
-        sight = sights[rank]
-        check_count(wanted, sight)
-        number = taken[sight] % (wanted.max_gpus or sight.gpus) if wanted.number is None else wanted.number
+    _check_all_have_gpus(options, visible_by_rank, gpu_ranks, with_gpu)
+    assigned: Counter[VisibleDevices] = Counter()
+    for rank in gpu_ranks:
+        visible = visible_by_rank[rank]
+        _check_gpu_count(options, visible)
+        number = assigned[visible] % (options.max_gpus or visible.gpus) if options.number is None else options.number
         devices[rank] = f"cuda:{number}"
-        taken[sight] += 1
+        assigned[visible] += 1
     return devices
 
 
-def check_all_see(
-    wanted: DeviceArguments, sights: Sequence[VisibleDevices], users: Collection[int], seeing: Collection[int]
+def _check_all_have_gpus(
+    options: DeviceArguments,
+    visible_by_rank: Sequence[VisibleDevices],
+    gpu_ranks: Collection[int],
+    with_gpu: Collection[int],
 ) -> None:
     """Raises OptionsError if a rank that should use a GPU sees none."""
-    blind = [rank for rank in users if rank not in seeing]
-    if not blind:
+    without_gpu = [rank for rank in gpu_ranks if rank not in with_gpu]
+    if not without_gpu:
         return
-    asked = next(flag for flag, given in asked_for(wanted) if given)
-    host = sights[blind[0]].host
-    found = f"rank {blind[0]} on {host} sees no GPU" + (f", and rank {next(iter(seeing))} does" if seeing else "")
-    fix = "ask the launcher for GPUs on every host" if seeing else "start the job where there are GPUs"
-    raise OptionsError(f"{asked}: {found}: {fix}, or give --device cpu alone")
+    flag_text = next(flag for flag, is_set in _gpu_flags(options) if is_set)
+    host = visible_by_rank[without_gpu[0]].host
+    problem = f"rank {without_gpu[0]} on {host} sees no GPU" + (
+        f", and rank {next(iter(with_gpu))} does" if with_gpu else ""
+    )
+    fix = "ask the launcher for GPUs on every host" if with_gpu else "start the job where there are GPUs"
+    raise OptionsError(f"{flag_text}: {problem}: {fix}, or give --device cpu alone")
 
 
-def asked_for(wanted: DeviceArguments) -> list[tuple[str, bool]]:
+def _gpu_flags(options: DeviceArguments) -> list[tuple[str, bool]]:
     """The options that ask for GPUs, and whether each was given, the most specific first."""
     return [
-        (f"--device {wanted.device}", wanted.device != AUTO),
-        (f"--max-gpus {wanted.max_gpus}", wanted.max_gpus is not None),
-        ("--master-gpu", wanted.master_gpu),
+        (f"--device {options.device}", options.device != AUTO),
+        (f"--max-gpus {options.max_gpus}", options.max_gpus is not None),
+        ("--master-gpu", options.master_gpu),
         (f"--device {AUTO}", True),
     ]
 
 
-def check_count(wanted: DeviceArguments, sight: VisibleDevices) -> None:
-    """Raises OptionsError if `wanted` needs more GPUs than a rank sees."""
-    there = f"{sight.gpus} GPU{'s are' if sight.gpus > 1 else ' is'} visible on {sight.host}"
-    if wanted.max_gpus is not None and wanted.max_gpus > sight.gpus:
-        raise OptionsError(f"--max-gpus {wanted.max_gpus}: {there}: give at most {sight.gpus}")
-    if wanted.number is not None and wanted.number >= sight.gpus:
-        last = f"cuda:0 to cuda:{sight.gpus - 1}" if sight.gpus > 1 else "cuda:0"
-        raise OptionsError(f"--device {wanted.device}: {there}: give {last}")
+def _check_gpu_count(options: DeviceArguments, visible: VisibleDevices) -> None:
+    """Raises OptionsError if `options` needs more GPUs than a rank sees."""
+    count_text = f"{visible.gpus} GPU{'s are' if visible.gpus > 1 else ' is'} visible on {visible.host}"
+    if options.max_gpus is not None and options.max_gpus > visible.gpus:
+        raise OptionsError(f"--max-gpus {options.max_gpus}: {count_text}: give at most {visible.gpus}")
+    if options.number is not None and options.number >= visible.gpus:
+        last = f"cuda:0 to cuda:{visible.gpus - 1}" if visible.gpus > 1 else "cuda:0"
+        raise OptionsError(f"--device {options.device}: {count_text}: give {last}")
 
 
-def told(sights: Sequence[VisibleDevices], devices: Sequence[str]) -> str:
+def told(visible_by_rank: Sequence[VisibleDevices], devices: Sequence[str]) -> str:
     """The assignment as text, for example "node1: rank 1 cuda:0, rank 2 cuda:1; node2: rank 3 cuda:0"."""
     hosts: dict[str, list[str]] = {}
-    for rank, (sight, device) in enumerate(zip(sights, devices, strict=True)):
+    for rank, (visible, device) in enumerate(zip(visible_by_rank, devices, strict=True)):
         if device != CPU:
-            hosts.setdefault(sight.host, []).append(f"rank {rank} {device}")
+            hosts.setdefault(visible.host, []).append(f"rank {rank} {device}")
     return "; ".join(f"{host}: {', '.join(ranks)}" for host, ranks in hosts.items())

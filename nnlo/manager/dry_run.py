@@ -8,7 +8,7 @@ from typing import Any
 
 from nnlo.algos import Pattern
 from nnlo.data.scheduler import UNBOUNDED
-from nnlo.roles.plan import ExchangePlan
+from nnlo.manager.session import TrainingResult
 from nnlo.roles.server.wire import WireFormat
 from nnlo.tensors.flat import Arena, Layout
 from nnlo.topology import Role
@@ -18,23 +18,23 @@ from nnlo.training.history import History
 from nnlo.training.job import Job
 
 #: What the report calls ranks: singular and plural.
-NAMES = {
+_ROLE_NAMES = {
     Role.HEAD: ("master", ""),
-    Role.MASTER: ("master in between", "masters in between"),
+    Role.MASTER: ("aggregator", "aggregators"),
     Role.WORKER: ("worker", "workers"),
-    Role.MEMBER: ("helper of a worker", "helpers of a worker"),
+    Role.MEMBER: ("team member", "team members"),
 }
-REASON = "a dry run"
-Tallies = Mapping[int, Mapping[str, Any]]
-Line = tuple[str, str]
+_STOP_REASON = "a dry run"
+_WorkerStats = Mapping[int, Mapping[str, Any]]
+_Line = tuple[str, str]
 
 
 class DryRun(Callback):
-    """Stops training once each worker has made an update; `tallies` are then the workers' counts."""
+    """Stops training once each worker has made an update; `worker_stats` are then the workers' counts."""
 
     def __init__(self, workers: Sequence[int]) -> None:
         self._workers = workers
-        self.tallies: Tallies = {}
+        self.worker_stats: _WorkerStats = {}
 
     def on_train_batch_end(self, batch: int, logs: Logs) -> None:
         self._stop({worker: self.manager.recorder.so_far(worker) for worker in self._workers}, False)
@@ -43,52 +43,55 @@ class DryRun(Callback):
         """Stop here if there are fewer batches than workers."""
         self._stop({worker: logs["ranks"].get(str(worker), {}) for worker in self._workers}, True)
 
-    def _stop(self, tallies: Tallies, over: bool) -> None:
+    def _stop(self, worker_stats: _WorkerStats, is_epoch_end: bool) -> None:
         if not self.manager.stop_training and (
-            over or all(one["updates"] + one["refused"] for one in tallies.values())
+            is_epoch_end or all(stats["updates"] + stats["refused"] for stats in worker_stats.values())
         ):
-            self.tallies = tallies
-            self.manager.stop(REASON, at_once=True)
+            self.worker_stats = worker_stats
+            self.manager.stop(_STOP_REASON, at_once=True)
 
 
-def told(
-    job: Job,
-    plan: ExchangePlan,
-    history: History,
-    layout: Layout,
-    pools: Sequence[int],
-    tallies: Tallies,
-    one_process: bool,
+def format_report(
+    job: Job, result: TrainingResult, layout: Layout, worker_stats: _WorkerStats, one_process: bool
 ) -> str:
-    """The report on a training of this job, one fact per line.
-
-    pools: the batches of an epoch, as one number for all workers or one for each.
-    """
-    lines = [*ranks(job, history), *data(job, history, pools), ("protocol", str(plan)), *exchange(job, layout, tallies)]
-    lines += memory(history, one_process)
+    """The report on a training of this job, one fact per line."""
+    history = result.history
+    lines = [
+        *_rank_lines(job, history),
+        *_data_lines(job, history, result.epoch_batches),
+        ("protocol", str(result.plan)),
+        *_exchange_lines(job, layout, worker_stats),
+        *_memory_lines(history, one_process),
+    ]
     width = max(len(name) for name, _ in lines)
     head = f"{history['model']}: {layout.numel:,} parameters, {job.topology}; a dry run, nothing was written"
-    return "\n".join([head, *(f"  {name:{width}}  {what}" for name, what in lines)])
+    return "\n".join([head, *(f"  {name:{width}}  {text}" for name, text in lines)])
 
 
-def ranks(job: Job, history: History) -> Iterator[Line]:
+def _rank_lines(job: Job, history: History) -> Iterator[_Line]:
     """A line for each group of consecutive ranks that are alike."""
     peak = history["peak_memory_bytes"]
-    alike = [
-        (NAMES[node.role], history["hosts"][node.rank], history["devices"][node.rank], history["threads"][node.rank])
+    descriptions = [
+        (
+            _ROLE_NAMES[node.role],
+            history["hosts"][node.rank],
+            history["devices"][node.rank],
+            history["threads"][node.rank],
+        )
         for node in job.topology.nodes
     ]
-    for (names, host, device, threads), group in groupby(range(len(alike)), key=alike.__getitem__):
-        here = list(group)
-        several = len(here) > 1
-        most = size(max(peak[str(rank)] for rank in here))
-        what = f"{names[several]} on {host}, {device}, {plural(threads, 'thread')}, {most} of memory"
-        yield (f"ranks {here[0]}-{here[-1]}" if several else f"rank {here[0]}"), what + " each" * several
+    for (names, host, device, threads), group in groupby(range(len(descriptions)), key=descriptions.__getitem__):
+        members = list(group)
+        several = len(members) > 1
+        most = size(max(peak[str(rank)] for rank in members))
+        text = f"{names[several]} on {host}, {device}, {plural(threads, 'thread')}, {most} of memory"
+        yield (f"ranks {members[0]}-{members[-1]}" if several else f"rank {members[0]}"), text + " each" * several
 
 
-def data(job: Job, history: History, pools: Sequence[int]) -> Iterator[Line]:
+def _data_lines(job: Job, history: History, pools: Sequence[int]) -> Iterator[_Line]:
     """The number of samples, and each worker's share of the batches."""
-    workers, batch = job.topology.workers, job.data.batch_size
+    workers = job.topology.workers
+    batch = job.data.batch_size
     if UNBOUNDED in pools:
         share = "each worker makes its own batches"
     elif len(pools) > 1:
@@ -101,26 +104,28 @@ def data(job: Job, history: History, pools: Sequence[int]) -> Iterator[Line]:
         yield "validation", f"{history['val_samples']:,} samples, on rank 0"
 
 
-def exchange(job: Job, layout: Layout, tallies: Tallies) -> Iterator[Line]:
+def _exchange_lines(job: Job, layout: Layout, worker_stats: _WorkerStats) -> Iterator[_Line]:
     """The size of a message with all weights, and what a worker sends and receives for each update."""
-    sums = len(job.metric_names)
+    sums = len(job.sum_names)
     yield "arena", f"{Arena.nbytes(layout, sums):,} bytes: the weights, buffers and sums of a message"
     if job.algorithm.pattern is Pattern.SERVER:
-        wires = WireFormat.for_messages(job, layout)
-        up, down = wires.update_bytes, wires.reply_bytes
+        wire_format = WireFormat.for_messages(job, layout)
+        up = wire_format.update_bytes
+        down = wire_format.reply_bytes
     else:
-        tally = next(iter(tallies.values()))
-        made = max(1, tally["updates"] + tally["refused"])
-        up, down = tally["bytes_up"] // made, tally["bytes_down"] // made
+        stats = next(iter(worker_stats.values()))
+        updates = max(1, stats["updates"] + stats["refused"])
+        up = stats["bytes_up"] // updates
+        down = stats["bytes_down"] // updates
     every = plural(job.algorithm.sync_every, "batch")
     yield "exchange", f"a worker sends {up:,} bytes and gets {down:,}, after every {every.removeprefix('1 ')}"
 
 
-def memory(history: History, one_process: bool) -> Iterator[Line]:
+def _memory_lines(history: History, one_process: bool) -> Iterator[_Line]:
     """The memory that the ranks on each host use together, without validation."""
-    taken: dict[str, int] = {}
+    host_bytes: dict[str, int] = {}
     for rank, host in enumerate(history["hosts"]):
-        own = history["peak_memory_bytes"][str(rank)]
-        taken[host] = own if one_process else taken.get(host, 0) + own
-    hosts = ", ".join(f"{size(nbytes)} on {host}" for host, nbytes in taken.items())
+        peak = history["peak_memory_bytes"][str(rank)]
+        host_bytes[host] = peak if one_process else host_bytes.get(host, 0) + peak
+    hosts = ", ".join(f"{size(nbytes)} on {host}" for host, nbytes in host_bytes.items())
     yield "memory", f"{hosts}; validation may take more"

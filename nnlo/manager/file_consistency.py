@@ -19,12 +19,13 @@ async def same_files(transport: Transport, files: Sequence[str], flag: str) -> N
     Their folders may differ, as those of local disks do.
     """
     names = [os.path.basename(file) for file in files]
-    told = await all_gather_object(transport, [len(files), digest(names), socket.gethostname()])
-    odd = next((rank for rank, one in enumerate(told) if one[:2] != told[0][:2]), None)
-    if odd is not None:
-        fault = f"rank {odd} has a list of {told[odd][0]} files, and not that of rank 0, which has {told[0][0]}"
+    by_rank = await all_gather_object(transport, [len(files), _digest(names), socket.gethostname()])
+    odd_rank = next((rank for rank, entry in enumerate(by_rank) if entry[:2] != by_rank[0][:2]), None)
+    if odd_rank is not None:
+        counts = [count for count, _, _ in by_rank]
+        fault = f"rank {odd_rank} has a list of {counts[odd_rank]} files, and not that of rank 0, which has {counts[0]}"
         await raise_on_all(transport, DataError(f"{flag}: {fault}: give all hosts the same files in the same order"))
-    hosts = [host for _, _, host in told]
+    hosts = [host for _, _, host in by_rank]
     if len(set(hosts)) > 1:
         await same_sizes(transport, hosts, files, flag)
 
@@ -34,32 +35,35 @@ async def same_sizes(transport: Transport, hosts: Sequence[str], files: Sequence
 
     The ranks of a host share its files: each looks at the same ones as a rank of every other host.
     """
-    host, shares = hosts[transport.rank], min(Counter(hosts).values())
-    place = hosts[: transport.rank].count(host)
-    own = files[place::shares] if place < shares else []
-    sizes = [size_of(file) for file in own]
-    told = await all_gather_object(transport, [place, digest(sizes)])
-    first = {place: rank for rank, (place, _) in reversed(list(enumerate(told)))}
-    odd = next((rank for rank, (place, found) in enumerate(told) if found != told[first[place]][1]), None)
-    if odd is None:
+    host = hosts[transport.rank]
+    shares = min(Counter(hosts).values())
+    local_rank = hosts[: transport.rank].count(host)
+    own_files = files[local_rank::shares] if local_rank < shares else []
+    sizes = [_file_size(file) for file in own_files]
+    by_rank = await all_gather_object(transport, [local_rank, _digest(sizes)])
+    first = {local_rank: rank for rank, (local_rank, _) in reversed(list(enumerate(by_rank)))}
+    odd_rank = next(
+        (rank for rank, (local_rank, digest) in enumerate(by_rank) if digest != by_rank[first[local_rank]][1]), None
+    )
+    if odd_rank is None:
         return
-    other = first[told[odd][0]]
-    there = (await all_gather_object(transport, sizes if transport.rank == other else None))[other]
+    other = first[by_rank[odd_rank][0]]
+    other_sizes = (await all_gather_object(transport, sizes if transport.rank == other else None))[other]
     fault = None
-    if transport.rank == odd:
-        file, here, size = next(found for found in zip(own, sizes, there, strict=True) if found[1] != found[2])
+    if transport.rank == odd_rank:
+        file, own_size, size = next(row for row in zip(own_files, sizes, other_sizes, strict=True) if row[1] != row[2])
         fault = DataError(
-            f"{flag}: {file} {in_words(here)} on {host}, and {in_words(size)} on {hosts[other]}: give all hosts the "
-            "same files"
+            f"{flag}: {file} {_describe_size(own_size)} on {host}, and {_describe_size(size)} on {hosts[other]}: "
+            "give all hosts the same files"
         )
     await raise_on_all(transport, fault)
 
 
-def digest(values: Sequence[object]) -> str:
+def _digest(values: Sequence[object]) -> str:
     return hashlib.sha256("\0".join(map(str, values)).encode(errors="replace")).hexdigest()[:16]
 
 
-def size_of(file: str) -> int | None:
+def _file_size(file: str) -> int | None:
     """The size in bytes; None if there is no such file, as where a user's class reads something else."""
     try:
         return os.path.getsize(file)
@@ -67,5 +71,5 @@ def size_of(file: str) -> int | None:
         return None
 
 
-def in_words(size: int | None) -> str:
+def _describe_size(size: int | None) -> str:
     return "is missing" if size is None else f"has {size:,} bytes"

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import atexit
-import copy
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 from torch import nn
 
@@ -16,102 +15,109 @@ from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.base import Data
 from nnlo.data.fold import Fold
 from nnlo.data.lists import FileList, lasting
-from nnlo.data.partition import DataSplit, check_classes
 from nnlo.errors import OptionsError
-from nnlo.manager.checks import (
-    check_basics,
-    check_kinds,
-    check_ranks,
-    check_seed,
-    check_split,
-    check_survival,
-    checked_devices,
-    choose_world,
-)
-from nnlo.manager.dry_run import DryRun, told
-from nnlo.manager.session import Session
+from nnlo.manager.checks import check_split, check_types, choose_world, make_topology, resolve_devices
+from nnlo.manager.coordinator import Reporting
+from nnlo.manager.dry_run import DryRun, format_report
+from nnlo.manager.session import Session, TrainingResult
 from nnlo.manager.weighting import weighted_loss, weighting_of
 from nnlo.model import ModelBuilder
 from nnlo.optim import Schedule
 from nnlo.optim.schedules import Function
-from nnlo.options import split_words, unboxed
-from nnlo.roles.plan import ExchangePlan
 from nnlo.runtime.memory import keep_freed_memory
 from nnlo.runtime.scoped import freeze_heap, skip_compiler_import
 from nnlo.tensors.flat import Layout
 from nnlo.training.algo import Algo
 from nnlo.training.callbacks import Callback, Callbacks
 from nnlo.training.config.checkpoint import CheckpointArguments
+from nnlo.training.config.core import OutputArguments, TrainingArguments
+from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import SurvivalArguments
+from nnlo.training.config.ranks import RanksArguments
+from nnlo.training.config.run_config import RunConfig
 from nnlo.training.history import History
-from nnlo.training.io.export import checked_formats
 from nnlo.training.io.files import OutputFiles, OutputSelection, write_history
-from nnlo.training.job import MAX_BAD_UPDATES, Job
-from nnlo.training.profiling.session import Observation, ObserveArguments
+from nnlo.training.job import Job
+from nnlo.training.profiling.session import Observation
 from nnlo.training.recorder import Recorder
 from nnlo.training.replay import ReplayArguments
 from nnlo.training.signals import Signals
-from nnlo.training.stopping import EarlyStopping, StoppingRule, TargetMetric, stopping_rules
+from nnlo.training.stopping import EarlyStopping, TargetMetric
 
 
 class MPIManager:
     """One training job over the ranks of `comm`. Every rank creates a manager and calls its `train()`.
 
-    Creating it starts nothing. Raises OptionsError for arguments that cannot work.
+    Creating it starts nothing. Arguments that have the name of an option of `TrainingDriver` have its default too.
 
-    comm: an mpi4py communicator. None, or one of size 1, trains in this process alone with the same loops; a
-    `nnlo.comm.virtual.world.VirtualWorld` runs all ranks in this process on a virtual clock.
-    train_list, val_list: a file that lists paths, or a list of paths.
-    val_data: reads the files of `val_list`; None for `data`.
-    train_split: validates on a part of the training samples instead of `val_list`. A number is the share to train on,
-    with the rest for validation; a `nnlo.data.fold.Fold` is the fold to validate on.
-    data_split: how training samples are assigned to workers, "even", "shared", "label" or "dirichlet:alpha=0.5".
-    classes: trains and validates on these classes only, for example "0-4".
-    shuffle_buffer: the number of samples that are shuffled together; None for all up to 256 MiB, else 32 MiB.
-    rounds: the number of steps of the centre weights to train for, instead of `num_epochs`.
-    num_masters: above 1, rank 0 is the head of `num_masters - 1` other masters, which share the workers.
-    num_processes: the ranks of each worker; each of them computes a part of every batch.
-    team_backend: how the ranks of one worker sum their gradients, "mpi", or "gloo" or "nccl" of torch.distributed.
-    early_stopping: a rule such as "val_loss,~<,4"; see `EarlyStopping`.
-    target_metric: a rule such as "val_acc,>,0.97"; see `TargetMetric`.
-    schedule: the learning rate schedule, by name, as a `nnlo.optim.Schedule`, or as a function from epoch to factor.
-    output: the folder for the run's files; None writes none.
-    trial_name: a part of the names of these files; None for a time stamp.
-    save_model, report, timeline: whether to write the weights, an HTML report and a timeline of all ranks.
-    export: other formats to write the model in, "onnx", "torchscript" or "torch-export".
-    monitor: the seconds between two samples of each process's CPU, memory and GPU load.
-    model_accuracy: measures the centre weights on all training samples at the end of each epoch.
-    worker_accuracy: measures each worker's last weights on its share of the training samples, after training.
-    max_bad_updates: the job fails after this many updates in a row that contain inf or NaN.
-    on_worker_loss: "continue" without a lost worker, or "stop".
-    min_workers: the job stops if fewer workers than this are left.
-    on_bad_file: "stop" if training samples cannot be read, or "skip" them.
-    stall_timeout: the seconds that a worker may take for one batch before it counts as lost; 0 for no limit.
-    checkpoint: the folder for checkpoints, which are written every `checkpoint_interval` epochs.
-    checkpoint_every: writes checkpoints after this time too, for example "10m".
-    keep: the number of latest checkpoints to keep.
-    keep_best: keeps the best checkpoint too, for example by ("val_acc", "max").
-    restore: the folder to resume from; "auto" for that of `checkpoint`, if there is a checkpoint in it.
-    record, replay: a file to record the order of the workers' messages in, or the recorded run to repeat.
-    device: what workers compute on, "auto", "cpu", "cuda" or "cuda:N".
-    max_gpus: the number of GPUs to use on each host; None for all.
-    master_gpu: validates on a GPU too.
-    wait: how an idle rank waits, "sleep" or "spin".
-    transport: how ranks on the same host communicate, "auto", "mpi" or "shm" (shared memory).
-    verbose: shows progress.
-    delay: a function from a rank's number to the extra seconds for its next batch, to study uneven workers.
-    arguments: further entries for the arguments that the history records.
+    Args:
+        comm: An mpi4py communicator. None, or one of size 1, trains in this process alone with the same loops; a
+            `nnlo.comm.virtual.VirtualWorld` runs all ranks in this process on a virtual clock.
+        data: Reads the training files, or generates batches.
+        algo: The algorithm, with optimizer, loss and metrics.
+        model_builder: Builds the model on each rank.
+        num_epochs: The number of passes over the training data.
+        train_list: The training files: a list of paths, a folder, a glob, or a text file that lists them.
+        val_list: The validation files, in the same forms; None for none.
+        num_masters: Above 1, rank 0 is the root of `num_masters - 1` aggregators, which share the workers.
+        num_processes: The ranks of each worker; each of them computes a part of every batch.
+        rounds: The number of steps of the centre weights to train for, instead of `num_epochs`.
+        callbacks: Called on rank 0 during training.
+        early_stopping: A rule such as "val_loss,~<,4"; see `EarlyStopping`.
+        target_metric: A rule such as "val_acc,>,0.97"; see `TargetMetric`.
+        seed: The seed for all random numbers.
+        schedule: The learning rate schedule: a name, a `nnlo.optim.Schedule`, or a function from epoch to factor.
+        output: The folder for the run's files; None writes none.
+        trial_name: A part of the names of these files; None for a time stamp.
+        overwrite: Replaces existing files.
+        save_model: Writes the trained weights.
+        report: Writes an HTML report.
+        export: Other formats to write the model in: "onnx", "torchscript" or "torch-export".
+        val_data: Reads the files of `val_list`; None for `data`.
+        shuffle_buffer: The number of samples that are shuffled together; None for all up to 256 MiB, else 32 MiB.
+        train_split: Validates on a part of the training samples instead of `val_list`. A number is the share to train
+            on; a `nnlo.data.fold.Fold` is the fold to validate on.
+        data_split: How training samples are assigned to workers: "even", "shared", "label" or "dirichlet:alpha=0.5".
+        classes: Trains and validates on these classes only, for example "0-4".
+        model_accuracy: Measures the centre weights on all training samples at the end of each epoch.
+        worker_accuracy: Measures each worker's last weights on its share of the training samples, after training.
+        max_bad_updates: The job fails after this many updates in a row that contain inf or NaN.
+        on_worker_loss: "continue" without a lost worker, or "stop".
+        min_workers: The job stops if fewer workers than this are left.
+        on_bad_file: "stop" if training samples cannot be read, or "skip" them.
+        stall_timeout: The seconds that a worker may take for one batch before it counts as lost; 0 for no limit.
+        checkpoint: The folder for checkpoints.
+        checkpoint_interval: The epochs between two checkpoints.
+        checkpoint_every: Writes checkpoints after this time too, for example "10m".
+        keep: The number of latest checkpoints to keep.
+        keep_best: Keeps the best checkpoint too, for example by ("val_acc", "max").
+        restore: The folder to resume from; "auto" for that of `checkpoint`, if there is a checkpoint in it.
+        record: A file to record the order of the workers' messages in.
+        replay: The recorded run to repeat.
+        wait: How an idle rank waits: "sleep" or "spin".
+        transport: How ranks on the same host communicate: "auto", "mpi" or "shm" (shared memory).
+        verbose: Shows progress.
+        timeline: Writes a timeline of all ranks.
+        monitor: The seconds between two samples of each process's CPU, memory and GPU load.
+        team_backend: How the ranks of one worker sum their gradients: "mpi", or "gloo" or "nccl" of torch.distributed.
+        device: What workers compute on: "auto", "cpu", "cuda" or "cuda:N".
+        max_gpus: The number of GPUs to use on each host; None for all.
+        master_gpu: Validates on a GPU too.
+        delay: A function from a rank's number to the extra seconds for its next batch, to study uneven workers.
+        arguments: Further entries for the arguments that the history records.
+
+    Raises:
+        OptionsError: For arguments that cannot work.
     """
 
-    stop_training = stop_at_once = False
+    stop_training = False  # a callback may set it, or call `stop`
+    stop_at_once = False
     stop_reason: str | None = None
     restored = False  # whether training resumes from a checkpoint
     model: nn.Module | None = None
     recorder: Recorder | None = None  # on rank 0, while it trains
-    plan: ExchangePlan  # the protocol of the last training
-    pools: Sequence[int] = ()  # batches per epoch: one number for all workers, or one for each
     history: History | None = None
-    _under_way: str | None = None
+    _running_call: str | None = None
 
     def __init__(
         self,
@@ -122,19 +128,19 @@ class MPIManager:
         num_epochs: int,
         train_list: FileList,
         val_list: FileList,
-        num_masters: int = 1,
-        num_processes: int = 1,
+        num_masters: int = RanksArguments.n_masters,
+        num_processes: int = RanksArguments.n_processes,
         *,
         rounds: int | None = None,
         callbacks: Sequence[Callback] = (),
         early_stopping: str | EarlyStopping | None = None,
         target_metric: str | TargetMetric | None = None,
-        seed: int = 0,
+        seed: int = TrainingArguments.seed,
         schedule: str | Schedule | Function | None = None,
-        output: str | Path | None = ".",
+        output: str | Path | None = OutputArguments.output,
         trial_name: str | None = None,
         overwrite: bool = False,
-        save_model: bool = True,
+        save_model: bool = OutputArguments.save_model,
         report: bool = False,
         export: Sequence[str] = (),
         val_data: Data | None = None,
@@ -144,192 +150,202 @@ class MPIManager:
         classes: str | None = None,
         model_accuracy: bool = False,
         worker_accuracy: bool = False,
-        max_bad_updates: int = MAX_BAD_UPDATES,
-        on_worker_loss: str = "continue",
-        min_workers: int = 1,
-        on_bad_file: str = "stop",
-        stall_timeout: float = 1800.0,
+        max_bad_updates: int = TrainingArguments.max_bad_updates,
+        on_worker_loss: str = SurvivalArguments.on_worker_loss,
+        min_workers: int = SurvivalArguments.min_workers,
+        on_bad_file: str = SurvivalArguments.on_bad_file,
+        stall_timeout: float = SurvivalArguments.stall_timeout,
         checkpoint: str | Path | None = None,
-        checkpoint_interval: int = 5,
+        checkpoint_interval: int = CheckpointArguments.checkpoint_interval,
         checkpoint_every: str | None = None,
-        keep: int = 2,
+        keep: int = CheckpointArguments.keep,
         keep_best: str | Sequence[str] = (),
         restore: str | Path | None = None,
         record: str | Path | None = None,
         replay: str | Path | None = None,
-        wait: str = "sleep",
-        transport: str = "auto",
+        wait: str = TrainingArguments.wait,
+        transport: str = TrainingArguments.transport,
         verbose: bool = False,
         timeline: bool = False,
         monitor: float | None = None,
-        team_backend: str = "mpi",
-        device: str = "auto",
+        team_backend: str = RanksArguments.team_backend,
+        device: str = DeviceArguments.device,
         max_gpus: int | None = None,
         master_gpu: bool = False,
         delay: Callable[[int], float] | None = None,
         arguments: dict[str, Any] | None = None,
     ) -> None:
-        num_epochs, rounds, seed = unboxed(num_epochs), unboxed(rounds), unboxed(seed)
-        num_masters, num_processes, max_bad_updates = map(unboxed, (num_masters, num_processes, max_bad_updates))
-        check_kinds(data, val_data, algo, model_builder, callbacks)
-        check_seed(seed)
-        check_basics(num_epochs, rounds, shuffle_buffer, max_bad_updates)
-        check_split(train_split, val_list, val_data)
-        if classes is not None:
-            check_classes(classes)
-        self.world = choose_world(comm, wait, transport)
-        topology = check_ranks(self.world, algo, num_masters, num_processes, team_backend)
-        self.devices = checked_devices(self.world, device, max_gpus, master_gpu)
-        self.train_list, self.val_list = lasting(train_list), lasting(val_list)
-        self.job = Job(
-            data=data,
-            val_data=data if val_data is None else copy.copy(val_data),  # the same object means that none was given
-            train_files=[],
-            val_files=[],
-            builder=model_builder,
-            algorithm=algo.algorithm,
-            optimizer=algo.optimizer,
-            loss=algo.loss,
-            metrics=algo.metrics,
-            epochs=max(num_epochs, rounds or 1),
-            rounds=rounds,
-            topology=topology,
-            team_backend=team_backend,
-            seed=seed,
-            validate_every=algo.validate_every,
-            shuffle_buffer=shuffle_buffer,
-            schedule=Schedule.of(schedule) if rounds else Schedule.of(schedule).checked(num_epochs),
-            amp=algo.amp,
-            train_split=train_split,
-            data_split=None if data_split is None else DataSplit.of(data_split),
-            classes=classes,
-            model_accuracy=model_accuracy,
-            worker_accuracy=worker_accuracy,
-            max_bad_updates=max_bad_updates,
-            delay=delay,
-            survival=SurvivalArguments(
-                on_worker_loss=on_worker_loss,
-                min_workers=min_workers,
-                on_bad_file=on_bad_file,
-                stall_timeout=stall_timeout,
-            ),
-            checkpoints=CheckpointArguments(
-                checkpoint=path_of(checkpoint),
-                checkpoint_interval=checkpoint_interval,
-                checkpoint_every=checkpoint_every,
-                keep=keep,
-                keep_best=tuple(split_words(keep_best) if isinstance(keep_best, str) else keep_best),
-                restore=path_of(restore),
-            ),
-            replay=ReplayArguments(record=path_of(record), replay=path_of(replay)),
-        )
-        check_survival(self.job.survival, num_processes)
-        weighted_loss(self.job)  # refuses what cannot be weighted
-        rules = stopping_rules(early_stopping, target_metric)
-        self.settings = self._recorded(algo, num_epochs, rules)
-        self.arguments = {**(arguments or {}), **self.settings}
-        self.callbacks = Callbacks([*callbacks, *rules]).callbacks
-        self.rules = [f"{rule.flag} {rule}" for rule in rules]
-        self.signals = Signals()
-        self.overwrite, self.verbose = overwrite, verbose
-        wanted = OutputSelection(save_model, report, timeline, checked_formats(export))
-        wanted.check_folder(output)
-        self.files = None if output is None else OutputFiles(output, model_builder.name, trial_name, overwrite, wanted)
-        watched = ObserveArguments(timeline=timeline, monitor=monitor)
-        self.observation = Observation(watched, one_process=isinstance(self.world, VirtualWorld))
-        atexit.register(self._check_left)
+        keywords = dict(locals())  # `RunConfig.of` takes the settings by these names
+        for name in ("self", "comm", "data", "algo", "model_builder", "train_list", "val_list", "val_data"):
+            del keywords[name]
+        self._set_up(RunConfig.of(**keywords), comm, data, algo, model_builder, train_list, val_list, val_data)
 
-    def _recorded(self, algo: Algo, num_epochs: int, rules: Sequence[StoppingRule]) -> dict[str, Any]:
-        """The settings in effect, for the history."""
-        job = self.job
-        return {
-            **algo.recorded(),
-            **weighting_of(job.data).recorded(),
-            "batch": job.data.batch_size,
-            "epochs": num_epochs,
-            "rounds": job.rounds,
-            "schedule": job.schedule.recorded(),
-            "n_masters": job.topology.masters,
-            "n_processes": job.topology.processes,
-            "team_backend": job.team_backend,
-            **self.devices.recorded(),
-            **{rule.name: str(rule) for rule in rules},
-        }
+    @classmethod
+    def from_config(
+        cls,
+        config: RunConfig,
+        comm: Any,
+        data: Data,
+        algo: Algo,
+        model_builder: ModelBuilder,
+        train_list: FileList,
+        val_list: FileList,
+        val_data: Data | None = None,
+    ) -> Self:
+        """Create a manager whose settings are in `config`; the other arguments are those of the constructor."""
+        manager = cls.__new__(cls)
+        manager._set_up(config, comm, data, algo, model_builder, train_list, val_list, val_data)
+        return manager
+
+    def _set_up(
+        self,
+        config: RunConfig,
+        comm: Any,
+        data: Data,
+        algo: Algo,
+        model_builder: ModelBuilder,
+        train_list: FileList,
+        val_list: FileList,
+        val_data: Data | None,
+    ) -> None:
+        check_types(data, val_data, algo, model_builder)
+        check_split(config.train_split, val_list, val_data)
+        self.world = choose_world(comm, config.training.wait, config.training.transport)
+        topology = make_topology(self.world, algo, config.ranks)
+        self._config = replace(config, devices=resolve_devices(self.world, config.devices))
+        self.train_list = lasting(train_list)
+        self.val_list = lasting(val_list)
+        self.job = Job.of(config, topology, algo, model_builder, data, val_data)
+        weighted_loss(self.job)  # refuses what cannot be weighted
+        self._settings = _recorded_settings(self._config, algo, data)
+        self.callbacks = [*config.callbacks, *config.rules]
+        self.signals = Signals()
+        output = config.output
+        self.overwrite = output.overwrite
+        selection = OutputSelection(output.save_model, output.report, config.observation.timeline, config.exports)
+        selection.check_folder(config.folder)
+        self.files: OutputFiles | None = None
+        if config.folder is not None:
+            self.files = OutputFiles(config.folder, model_builder.name, output.trial_name, output.overwrite, selection)
+        self._observation = Observation(config.observation, one_process=isinstance(self.world, VirtualWorld))
+        atexit.register(self._abort_unused)
+
+    def _make_session(self) -> Session:
+        return Session(
+            world=self.world,
+            job=self.job,
+            train_list=self.train_list,
+            val_list=self.val_list,
+            config=self._config,
+            settings=self._settings,
+            state=self,
+            reporting=Reporting(self.callbacks, self.files, self._observation, self._config.verbose),
+            signals=self.signals,
+        )
 
     def train(self) -> History | None:
-        """Train from the initial weights; every rank has to call this. Returns the history on rank 0, None elsewhere.
+        """Train from the initial weights; every rank has to call this.
 
-        Raises the same error on every rank: OptionsError or DataError before training if something cannot
-        work, TrainingError if training fails.
+        Returns:
+            The history on rank 0, None elsewhere.
+
+        Raises:
+            OptionsError: On every rank, before training, if the settings cannot work.
+            DataError: On every rank, if the data cannot be read or the results cannot be written.
+            TrainingError: On every rank, if training fails.
         """
-        watched = self.signals if self.job.checkpoints.checkpoint is not None else nullcontext()
-        with self._alone("train()"), self.observation, watched, self.job.reading():
-            self.stop_training = self.stop_at_once = False
+        self._train()
+        return self.history
+
+    def _train(self) -> TrainingResult | None:
+        signal_handlers = self.signals if self.job.checkpoints.checkpoint is not None else nullcontext()
+        with self._exclusive_call("train()"), self._observation, signal_handlers, self.job.reading():
+            self.stop_training = False
+            self.stop_at_once = False
             self.stop_reason = None
+            Callbacks(self.callbacks).set_manager(self)
             keep_freed_memory()
             with freeze_heap(), skip_compiler_import():
-                self.history = self.world.run(Session(self).train)
-        return self.history
+                result = self.world.run(self._make_session().train)
+        self.history = result.history if result else None
+        return result
 
     def rehearse(self) -> str | None:
         """Train until each worker has made one update, without validation, callbacks or files; all ranks call this.
 
-        Returns a report on rank 0 about what a training takes: ranks, data, messages and memory; None elsewhere. Raises
-        what `train()` raises. The manager cannot be used afterwards.
+        It raises what `train()` raises. The manager cannot be used afterwards.
+
+        Returns:
+            On rank 0, a report of what a training takes: ranks, data, messages and memory. None elsewhere.
         """
-        rehearsal = DryRun(self.job.topology.leads)
-        self.callbacks, self.files, self.verbose = [rehearsal], None, False
+        dry_run = DryRun(self.job.topology.leads)
+        self.callbacks = [dry_run]
+        self.files = None
+        self._config = replace(self._config, verbose=False)
         self.job = replace(self.job, checkpoints=CheckpointArguments(), replay=ReplayArguments(), worker_accuracy=False)
-        history = self.train()
-        if history is None or self.model is None:
+        result = self._train()
+        if result is None or self.model is None:
             return None
         one_process = isinstance(self.world, VirtualWorld)
         job = replace(self.job, loss=weighted_loss(self.job))
-        return told(job, self.plan, history, Layout.of(self.model), self.pools, rehearsal.tallies, one_process)
+        return format_report(job, result, Layout.of(self.model), dry_run.worker_stats, one_process)
 
     def stop(self, reason: str, at_once: bool = False) -> None:
         """Stop training at the next validation point; only to be called on rank 0.
 
-        reason: recorded in the history.
-        at_once: stops without another validation, as soon as the updates in progress allow; if all ranks are on one
-        host, within 0.1 s. The epoch under way then gets no entry in the history.
+        Args:
+            reason: Recorded in the history.
+            at_once: Stops without another validation, as soon as the updates in progress allow; if all ranks are on
+                one host, within 0.1 s. The current epoch then gets no entry in the history.
         """
-        self.stop_training, self.stop_reason = True, reason
+        self.stop_training = True
+        self.stop_reason = reason
         self.stop_at_once |= at_once
 
     def evaluate(self) -> dict[str, float] | None:
         """Validate once, without training; every rank has to call this.
 
-        Returns {"val_loss": ..., "val_acc": ...} on rank 0, None elsewhere. After `train()` it evaluates the
-        trained model, before that the model as the builder makes it, with the weights that the builder was
-        given. Raises OptionsError or DataError, the same on every rank.
+        After `train()` it evaluates the trained model, before that the model as the builder makes it, with the
+        weights that the builder was given.
+
+        Returns:
+            {"val_loss": ..., "val_acc": ...} on rank 0, None elsewhere.
+
+        Raises:
+            OptionsError: On every rank, if there are no validation data, or they do not fit the model.
+            DataError: On every rank, if they cannot be read.
         """
-        with self._alone("evaluate()"), self.job.reading():
-            return self.world.run(Session(self).evaluate)
+        with self._exclusive_call("evaluate()"), self.job.reading():
+            return self.world.run(self._make_session().evaluate)
 
     def check_data(self) -> list[str] | None:
         """Check all files of both lists; every rank has to call this.
 
-        Prints a line about each file on rank 0, and returns the lines there. Raises DataError on every rank if
-        something is wrong. `train()` may be called afterwards.
+        Rank 0 prints a line about each file. `train()` may be called afterwards.
+
+        Returns:
+            These lines on rank 0.
+
+        Raises:
+            DataError: On every rank, if something is wrong.
         """
-        with self._alone("check_data()"), self.job.reading():
-            return self.world.run(Session(self).check_data)
+        with self._exclusive_call("check_data()"), self.job.reading():
+            return self.world.run(self._make_session().check_data)
 
     @contextmanager
-    def _alone(self, what: str) -> Iterator[None]:
-        """All ranks do this together, and nothing else meanwhile: raises OptionsError if a callback calls it."""
-        if self._under_way:
+    def _exclusive_call(self, name: str) -> Iterator[None]:
+        """Mark a call that all ranks make together. Raises OptionsError if a callback makes one meanwhile."""
+        if self._running_call:
             raise OptionsError(
-                f"{what} is called while {self._under_way} is running: a callback finds the results of validations in "
-                "its logs, and can compute others with manager.model"
+                f"{name} is called while {self._running_call} is running: a callback finds the results of validations "
+                "in its logs, and can compute others with manager.model"
             )
-        atexit.unregister(self._check_left)
-        self._under_way = what
+        atexit.unregister(self._abort_unused)
+        self._running_call = name
         try:
             yield
         finally:
-            self._under_way = None
+            self._running_call = None
 
     def figure_of_merit(self) -> float | None:
         """The last validation loss, or the last training loss without validation; None on ranks other than 0."""
@@ -345,12 +361,23 @@ class MPIManager:
 
     def close(self) -> None:
         """Leave without training. A rank that creates a manager and ends without this or `train()` aborts the job."""
-        atexit.unregister(self._check_left)
+        atexit.unregister(self._abort_unused)
 
-    def _check_left(self) -> None:
+    def _abort_unused(self) -> None:
         """At exit, abort the job: the other ranks would wait for ever for one that leaves without `train()`."""
         self.world.abandon("it made an MPIManager and ended without train(): call train() (or close()) on every rank")
 
 
-def path_of(path: str | Path | None) -> Path | None:
-    return None if path is None else Path(path)
+def _recorded_settings(config: RunConfig, algo: Algo, data: Data) -> dict[str, Any]:
+    """The settings in effect, for the history."""
+    return {
+        **algo.recorded(),
+        **weighting_of(data).recorded(),
+        "batch": data.batch_size,
+        "epochs": config.training.epochs,
+        "rounds": config.training.rounds,
+        "schedule": config.schedule.recorded(),
+        **config.ranks.recorded(),
+        **config.devices.recorded(),
+        **{rule.name: str(rule) for rule in config.rules},
+    }

@@ -14,9 +14,10 @@ from nnlo.algos import Pattern
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.loader import Batch, as_batch
+from nnlo.data.plan import ProbeBatch
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
-from nnlo.manager.data_probe import ProbeBatch, add_data_hint
+from nnlo.manager.data_probe import add_data_hint
 from nnlo.manager.data_setup import training_intake, validation_intake
 from nnlo.model import GradientStep, Replica, check_amp, check_fit, check_gradient, replica_of, user_code
 from nnlo.model.checks import unused_parameters
@@ -38,16 +39,16 @@ from nnlo.training.seeds import Purpose, derived, seed_everything
 async def prepare(transport: Transport, job: Job, device: str = CPU) -> RankContext:
     """Set up this rank, which computes on `device`. Raises the same NnloError on every rank if one cannot start."""
     plan = await run_on_all(transport, partial(_plan_exchange, job))
-    intake = await training_intake(transport, job)
-    validation = await validation_intake(transport, job, intake.held_out, intake.sample)
+    train_data = await training_intake(transport, job)
+    val_data = await validation_intake(transport, job, train_data.held_out, train_data.sample)
     module = await run_on_all(transport, partial(build_model, job))
-    layout, groups = await run_on_all(transport, partial(make_layout, job, module, intake.sample))
+    layout, groups = await run_on_all(transport, partial(make_layout, job, module, train_data.sample))
     await _require_same_model(transport, layout)
     if job.torch_optimizer is not None and _has_weight_decay(job.torch_optimizer, groups):
-        groups = await _exclude_unused_from_decay(transport, job, module, layout, groups, intake.sample)
-    if validation and validation.sample:
-        await run_on_all(transport, partial(_try_validation, job, module, layout, validation.sample, intake.sample))
-    replica = await run_on_all(transport, partial(_make_replica, device, job, module, layout, intake.sample))
+        groups = await _exclude_unused_from_decay(transport, job, module, layout, groups, train_data.sample)
+    if val_data and val_data.sample:
+        await run_on_all(transport, partial(_try_validation, job, module, layout, val_data.sample, train_data.sample))
+    replica = await run_on_all(transport, partial(_make_replica, device, job, module, layout, train_data.sample))
     node = job.topology.nodes[transport.rank]
     leader = transport.peers[node.team[0]] if node.team else transport.id
     seed_everything(*(derived(job.seed, Purpose.RANK, peer) for peer in (transport.id, leader)))
@@ -55,7 +56,7 @@ async def prepare(transport: Transport, job: Job, device: str = CPU) -> RankCont
     team = await form_team(transport, job, node)
     if plan.is_in_place:
         await run_on_all(transport, partial(_require_shared_memory, group, job))
-    context = RankContext(plan, module, layout, groups, intake, validation, group, team, replica=replica)
+    context = RankContext(plan, module, layout, groups, train_data, val_data, group, team, replica=replica)
     return await _with_shared_store(context, job)
 
 
@@ -93,7 +94,7 @@ async def _with_shared_store(context: RankContext, job: Job) -> RankContext:
                 return context
             optimizer.begin()
             optimizer_bytes = state_bytes(optimizer)
-    sums = len(job.metric_names)
+    sums = len(job.sum_names)
     workers = group.peers[1:]
     store_bytes = SharedStoreMemory.header_bytes(sums) + optimizer_bytes + Arena.nbytes(layout, sums)
     slot_bytes = WireFormat.for_worker(job, plan, layout).update_bytes if plan.is_synchronous else 0
@@ -125,6 +126,12 @@ def build_model(job: Job) -> nn.Module:
     return module
 
 
+def parameter_dtype(module: nn.Module) -> torch.dtype:
+    """The type of the model's first floating-point parameter, else torch's default."""
+    dtypes = (parameter.dtype for parameter in module.parameters() if parameter.is_floating_point())
+    return next(dtypes, torch.get_default_dtype())
+
+
 def make_layout(job: Job, module: nn.Module, sample: ProbeBatch | None) -> tuple[Layout, tuple[Group, ...]]:
     """The layout of the model and its parameter groups, after it was tried on a few samples."""
     layout = Layout.of(module)
@@ -132,7 +139,7 @@ def make_layout(job: Job, module: nn.Module, sample: ProbeBatch | None) -> tuple
     _check_summable(job, layout)
     if sample is not None:
         with add_data_hint(sample.schema):
-            try_on(job, module, as_batch(sample.x, sample.y, layout.dtype))
+            try_model(job, module, as_batch(sample.x, sample.y, layout.dtype))
     return layout, _make_groups(job, module, layout)
 
 
@@ -144,7 +151,7 @@ def _check_summable(job: Job, layout: Layout) -> None:
         raise OptionsError("MPI cannot add up bfloat16: build the model in float32, and compute with --amp bf16")
 
 
-def try_on(job: Job, module: nn.Module, batch: Batch) -> None:
+def try_model(job: Job, module: nn.Module, batch: Batch) -> None:
     """Try the model, the loss and the metrics on a small batch. Raises OptionsError."""
     check_fit(module, batch.x, batch.y, job.loss, job.metrics)
     check_gradient(module, batch.x, batch.y, job.loss)
@@ -153,10 +160,10 @@ def try_on(job: Job, module: nn.Module, batch: Batch) -> None:
 
 
 def _try_validation(
-    job: Job, module: nn.Module, layout: Layout, sample: ProbeBatch, trained: ProbeBatch | None
+    job: Job, module: nn.Module, layout: Layout, sample: ProbeBatch, train_sample: ProbeBatch | None
 ) -> None:
     """Try the model on validation samples that are not of the same types as those it is trained on."""
-    if trained is None or sample.form != trained.form:
+    if train_sample is None or sample.form != train_sample.form:
         batch = as_batch(sample.x, sample.y, layout.dtype)
         try:
             check_fit(module, batch.x, batch.y, job.loss, job.metrics)
@@ -208,6 +215,10 @@ async def _exclude_unused_from_decay(
 async def _require_same_model(transport: Transport, layout: Layout) -> None:
     """Raises OptionsError on every rank if two of them have built different models."""
     digests = await all_gather_object(transport, layout.digest)
-    odd = [peer for peer, other in zip(transport.peers, digests, strict=True) if other != digests[0]]
-    fault = f"rank {odd[0]} built another model than rank 0: build_model() must do the same everywhere" if odd else ""
+    differing = [peer for peer, other in zip(transport.peers, digests, strict=True) if other != digests[0]]
+    fault = (
+        f"rank {differing[0]} built another model than rank 0: build_model() must do the same everywhere"
+        if differing
+        else ""
+    )
     await raise_on_all(transport, OptionsError(fault) if fault else None)

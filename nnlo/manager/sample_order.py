@@ -15,11 +15,12 @@ from nnlo.comm.base import Transport
 from nnlo.data.balance import HARMFUL_SKEW, has_simple_labels, label_skew, read_label_groups
 from nnlo.data.buffer import KEPT_BLOCKS, can_keep_all, stored_type
 from nnlo.data.loader import IndexedLoader
+from nnlo.data.plan import FileSource, TrainingDataPlan
 from nnlo.data.shuffle import Shuffle, StratifiedShuffle
 from nnlo.data.stretches import MIXING_LEVELS, MixingLevel, stretch_edges
 from nnlo.errors import DataError
 from nnlo.logs import LOG
-from nnlo.manager.data_setup import FileSource, TrainingDataPlan, is_classification
+from nnlo.manager.data_setup import is_classification
 from nnlo.roles.context import RankContext
 from nnlo.training.job import Job
 from nnlo.training.replay import read_record
@@ -31,63 +32,63 @@ _PROBED_SAMPLES = 1024
 _WHOLE = "whole"
 
 
-async def choose_order(transport: Transport, job: Job, setup: RankContext) -> RankContext:
+async def choose_order(transport: Transport, job: Job, context: RankContext) -> RankContext:
     """Choose the order of the training samples. Every rank calls this, once the checkpoint to resume from is known.
 
     A checkpoint or record that names no order was begun in blocks of consecutive samples, and goes on in those.
 
     Returns:
-        `setup` with an intake that reads the samples in that order.
+        `context` with a training data plan that reads the samples in that order.
 
     Raises:
         DataError: On every rank, if a file or the record to replay cannot be read.
     """
-    source = setup.train_data.source
+    source = context.train_data.source
     if source is None:
-        return setup
+        return context
     stored = []
-    if setup.resuming or job.replay.replay is not None:
-        found = await run_on_all(transport, lambda: [] if transport.rank else _stored_order(job, setup))
-        stored = (await all_gather_object(transport, found))[0]
+    if context.resuming or job.replay.replay is not None:
+        stored_on_rank = await run_on_all(transport, lambda: [] if transport.rank else _stored_order(job, context))
+        stored = (await all_gather_object(transport, stored_on_rank))[0]
     if stored == [None]:
-        if source.largest_part > source.buffer and await _measure_skew(transport, job, setup, None) > HARMFUL_SKEW:
+        if source.largest_part > source.buffer and await _measure_skew(transport, job, context, None) > HARMFUL_SKEW:
             _warn(transport, job, "this run goes on in the order it began in: train anew to have the samples mixed")
-        return setup
-    intake = await _mix(transport, job, setup, source)
-    if stored and stored != [intake.order] and setup.restored and len(intake.pools) == 1:
+        return context
+    plan = await _mix(transport, job, context, source)
+    if stored and stored != [plan.order] and context.restored and len(plan.pools) == 1:
         LOG.warning("--restore: the training files have other chunks or labels: samples of this epoch may count twice")
-    return replace(setup, train_data=intake)
+    return replace(context, train_data=plan)
 
 
-def _stored_order(job: Job, setup: RankContext) -> list[str | None]:
+def _stored_order(job: Job, context: RankContext) -> list[str | None]:
     """The order that the checkpoint, or else the record, names; empty if there is neither."""
-    if setup.restored:
-        return [setup.restored.saved.about["job"].get("order")]
+    if context.restored:
+        return [context.restored.saved.about["job"].get("order")]
     return [read_record(job.replay.replay).about.get("order")] if job.replay.replay else []
 
 
-async def _mix(transport: Transport, job: Job, setup: RankContext, source: FileSource) -> TrainingDataPlan:
-    """The intake in the order of a new run."""
-    intake = setup.train_data
+async def _mix(transport: Transport, job: Job, context: RankContext, source: FileSource) -> TrainingDataPlan:
+    """The plan with the sample order of a new run."""
+    plan = context.train_data
     if source.largest_part <= source.buffer:
-        return replace(intake, order=_WHOLE)
+        return replace(plan, order=_WHOLE)
     batch = source.data.batch_size
-    nbytes = source.largest_part * _stored_bytes(source, setup.layout.dtype)
+    nbytes = source.largest_part * _stored_bytes(source, context.layout.dtype)
     stays_in_memory = can_keep_all(nbytes) or source.largest_part <= KEPT_BLOCKS * source.capacity
     if stays_in_memory and job.shuffle_buffer is None:
         whole = Shuffle(source.index.samples, batch, source.index.samples, source.order.seed)
-        feed = partial(IndexedLoader, source.data, source.index, whole, rows_per_read=source.capacity)
-        return replace(intake, feed=feed, order=_WHOLE)
+        make_loader = partial(IndexedLoader, source.data, source.index, whole, rows_per_read=source.capacity)
+        return replace(plan, feed=make_loader, order=_WHOLE)
 
     chunk_rows = await _share_chunk_rows(transport, source)
-    tried = []
+    candidates = []
     for level in MIXING_LEVELS:
         order = _stratify(source, chunk_rows, level, redraws=not stays_in_memory)
-        skew = await _measure_skew(transport, job, setup, order)
-        tried.append((skew, level, order))
+        skew = await _measure_skew(transport, job, context, order)
+        candidates.append((skew, level, order))
         if skew <= level.tolerance:
             break
-    skew, level, order = min(tried, key=lambda one: one[0])
+    skew, level, order = min(candidates, key=lambda candidate: candidate[0])
     fix = "store the samples in smaller files" if source.data.whole_files else "store the samples in smaller chunks"
     cuts_chunks = level.reads > 1 and any(
         not 0 < rows * level.stretches <= order.buffer for rows in chunk_rows.values()
@@ -96,9 +97,9 @@ async def _mix(transport: Transport, job: Job, setup: RankContext, source: FileS
         _warn(transport, job, f"raise --shuffle-buffer, {fix}, or shuffle them once beforehand")
     elif cuts_chunks and transport.rank == 0:
         LOG.info("--train-data: sorted samples are read several times to mix them; to read faster, %s", fix)
-    described = repr((level.stretches, level.reads, order.redraws, list(chunk_rows.values())))
-    name = f"stratified ({hashlib.sha256(described.encode()).hexdigest()[:12]})"
-    return replace(intake, feed=partial(IndexedLoader, source.data, source.index, order), order=name)
+    description = repr((level.stretches, level.reads, order.redraws, list(chunk_rows.values())))
+    name = f"stratified ({hashlib.sha256(description.encode()).hexdigest()[:12]})"
+    return replace(plan, feed=partial(IndexedLoader, source.data, source.index, order), order=name)
 
 
 def _stored_bytes(source: FileSource, dtype: torch.dtype) -> int:
@@ -118,17 +119,17 @@ async def _share_chunk_rows(transport: Transport, source: FileSource) -> dict[st
     files = source.index.files
     if source.data.whole_files:
         return dict.fromkeys(files, 0)
-    own = files[transport.rank :: transport.size]
-    found = await run_on_all(transport, lambda: [source.data.chunk_rows(file) for file in own])
-    shares = await all_gather_object(transport, found)
-    return {file: shares[at % transport.size][at // transport.size] for at, file in enumerate(files)}
+    own_files = files[transport.rank :: transport.size]
+    own_rows = await run_on_all(transport, lambda: [source.data.chunk_rows(file) for file in own_files])
+    shares = await all_gather_object(transport, own_rows)
+    return {file: shares[number % transport.size][number // transport.size] for number, file in enumerate(files)}
 
 
-async def _measure_skew(transport: Transport, job: Job, setup: RankContext, order: Shuffle | None) -> float:
+async def _measure_skew(transport: Transport, job: Job, context: RankContext, order: Shuffle | None) -> float:
     """The `label_skew` of the shuffle buffers of `order`, or of the consecutive ones; the worst of all data splits."""
-    source = setup.train_data.source
+    source = context.train_data.source
     assert source is not None
-    probes = transport.rank in job.topology.leads if len(setup.train_data.pools) > 1 else transport.rank == 0
+    probes = transport.rank in job.topology.leads if len(context.train_data.pools) > 1 else transport.rank == 0
     probe = partial(_probe, source, order or source.order, is_classification(job))
     skews: list[float] = await all_gather_object(
         transport, await run_on_all(transport, probe if probes else lambda: 0.0)

@@ -3,146 +3,177 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
-from nnlo.comm.base import Transport
+from nnlo.comm.base import Transport, World
 from nnlo.comm.virtual.local import LocalWorld, on_virtual_clock
 from nnlo.comm.virtual.world import VirtualWorld
-from nnlo.data.lists import file_list
-from nnlo.errors import Finished, OptionsError
+from nnlo.data.lists import FileList, file_list
+from nnlo.errors import OptionsError
 from nnlo.logs import LOG
-from nnlo.manager.check_data import check_job
+from nnlo.manager.check_data import check_job_data
+from nnlo.manager.coordinator import Reporting, RunState, run_coordinator
 from nnlo.manager.data_cache import CachedFiles
 from nnlo.manager.devices import DeviceAssignment, VisibleDevices, deal, dealt, told
-from nnlo.manager.evaluate import measure_worker, run_evaluation, tried_exports
-from nnlo.manager.leading import Leading
-from nnlo.manager.outputs import written_late
+from nnlo.manager.evaluate import measure_worker, run_evaluation
+from nnlo.manager.outputs import prepare_exports
 from nnlo.manager.preflight import prepare
+from nnlo.manager.restore import is_restart, load_checkpoint, open_checkpoint_folder
 from nnlo.manager.sample_order import choose_order
 from nnlo.manager.weighting import has_balanced_weights, resolve_weights, weighted_loss
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.checkpointer import keep_best_monitor, measured_names
 from nnlo.roles.dispatch import run_role
+from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.replay import open_message_order
 from nnlo.runtime.threads import Place, about_binding, has_own_core, own_place, set_threads
 from nnlo.runtime.watchdog import Watchdog
 from nnlo.topology import Role
 from nnlo.training.callbacks import Callbacks
-from nnlo.training.checkpoint.contents import Restored
-from nnlo.training.checkpoint.store import Saved, Store
+from nnlo.training.config.run_config import RunConfig
 from nnlo.training.history import History, begin_history, named
-from nnlo.training.io.export import Exports
 from nnlo.training.job import Job
 from nnlo.training.replay import side_by_side
 from nnlo.training.seeds import streams
+from nnlo.training.signals import Signals
 from nnlo.version import __version__
 
-if TYPE_CHECKING:
-    from nnlo.manager.manager import MPIManager
+
+@dataclass(frozen=True)
+class TrainingResult:
+    """What rank 0 has after a training.
+
+    Attributes:
+        history: The history.
+        plan: The exchange protocol that was used.
+        epoch_batches: The batches of an epoch: one number for all workers, or one for each.
+    """
+
+    history: History
+    plan: ExchangePlan
+    epoch_batches: Sequence[int]
 
 
+@dataclass(frozen=True, kw_only=True)
 class Session:
-    """The coroutines behind the manager's methods `evaluate`, `check_data` and `train`; every rank runs them."""
+    """The coroutines behind the manager's methods `train`, `evaluate` and `check_data`; every rank runs them.
 
-    def __init__(self, manager: MPIManager) -> None:
-        self._manager, self._may_replace = manager, manager.overwrite
+    Attributes:
+        world: The world in which the ranks run.
+        job: The job, still without its files.
+        train_list: The training files, as the user has named them.
+        val_list: The same for validation.
+        config: The settings.
+        settings: Those in effect, as the history and a recorded run store them.
+        state: What the training shares with its callbacks.
+        reporting: Where it reports to.
+        signals: The signals that preempt the job.
+    """
+
+    world: World
+    job: Job
+    train_list: FileList
+    val_list: FileList
+    config: RunConfig
+    settings: Mapping[str, Any]
+    state: RunState
+    reporting: Reporting
+    signals: Signals
 
     async def evaluate(self, transport: Transport) -> dict[str, float] | None:
-        job = await run_on_all(transport, self._job)
+        """Validate once; returns loss and metrics on rank 0."""
+        job = await run_on_all(transport, self._job_with_files)
         if job.train_split is None and not has_balanced_weights(job):
             job = replace(job, train_files=[])  # not read, so not copied to the cache either
-        with CachedFiles(job) as cached:
-            job = await resolve_weights(transport, await cached.copied(transport), trains=False)
-            device = (await self._deal(transport, {0})).devices[transport.rank]
-            return await run_evaluation(transport, job, self._manager.model, device)
+        with CachedFiles(job) as cache:
+            job = await resolve_weights(transport, await cache.copy_files(transport), trains=False)
+            device = (await self._assign_devices(transport, {0})).devices[transport.rank]
+            return await run_evaluation(transport, job, self.state.model, device)
 
     async def check_data(self, transport: Transport) -> list[str]:
-        job = await run_on_all(transport, self._job)
-        with CachedFiles(job) as cached:
-            copies = await cached.copied(transport)
-            lines = await check_job(transport, replace(copies, loss=weighted_loss(job)), job)
-            await resolve_weights(transport, copies)
+        """Check all files; returns the lines of the report."""
+        job = await run_on_all(transport, self._job_with_files)
+        with CachedFiles(job) as cache:
+            cached_job = await cache.copy_files(transport)
+            lines = await check_job_data(transport, replace(cached_job, loss=weighted_loss(job)), job)
+            await resolve_weights(transport, cached_job)
             return lines
 
-    async def train(self, transport: Transport) -> History | None:
-        manager = self._manager
+    async def train(self, transport: Transport) -> TrainingResult | None:
+        """Set up all ranks and train; returns the result on rank 0."""
+        overwrite = self.state.overwrite  # as it is before a restart allows the run to replace its own files
         transport.starting = True
-        manager.observation.begin(transport)
-        places = await introduced(transport)
-        await on_master(transport, self._check_files)
-        dealt = await self._deal(transport, self._computing())
-        with CachedFiles(await run_on_all(transport, self._job)) as cached:
-            job = await resolve_weights(transport, await cached.copied(transport))
-            setup = await prepare(transport, job, dealt.devices[transport.rank])
-            job = await run_on_all(transport, partial(job.resolved, setup.train_data.samples))
-            await on_master(transport, partial(self._check_callbacks, setup))
-            setup = await self._checkpointed(transport, job, setup)
-            setup = await choose_order(transport, job, setup)
-            exports = await on_master(transport, partial(self._exports, job, setup))
-            threads = await self._threads(transport, places)
-            setup = await self._in_turns(transport, job, setup, threads)
+        self.reporting.observation.begin(transport)
+        places = await _gather_places(transport)
+        await _run_on_rank_zero(transport, self._check_output_files)
+        assignment = await self._assign_devices(transport, self._gpu_ranks())
+        with CachedFiles(await run_on_all(transport, self._job_with_files)) as cache:
+            job = await resolve_weights(transport, await cache.copy_files(transport))
+            context = await prepare(transport, job, assignment.devices[transport.rank])
+            job = await run_on_all(transport, partial(job.resolved, context.train_data.samples))
+            await _run_on_rank_zero(transport, partial(self._check_callbacks, job, context))
+            context = await self._open_checkpoints(transport, job, context, overwrite)
+            context = await choose_order(transport, job, context)
+            exports = await _run_on_rank_zero(transport, partial(prepare_exports, self.reporting.files, job, context))
+            threads = await self._set_threads(transport, places)
+            context = await self._open_message_order(transport, job, context, threads)
             transport.starting = False
             transport.trace.add("setup", 0.0)
             if transport.rank:
-                await self._work(transport, job, setup, places[transport.rank][0])
+                await self._run_other_rank(transport, job, context, places[transport.rank][0])
                 return None
-            LOG.info("%s", self._begin_line(setup))
-            LOG.info("exchange: %s", setup.plan)
-            if dealt.told:
-                LOG.info("GPUs: %s", dealt.told)
-            history = self._begin_history(transport.peers, setup, places, threads, dealt.devices)
+            self._log_start(context, assignment)
+            history = self._begin_history(transport.peers, context, places, threads, assignment.devices)
             try:
-                return await Leading(manager, transport, job, setup, exports).run(history)
+                await run_coordinator(transport, job, context, self.state, self.reporting, exports, history)
             finally:
-                setup.message_order.close()
-                Callbacks(manager.callbacks).close()
+                context.message_order.close()
+                Callbacks(self.reporting.callbacks).close()
+            return TrainingResult(history, context.plan, context.train_data.pools)
 
-    def _check_files(self) -> None:
-        """Check the output files. A run that resumes from a checkpoint may replace its own, see `_check_own`.
-
-        So may one that starts again since it died before its first checkpoint.
-        """
-        manager, source = self._manager, self._manager.job.checkpoints.source
-        manager.overwrite |= source is not None and (Saved.is_at(source) or bool(Store(source).names()))
-        if manager.files:
-            manager.overwrite |= source is not None and Store(source).told("output") == manager.files.prefix
-            manager.files.overwrite = manager.overwrite
-            manager.files.check()
-
-    def _job(self) -> Job:
+    def _job_with_files(self) -> Job:
         """The job with the files that this rank finds in the file lists."""
-        manager = self._manager
-        train_files = file_list(manager.train_list, "--train-data")
-        return replace(manager.job, train_files=train_files, val_files=file_list(manager.val_list, "--val-data"))
+        train_files = file_list(self.train_list, "--train-data")
+        return replace(self.job, train_files=train_files, val_files=file_list(self.val_list, "--val-data"))
 
-    def _computing(self) -> list[int]:
+    def _check_output_files(self) -> None:
+        files = self.reporting.files
+        self.state.overwrite |= is_restart(self.job.checkpoints.source, files)
+        if files:
+            files.overwrite = self.state.overwrite
+            files.check()
+
+    def _check_callbacks(self, job: Job, context: RankContext) -> None:
+        Callbacks(self.reporting.callbacks).check(measured_names(job, context))
+        keep_best_monitor(job, context)
+
+    def _gpu_ranks(self) -> list[int]:
         """The ranks that are to have a GPU, workers first."""
-        wanted, topology = self._manager.devices, self._manager.job.topology
-        return [*(node.rank for node in topology.nodes if node.worker), *([0] if wanted.master_gpu else [])]
+        workers = [node.rank for node in self.job.topology.nodes if node.worker]
+        return [*workers, 0] if self.config.devices.master_gpu else workers
 
-    async def _deal(self, transport: Transport, users: Collection[int]) -> DeviceAssignment:
-        """The device of each rank; if all ranks run in one process, they share one GPU, rank 0 included."""
-        wanted = self._manager.devices
-        if on_virtual_clock(self._manager.world):
+    async def _assign_devices(self, transport: Transport, gpu_ranks: Collection[int]) -> DeviceAssignment:
+        """Choose the device of each rank; if all ranks run in one process, they share one GPU, rank 0 included."""
+        options = self.config.devices
+        if on_virtual_clock(self.world):
             return DeviceAssignment.none(transport.size)
-        if isinstance(self._manager.world, LocalWorld):
-            own = VisibleDevices.own()
-            devices = await run_on_all(transport, lambda: dealt(wanted, [own], [0]))
-            return DeviceAssignment(devices * transport.size, told([own], devices))
-        return await deal(transport, wanted, users)
+        if isinstance(self.world, LocalWorld):
+            visible = VisibleDevices.own()
+            devices = await run_on_all(transport, lambda: dealt(options, [visible], [0]))
+            return DeviceAssignment(devices * transport.size, told([visible], devices))
+        return await deal(transport, options, gpu_ranks)
 
-    async def _threads(self, transport: Transport, places: Sequence[Place]) -> list[int]:
+    async def _set_threads(self, transport: Transport, places: Sequence[Place]) -> list[int]:
         """Fit this rank's threads, and how it waits, to its cores; returns the number of threads of each rank."""
-        if isinstance(self._manager.world, VirtualWorld):
+        if isinstance(self.world, VirtualWorld):
             return await all_gather_object(transport, torch.get_num_threads())
-        masters = self._masters()
+        masters = [node.rank for node in self.job.topology.nodes if not node.worker]
         if warning := about_binding(transport.rank, places, masters, os.cpu_count() or 1):
             LOG.warning(warning, extra={"rank": transport.id})
         threads = await all_gather_object(transport, set_threads(transport.rank, places, masters))
@@ -150,147 +181,108 @@ class Session:
             transport.stay_alert()
         return threads
 
-    def _masters(self) -> list[int]:
-        return [node.rank for node in self._manager.job.topology.nodes if not node.worker]
+    async def _open_checkpoints(
+        self, transport: Transport, job: Job, context: RankContext, overwrite: bool
+    ) -> RankContext:
+        """Open the checkpoint folder; returns `context` with the checkpoint to resume from, if there is one."""
+        folder = job.checkpoints.checkpoint
+        source = job.checkpoints.source
+        restored = None
+        resuming = False
+        if folder is not None:
+            await _run_on_rank_zero(transport, partial(open_checkpoint_folder, folder, source, overwrite))
+        if source is not None:
+            rules = [f"{rule.flag} {rule}" for rule in self.config.rules]
+            load = partial(load_checkpoint, source, job, context, rules, self.reporting.files, overwrite)
+            restored = await _run_on_rank_zero(transport, load)
+            resuming = (await all_gather_object(transport, restored is not None))[0]
+        checkpointing = resuming or folder is not None
+        return replace(context, checkpointing=checkpointing, resuming=resuming, restored=restored, signals=self.signals)
 
-    async def _checkpointed(self, transport: Transport, job: Job, setup: RankContext) -> RankContext:
-        """`setup` with the checkpoint to resume from, if there is one. Raises the same error on every rank."""
-        base, restored, restores = job.checkpoints.checkpoint, None, False
-        if base is not None:
-            await on_master(transport, partial(opened, base, job.checkpoints.source, self._may_replace))
-        if job.checkpoints.source is not None:
-            restored = await on_master(transport, partial(self._restored, job, setup, job.checkpoints.source))
-            restores = (await all_gather_object(transport, restored is not None))[0]
-        keeps = restores or base is not None
-        return replace(setup, checkpointing=keeps, resuming=restores, restored=restored, signals=self._manager.signals)
-
-    def _restored(self, job: Job, setup: RankContext, source: Path) -> Restored | None:
-        own = setup.fingerprint(job)
-        restored = Restored.of(source, own, fresh=job.checkpoints.automatic)
-        if restored is None:
-            LOG.info("--restore auto: no checkpoint in %s yet, training begins", source)
-        elif reason := restored.over(job, self._manager.rules):
-            files, continues = self._manager.files, job.checkpoints.checkpoint == source
-            if files and continues and written_late(restored, setup, files, partial(self._exports, job, setup)):
-                reason = f"{reason}; its results, which were missing, are now in {files.folder}"
-            raise Finished(f"{restored.saved.folder}: {reason}")
-        else:
-            self._check_own(restored)
-            about = restored.saved.about
-            LOG.info("goes on from checkpoint %s: epoch %.4g", restored.saved.folder, about["epoch"])
-        return restored
-
-    def _check_own(self, restored: Restored) -> None:
-        """Raises OptionsError if there are output files of this name that the resumed run cannot have written."""
-        files = self._manager.files
-        if files and not self._may_replace and restored.history.get("trial") != files.trial_name:
-            files.overwrite = False
-            files.check()
-
-    async def _in_turns(self, transport: Transport, job: Job, setup: RankContext, threads: list[int]) -> RankContext:
-        """`setup` with the record of message order that rank 0 writes or replays, if any.
-
-        Raises the same error on every rank.
-        """
+    async def _open_message_order(
+        self, transport: Transport, job: Job, context: RankContext, threads: list[int]
+    ) -> RankContext:
+        """Open the file of --record or --replay, if any; returns `context` with it on rank 0."""
         if job.replay.record is None and job.replay.replay is None:
-            return setup
-        manager = self._manager
-        devices = manager.devices.recorded()
-        about = side_by_side({name: value for name, value in manager.settings.items() if name not in devices})
-        about |= {"ranks": transport.size, "threads": threads, "checkpoints": str(setup.checkpointing)}
-        about |= setup.fingerprint(job)
-        turns = await on_master(transport, partial(open_message_order, job, setup.plan, about))
-        return replace(setup, message_order=turns) if turns else setup
+            return context
+        device_options = self.config.devices.recorded()
+        header = side_by_side({name: value for name, value in self.settings.items() if name not in device_options})
+        header |= {"ranks": transport.size, "threads": threads, "checkpoints": str(context.checkpointing)}
+        header |= context.fingerprint(job)
+        order = await _run_on_rank_zero(transport, partial(open_message_order, job, context.plan, header))
+        return replace(context, message_order=order) if order else context
 
-    def _check_callbacks(self, setup: RankContext) -> None:
-        callbacks = Callbacks(self._manager.callbacks)
-        callbacks.set_manager(self._manager)
-        callbacks.check(measured_names(self._manager.job, setup))
-        keep_best_monitor(self._manager.job, setup)
-
-    def _exports(self, job: Job, setup: RankContext) -> Exports | None:
-        files = self._manager.files
-        return tried_exports(files.exports, job, setup) if files and files.exports else None
-
-    async def _work(self, transport: Transport, job: Job, setup: RankContext, host: str) -> None:
-        whose = {"rank": transport.id}
-        LOG.info("begins on %s, torch threads: %d", host, torch.get_num_threads(), extra=whose)
-        in_company = not isinstance(self._manager.world, VirtualWorld)
-        watchdog = Watchdog(job.survival.stall_timeout if in_company else 0.0, f"rank {transport.id} on {host}")
+    async def _run_other_rank(self, transport: Transport, job: Job, context: RankContext, host: str) -> None:
+        """Run the role of any rank but 0, then send what `run_coordinator` collects for the history."""
+        log_extra = {"rank": transport.id}
+        LOG.info("begins on %s, torch threads: %d", host, torch.get_num_threads(), extra=log_extra)
+        timeout = 0.0 if isinstance(self.world, VirtualWorld) else job.survival.stall_timeout
+        watchdog = Watchdog(timeout, f"rank {transport.id} on {host}")
         watchdog.start()
         try:
-            await run_role(transport, job, replace(setup, watchdog=watchdog))
+            await run_role(transport, job, replace(context, watchdog=watchdog))
         finally:
             watchdog.stop()
-            if setup.team:
-                setup.team.close()
-        LOG.info("done", extra=whose)
+            if context.team:
+                context.team.close()
+        LOG.info("done", extra=log_extra)
         if job.worker_accuracy:
-            trains = job.topology.nodes[transport.rank].role is Role.WORKER
-            found = await run_on_all(transport, partial(measure_worker, job, setup) if trains else lambda: None)
-            await all_gather_object(transport, [str(transport.id), found] if trains else None)
-        await self._manager.observation.end(transport)
+            is_worker = job.topology.nodes[transport.rank].role is Role.WORKER
+            metrics = await run_on_all(transport, partial(measure_worker, job, context) if is_worker else lambda: None)
+            await all_gather_object(transport, [str(transport.id), metrics] if is_worker else None)
+        await self.reporting.observation.end(transport)
         await raise_on_all(transport, None)
 
-    def _begin_line(self, setup: RankContext) -> str:
-        """A summary of the model, the data and the ranks, for the log."""
-        alone = isinstance(self._manager.world, LocalWorld)
-        ranks = "one process (for more: mpirun -np 3 ...)" if alone else str(self._manager.job.topology)
-        samples = f"{setup.train_data.samples:,} training samples"
-        if setup.val_data and setup.val_data.samples:
-            samples += f", {setup.val_data.samples:,} to validate on"
-        return f"{self._manager.job.builder.name}: {setup.layout.numel:,} parameters, {samples}; {ranks}"
+    def _log_start(self, context: RankContext, assignment: DeviceAssignment) -> None:
+        """Log a summary of the model, the data and the ranks."""
+        is_alone = isinstance(self.world, LocalWorld)
+        ranks = "one process (for more: mpirun -np 3 ...)" if is_alone else str(self.job.topology)
+        samples = f"{context.train_data.samples:,} training samples"
+        if context.val_data and context.val_data.samples:
+            samples += f", {context.val_data.samples:,} to validate on"
+        LOG.info("%s", f"{self.job.builder.name}: {context.layout.numel:,} parameters, {samples}; {ranks}")
+        LOG.info("exchange: %s", context.plan)
+        if assignment.told:
+            LOG.info("GPUs: %s", assignment.told)
 
     def _begin_history(
         self,
         peers: Sequence[int],
-        setup: RankContext,
+        context: RankContext,
         places: Sequence[Place],
         threads: list[int],
         devices: list[str],
     ) -> History:
-        manager = self._manager
+        files = self.reporting.files
         return begin_history(
-            setup.restored.resumed if setup.restored else None,
-            model=manager.job.builder.name,
-            trial=manager.files.trial_name if manager.files else None,
-            arguments=manager.arguments,
-            seed=manager.job.seed,
-            seeds=streams(manager.job.seed, peers),
+            context.restored.resumed if context.restored else None,
+            model=self.job.builder.name,
+            trial=files.trial_name if files else None,
+            arguments={**self.config.arguments, **self.settings},
+            seed=self.job.seed,
+            seeds=streams(self.job.seed, peers),
             ranks=len(places),
             hosts=[host for host, _ in places],
             threads=threads,
             devices=devices,
-            parameters=setup.layout.numel,
-            train_data=named(manager.train_list),
-            val_data=named(manager.val_list),
-            train_samples=setup.train_data.samples,
-            val_samples=setup.val_data.samples if setup.val_data else 0,
+            parameters=context.layout.numel,
+            train_data=named(self.train_list),
+            val_data=named(self.val_list),
+            train_samples=context.train_data.samples,
+            val_samples=context.val_data.samples if context.val_data else 0,
         )
 
 
-def opened(base: Path, source: Path | None, overwrite: bool) -> None:
-    """Create the checkpoint folder. Raises OptionsError if it holds checkpoints that this run does not resume from.
-
-    `overwrite` deletes those instead.
-    """
-    store = Store(base)
-    store.open()
-    if store.names() and source not in (base, *(base / name for name in store.names())):
-        if not overwrite:
-            raise OptionsError(f"--checkpoint {base}: there are checkpoints: give --restore auto, or --overwrite")
-        store.clear()
-
-
-async def introduced(transport: Transport) -> list[Place]:
-    """Where each rank is. Raises OptionsError if ranks have different versions of nnlo."""
-    told = await all_gather_object(transport, [__version__, own_place()])
-    if other := next((f"{host} has {version}" for version, (host, _) in told if version != told[0][0]), None):
-        fault = f"rank 0 has nnlo {told[0][0]}, and {other}: install the same version on all hosts"
+async def _gather_places(transport: Transport) -> list[Place]:
+    """The host and the cores of each rank. Raises OptionsError if ranks have different versions of nnlo."""
+    gathered = await all_gather_object(transport, [__version__, own_place()])
+    expected = gathered[0][0]
+    if other := next((f"{host} has {version}" for version, (host, _) in gathered if version != expected), None):
+        fault = f"rank 0 has nnlo {expected}, and {other}: install the same version on all hosts"
         await raise_on_all(transport, OptionsError(fault))
-    return [place for _, place in told]
+    return [place for _, place in gathered]
 
 
-async def on_master(transport: Transport, work: Callable[[], Any]) -> Any:
+async def _run_on_rank_zero(transport: Transport, work: Callable[[], Any]) -> Any:
     """Do `work` on rank 0 and return its result there, None elsewhere. All ranks raise what it raises."""
     return await run_on_all(transport, work if transport.rank == 0 else lambda: None)

@@ -16,8 +16,8 @@ from nnlo.data.index import Index
 from nnlo.data.loader import as_batch, copied
 from nnlo.errors import DataError, OptionsError
 from nnlo.manager.data_probe import add_data_hint, first_batch, first_rows
-from nnlo.manager.data_setup import enough, of_all, training_index
-from nnlo.manager.preflight import build_model
+from nnlo.manager.data_setup import index_training_data, require_samples, unsharded_copy
+from nnlo.manager.preflight import build_model, parameter_dtype
 from nnlo.model import Loss, check_fit, output_of
 from nnlo.model.weighted_loss import LabelWeightedLoss, OutputScale, with_weights
 from nnlo.model.weighting import BALANCED, LabelForm, Weighting, balanced_weights
@@ -71,28 +71,28 @@ async def resolve_weights(transport: Transport, job: Job, trains: bool = True) -
     loss = weighted_loss(job)
     if not isinstance(loss, LabelWeightedLoss) or not (trains or has_balanced_weights(job)):
         return replace(job, loss=loss)
-    data = of_all(job.data, job)
+    data = unsharded_copy(job)
     index = None
     if not data.makes_batches:
         flag = "--train-data" if trains else f"--class-weights {BALANCED} counts the labels of --train-data"
-        index, _ = await training_index(transport, job, data, warns=False)
-        await run_on_all(transport, partial(enough, index, 1, flag))
+        index, _ = await index_training_data(transport, job, data, warns=False)
+        await run_on_all(transport, partial(require_samples, index, 1, flag))
     forms, elements = await run_on_all(transport, partial(_inspect_labels, job, loss, data, index))
     labels = _own_labels(transport, data, index, elements, job.survival.on_bad_file == "skip")
-    counted = await all_gather_object(
+    rank_counts = await all_gather_object(
         transport, await run_on_all(transport, partial(_count, loss.weighting, forms, labels))
     )
-    scales = await run_on_all(transport, partial(_output_scales, loss.weighting, counted))
+    scales = await run_on_all(transport, partial(_output_scales, loss.weighting, rank_counts))
     return replace(job, loss=LabelWeightedLoss(job.loss, loss.weighting, scales))
 
 
 def _inspect_labels(job: Job, loss: LabelWeightedLoss, data: Data, index: Index | None) -> tuple[list[LabelForm], int]:
-    """The form of each output's labels, which a few samples and a model tell, and their elements in one sample."""
+    """The form of each output's labels, which a few samples and a model show, and their elements in one sample."""
     sample = first_batch(data) if index is None else first_rows(data, index)
     if sample is None:
         raise DataError(f"generate_data() of {type(data).__name__} yields no sample: it must yield (x, y) batches")
     module = build_model(replace(job, built=WeakSet()))
-    dtype = next((one.dtype for one in module.parameters() if one.is_floating_point()), torch.get_default_dtype())
+    dtype = parameter_dtype(module)
     batch = as_batch(sample.x, sample.y, dtype)
     with add_data_hint(sample.schema):
         check_fit(module, batch.x, batch.y, loss, job.metrics)
@@ -129,10 +129,10 @@ def _count(weighting: Weighting, forms: Sequence[LabelForm], labels: Iterator[Ar
     return samples, [total.tolist() for total in totals]
 
 
-def _output_scales(weighting: Weighting, counted: Sequence[_Counts]) -> list[OutputScale]:
+def _output_scales(weighting: Weighting, rank_counts: Sequence[_Counts]) -> list[OutputScale]:
     """The class weights and the mean weight of each output, from what all ranks have counted."""
-    samples = sum(count for count, _ in counted)
-    by_output = list(zip(*(totals for _, totals in counted), strict=True))
+    samples = sum(count for count, _ in rank_counts)
+    by_output = list(zip(*(totals for _, totals in rank_counts), strict=True))
     scales = []
     for number, by_rank in enumerate(by_output, 1):
         counts, weights = torch.tensor(by_rank, dtype=torch.float64).sum(0)

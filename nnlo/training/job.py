@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -20,13 +21,13 @@ from nnlo.model.step import sum_names
 from nnlo.optim import Group, OptimizerSpec, Schedule
 from nnlo.tensors.flat import Layout
 from nnlo.topology import Topology
+from nnlo.training.algo import Algo
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.faults import SurvivalArguments
+from nnlo.training.config.run_config import RunConfig
 from nnlo.training.replay import ReplayArguments
 from nnlo.training.seeds import Purpose, derived
 
-#: The default number of updates in a row with inf or NaN after which a job fails.
-MAX_BAD_UPDATES = 10
 #: The default size of the shuffle buffer, in bytes of samples.
 BUFFER_BYTES = 32 << 20
 
@@ -35,26 +36,17 @@ BUFFER_BYTES = 32 << 20
 class Job:
     """What to train, on which data, how and for how long.
 
-    optimizer: the master's; None if the mode has none.
-    topology: the roles of the ranks.
-    rounds: the number of centre steps after which training ends; None to end after `epochs`.
-    span: the length of `rounds` in epochs, with a fraction; None without `rounds`.
-    validate_every: the number of batches between validations; None to validate only at the ends of epochs.
-    shuffle_buffer: the number of samples shuffled together; None for what fits into BUFFER_BYTES.
-    schedule: scales the learning rate.
-    amp: the 16-bit type of the workers' mixed precision; None for none.
-    train_split: the share of the samples to train on, with the rest for validation, or the fold to validate on.
-    data_split: how training samples are assigned to workers; None for the default of the mode.
-    classes: the classes to train and validate on; None for all.
-    model_accuracy: whether the centre weights are measured on all training samples.
-    worker_accuracy: whether each worker's weights are measured on its share of the training samples.
-    team_backend: how the ranks of one worker sum their gradients.
-    max_bad_updates: the number of updates in a row with inf or NaN after which the job fails.
-    delay: a function from a rank's number to the extra seconds for its next batch.
-    survival: what to do if workers are lost or files cannot be read.
-    checkpoints: which checkpoints to keep, and which one to resume from.
-    replay: the record to write, or the one to repeat.
-    built: the modules that ranks of this process have built, each of which needs one of its own.
+    Attributes that `MPIManager` or `Algo` has as arguments mean the same as there.
+
+    Attributes:
+        val_data: Reads the validation files; it is the object `data` itself only if the user has given none.
+        optimizer: The master's; None if the mode has none.
+        topology: The roles of the ranks.
+        span: The length of `rounds` in epochs, with a fraction; None without `rounds`.
+        survival: What to do if workers are lost or files cannot be read.
+        checkpoints: Which checkpoints to keep, and which one to resume from.
+        replay: The file to record the run in, or the recorded run to repeat.
+        built: The modules that ranks of this process have built, each of which needs one of its own.
     """
 
     data: Data
@@ -68,25 +60,63 @@ class Job:
     metrics: tuple[Metric, ...]
     epochs: int
     topology: Topology
-    rounds: int | None = None
+    rounds: int | None
+    seed: int
+    validate_every: int | None
+    shuffle_buffer: int | None
+    schedule: Schedule
+    amp: torch.dtype | None
+    train_split: float | Fold | None
+    data_split: DataSplit | None
+    classes: str | None
+    model_accuracy: bool
+    worker_accuracy: bool
+    team_backend: str
+    max_bad_updates: int
+    delay: Callable[[int], float] | None
+    survival: SurvivalArguments
+    checkpoints: CheckpointArguments
+    replay: ReplayArguments
     span: float | None = None
-    seed: int = 0
-    validate_every: int | None = None
-    shuffle_buffer: int | None = None
-    schedule: Schedule = field(default_factory=Schedule.of)
-    amp: torch.dtype | None = None
-    train_split: float | Fold | None = None
-    data_split: DataSplit | None = None
-    classes: str | None = None
-    model_accuracy: bool = False
-    worker_accuracy: bool = False
-    team_backend: str = "mpi"
-    max_bad_updates: int = MAX_BAD_UPDATES
-    delay: Callable[[int], float] | None = None
-    survival: SurvivalArguments = field(default_factory=SurvivalArguments)
-    checkpoints: CheckpointArguments = field(default_factory=CheckpointArguments)
-    replay: ReplayArguments = field(default_factory=ReplayArguments)
     built: WeakSet[nn.Module] = field(default_factory=WeakSet, repr=False, compare=False)
+
+    @classmethod
+    def of(
+        cls, config: RunConfig, topology: Topology, algo: Algo, builder: ModelBuilder, data: Data, val_data: Data | None
+    ) -> Job:
+        """The job that a manager's arguments describe, still without files. Raises OptionsError."""
+        training = config.training
+        data_split = config.data_loading.data_split
+        return cls(
+            data=data,
+            val_data=data if val_data is None else copy.copy(val_data),
+            train_files=[],
+            val_files=[],
+            builder=builder,
+            algorithm=algo.algorithm,
+            optimizer=algo.optimizer,
+            loss=algo.loss,
+            metrics=algo.metrics,
+            epochs=max(training.epochs, training.rounds or 1),
+            topology=topology,
+            rounds=training.rounds,
+            seed=training.seed,
+            validate_every=algo.validate_every,
+            shuffle_buffer=config.data.shuffle_buffer,
+            schedule=config.schedule if training.rounds else config.schedule.checked(training.epochs),
+            amp=algo.amp,
+            train_split=config.train_split,
+            data_split=None if data_split is None else DataSplit.of(data_split),
+            classes=config.data_loading.classes,
+            model_accuracy=training.model_accuracy,
+            worker_accuracy=training.worker_accuracy,
+            team_backend=config.ranks.team_backend,
+            max_bad_updates=training.max_bad_updates,
+            delay=config.delay,
+            survival=config.fault_tolerance,
+            checkpoints=config.checkpoints,
+            replay=config.replay,
+        )
 
     @contextmanager
     def reading(self) -> Iterator[None]:
@@ -100,7 +130,12 @@ class Job:
 
     @property
     def metric_names(self) -> tuple[str, ...]:
-        """The names of the sums that come with each update: "loss", the metrics and, with weights, further ones."""
+        """The names of what is reported, and what users may monitor: "loss" and the metrics."""
+        return ("loss", *(metric.name for metric in self.metrics))
+
+    @property
+    def sum_names(self) -> tuple[str, ...]:
+        """The names of the sums that come with each update: `metric_names` and, with weights, internal ones."""
         return sum_names(self.loss, self.metrics)
 
     @property
@@ -156,8 +191,8 @@ class Job:
     @property
     def round_batches(self) -> int:
         """The most batches behind one centre step."""
-        together = self.algorithm.synchronous or self.topology.masters > 1
-        return self.algorithm.sync_every * (self.topology.workers if together else 1)
+        combines_all_workers = self.algorithm.synchronous or self.topology.masters > 1
+        return self.algorithm.sync_every * (self.topology.workers if combines_all_workers else 1)
 
     @property
     def torch_optimizer(self) -> OptimizerSpec | None:

@@ -88,8 +88,12 @@ def test_commands_are_installed():
 @pytest.mark.parametrize("command", FLAGS)
 def test_flags_keep_their_keys_defaults_and_choices(command):
     current = interface.describe_flags(command)
+    has_positional = any(flag.startswith("<") for flag in current)
     for flag, released in FLAGS[command].items():
         assert flag in current
+        if released["nargs"] is None and current[flag]["nargs"] == "+" and not has_positional:
+            # One word may become several, unless the flag would then swallow a positional argument.
+            released = {**released, "nargs": "+"}
         assert {**current[flag], "choices": None} == {**released, "choices": None}, flag
         if "choices" in current[flag]:
             assert set(current[flag]["choices"]) >= set(released["choices"]), flag

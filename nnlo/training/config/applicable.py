@@ -16,42 +16,42 @@ from nnlo.options import build, fields_of
 from nnlo.topology.graphs import GRAPH, OF_GRAPH
 from nnlo.training.config.core import ScheduleArguments, TrainingArguments, optimizer_names, readers
 
-Options = dict[str, Any]
 
-
-def fitted(options: Mapping[str, Any], own: Mapping[str, Any], varied: Sequence[str]) -> Options:
+def fitted(options: Mapping[str, Any], explicit: Mapping[str, Any], varied: Sequence[str]) -> dict[str, Any]:
     """The options without those that the run's choices leave without effect.
 
-    own: those of the run's entry in the file. They are kept, to be refused later, unless the choice is among `varied`,
-    of which the entry has several values.
+    Args:
+        options: All options of the run.
+        explicit: Those that the user has given for this run. They are kept, to be refused later.
+        varied: Choices of which the user has given several values; what they do not read is always dropped.
     """
-    left = dict(options)
-    for name, choice, rest in unread(options):
-        if name not in own or choice in varied:
-            del left[name]
-            left |= {name: rest} if rest else {}
-    return left
+    kept = dict(options)
+    for name, choice, rest in _find_unread(options):
+        if name not in explicit or choice in varied:
+            del kept[name]
+            kept |= {name: rest} if rest else {}
+    return kept
 
 
-def consistent(mode: str, defaults: Mapping[str, Any], given: Mapping[str, Any]) -> Options:
-    """The defaults without the fewest that contradict the `given` options, as `local_lr` does `--sync-every 1`.
+def consistent(mode: str, defaults: Mapping[str, Any], user_options: Mapping[str, Any]) -> dict[str, Any]:
+    """The defaults without the fewest that contradict `user_options`, as `local_lr` does `--sync-every 1`.
 
     If they contradict one another, they are unchanged, to be refused later.
     """
     section = MODES[mode].options
-    names = [field.name for field in fields_of(section) if field.name in defaults.keys() - given.keys()]
+    names = [field.name for field in fields_of(section) if field.name in defaults.keys() - user_options.keys()]
     with suppress(OptionsError):
         build(section, defaults)
         for count in range(len(names) + 1):
             for dropped in combinations(names, count):
-                left = {name: value for name, value in defaults.items() if name not in dropped}
+                kept = {name: value for name, value in defaults.items() if name not in dropped}
                 with suppress(OptionsError):
-                    build(section, given, left)
-                    return left
+                    build(section, user_options, kept)
+                    return kept
     return dict(defaults)
 
 
-def unread(options: Mapping[str, Any]) -> Iterator[tuple[str, str, Any]]:
+def _find_unread(options: Mapping[str, Any]) -> Iterator[tuple[str, str, Any]]:
     """Yield (option, choice, rest) for all that `choice` (mode, optimizer, ...) does not read, or not wholly.
 
     rest: the settings that it does read.
@@ -72,30 +72,35 @@ def unread(options: Mapping[str, Any]) -> Iterator[tuple[str, str, Any]]:
         elif OF_GRAPH.get(name, graph) != graph:
             yield name, "graph", None
         elif name == "schedule_params" and not value.keys() <= set(known):
-            yield name, "schedule", {key: one for key, one in value.items() if key in known}
+            yield name, "schedule", {key: item for key, item in value.items() if key in known}
 
 
-def lost(given: Mapping[str, Any], runs: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, str]]:
-    """Yield (option, complaint) for each of the `given` values, or settings in it, that none of the `runs` has."""
-    for name, value in given.items():
-        had = [part for run in runs if name in run for part in parts(run[name])]
-        for one in value if isinstance(value, list) else [value]:
-            for part in parts(one):
-                if part not in had:
-                    yield name, complaint(name, part)
+def lost(user_options: Mapping[str, Any], runs: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, str]]:
+    """Yield (option, message) for each of the user's values, or settings in it, that none of the `runs` has."""
+    for name, value in user_options.items():
+        used = [part for run in runs if name in run for part in _split_settings(run[name])]
+        for item in value if isinstance(value, list) else [value]:
+            for part in _split_settings(item):
+                if part not in used:
+                    yield name, _describe_unused(name, part)
 
 
-def parts(value: Any) -> list[Any]:
+def _split_settings(value: Any) -> list[Any]:
     """The single settings in a mapping, as pairs; any other value as a whole."""
     return list(value.items()) if isinstance(value, Mapping) else [value]
 
 
-def complaint(name: str, part: Any) -> str:
+def _describe_unused(name: str, part: Any) -> str:
+    subject = name
     if name == "schedule_params":
-        what, kind, who = f"{name}: '{part[0]}'", "schedule", having(part[0])
+        subject = f"{name}: '{part[0]}'"
+        choice = "schedule"
+        values = having(part[0])
     elif name in OF_GRAPH:
-        what, kind, who = name, "graph", [OF_GRAPH[name]]
+        choice = "graph"
+        values = [OF_GRAPH[name]]
     else:
-        what, kind, who = name, "mode", readers(name)
-    others = f", but by {kind} {', '.join(who)}" if who else ""
-    return f"{what} is read by no run here{others}: drop it"
+        choice = "mode"
+        values = readers(name)
+    others = f", but by {choice} {', '.join(values)}" if values else ""
+    return f"{subject} is read by no run here{others}: drop it"

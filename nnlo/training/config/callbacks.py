@@ -42,21 +42,19 @@ class CallbackArguments(Options):
 
     def build(self) -> list[Callback]:
         """The callbacks that are asked for. Raises OptionsError."""
-        ready = [kind() for kind, wanted in self._switches() if wanted]
-        ready += [TensorBoard(self.tensorboard)] if self.tensorboard else []
-        ready += [SaveBest(*self.save_best)] if self.save_best else []
-        return ready + [load_callback(spec) for spec in self.callback]
-
-    def _switches(self) -> list[tuple[type[Callback], bool]]:
-        return [(CSVLogger, self.csv), (JSONLinesLogger, self.jsonl), (LearningRateMonitor, self.log_lr)]
+        switches = [(CSVLogger, self.csv), (JSONLinesLogger, self.jsonl), (LearningRateMonitor, self.log_lr)]
+        callbacks: list[Callback] = [kind() for kind, is_on in switches if is_on]
+        callbacks += [TensorBoard(self.tensorboard)] if self.tensorboard else []
+        callbacks += [SaveBest(*self.save_best)] if self.save_best else []
+        return callbacks + [load_callback(spec) for spec in self.callback]
 
 
 def load_callback(spec: str) -> Callback:
     """An instance of the class that 'package.module:Class' or 'file.py:Class' names. Raises OptionsError."""
-    what = f"--callback {spec}"
-    kind = named_object(spec, what, "Class", fits=lambda found: isinstance(found, type))
+    flag = f"--callback {spec}"
+    kind = named_object(spec, flag, "Class", fits=lambda value: isinstance(value, type))
     if not issubclass(kind, Callback):
-        raise OptionsError(f"{what}: {kind.__name__} is not a callback: make it a subclass of nnlo.Callback")
-    with user_code(what):
+        raise OptionsError(f"{flag}: {kind.__name__} is not a callback: make it a subclass of nnlo.Callback")
+    with user_code(flag):
         callback: Callback = kind()
     return callback

@@ -1,7 +1,4 @@
-"""The options for checkpoints.
-
-Parses durations in options: 90s, 10m, 2h.
-"""
+"""The options for checkpoints."""
 
 from __future__ import annotations
 
@@ -12,18 +9,16 @@ from pathlib import Path
 from nnlo.errors import OptionsError
 from nnlo.options import Options, option
 
-SECONDS = {"s": 1.0, "m": 60.0, "h": 3600.0}
+AUTO = "auto"
+_SECONDS = {"s": 1.0, "m": 60.0, "h": 3600.0}
 
 
 def seconds_of(flag: str, text: str) -> float:
-    """The duration in seconds. Raises OptionsError if it is malformed or zero."""
-    found = re.fullmatch(r"(\d+(?:\.\d+)?)([smh])", text.strip())
-    if not found or not float(found[1]):
+    """A duration such as 90s, 10m or 2h, in seconds. Raises OptionsError if it is malformed or zero."""
+    match = re.fullmatch(r"(\d+(?:\.\d+)?)([smh])", text.strip())
+    if not match or not float(match[1]):
         raise OptionsError(f"{flag} {text!r}: give a time, as 90s, 10m or 2h")
-    return float(found[1]) * SECONDS[found[2]]
-
-
-AUTO = "auto"
+    return float(match[1]) * _SECONDS[match[2]]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,9 +30,10 @@ class CheckpointArguments(Options):
     )
     checkpoint_interval: int = option(5, help="epochs between two checkpoints", metavar="N", at_least=1)
     checkpoint_every: str | None = option(
-        None, help="also save a checkpoint at this interval, for example 90s, 10m or 2h",
+        None,
+        help="also save a checkpoint at this interval, for example 90s, 10m or 2h",
         metavar="TIME",
-    )  # fmt: skip
+    )
     keep: int = option(2, help="number of recent checkpoints to keep", metavar="N", at_least=1)
     keep_best: tuple[str, ...] = option(
         (),
@@ -52,8 +48,8 @@ class CheckpointArguments(Options):
     )
 
     def check(self) -> None:
-        given = {"--checkpoint-every": self.checkpoint_every, "--keep-best": self.keep_best}
-        for flag, value in given.items():
+        dependent = {"--checkpoint-every": self.checkpoint_every, "--keep-best": self.keep_best}
+        for flag, value in dependent.items():
             if value and self.checkpoint is None:
                 raise OptionsError(f"{flag} is for --checkpoint: name a folder there, or drop it")
         if len(self.keep_best) > 2:

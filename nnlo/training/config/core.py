@@ -14,9 +14,8 @@ from nnlo.errors import OptionsError
 from nnlo.model import AMP, ready_made
 from nnlo.optim import OPTIMIZERS, SCHEDULES
 from nnlo.options import Options, fields_of, flag_of, option
-from nnlo.training.job import MAX_BAD_UPDATES
 
-LEVELS = ("debug", "info", "warning", "error")
+_LOG_LEVELS = ("debug", "info", "warning", "error")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -120,7 +119,7 @@ class TrainingArguments(Options):
         False, help="at the end of the run, evaluate each worker's last weights on its share of the training samples"
     )
     max_bad_updates: int = option(
-        MAX_BAD_UPDATES,
+        10,
         help="end the job after this number of consecutive updates with inf or nan",
         metavar="N",
         at_least=1,
@@ -217,7 +216,7 @@ class OutputArguments(Options):
     save_model: bool = option(True, help="save the trained weights")
     report: bool = option(False, help="also write a report of the run, as a self-contained web page")
     log_file: Path | None = option(None, help="also append the log of all ranks to this file", metavar="FILE")
-    log_level: str = option("info", help="minimum severity of log messages to show", choices=lambda: LEVELS)
+    log_level: str = option("info", help="minimum severity of log messages to show", choices=lambda: _LOG_LEVELS)
     verbose: bool = option(False, help="same as --log-level debug")
 
     def check(self) -> None:
@@ -230,26 +229,26 @@ class OutputArguments(Options):
         return "debug" if self.verbose else self.log_level
 
 
-def readers(option: str) -> list[str]:
+def readers(name: str) -> list[str]:
     """The modes that have an option of that name; none for one that has nothing to do with modes."""
-    return [mode for mode in MODES if option in names_of(MODES[mode].options)]
+    return [mode for mode in MODES if name in names_of(MODES[mode].options)]
 
 
-def check_read(mode: str, given: Iterable[str]) -> None:
-    """Raises OptionsError for options in `given` that only other modes read, or that need an optimizer `mode` lacks."""
-    for name in given:
-        others = readers(name)
-        if others and MODES.canonical(mode) not in others:
-            raise OptionsError(f"{flag_of(name)} is not read by --mode {mode}, but by {', '.join(others)}: drop it")
+def check_read(mode: str, names: Iterable[str]) -> None:
+    """Raises OptionsError for options in `names` that only other modes read, or that need an optimizer `mode` lacks."""
+    for name in names:
+        modes = readers(name)
+        if modes and MODES.canonical(mode) not in modes:
+            raise OptionsError(f"{flag_of(name)} is not read by --mode {mode}, but by {', '.join(modes)}: drop it")
         if not MODES[mode].needs_optimizer and name in optimizer_names():
             instead = MODES[mode].instead.get(name)
             advice = f"give {instead}, or drop it" if instead else "drop it"
             raise OptionsError(
-                f"{flag_of(name)} is not read by --mode {mode}, but by {', '.join(stepping())}: {advice}"
+                f"{flag_of(name)} is not read by --mode {mode}, but by {', '.join(_modes_with_optimizer())}: {advice}"
             )
 
 
-def stepping() -> list[str]:
+def _modes_with_optimizer() -> list[str]:
     """The modes that apply --optimizer."""
     return [name for name in MODES if MODES[name].needs_optimizer]
 

@@ -8,8 +8,9 @@ from dataclasses import dataclass
 from nnlo.errors import OptionsError
 from nnlo.options import Options, option
 
-AUTO, CPU, CUDA = "auto", "cpu", "cuda"
-KNOWN = re.compile(r"auto|cpu|cuda(:\d+)?")
+AUTO = "auto"
+CPU = "cpu"
+_DEVICE = re.compile(r"auto|cpu|cuda(:\d+)?")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -26,10 +27,10 @@ class DeviceArguments(Options):
     master_gpu: bool = option(False, help="let rank 0 validate on a GPU as well")
 
     def check(self) -> None:
-        if not KNOWN.fullmatch(self.device):
+        if not _DEVICE.fullmatch(self.device):
             raise OptionsError(f"--device: unknown value {self.device!r}: choose one of auto, cpu, cuda, cuda:N")
-        for flag, given in (("--max-gpus", self.max_gpus is not None), ("--master-gpu", self.master_gpu)):
-            if given and self.device == CPU:
+        for flag, is_set in (("--max-gpus", self.max_gpus is not None), ("--master-gpu", self.master_gpu)):
+            if is_set and self.device == CPU:
                 raise OptionsError(f"{flag} has no effect with --device cpu: drop one of them")
         if self.max_gpus is not None and self.number is not None:
             raise OptionsError(f"--max-gpus has no effect with --device {self.device}: drop one of them")

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 from nnlo.options import Options, option
 
-LOSSES = ("continue", "stop")
-BAD_FILES = ("stop", "skip")
+_ON_WORKER_LOSS = ("continue", "stop")
+_ON_BAD_FILE = ("stop", "skip")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -18,7 +18,7 @@ class SurvivalArguments(Options):
         "continue",
         help="what to do when a worker dies: continue with the others, which take over its work, or stop the job; "
         "to continue, start the job with Open MPI's mpirun --with-ft ulfm",
-        choices=lambda: LOSSES,
+        choices=lambda: _ON_WORKER_LOSS,
         metavar="WHAT",
     )
     stall_timeout: float = option(
@@ -31,7 +31,7 @@ class SurvivalArguments(Options):
         "stop",
         help="what to do if samples cannot be read during training, for example because a file is damaged: "
         "stop the job, or go on with the others and count the batches that are missing",
-        choices=lambda: BAD_FILES,
+        choices=lambda: _ON_BAD_FILE,
         metavar="WHAT",
     )
     min_workers: int = option(1, help="stop the job if fewer workers than this are left", metavar="N", at_least=1)

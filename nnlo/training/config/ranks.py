@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from nnlo.options import Options, option
 
-TEAM_BACKENDS = ("mpi", "gloo", "nccl")
+_TEAM_BACKENDS = ("mpi", "gloo", "nccl")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -15,7 +15,8 @@ class RanksArguments(Options):
 
     n_masters: int = option(
         1,
-        help="number of masters; if there are several, rank 0 coordinates the others, which share the workers",
+        help="number of masters; if there are several, rank 0 is the root and the others are aggregators, which "
+        "share the workers",
         metavar="K",
         at_least=1,
     )
@@ -23,5 +24,5 @@ class RanksArguments(Options):
         1, help="ranks per worker; they split every batch among themselves", metavar="P", at_least=1
     )
     team_backend: str = option(
-        "mpi", help="library that sums the gradients of a worker's ranks", choices=lambda: TEAM_BACKENDS
+        "mpi", help="library that sums the gradients of a worker's ranks", choices=lambda: _TEAM_BACKENDS
     )

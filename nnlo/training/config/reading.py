@@ -56,7 +56,7 @@ class ReadingArguments(Options):
     )
     preload_data: int = option(
         0,
-        help="number of shuffle blocks to read ahead on a separate thread; a block is about 32 MiB or one file",
+        help="number of shuffle buffers to read ahead on a separate thread; each is about 32 MiB or one file",
         metavar="N",
         at_least=0,
     )

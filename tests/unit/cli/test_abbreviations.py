@@ -19,7 +19,7 @@ def test_every_released_abbreviation_keeps_its_meaning(prog):
     for flag in released:
         for prefix in (flag[:end] for end in range(3, len(flag) + 1)):
             if prefix == flag or sum(other.startswith(prefix) for other in released) == 1:
-                assert command._whole(prefix) == flag
+                assert command._complete_flag(prefix) == flag
 
 
 @dataclass(frozen=True, kw_only=True)

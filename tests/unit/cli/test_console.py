@@ -1,4 +1,4 @@
-"""A command goes on if nobody reads what it says, or if that finds no room."""
+"""A command goes on if nobody reads its output, or if the disk is full."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ run("Tool", main)
         ("2>&1 > /dev/full | grep standard", "standard output cannot be written (No space left on device): "),
     ],
 )
-def test_a_command_outlasts_what_is_behind_its_streams(where: str, told: str, tmp_path: Path) -> None:
+def test_a_command_survives_closed_and_full_streams(where: str, told: str, tmp_path: Path) -> None:
     line = f"set -o pipefail; {sys.executable} -c '{TALKS}' {where}"
     done = subprocess.run(["bash", "-c", line], cwd=tmp_path, capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stderr) == (0, "") and done.stdout.startswith(told)

@@ -218,7 +218,7 @@ def test_every_flag_has_a_sentence_of_help(capsys: pytest.CaptureFixture[str]) -
     for action in TrainingDriver.command().parser._actions:
         assert action.help and (len(action.help.split()) > 2 or action.option_strings[0].startswith("--no-")), action
     with pytest.raises(SystemExit):
-        TrainingDriver.main(["--help"])
+        TrainingDriver.main(["--help-all"])
     text = capsys.readouterr().out
     groups = ["Model", "Data", "Training", "Optimizer", "Learning rate", "Downpour SGD (--mode downpour)", "Output"]
     places = [text.index(f"\n{group}:\n") for group in groups]
@@ -256,10 +256,11 @@ def test_drivers_run_as_scripts(script: str) -> None:
     )
     assert done.returncode == 2
     name = script.removesuffix(".py")
-    assert done.stderr == f"{name}: unknown option --nonsense: {name} --help lists the options\n"
+    flag = "--help-all" if name == "TrainingDriver" else "--help"
+    assert done.stderr == f"{name}: unknown option --nonsense: {name} {flag} lists the options\n"
 
 
-def test_a_watched_run_leaves_its_timeline_and_its_load(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_monitored_run_writes_its_timeline_and_its_load(capsys: pytest.CaptureFixture[str]) -> None:
     trained(*OK, "--trial-name", "t", "--timeline", "--monitor", "0.5")
     assert "  mlp_t_timeline.json\n" in capsys.readouterr().out
     assert json.loads(Path("mlp_t_timeline.json").read_text())["traceEvents"]
@@ -267,7 +268,9 @@ def test_a_watched_run_leaves_its_timeline_and_its_load(capsys: pytest.CaptureFi
     assert found["monitor"]["0"]["memory_bytes"] and found["arguments"]["monitor"] == 0.5
 
 
-def test_a_timeline_of_before_is_neither_lost_nor_shown(refused: Driver, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_earlier_timeline_is_neither_replaced_nor_listed(
+    refused: Driver, capsys: pytest.CaptureFixture[str]
+) -> None:
     Path("mlp_t_timeline.json").touch()
     assert "mlp_t_timeline.json already there" in refused(*OK, "--trial-name", "t", "--timeline")
     trained(*OK, "--trial-name", "t")
@@ -279,7 +282,7 @@ def test_verbose_shows_what_debug_shows(capsys: pytest.CaptureFixture[str]) -> N
     assert "batches 0 to 0" in capsys.readouterr().err
 
 
-def test_small_losses_are_told_with_their_digits(capsys: pytest.CaptureFixture[str]) -> None:
+def test_small_losses_are_printed_with_their_digits(capsys: pytest.CaptureFixture[str]) -> None:
     given: Any = SimpleNamespace(
         evaluate=lambda: {"val_loss": 2.34e-7}, job=SimpleNamespace(builder=SimpleNamespace(name="small"))
     )

@@ -1,4 +1,4 @@
-"""Flags of checkpoints: what is kept, what is gone on from, and what is refused in one line."""
+"""Flags of checkpoints: what is kept, what is resumed from, and what is refused in one line."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def kept() -> list[str]:
     return sorted(path.name for path in Path("cp").iterdir() if path.is_dir())
 
 
-def test_a_longer_training_goes_on_from_a_shorter_one() -> None:
+def test_a_longer_training_resumes_from_a_shorter_one() -> None:
     whole = run_driver(*EPOCHS)
     run_driver("--epochs", "2", "--seed", "3", "--checkpoint", "cp")
     again = run_driver(*EPOCHS, "--restore", "cp")
@@ -73,7 +73,7 @@ def test_the_best_one_is_kept() -> None:
     assert kept() == sorted({best, "000004"})
 
 
-def test_auto_begins_where_there_is_nothing_and_goes_on_where_there_is() -> None:
+def test_restore_auto_starts_anew_or_resumes() -> None:
     auto = ["--checkpoint", "cp", "--restore", "auto"]
     assert run_driver("--epochs", "2", *auto)["restored"] == []
     assert run_driver("--epochs", "3", *auto)["restored"][0]["samples"] == 120
@@ -104,7 +104,7 @@ def test_a_training_that_is_done_ends_well_and_says_so(capsys: pytest.CaptureFix
         ("--train-data val.list", "its run had 60 training samples, and this one has 20 training samples"),
     ],
 )
-def test_a_job_does_not_go_on_from_another_one(
+def test_a_job_does_not_resume_from_another_one(
     flags: str, said: str, refused: Callable[..., str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     run_driver(*EPOCHS, "--checkpoint", "cp")
@@ -176,7 +176,7 @@ def test_what_callbacks_write_is_of_the_whole_run() -> None:
     assert Path("mlp_t_best.safetensors").read_bytes() == best
 
 
-def test_the_best_of_before_stays_the_best_one() -> None:
+def test_the_best_weights_survive_a_restore() -> None:
     """The rate is such that the second epoch spoils what the first one learned."""
     best = ["--optimizer", "sgd", "--lr", "0.5", "--val-data", "val.list", "--save-best", "val_loss"]
     run_driver("--epochs", "1", *best, "--checkpoint", "cp")
@@ -211,7 +211,7 @@ def test_the_checkpoints_of_another_run_stay(capsys: pytest.CaptureFixture[str])
     assert kept() == ["000001"]
 
 
-def test_a_run_that_goes_on_replaces_nothing_of_another(
+def test_a_resumed_run_replaces_nothing_of_another(
     refused: Callable[..., str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Neither its results, if it is given the other's name, nor its checkpoints."""
@@ -226,7 +226,7 @@ def test_a_run_that_goes_on_replaces_nothing_of_another(
     assert before and before == {path: path.read_bytes() for path in before} and kept() == ["000001"]
 
 
-def test_the_same_line_goes_on_under_the_same_name() -> None:
+def test_the_same_line_resumes_under_the_same_name() -> None:
     line = [one for one in COMMON if one != "--overwrite"]
     for epochs in ("1", "2"):
         with pytest.raises(SystemExit) as left:
@@ -235,7 +235,7 @@ def test_the_same_line_goes_on_under_the_same_name() -> None:
     assert len(json.loads(Path("mlp_t_history.json").read_text())["epochs"]) == 2
 
 
-def test_the_best_one_of_before_is_kept() -> None:
+def test_the_best_checkpoint_survives_a_restore() -> None:
     best = ["--keep-best", "loss,max", "--keep", "1", "--checkpoint", "cp", "--checkpoint-interval", "1"]
     run_driver("--epochs", "2", "--seed", "3", *best)
     assert Path("cp/best").read_text() == "000001\n"
@@ -251,7 +251,7 @@ def test_after_a_restore_the_next_one_is_made_when_it_is_time() -> None:
     assert kept() == ["000001", "000002", "000003", "000004"], "after the fourth epoch, and at the end"
 
 
-def test_a_failure_is_told_of_in_the_folder() -> None:
+def test_a_failure_is_recorded_in_the_status_file() -> None:
     Path("failing.py").write_text(
         "from nnlo import Callback\nclass Failing(Callback):\n    def on_epoch_end(self, epoch, logs):\n        1 / 0\n"
     )

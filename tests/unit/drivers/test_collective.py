@@ -8,12 +8,13 @@ import pytest
 from torch import nn
 
 from nnlo.algos import MODES
-from nnlo.cli.resolve import command, make_algo, make_schedule
+from nnlo.cli.resolve import command, make_algo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.options import build
 from nnlo.training.algo import Algo
 from nnlo.training.config.core import ModelArguments, TrainingArguments
+from nnlo.training.config.run_config import make_schedule
 from tests.support.jobs import Rows, labelled, train_here
 
 
@@ -50,7 +51,7 @@ def test_the_worker_optimizer_brings_the_rate_that_schedules_change() -> None:
     argv = ["--mode", "local", "--worker-optimizer", "momentum", "--worker-optimizer-params", "lr=0.25"]
     argv += ["--schedule", "step"]
     assert algo(*argv).algorithm.rate == 0.25
-    assert make_schedule([command().parse(argv)]).recorded()["name"] == "step"
+    assert make_schedule(*[command().parse(argv)]).recorded()["name"] == "step"
 
 
 @pytest.mark.parametrize(

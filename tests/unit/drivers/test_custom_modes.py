@@ -151,7 +151,7 @@ def test_as_a_library(toy: str) -> None:
     assert [entry["lr"] for entry in run.history["epochs"]] == [0.3] * 4
 
 
-def test_workers_that_take_the_steps_take_in_the_replies() -> None:
+def test_workers_that_update_shared_weights_apply_the_replies() -> None:
     def trained(world: VirtualWorld) -> dict[str, Tensor]:
         return train_here(
             world, Rows(*labelled(96), 8), Algo(None, mode="toy-differences"), lambda: nn.Linear(8, 4)

@@ -86,7 +86,7 @@ def test_a_split_goes_before_the_lists_that_a_model_names() -> None:
     assert [(one["train_samples"], one["val_samples"]) for one in found] == [(60, 60), (30, 30)]
 
 
-def test_clean_data_are_looked_through(capsys: pytest.CaptureFixture[str], folder: Path) -> None:
+def test_check_data_passes_clean_data(capsys: pytest.CaptureFixture[str], folder: Path) -> None:
     before = sorted(folder.rglob("*"))
     trained(*OK, "--check-data")
     out = capsys.readouterr().out.splitlines()
@@ -94,7 +94,7 @@ def test_clean_data_are_looked_through(capsys: pytest.CaptureFixture[str], folde
     assert len(out) == 3 and sorted(folder.rglob("*")) == before
 
 
-def test_wrong_data_are_told(capsys: pytest.CaptureFixture[str]) -> None:
+def test_check_data_reports_wrong_data(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as left:
         TrainingDriver.main([*OK, "--train-data", "bad.list", "--check-data"])
     out, err = capsys.readouterr()

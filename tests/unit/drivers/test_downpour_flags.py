@@ -118,7 +118,7 @@ def test_so_many_bad_updates_end_the_command_with_1(capsys: pytest.CaptureFixtur
         assert json.loads(Path("mlp_t_history.json").read_text())["outcome"].startswith(f"failed: {count} updates")
 
 
-def test_a_few_are_told_at_the_end(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_summary_counts_bad_updates(capsys: pytest.CaptureFixture[str]) -> None:
     with_bad_samples(0, 1)
     history = run_driver("--epochs", "1")
     assert history["epochs"][0]["refused"] == 1
@@ -127,7 +127,7 @@ def test_a_few_are_told_at_the_end(capsys: pytest.CaptureFixture[str]) -> None:
     assert "too late" not in out
 
 
-def test_late_ones_are_told_at_the_end(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_summary_counts_late_updates(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     world = VirtualWorld(3, costs=Costs(compute=lambda peer, samples: 1e-3 * (1 + 4 * (peer == 2))))
     monkeypatch.setattr(TrainingDriver, "world_comm", lambda: world)
     late = run_driver("--epochs", "3", "--max-staleness", "1")["epochs"]

@@ -1,4 +1,4 @@
-"""PlotHistory: pictures and reports from histories; each bad input is one line and exit code 2."""
+"""PlotHistory: plots and reports from histories; each bad input is one line and exit code 2."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def test_without_matplotlib_a_report_alone_is_made(
     assert "Learning" in Path("r.html").read_text() and not Path("curves.png").exists()
 
 
-def test_pictures(capsys: pytest.CaptureFixture[str]) -> None:
+def test_plots(capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("matplotlib")
     assert left("a_history.json") == 0 and capsys.readouterr().out == "curves.png\n"
     one = Path("curves.png").read_bytes()
@@ -109,7 +109,7 @@ def svg(*argv: str) -> str:
     return Path("x.svg").read_text()
 
 
-def test_options_reach_the_picture() -> None:
+def test_options_reach_the_plot() -> None:
     both = "a_history.json", "b_history.json"
     plain = svg(*both)
     assert "Accuracy, training" in plain and ">epoch<" in plain and ">a   1.000<" not in plain
@@ -121,7 +121,7 @@ def test_options_reach_the_picture() -> None:
     assert "samples trained" in Path("x.svg").read_text()
 
 
-def test_picture_and_report_at_once(capsys: pytest.CaptureFixture[str]) -> None:
+def test_plot_and_report_at_once(capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("matplotlib")
     assert left("a_history.json", "--report", "new/r.html", "--output", "new/c.pdf") == 0
     assert capsys.readouterr().out.split() == ["new/c.pdf", "new/r.html"]

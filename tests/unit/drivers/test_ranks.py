@@ -116,13 +116,13 @@ def test_gpus_that_are_not_there_are_refused(
                 r"  memory      .*",
             ],
         ),
-        (5, "--n-masters 3", [r".*rank 3 +master in between on .*", r".*gets 384.*"]),
+        (5, "--n-masters 3", [r".*rank 3 +aggregator on .*", r".*gets 384.*"]),
         (3, "--mode allreduce", [r"  exchange +a worker sends 224 bytes and gets 224, after every batch"]),
         (4, "--mode dsgd --graph cycle --sync-every 2", [r".* sends 448 bytes and gets 448, after every 2 batches"]),
         (3, "--compress fp16", [r".* sends 256 bytes and gets 384, .*"]),
     ],
 )
-def test_a_dry_run_tells_what_a_training_takes(
+def test_a_dry_run_reports_what_a_training_takes(
     size: int, flags: str, lines: list[str], ranks: Callable[[int], None], capsys: pytest.CaptureFixture[str]
 ) -> None:
     """56 parameters take 224 bytes; the header, two sums and what rounds parts up to 64 bytes come to 128 more."""

@@ -148,7 +148,7 @@ get_model.defaults = {
         ("--mode dsgt --lr 0.25 --schedule constant", 0.25),
     ],
 )
-def test_what_a_model_suggests_gives_way(flags: str, lr: float) -> None:
+def test_model_defaults_give_way_to_options(flags: str, lr: float) -> None:
     """Two epochs, of which the second has half the rate with the model's own schedule."""
     Path("mlp.py").write_text(OWN)
     words = ["--model", "./mlp.py", "--epochs", "2", *flags.split()]

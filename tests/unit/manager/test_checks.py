@@ -1,4 +1,4 @@
-"""What user code gives a manager is looked at when it is made."""
+"""A manager checks its arguments when it is created."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Bare(Data):
         self.folder = "mine"
 
 
-def test_what_cannot_be_a_communicator_or_a_list_is_refused() -> None:
+def test_invalid_communicator_list_or_classes_are_refused() -> None:
     own = [Rows(*labelled(40), 8), Algo("sgd"), builder(), 1]
     with pytest.raises(OptionsError, match=r"comm must be a communicator, such as MPI\.COMM_WORLD, not <module"):
         MPIManager(re, *own, ["all"], None, output=None)
@@ -68,7 +68,7 @@ def test_ranks_that_divide_train(size: int, masters: int, processes: int) -> Non
 
 
 @pytest.mark.parametrize(
-    ("size", "algo", "masters", "processes", "said"),
+    ("size", "algo", "masters", "processes", "message"),
     [
         (6, Algo("sgd"), 3, 1, "--n-masters 3 --n-processes 1: 6 ranks do not divide into a head and 2 masters with "
          "equal numbers of workers: start 5 or 7 (every 2 more will do)"),
@@ -82,26 +82,28 @@ def test_ranks_that_divide_train(size: int, masters: int, processes: int) -> Non
          "waits for its 2 workers: give at least so many, or drop one"),
     ],
 )  # fmt: skip
-def test_ranks_that_do_not_divide_are_refused(size: int, algo: Algo, masters: int, processes: int, said: str) -> None:
-    with pytest.raises(OptionsError, match=re.escape(said)):
+def test_ranks_that_do_not_divide_are_refused(
+    size: int, algo: Algo, masters: int, processes: int, message: str
+) -> None:
+    with pytest.raises(OptionsError, match=re.escape(message)):
         on(size, algo, masters, processes)
 
 
 @pytest.mark.parametrize(
-    ("processes", "backend", "said"),
+    ("processes", "backend", "message"),
     [
         (2, "smoke", "--team-backend: unknown value 'smoke': choose one of mpi, gloo, nccl"),
         (1, "gloo", "--team-backend gloo has no effect with --n-processes 1: drop it"),
         (2, "gloo", "--team-backend gloo is for ranks in processes of their own: drop it here"),
     ],
 )
-def test_backends_that_cannot_work_are_refused(processes: int, backend: str, said: str) -> None:
-    with pytest.raises(OptionsError, match=re.escape(said)):
+def test_backends_that_cannot_work_are_refused(processes: int, backend: str, message: str) -> None:
+    with pytest.raises(OptionsError, match=re.escape(message)):
         on(5, Algo("sgd"), 1, processes, team_backend=backend)
 
 
 @pytest.mark.parametrize(
-    ("more", "given", "said"),
+    ("more", "given", "message"),
     [
         ((2,), {}, "--n-masters 2 --n-processes 1: this is one process, and that takes 3 or more: start mpirun -np 3"),
         (
@@ -109,11 +111,11 @@ def test_backends_that_cannot_work_are_refused(processes: int, backend: str, sai
             {},
             "--n-masters 1 --n-processes 4: this is one process, and that takes 5 or more: start mpirun -np 5",
         ),
-        ((), {"num_masters": 0}, "--n-masters must be a whole number, at least 1, not 0"),
-        ((), {"num_processes": "2"}, "--n-processes must be a whole number, at least 1, not '2'"),
-        ((), {"seed": -1}, "--seed must be a whole number, at least 0, not -1"),
-        ((), {"seed": "x"}, "--seed must be a whole number, at least 0, not 'x'"),
-        ((), {"seed": True}, "--seed must be a whole number, at least 0, not True"),
+        ((), {"num_masters": 0}, "--n-masters must be at least 1, not 0"),
+        ((), {"num_processes": "2"}, "--n-processes must be a whole number, not '2'"),
+        ((), {"seed": -1}, "--seed must be at least 0, not -1"),
+        ((), {"seed": "x"}, "--seed must be a whole number, not 'x'"),
+        ((), {"seed": True}, "--seed must be a whole number, not True"),
         ((), {"data": Rows}, "data must be a nnlo.Data, not the class Rows"),
         ((), {"val_data": ["all"]}, "val_data must be a nnlo.Data, not list"),
         ((), {"algo": "adam"}, "algo must be a nnlo.Algo, not str"),
@@ -125,8 +127,8 @@ def test_backends_that_cannot_work_are_refused(processes: int, backend: str, sai
         ((), {"checkpoint": "kept", "keep_best": "val_acc,max,min"}, "--keep-best takes METRIC, METRIC,min or"),
     ],
 )
-def test_what_cannot_work_is_refused_in_one_line(more: tuple[Any, ...], given: dict[str, Any], said: str) -> None:
-    with pytest.raises(OptionsError, match=re.escape(said)) as caught:
+def test_what_cannot_work_is_refused_in_one_line(more: tuple[Any, ...], given: dict[str, Any], message: str) -> None:
+    with pytest.raises(OptionsError, match=re.escape(message)) as caught:
         made(*more, **given)
     assert "\n" not in str(caught.value)
 
@@ -171,7 +173,7 @@ class Evaluating(Callback):
         self.manager.evaluate()
 
 
-def test_a_callback_cannot_begin_anew() -> None:
+def test_a_callback_cannot_call_evaluate_during_training() -> None:
     """In one process, that would end the training without a word; among several ranks, it would wait for ever."""
     manager = made(callbacks=[Evaluating()])
     with pytest.raises(TrainingError, match=r"evaluate\(\) is called while train\(\) is running"):

@@ -80,7 +80,7 @@ def test_options_are_checked(given: dict[str, Any], said: str) -> None:
     assert str(refused.value).startswith(said)
 
 
-def test_the_map_is_told_by_host() -> None:
+def test_the_assignment_is_described_by_host() -> None:
     sights = see(2, 2) + see(2, 2, host="b")
     assert told(sights, ["cpu", "cuda:0", "cuda:0", "cuda:1"]) == "a: rank 1 cuda:0; b: rank 2 cuda:0, rank 3 cuda:1"
     assert told(sights, ["cpu"] * 4) == ""

@@ -153,7 +153,7 @@ def wrote(caplog: pytest.LogCaptureFixture) -> list[Path]:
 
 
 @pytest.mark.usefixtures("much_data")
-def test_what_ends_the_master_from_outside_is_told_too(tmp_path: Path) -> None:
+def test_an_error_outside_the_master_is_recorded_too(tmp_path: Path) -> None:
     """An error of another rank of this process."""
 
     class Breaks(Rows):
@@ -173,7 +173,7 @@ def test_what_ends_the_master_from_outside_is_told_too(tmp_path: Path) -> None:
     assert told(tmp_path)["outcome"] == "failed: LookupError: gone" and told(tmp_path)["epochs"]
 
 
-def test_an_account_that_cannot_be_written_does_not_hide_the_error(
+def test_a_history_that_cannot_be_written_does_not_hide_the_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def full(self: OutputFiles, history: Any) -> None:

@@ -215,3 +215,11 @@ def test_validation_data_cannot_have_other_weights(files):
         manager_of(files, val_data=H5Data(5))
     with pytest.raises(OptionsError, match="the ignore_label of data holds for validation too"):
         manager_of(files, val_data=H5Data(5, sample_weights_name="w", ignore_label=3))
+
+
+@pytest.mark.parametrize("name", ["weight of loss", "val_weight of acc", "val_f1"])
+def test_internal_sums_are_neither_accepted_nor_offered_as_metrics(files, tmp_path, name):
+    for options in ({"keep_best": [name, "max"], "checkpoint": tmp_path / "saved"}, {"target_metric": f"{name},>,1"}):
+        with pytest.raises(OptionsError, match="val_acc") as caught:
+            manager_of(files, **options).train()
+        assert "weight of" not in str(caught.value).replace(name, "")

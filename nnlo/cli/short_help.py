@@ -1,0 +1,56 @@
+"""What `--help` shows of the commands that have too many options for one page."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class ShortHelp:
+    """The options that most runs need, by their field names, and the text that follows them."""
+
+    options: frozenset[str]
+    ending: str
+
+
+_COMMON = """
+    help help_all config model model_params loss data train_data val_data features_name labels_name batch epochs
+    mode optimizer lr device output trial_name overwrite dry_run
+"""
+_TRAINING = "train_split check_data early_stopping seed sync_every checkpoint restore"
+_SEARCH = "block_size num_iterations hyper_opt search_space figure_of_merit n_fold pruner opt_restore"
+
+#: By the name of the command.
+SHORT_HELP = {
+    "TrainingDriver": ShortHelp(
+        frozenset(f"{_COMMON} {_TRAINING}".split()),
+        """\
+Examples:
+  # a ready-made model on the included digits, with a master and two workers
+  mpirun -np 3 TrainingDriver --model mlp --data digits --epochs 5
+
+  # your own model and files; the same line resumes after an interruption
+  mpirun -np 5 TrainingDriver --model net.py --train-data train/ \\
+      --val-data val/ --checkpoint checkpoints --restore auto
+
+TrainingDriver --help-all also lists the options for each mode, schedules,
+compression, fault tolerance, logging and more.
+""",
+    ),
+    "OptimizationDriver": ShortHelp(
+        frozenset(f"{_COMMON} {_SEARCH}".split()),
+        """\
+Examples:
+  # ten trials of a ready-made model, on two blocks of three ranks
+  mpirun -np 7 OptimizationDriver --model mlp --data digits \\
+      --block-size 3 --num-iterations 10
+
+  # your own model, files and search space
+  mpirun -np 7 OptimizationDriver --model net.py --train-data train/ \\
+      --val-data val/ --block-size 3 --search-space space.yaml
+
+OptimizationDriver --help-all also lists the options for each searcher and
+mode, schedules, fault tolerance, logging and more.
+""",
+    ),
+}

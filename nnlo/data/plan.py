@@ -1,0 +1,121 @@
+"""What the inspection of the data hands to training: how many batches there are, and how a rank reads them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+
+from nnlo.data.base import Array, Arrays, Data, as_list, form, rows
+from nnlo.data.index import Index
+from nnlo.data.loader import Batch, BatchLoader
+from nnlo.data.scheduler import UNBOUNDED
+from nnlo.data.schema import Schema
+from nnlo.data.shuffle import Shuffle
+
+#: Builds a loader whose floating-point features have the given type.
+LoaderFactory = Callable[[torch.dtype], BatchLoader]
+
+
+@dataclass(frozen=True)
+class ProbeBatch:
+    """A few samples; `bytes_each` is the size of one, `form` describes it in words, `schema` their files."""
+
+    x: Arrays
+    y: Arrays
+    schema: Schema | None = None
+
+    @property
+    def arrays(self) -> list[Array]:
+        return [np.asarray(array) for array in (*as_list(self.x), *as_list(self.y))]
+
+    @property
+    def bytes_each(self) -> int:
+        return sum(array.nbytes for array in self.arrays) // max(1, rows(self.y))
+
+    @property
+    def form(self) -> str:
+        return form(self.arrays)
+
+
+@dataclass(frozen=True)
+class BatchRange:
+    """The batches [first, stop) of an epoch, read by `feed`."""
+
+    feed: LoaderFactory
+    first: int = 0
+    stop: int = UNBOUNDED
+
+    def batches(self, dtype: torch.dtype) -> Iterator[Batch]:
+        return self.feed(dtype).in_order(0, self.first, self.stop)
+
+
+@dataclass(frozen=True)
+class FileSource:
+    """Training data in files, as far as the choice of the sample order depends on them.
+
+    Attributes:
+        data: Reads the files.
+        index: The samples that this rank trains on.
+        order: Their order in blocks of consecutive samples.
+        sample: A few of the samples.
+        buffer: The size of the shuffle buffer, in samples.
+        capacity: That size before it is rounded to whole batches.
+        largest_part: The most samples in the index of any rank.
+    """
+
+    data: Data
+    index: Index
+    order: Shuffle
+    sample: ProbeBatch
+    buffer: int
+    capacity: int
+    largest_part: int
+
+
+@dataclass(frozen=True)
+class TrainingDataPlan:
+    """The training data: what the batch scheduler assigns, and how this rank reads it.
+
+    Attributes:
+        samples: The samples of an epoch.
+        pools: The number of batches in the pool that all workers share, or in each worker's own.
+        grain: The preferred number of batches to assign at once.
+        sample: A few samples to try the model on; None if this rank has none.
+        feed: Builds this rank's loader.
+        measured: The training samples on which this rank measures accuracy.
+        ahead: How many batches a worker should hold in advance, so that it can preload them.
+        held_out: The samples that a split leaves for validation.
+        files: A digest of the file list; None if a generator makes the batches.
+        source: The files; None if a generator makes the batches.
+        order: Names the sample order in checkpoints and recorded runs; None for blocks of consecutive samples.
+    """
+
+    samples: int
+    pools: tuple[int, ...]
+    grain: int
+    sample: ProbeBatch | None
+    feed: LoaderFactory
+    measured: BatchRange
+    ahead: int = 0
+    held_out: Index | None = None
+    files: str | None = None
+    source: FileSource | None = None
+    order: str | None = None
+
+
+@dataclass(frozen=True)
+class ValidationDataPlan:
+    """The validation data.
+
+    Attributes:
+        samples: Their number; None if only a user's generator knows it.
+        feed: Builds their loader.
+        sample: A few samples to try the model on, if there are any.
+    """
+
+    samples: int | None
+    feed: LoaderFactory
+    sample: ProbeBatch | None = None

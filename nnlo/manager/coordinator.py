@@ -1,0 +1,164 @@
+"""Rank 0's part of a training: it runs the callbacks and the coordinator of the workers, and writes the results."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+from torch import nn
+
+from nnlo.comm.agreement import all_gather_object, raise_on_all
+from nnlo.comm.base import Transport
+from nnlo.errors import DataError, TrainingError
+from nnlo.manager.outputs import ResultWriter, record_failure
+from nnlo.roles.context import RankContext
+from nnlo.roles.coordinator.base import Coordinator
+from nnlo.roles.coordinator.checkpointer import load_callback_states
+from nnlo.roles.dispatch import make_coordinator
+from nnlo.training.callbacks import Callback, Callbacks
+from nnlo.training.checkpoint.contents import Restored
+from nnlo.training.checkpoint.lock import claimed
+from nnlo.training.history import History, outcome
+from nnlo.training.io.atomic import joined
+from nnlo.training.io.export import Exports
+from nnlo.training.io.files import OutputFiles
+from nnlo.training.job import Job
+from nnlo.training.loggers.progress import Progress
+from nnlo.training.loggers.run_log import RunLog
+from nnlo.training.profiling.session import Observation
+from nnlo.training.recorder import Recorder
+
+
+class RunState(Protocol):
+    """What a training and its callbacks share; see the attributes of `MPIManager`."""
+
+    stop_training: bool
+    stop_at_once: bool
+    stop_reason: str | None
+    overwrite: bool
+    restored: bool
+    model: nn.Module | None
+    recorder: Recorder | None
+
+    def stop(self, reason: str, at_once: bool = False) -> None: ...
+
+
+@dataclass(frozen=True)
+class Reporting:
+    """Where a training reports to.
+
+    Attributes:
+        callbacks: The user's callbacks and the stopping rules.
+        files: The output files; None to write none.
+        observation: Records the timeline and the load.
+        verbose: Whether to show progress.
+    """
+
+    callbacks: Sequence[Callback]
+    files: OutputFiles | None
+    observation: Observation
+    verbose: bool
+
+
+async def run_coordinator(
+    transport: Transport,
+    job: Job,
+    context: RankContext,
+    state: RunState,
+    reporting: Reporting,
+    exports: Exports | None,
+    history: History,
+) -> None:
+    """Train, fill in `history`, and write the results.
+
+    Raises:
+        NnloError: On every rank, if training fails or a file cannot be written.
+    """
+    files = reporting.files
+    log = RunLog(job, history)
+    progress = [Progress(job.epochs, context.train_data.samples)] if reporting.verbose else []
+    callbacks = Callbacks([*reporting.callbacks, log, *progress])
+    coordinator = make_coordinator(job, context, callbacks, state, history)
+    model = coordinator.validation.snapshot.module
+    state.model = model
+    state.recorder = coordinator.recorder
+    state.restored = context.restored is not None
+    callbacks.on_train_begin({})
+    if context.restored is not None:
+        _restore_callbacks(context.restored, reporting.callbacks, state)
+    coordinator.checkpointer.check()
+    callbacks.on_epoch_begin(context.restored.epochs if context.restored else 0, {})
+    if files is not None:
+        files.written = ()
+    lock = claimed(job.checkpoints.checkpoint)
+    with record_failure(files, history, coordinator), lock:
+        await coordinator.run()
+        coordinator.failure = coordinator.failure or _untrained_error(history)
+        _record_outcome(coordinator, state, history)
+        writer = ResultWriter(files, model, exports) if files is not None else None
+        write_error = await _write_results(transport, coordinator, writer, reporting, callbacks, history)
+    log.wrote(files.written if files else ())
+    await raise_on_all(transport, coordinator.failure or write_error)
+    state.recorder = None
+
+
+def _restore_callbacks(restored: Restored, callbacks: Sequence[Callback], state: RunState) -> None:
+    """Restore the callbacks, and a stop that one of them had requested."""
+    load_callback_states(callbacks, restored.record["callbacks"])
+    Callbacks([callback for callback in callbacks if callback.retells]).retell(restored.history)
+    if restored.record["stopping"] and not restored.saved.about["over"]:
+        state.stop(restored.record["stop"])
+
+
+def _untrained_error(history: History) -> TrainingError | None:
+    """The error if there was not a single batch, or none that could be read."""
+    epochs = history["epochs"]
+    if epochs and not epochs[-1]["samples"]:
+        return TrainingError("generate_data() yielded nothing to train on: it must begin anew in each call")
+    if any(entry["updates"] for entry in epochs) or not any(entry["skipped"] for entry in epochs):
+        return None
+    return TrainingError("no batch could be read, so nothing was trained: --check-data names the files")
+
+
+def _record_outcome(coordinator: Coordinator, state: RunState, history: History) -> None:
+    """Record in the history how long training took and how it ended."""
+    stopped = state.stop_training and not coordinator.finished
+    history["seconds"] = coordinator.seconds()
+    history["outcome"] = outcome(coordinator.failure, stopped)
+    history["stop_reason"] = (state.stop_reason or "a callback") if stopped else None
+    if stopped and not (state.stop_at_once or coordinator.failure):
+        coordinator.validation.close_partial_epoch(coordinator)
+
+
+async def _write_results(
+    transport: Transport,
+    coordinator: Coordinator,
+    writer: ResultWriter | None,
+    reporting: Reporting,
+    callbacks: Callbacks,
+    history: History,
+) -> DataError | None:
+    """Write the results, including what the workers report; returns the error if files could not be written.
+
+    The weights are written first, so that no later failure can lose them.
+    """
+    files = reporting.files
+    failed = coordinator.failure is not None
+    weights_error = writer.write_weights() if writer and not failed else None
+    if coordinator.job.worker_accuracy:
+        await raise_on_all(transport, None)
+        history["workers"] = dict(filter(None, await all_gather_object(transport, None)))
+    measurements, spans = await reporting.observation.end(transport)
+    history.update(measurements)
+    try:
+        callbacks.on_train_end(history["epochs"][-1] if history["epochs"] else {})
+    finally:
+        other_errors = writer.write_other_files(history, spans, failed) if writer else []
+        write_error: DataError | None = joined([weights_error, *other_errors])
+        if files and not failed and not files.wanted.weights:  # so that only the last checkpoint holds them
+            write_error = write_error or coordinator.checkpointer.fault
+    error = coordinator.failure or write_error
+    status = "failed" if write_error else history["outcome"].partition(":")[0]
+    coordinator.checkpointer.write_status(status, error.exit_code if error else 0)
+    return write_error

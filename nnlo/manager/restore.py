@@ -1,0 +1,98 @@
+"""Opens the checkpoint folder, and finds and checks the checkpoint that a training resumes from."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from nnlo.errors import Finished, OptionsError
+from nnlo.logs import LOG
+from nnlo.manager.outputs import ResultWriter, prepare_exports
+from nnlo.roles.context import RankContext
+from nnlo.roles.coordinator.validation import Snapshot
+from nnlo.training.checkpoint.contents import Restored
+from nnlo.training.checkpoint.store import Saved, Store
+from nnlo.training.io.atomic import joined
+from nnlo.training.io.files import OutputFiles
+from nnlo.training.job import Job
+
+
+def is_restart(source: Path | None, files: OutputFiles | None) -> bool:
+    """Whether the run resumes from `source`, or starts again because it died before its first checkpoint.
+
+    Such a run may replace its own output files; `load_checkpoint` makes sure that they are its own.
+    """
+    if source is None:
+        return False
+    store = Store(source)
+    return Saved.is_at(source) or bool(store.names()) or (files is not None and store.told("output") == files.prefix)
+
+
+def open_checkpoint_folder(folder: Path, source: Path | None, overwrite: bool) -> None:
+    """Create the checkpoint folder.
+
+    Raises:
+        OptionsError: If it holds checkpoints that this run does not resume from; `overwrite` deletes those instead.
+    """
+    store = Store(folder)
+    store.open()
+    if store.names() and source not in (folder, *(folder / name for name in store.names())):
+        if not overwrite:
+            raise OptionsError(f"--checkpoint {folder}: there are checkpoints: give --restore auto, or --overwrite")
+        store.clear()
+
+
+def load_checkpoint(
+    source: Path, job: Job, context: RankContext, rules: Sequence[str], files: OutputFiles | None, overwrite: bool
+) -> Restored | None:
+    """Read the checkpoint to resume from, on rank 0.
+
+    Args:
+        source: The checkpoint, or the folder whose last one to read.
+        job: The job that resumes.
+        context: That of rank 0.
+        rules: The job's stopping rules, as flags.
+        files: The job's output files.
+        overwrite: Whether the user allows it to replace the files of another run.
+
+    Returns:
+        The checkpoint; None if `--restore auto` finds none.
+
+    Raises:
+        Finished: If there is nothing left to train.
+        OptionsError: If the checkpoint is that of another job, or the output files are those of another run.
+    """
+    restored = Restored.of(source, context.fingerprint(job), fresh=job.checkpoints.automatic)
+    if restored is None:
+        LOG.info("--restore auto: no checkpoint in %s yet, training begins", source)
+        return None
+    if reason := restored.over(job, rules):
+        if files and job.checkpoints.checkpoint == source and _has_missing_results(restored):
+            _write_missing_results(restored, job, context, files)
+            reason = f"{reason}; its results, which were missing, are now in {files.folder}"
+        raise Finished(f"{restored.saved.folder}: {reason}")
+    if files and not overwrite and restored.history.get("trial") != files.trial_name:
+        files.overwrite = False
+        files.check()
+    LOG.info("goes on from checkpoint %s: epoch %.4g", restored.saved.folder, restored.saved.about["epoch"])
+    return restored
+
+
+def _has_missing_results(restored: Restored) -> bool:
+    """Whether the training wrote its last checkpoint, but not its output files."""
+    status = Store(restored.saved.folder.parent).told("state")
+    return status not in ("done", "stopped") and bool(restored.saved.about["over"])
+
+
+def _write_missing_results(restored: Restored, job: Job, context: RankContext, files: OutputFiles) -> None:
+    """Write the output files from the last checkpoint. Raises WriteError if that fails again."""
+    centre = restored.master.get("stepper", restored.master)
+    weights = {name: centre[name] for name in ("vector", "buffers", "counters")}
+    Snapshot(context.module, context.layout).load_state_dict(weights)
+    writer = ResultWriter(files, context.module, prepare_exports(files, job, context))
+    status = "stopped" if restored.record["stopping"] else "done"
+    ending = {"seconds": restored.master["seconds"], "outcome": status, "stop_reason": restored.record["stop"]}
+    history = {**restored.history, **ending}
+    if error := joined([writer.write_weights(), *writer.write_other_files(history, [], failed=False)]):
+        raise error
+    Store(restored.saved.folder.parent).status(state=status, checkpoint=restored.saved.folder.name, exit_code=0)

@@ -1,0 +1,140 @@
+"""`RunConfig`: the settings of one training, whether they come from the command line or from Python."""
+
+from __future__ import annotations
+
+import os
+from collections import ChainMap
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from nnlo.data.fold import Fold
+from nnlo.data.partition import check_classes
+from nnlo.errors import OptionsError
+from nnlo.optim import Schedule
+from nnlo.options import build
+from nnlo.training.callbacks import Callback, check_callbacks
+from nnlo.training.config.checkpoint import CheckpointArguments
+from nnlo.training.config.core import DataArguments, OutputArguments, ScheduleArguments, TrainingArguments
+from nnlo.training.config.devices import DeviceArguments
+from nnlo.training.config.faults import SurvivalArguments
+from nnlo.training.config.ranks import RanksArguments
+from nnlo.training.config.reading import ReadingArguments
+from nnlo.training.config.weights import WeightsArguments
+from nnlo.training.io.export import checked_formats
+from nnlo.training.profiling.session import ObserveArguments
+from nnlo.training.replay import ReplayArguments
+from nnlo.training.stopping import StoppingRule, stopping_rules
+
+#: The keywords of `MPIManager` whose options have other names.
+_OPTION_NAMES = {"num_epochs": "epochs", "num_masters": "n_masters", "num_processes": "n_processes"}
+#: Keywords that take more than their options do: any truth value, any path-like object, a number as a name.
+_CONVERSIONS: dict[str, Callable[[Any], Any]] = {
+    **dict.fromkeys(("overwrite", "save_model", "report", "model_accuracy", "worker_accuracy"), bool),
+    **dict.fromkeys(("checkpoint", "restore", "record", "replay"), lambda path: path and os.fspath(path)),
+    "trial_name": lambda name: None if name is None else str(name),
+    "shuffle_buffer": lambda size: int(size) if isinstance(size, float) and size.is_integer() else size,
+    "keep_best": lambda words: words if isinstance(words, str) else tuple(words),
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunConfig:
+    """How to train, apart from the model, the data and the algorithm.
+
+    The first attributes are option sections, which hold the defaults and check their values. The others take the
+    place of options for which Python can pass more than a command line.
+
+    Attributes:
+        folder: The output folder; None to write no files.
+        train_split: The share of the samples to train on, or the fold to validate on.
+        schedule: The learning rate schedule.
+        rules: The stopping rules.
+        exports: The formats to export the model in.
+        callbacks: The user's callbacks.
+        verbose: Whether to show progress.
+        delay: A function from a rank's number to the extra seconds for its next batch.
+        arguments: Further entries for the arguments that the history records.
+    """
+
+    training: TrainingArguments
+    data: DataArguments
+    data_loading: ReadingArguments
+    ranks: RanksArguments
+    devices: DeviceArguments
+    fault_tolerance: SurvivalArguments
+    checkpoints: CheckpointArguments
+    replay: ReplayArguments
+    output: OutputArguments
+    observation: ObserveArguments
+
+    folder: str | os.PathLike[str] | None
+    train_split: float | Fold | None
+    schedule: Schedule
+    rules: tuple[StoppingRule, ...]
+    exports: tuple[str, ...]
+    callbacks: tuple[Callback, ...]
+    verbose: bool
+    delay: Callable[[int], float] | None
+    arguments: Mapping[str, Any]
+
+    def __post_init__(self) -> None:
+        check_callbacks(self.callbacks)
+        if self.fault_tolerance.on_bad_file == "skip" and self.ranks.n_processes > 1:
+            raise OptionsError("--on-bad-file skip is for workers of one rank: drop it, or --n-processes")
+
+    @classmethod
+    def of(cls, *layers: Mapping[str, Any], **keywords: Any) -> RunConfig:
+        """Build and check a configuration; what is not given has its default.
+
+        Args:
+            layers: Options by name; earlier layers take precedence.
+            keywords: Keyword arguments of `MPIManager`, which take precedence over all layers.
+
+        Raises:
+            OptionsError: If a value is invalid, or contradicts another.
+        """
+        keywords |= {name: convert(keywords[name]) for name, convert in _CONVERSIONS.items() if name in keywords}
+        overrides = {_OPTION_NAMES.get(name, name): value for name, value in keywords.items()}
+        if overrides.get("classes") is not None:
+            check_classes(overrides["classes"])
+        callbacks = overrides.pop("callbacks", ())
+        if isinstance(callbacks, Callback):
+            raise OptionsError(f"callbacks must be a list: give [{type(callbacks).__name__}()]")
+        verbose = overrides.pop("verbose", False)  # the flag of this name sets the log level instead
+        delay = overrides.pop("delay", None)
+        arguments = overrides.pop("arguments", None) or {}
+        fold = overrides.pop("train_split") if isinstance(overrides.get("train_split"), Fold) else None
+        options: dict[str, Any] = dict(ChainMap(overrides, *map(dict, layers)))
+        schedule = Schedule.of(options.pop("schedule")) if "schedule" in overrides else make_schedule(options)
+        folder = options.pop("output", OutputArguments.output)
+        exports = checked_formats(options.pop("export", WeightsArguments.export))
+        rules = stopping_rules(options.pop("early_stopping", None), options.pop("target_metric", None))
+        data_loading = build(ReadingArguments, options)
+        return cls(
+            training=build(TrainingArguments, options),
+            data=build(DataArguments, options),
+            data_loading=data_loading,
+            ranks=build(RanksArguments, options),
+            devices=build(DeviceArguments, options),
+            fault_tolerance=build(SurvivalArguments, options),
+            checkpoints=build(CheckpointArguments, options),
+            replay=build(ReplayArguments, options),
+            output=build(OutputArguments, options),
+            observation=build(ObserveArguments, options),
+            folder=folder,
+            train_split=data_loading.train_split if fold is None else fold,
+            schedule=schedule,
+            rules=tuple(rules),
+            exports=exports,
+            callbacks=tuple(callbacks),
+            verbose=verbose,
+            delay=delay,
+            arguments=arguments,
+        )
+
+
+def make_schedule(*layers: Mapping[str, Any]) -> Schedule:
+    """Build the learning rate schedule from options. Raises OptionsError."""
+    options = build(ScheduleArguments, *layers)
+    return Schedule.of(options.schedule, options.schedule_params, options.warmup)
