@@ -110,4 +110,5 @@ def test_ten_are_the_most_where_nothing_is_said() -> None:
 def test_a_number_of_them_is_at_least_one(most: Any) -> None:
     with pytest.raises(OptionsError) as caught:
         trained(1, [], {}, max_bad_updates=most)
-    assert str(caught.value) == f"--max-bad-updates must be a whole number, at least 1, not {most!r}"
+    expected = "at least 1" if isinstance(most, int) else "a whole number"
+    assert str(caught.value) == f"--max-bad-updates must be {expected}, not {most!r}"

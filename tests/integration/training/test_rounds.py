@@ -136,7 +136,7 @@ def test_a_loss_does_not_change_their_number(what: str, after: int) -> None:
 
 
 def test_what_cannot_be_is_refused() -> None:
-    with pytest.raises(OptionsError, match="--rounds must be a whole number, at least 1, not 0"):
+    with pytest.raises(OptionsError, match="--rounds must be at least 1, not 0"):
         learn(2, Algo("sgd"), rounds=0)
     with pytest.raises(OptionsError, match="--post-local-from 5 has no effect with --epochs 3"):
         learn(4, Algo(mode="local", sync_every=2, post_local_from=5), rounds=6)

@@ -274,7 +274,7 @@ def four_ranks(data, copies):
 
     async def main(transport):
         with CachedFiles(job) as cached:
-            found = await cached.copied(transport)
+            found = await cached.copy_files(transport)
             seen.append(found.train_files)
             assert all(map(os.path.isfile, found.train_files))
             await transport.allgather(b"")
