@@ -8,8 +8,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from nnlo.training.plots.curves import head_lines
-from nnlo.training.plots.style import COLORS, installed, sheet
+from nnlo.training.plots.curves import add_heading
+from nnlo.training.plots.style import COLORS, has_matplotlib, open_figure
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -60,17 +60,17 @@ def number(value: float) -> str:
 
 def draw(everything: Everything, path: Path) -> None:
     """A panel for each part, with a row for each contender and a point for each rate."""
-    if not installed():
+    if not has_matplotlib():
         print(f"no {path.name}: it needs matplotlib")
         return
     longest = max(len(found) for by_rate in everything.values() for found in by_rate.values())
-    with sheet(path, (5.8 * len(everything), 1.8 + 0.36 * longest)) as figure:
+    with open_figure(path, (5.8 * len(everything), 1.8 + 0.36 * longest)) as figure:
         for place, (part, by_rate) in enumerate(everything.items(), 1):
             panel = figure.add_subplot(1, len(everything), place)
             draw_part(panel, FIGURES[part][0], by_rate)
             panel.set_title(HEADINGS[part])
         figure.legend(*panel.get_legend_handles_labels(), loc="upper right", ncols=len(by_rate))
-        head_lines(
+        add_heading(
             figure, "A master and two workers on three hosts", "Medians, and lines from the lowest to the highest"
         )
 

@@ -21,11 +21,11 @@ from nnlo.algos.easgd import Easgd, EasgdOptions
 from nnlo.algos.gem import Gem, GemOptions
 from nnlo.algos.vote import BinnedVote, BinnedVoteOptions
 from nnlo.algos.voting import rounded_mean
-from nnlo.compress.levels import Levels, LevelSettings
+from nnlo.compress.levels import LevelSettings, PackedLevels
 from nnlo.optim import OptimizerSpec
 from nnlo.tensors import fused
 from nnlo.tensors.flat import Layout
-from nnlo.tensors.ops import average
+from nnlo.tensors.ops import write_weighted_mean
 
 ELEMENTS, REPEATS = 10_000_000, 7
 #: K of `--mode vote` by default.
@@ -41,7 +41,7 @@ def vector_operations() -> Mapping[str, Callable[[], object]]:
     dead = gem | {"update": torch.zeros(n), "momentum": torch.full((n,), 1e-40)}  # stays subnormal for ever
     bounds = {"upper": torch.zeros(n), "lower": torch.zeros(n)}
     votes = [torch.randint(-MOST, MOST + 1, (n,), dtype=torch.int8) for _ in range(2)]
-    codec, out = Levels(LevelSettings(most=MOST), layout), torch.zeros(n, dtype=torch.int8)
+    codec, out = PackedLevels(LevelSettings(most=MOST), layout), torch.zeros(n, dtype=torch.int8)
     memory = torch.zeros(codec.nbytes, dtype=torch.uint8)
     optimizer, floats = OptimizerSpec.of("sgd", {"lr": 0.01}).build(x), torch.zeros(n)
     optimizer.step(x, floats)
@@ -59,7 +59,7 @@ def vector_operations() -> Mapping[str, Callable[[], object]]:
         "vote: unpack levels": lambda: codec.decode(memory, out),
         "vote: count the votes of 2 workers": lambda: rounded_mean(votes, MOST, 2, out),
         "vote: take a step of SGD": step,
-        "allreduce: average 2 gradients": lambda: average([gradient, centre], [100, 100], gradient, floats),
+        "allreduce: average 2 gradients": lambda: write_weighted_mean([gradient, centre], [100, 100], gradient, floats),
     }
 
 

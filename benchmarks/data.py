@@ -31,10 +31,10 @@ from turns import SPEED, Command, Speeds, compared
 from workloads import BATCH, FILES, RATE, WORKLOADS
 
 import nnlo
-from nnlo.data.index import Index
+from nnlo.data.index import SampleIndex
 from nnlo.data.lists import read_list
 from nnlo.data.loader import IndexedLoader
-from nnlo.data.shuffle import Shuffle, StratifiedShuffle
+from nnlo.data.shuffle import StratifiedShuffle, WindowShuffle
 from nnlo.data.stretches import MIXING_LEVELS, stretch_edges
 from nnlo.training.job import BUFFER_BYTES
 
@@ -144,9 +144,9 @@ def reading_costs(listed: Path, epochs: int = 3) -> dict[str, float]:
     """CPU microseconds per sample to read and assemble the batches of an epoch, by order; the least of `epochs`."""
     data = nnlo.H5Data(BATCH)
     files = read_list(listed, "LIST")
-    index = Index.of(files, [data.count_file(file) for file in files])
+    index = SampleIndex.of(files, [data.count_file(file) for file in files])
     buffer = BUFFER_BYTES // sum(np.asarray(array).nbytes for array in index.read(data, 0, 1)) // BATCH * BATCH
-    consecutive = Shuffle(index.samples, BATCH, buffer, seed=0)
+    consecutive = WindowShuffle(index.samples, BATCH, buffer, seed=0)
     edges = stretch_edges(index, {file: data.chunk_rows(file) for file in files}, consecutive, MIXING_LEVELS[0])
     orders = {"consecutive": consecutive, "stratified": StratifiedShuffle(edges, BATCH, buffer, seed=0, redraws=True)}
     feeds = {name: IndexedLoader(data, index, order, torch.float32) for name, order in orders.items()}
@@ -154,7 +154,7 @@ def reading_costs(listed: Path, epochs: int = 3) -> dict[str, float]:
     for epoch in range(epochs):
         for name, feed in feeds.items():
             began = time.process_time()
-            count = sum(batch.samples for batch in feed.in_order(epoch))
+            count = sum(batch.samples for batch in feed.iter_batches(epoch))
             costs[name].append((time.process_time() - began) / count * 1e6)
     data.close_files()
     return {name: min(values) for name, values in costs.items()}

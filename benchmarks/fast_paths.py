@@ -24,7 +24,7 @@ from nnlo.model import BatchGradient, Metric, get_loss, get_metrics, step
 from nnlo.model.flat_grad import DIRECT_LINEAR_GRAD
 from nnlo.optim import OptimizerSpec
 from nnlo.runtime.memory import keep_freed_memory
-from nnlo.tensors.flat import Flat, Layout
+from nnlo.tensors.flat import FlatModel, Layout
 
 #: The least CPU time of a turn, in seconds.
 TURN = 0.01
@@ -58,7 +58,7 @@ class Batch:
         self.votes = torch.zeros(self.layout.numel, dtype=torch.int8)
         self.x = torch.rand(workload.batch, *workload.shape)
         self.y = torch.randint(10, (workload.batch,))
-        Flat(self.module, self.layout, self.weights, torch.zeros(0))
+        FlatModel(self.module, self.layout, self.weights, torch.zeros(0))
         self.algorithm = BinnedVote(BinnedVoteOptions())
         self.optimizer = OptimizerSpec.of("sgd", {"lr": 1e-9}).build(self.weights)  # the weights are to stay alike
 

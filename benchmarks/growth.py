@@ -28,17 +28,17 @@ from nnlo.comm.base import Transport
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.drivers.ExperimentDriver import experiment
-from nnlo.optimize.block import CoordinatorLink, Trainer, Weights
+from nnlo.optimize.block import CoordinatorLink, TrialTrainer, WeightsSerializer
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.objective import FigureOfMerit
-from nnlo.optimize.plan import Plan, searched
-from nnlo.optimize.protocol import Outcome, Work
+from nnlo.optimize.plan import SearchPlan, run_search
+from nnlo.optimize.protocol import TrialAssignment, TrialOutcome
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.searchers import SEARCHERS
-from nnlo.optimize.space_file import space_of
+from nnlo.optimize.space_file import parse_space
 from nnlo.optimize.trial import Status
 from nnlo.topology import Blocks
-from nnlo.training.signals import Signals
+from nnlo.training.signals import SignalCatcher
 
 FACTOR = 10
 LIMIT = 13.0
@@ -69,26 +69,28 @@ def run_epochs(epochs: int) -> None:
     train(epochs, checkpoint="checkpoints", checkpoint_interval=1)
 
 
-class TinyTrainer(Trainer):
+class TinyTrainer(TrialTrainer):
     """Trains each trial for one epoch."""
 
     async def train(
-        self, group: Transport, work: Work, talk: CoordinatorLink | None
-    ) -> tuple[Outcome | None, Weights | None]:
+        self, group: Transport, work: TrialAssignment, talk: CoordinatorLink | None
+    ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
         if talk is None:
             return None, None
-        await talk.epoch(1, await group.compute(partial(train, 1, work.parameters["lr"]), 1))
-        return Outcome(Status.DONE), None
+        await talk.report_epoch(1, await group.compute(partial(train, 1, work.parameters["lr"]), 1))
+        return TrialOutcome(Status.DONE), None
 
 
 def run_trials(trials: int) -> None:
     """A random search on one block, with its record, table and plots."""
     folder = Path("search")
-    searcher = SEARCHERS["random"](space_of({"lr": {"low": 0.001, "high": 0.1}}), 0, trials)
+    searcher = SEARCHERS["random"](parse_space({"lr": {"low": 0.001, "high": 0.1}}), 0, trials)
     files = SearchFiles(folder, "search")
-    plan = Plan(searcher, pruner_of("none", 1, trials), FigureOfMerit.of(), folder=folder, files=files)
+    plan = SearchPlan(searcher, pruner_of("none", 1, trials), FigureOfMerit.of(), folder=folder, files=files)
     world = VirtualWorld(3, costs=Costs(compute=TRIAL_SECONDS))
-    world.run(lambda transport: searched(transport, Blocks.of(3, 2), plan.make, TinyTrainer(), Signals()))
+    world.run(
+        lambda transport: run_search(transport, Blocks.of(3, 2), plan.create_search, TinyTrainer(), SignalCatcher())
+    )
 
 
 def run_experiment(runs: int) -> None:

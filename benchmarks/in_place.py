@@ -23,7 +23,7 @@ from torch import Tensor
 from torch.nn.functional import cross_entropy
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-from nnlo.data.lists import file_list
+from nnlo.data.lists import resolve_files
 from nnlo.data.prepare import prepare
 from nnlo.models.conv1 import get_model
 from nnlo.topology.graphs import GraphOptions
@@ -80,7 +80,7 @@ class Nodes:
 def samples(listed: Path) -> tuple[Tensor, Tensor]:
     """The images and their digits."""
     pieces = []
-    for path in file_list(listed, "MNIST"):
+    for path in resolve_files(listed, "MNIST"):
         with h5py.File(path) as piece:
             pieces.append((piece["features"][:], piece["labels"][:].argmax(1)))
     x, y = (np.concatenate(part) for part in zip(*pieces, strict=True))

@@ -17,7 +17,7 @@ from launch import said
 from paired import line
 
 from nnlo.data.prepare import prepare
-from nnlo.optimize.journal import read_record
+from nnlo.optimize.journal import read_trial_journal
 from nnlo.optimize.trial import Status, Trial
 
 RANKS, BLOCK_SIZE = 5, 2
@@ -93,7 +93,7 @@ def run_search(folder: Path, pruner: str, trials: int, epochs: int, seed: int) -
     what = ["--hyper-opt", "random", "--search-space", str(space), "--random-state", str(seed), "--pruner", pruner]
     how = ["--figure-of-merit", "val_acc,max", "--num-iterations", str(trials), "--epochs", str(epochs)]
     said([*command, *lists, *what, *how, "--output", str(output)])
-    record = read_record(output / "mnist_search")
+    record = read_trial_journal(output / "mnist_search")
     assert record is not None
     return epochs_of(record.lines)
 

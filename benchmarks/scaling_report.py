@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nnlo.training.plots.curves import head_lines
-from nnlo.training.plots.style import COLORS, sheet
+from nnlo.training.plots.curves import add_heading
+from nnlo.training.plots.style import COLORS, open_figure
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -68,14 +68,14 @@ def cell(row: Mapping[str, Any]) -> str:
 
 
 def draw(everything: Mapping[str, Any], path: Path) -> None:
-    with sheet(path, (13, 4.4)) as figure:
+    with open_figure(path, (13, 4.4)) as figure:
         panels = figure.subplots(1, 3)
         draw_tried(panels[0], everything)
         draw_lines(panels[1], everything["many"], "ranks", "Many ranks, a tiny model")
         draw_lines(panels[2], everything["compressed"], "workers", "A million parameters, a slow network")
         panels[0].set_ylabel("batches a second")
         details = "with bars: measured on real ranks   ·   lines: forecast on the virtual clock, at measured costs"
-        head_lines(figure, "What one master can take", details)
+        add_heading(figure, "What one master can take", details)
 
 
 def draw_tried(panel: Axes, everything: Mapping[str, Any]) -> None:

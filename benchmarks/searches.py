@@ -21,17 +21,17 @@ from nnlo.comm.base import Transport
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.optimize.arguments import POPULATION
-from nnlo.optimize.block import CoordinatorLink, Trainer, Weights
-from nnlo.optimize.coordinator import Watcher
+from nnlo.optimize.block import CoordinatorLink, TrialTrainer, WeightsSerializer
+from nnlo.optimize.coordinator import SearchObserver
 from nnlo.optimize.objective import FigureOfMerit
-from nnlo.optimize.plan import searched
-from nnlo.optimize.protocol import Outcome, Work
+from nnlo.optimize.plan import run_search
+from nnlo.optimize.protocol import TrialAssignment, TrialOutcome
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.search import Limits, Search
 from nnlo.optimize.searchers import SEARCHERS, Asked, Searcher, Told
 from nnlo.optimize.trial import BusyInterval, Parameters, Status
 from nnlo.topology import Blocks
-from nnlo.training.signals import Signals
+from nnlo.training.signals import SignalCatcher
 
 OURS = ("bayesian", "random", "genetic", *(["optuna"] if find_spec("optuna") else []))
 COSTS = Costs(compute=1.0, jitter=0.2)
@@ -64,20 +64,20 @@ def figures(function: Function, found: Found) -> dict[str, Any]:
 # nnlo's searchers, on blocks.
 
 
-class Evaluation(Trainer):
+class Evaluation(TrialTrainer):
     """Trains trials of one epoch, whose figure of merit is the value of the function at their point."""
 
     def __init__(self, function: Function) -> None:
         self._function = function
 
     async def train(
-        self, group: Transport, work: Work, talk: CoordinatorLink | None
-    ) -> tuple[Outcome | None, Weights | None]:
+        self, group: Transport, work: TrialAssignment, talk: CoordinatorLink | None
+    ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
         if talk is None:
             return None, None
         value = await group.compute(partial(self._function, work.parameters.values()), 1)
-        await talk.epoch(1, value)
-        return Outcome(Status.DONE), None
+        await talk.report_epoch(1, value)
+        return TrialOutcome(Status.DONE), None
 
 
 class TimedSearcher(Searcher):
@@ -104,13 +104,13 @@ def on_blocks(name: str, blocks: int, function: Function, seed: int, budget: int
     searcher = TimedSearcher(SEARCHERS[name](function.space, seed, iterations))
     limits = Limits(target=function.target)
 
-    def make(clock: Callable[[], float]) -> tuple[Search, Watcher]:
+    def make(clock: Callable[[], float]) -> tuple[Search, SearchObserver]:
         pruner, figure = pruner_of("none", 1, searcher.trials), FigureOfMerit.of("val_loss")
-        return Search(searcher, pruner, figure, clock, limits=limits), Watcher()
+        return Search(searcher, pruner, figure, clock, limits=limits), SearchObserver()
 
     world = VirtualWorld(1 + BLOCK_SIZE * blocks, costs=COSTS, seed=seed)
     plan, trainer = Blocks.of(world.size, BLOCK_SIZE), Evaluation(function)
-    search = world.run(lambda transport: searched(transport, plan, make, trainer, Signals()))
+    search = world.run(lambda transport: run_search(transport, plan, make, trainer, SignalCatcher()))
     assert search is not None
     trials = [search.trials[number] for number in search.ended]
     values, ended = [one.figure for one in trials], [one.ended for one in search.stretches]

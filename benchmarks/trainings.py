@@ -11,12 +11,12 @@ import h5py
 import numpy as np
 
 from nnlo import Algo, Callback, Data, H5Data, ModelPytorch, MPIManager
-from nnlo.cli.resolve import command, make_algo, mode_defaults, model_defaults, with_optimizer
+from nnlo.cli.resolve import command, drop_other_optimizer_defaults, make_algo, mode_defaults, model_defaults
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.lists import read_list
 from nnlo.model import load_model
-from nnlo.options import build
+from nnlo.options import build_options
 from nnlo.training.config.core import ModelArguments, TrainingArguments
 
 MODEL = "mnist"
@@ -29,9 +29,9 @@ def algo_of(flags: str) -> Algo:
     """The `Algo` that these flags give on a command line, with the defaults of the mode and of the model."""
     line = command()
     given = line.parse(shlex.split(flags))
-    suits = with_optimizer(model_defaults(line, load_model(MODEL)), given)
-    layers = given, mode_defaults(build(TrainingArguments, given).mode, given), suits
-    return make_algo(build(ModelArguments, *layers), build(TrainingArguments, *layers), layers)
+    suits = drop_other_optimizer_defaults(model_defaults(line, load_model(MODEL)), given)
+    layers = given, mode_defaults(build_options(TrainingArguments, given).mode, given), suits
+    return make_algo(build_options(ModelArguments, *layers), build_options(TrainingArguments, *layers), layers)
 
 
 def train(flags: str, workers: int, data: Data, val_list: Any, **options: Any) -> dict[str, Any]:

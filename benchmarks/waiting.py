@@ -75,8 +75,8 @@ async def measure(transport: Transport, busy: int, warm: bool) -> dict[str, Any]
     peers = waiting if wakes else [] if computes else [1]
     channels = {peer: transport.channel(peer, TAG, HEADER_BYTES) for peer in peers}
     if transport.size <= len(os.sched_getaffinity(0)):  # as in a training
-        transport.stay_alert()
-    await transport.allgather(b"")
+        transport.enable_busy_poll()
+    await transport.all_gather_bytes(b"")
     for _ in peers:  # accept their connections
         transport.progress()
     found: dict[str, Any] = {}
@@ -90,7 +90,7 @@ async def measure(transport: Transport, busy: int, warm: bool) -> dict[str, Any]
         found["late"] = await wake_latencies(transport, channels[1])
     else:
         compute(SECONDS / 3)
-    everything = [json.loads(told) for told in await transport.allgather(json.dumps(found).encode())]
+    everything = [json.loads(told) for told in await transport.all_gather_bytes(json.dumps(found).encode())]
     return summary(everything) if transport.rank == 0 else None
 
 
@@ -101,9 +101,9 @@ def wake(transport: Transport, channels: list[Channel], between: Callable[[], No
         between()
         header = Header(Kind.REPLY)
         header.samples = time.perf_counter_ns()
-        channel.tell(header)
+        channel.send_header(header)
     for channel in channels:
-        channel.tell(Header(Kind.STOP))
+        channel.send_header(Header(Kind.STOP))
 
 
 def compute(seconds: float) -> int:
@@ -117,7 +117,7 @@ def compute(seconds: float) -> int:
 
 async def idle(transport: Transport, channel: Any) -> float:
     """The share of a core that waiting takes."""
-    channel.post()
+    channel.post_recv()
     began, used = time.perf_counter(), cpu_seconds()
     await transport.wait([channel], transport.clock() + 0.8 * SECONDS)
     return (cpu_seconds() - used) / (time.perf_counter() - began)
@@ -128,11 +128,11 @@ async def wake_latencies(transport: Transport, channel: Any) -> list[float]:
     late = []
     while True:
         await transport.wait([channel])
-        now, header = time.perf_counter_ns(), channel.take()
+        now, header = time.perf_counter_ns(), channel.recv_header()
         if header.kind is Kind.STOP:
             return late
         late.append((now - header.samples) / 1e3)
-        channel.post()
+        channel.post_recv()
 
 
 def summary(everything: list[dict[str, Any]]) -> dict[str, Any]:

@@ -11,7 +11,7 @@ import nnlo.runtime.fast_import  # before anything imports torch
 from nnlo.cli.command import Command, run
 from nnlo.cli.experiment import ExperimentArguments, run_experiment
 from nnlo.experiments.planner import PROG
-from nnlo.options import build
+from nnlo.options import build_options
 
 DESCRIPTION = (
     "Run and compare the trainings described in a YAML file: mpirun -np 11 ExperimentDriver FILE.yaml, or "
@@ -25,7 +25,7 @@ def command() -> Command:
 
 def experiment(argv: Sequence[str] | None = None) -> None:
     """Parse the command line and run the experiment."""
-    run_experiment(build(ExperimentArguments, command().parse(argv)))
+    run_experiment(build_options(ExperimentArguments, command().parse(argv)))
 
 
 def main(argv: Sequence[str] | None = None) -> NoReturn:

@@ -14,7 +14,7 @@ from nnlo.cli.command import Command, run
 from nnlo.data.prepare import Prepared, data_home, prepare, preparers, ready
 from nnlo.errors import OptionsError
 from nnlo.model import load_model
-from nnlo.options import Options, build, option
+from nnlo.options import Options, build_options, option
 
 PROG = "GetData"
 
@@ -69,7 +69,7 @@ def _is_default_data(data_set: Prepared) -> bool:
 
 def get_data(argv: Sequence[str] | None = None) -> None:
     """Prepare the data set that the command line names, and print where it is."""
-    options = build(GetDataOptions, command().parse(argv))
+    options = build_options(GetDataOptions, command().parse(argv))
     if options.name is None:
         raise OptionsError(f"name a data set: {' or '.join(f'{PROG} {name}' for name in preparers)}")
     data_set = prepare(

@@ -27,10 +27,10 @@ from nnlo.training.config.core import (
     TrainingArguments,
 )
 from nnlo.training.config.devices import DeviceArguments
-from nnlo.training.config.faults import SurvivalArguments
-from nnlo.training.config.legacy import InheritedArguments
+from nnlo.training.config.faults import FaultToleranceArguments
+from nnlo.training.config.legacy import LegacyArguments
 from nnlo.training.config.ranks import RanksArguments
-from nnlo.training.config.reading import ReadingArguments
+from nnlo.training.config.reading import DataLoadingArguments
 
 PROG = "OptimizationDriver"
 DESCRIPTION = "Search a model's hyperparameters on blocks of ranks: mpirun -np 7 OptimizationDriver --block-size 3"
@@ -42,9 +42,9 @@ NOTES = (
 
 def command() -> Command:
     modes = [MODES[name].options for name in MODES]
-    what = [SearchArguments, ModelArguments, ExampleArguments, DataArguments, ReadingArguments]
+    what = [SearchArguments, ModelArguments, ExampleArguments, DataArguments, DataLoadingArguments]
     how = [TrainingArguments, OptimizerArguments, ScheduleArguments, *SHARED, *modes, RanksArguments, DeviceArguments]
-    left = [SurvivalArguments, CheckpointArguments, OutputArguments, InheritedArguments]
+    left = [FaultToleranceArguments, CheckpointArguments, OutputArguments, LegacyArguments]
     sections = [*what, *how, *left]
     return Command(PROG, DESCRIPTION, sections, version=nnlo.__version__, notes=NOTES, hidden=SINGLE_TRAINING_OPTIONS)
 

@@ -8,8 +8,8 @@ from typing import NoReturn
 import nnlo
 import nnlo.runtime.fast_import  # before anything imports torch
 from nnlo.cli.command import Command, run
-from nnlo.options import build
-from nnlo.runtime.launcher import check_single
+from nnlo.options import build_options
+from nnlo.runtime.launcher import check_single_process
 from nnlo.training.plot_history import PlotHistoryArguments, write_plot_and_report
 
 PROG = "PlotHistory"
@@ -21,8 +21,8 @@ def command() -> Command:
 
 
 def plot_history(argv: Sequence[str] | None = None) -> None:
-    check_single()
-    options = build(PlotHistoryArguments, command().parse(argv))
+    check_single_process()
+    options = build_options(PlotHistoryArguments, command().parse(argv))
     for path in write_plot_and_report(options):
         print(path)
 

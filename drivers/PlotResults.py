@@ -10,8 +10,8 @@ import nnlo
 import nnlo.runtime.fast_import  # before anything imports torch
 from nnlo.cli.command import Command, run
 from nnlo.experiments.plots.selection import PROG, PlotResultsOptions, plot_selection
-from nnlo.options import build
-from nnlo.runtime.launcher import check_single
+from nnlo.options import build_options
+from nnlo.runtime.launcher import check_single_process
 
 DESCRIPTION = "Compare runs of experiments in one plot: PlotResults FOLDER... --metric val_acc --x seconds"
 
@@ -22,8 +22,8 @@ def command() -> Command:
 
 def plot_results(argv: Sequence[str] | None = None) -> None:
     """Parse the command line and draw the plot."""
-    check_single()
-    plot_selection(build(PlotResultsOptions, command().parse(argv)))
+    check_single_process()
+    plot_selection(build_options(PlotResultsOptions, command().parse(argv)))
 
 
 def main(argv: Sequence[str] | None = None) -> NoReturn:

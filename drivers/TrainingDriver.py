@@ -9,17 +9,17 @@ from typing import NoReturn
 import nnlo.runtime.fast_import  # noqa: F401  (before anything imports torch)
 from nnlo import MPIManager
 from nnlo.cli.command import Command, run
-from nnlo.cli.resolve import PROG, Values, command, manager_of
+from nnlo.cli.resolve import PROG, Values, build_manager, command
 from nnlo.comm import world_comm
 from nnlo.comm.agreement import run_on_all_sync
-from nnlo.logs import set_up
-from nnlo.options import build
+from nnlo.logs import configure_logging
+from nnlo.options import build_options
 from nnlo.runtime.launcher import launched_rank
 from nnlo.training.config.core import (
     OutputArguments,
 )
-from nnlo.training.formatting import figure, plural
-from nnlo.training.loggers.run_log import log_run
+from nnlo.training.formatting import format_metric_short, pluralize
+from nnlo.training.loggers.run_log import log_command
 
 _UNTRAINED = {
     "refused": ("refused as inf or nan, which --check-data looks for", "update"),
@@ -31,33 +31,34 @@ _UNTRAINED = {
 
 def make_manager(command_line: Command, user_options: Values) -> MPIManager:
     """Set up logging, and build the manager of a training on all ranks."""
-    output = build(OutputArguments, user_options)
-    set_up(output.level, output.log_file, launched_rank())
-    log_run()
-    return manager_of(command_line, user_options, world_comm())
+    output = build_options(OutputArguments, user_options)
+    configure_logging(output.level, output.log_file, launched_rank())
+    log_command()
+    return build_manager(command_line, user_options, world_comm())
 
 
 def format_summary(manager: MPIManager) -> str:
     """The text to print at the end: the results, any lost samples, and the files written."""
     history = manager.history or {}
     last = history["epochs"][-1] if history["epochs"] else {}
-    validated = ", ".join(f"{name} {figure(last[name])}" for name in last if name.startswith("val_"))
+    validated = ", ".join(f"{name} {format_metric_short(last[name])}" for name in last if name.startswith("val_"))
     result = validated or "not validated (no --val-data)"
-    epochs = plural(len(history["epochs"]), "epoch")
+    epochs = pluralize(len(history["epochs"]), "epoch")
     lines = [f"{history['model']}: {epochs} in {history['seconds']:.1f} s, {result}"]
     lines += [f"stopped: {history['stop_reason']}"] if history["stop_reason"] else []
     for name, (reason, unit) in _UNTRAINED.items():
         if count := sum(entry[name] for entry in history["epochs"]):
             samples = sum(entry[f"{name}_samples"] for entry in history["epochs"])
-            lines.append(f"{reason}: {plural(count, unit)} with {plural(samples, 'sample')}")
-    return "\n".join([*lines, *(f"  {path}" for path in manager.files.left)])
+            lines.append(f"{reason}: {pluralize(count, unit)} with {pluralize(samples, 'sample')}")
+    paths = manager.files.existing_paths if manager.files else []
+    return "\n".join([*lines, *(f"  {path}" for path in paths)])
 
 
 def evaluate(manager: MPIManager, weights: Path) -> None:
     """Print the loss and metrics of saved weights on the validation data."""
     metrics = manager.evaluate()
     if metrics is not None:
-        text = ", ".join(f"{name} {figure(value)}" for name, value in metrics.items())
+        text = ", ".join(f"{name} {format_metric_short(value)}" for name, value in metrics.items())
         print(f"{manager.job.builder.name}: {text} ({weights})", flush=True)
 
 

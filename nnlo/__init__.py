@@ -6,7 +6,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from nnlo.comm import excepthook
-from nnlo.comm.shutdown import note_exit_codes
+from nnlo.comm.shutdown import record_exit_codes
 from nnlo.runtime.launcher import launched_size
 from nnlo.version import __version__
 
@@ -32,7 +32,7 @@ _MODULES = {
 
 if launched_size() > 1:
     excepthook.install()
-note_exit_codes()  # only under `mpirun --with-ft ulfm`
+record_exit_codes()  # only under `mpirun --with-ft ulfm`
 
 
 def __getattr__(name: str) -> Any:

@@ -93,13 +93,13 @@ class StrandedError(NnloError):
         super().__init__(f"rank {peer} is lost: its process has ended, and without it this job cannot go on")
 
 
-def describe(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """The type and the first line of an exception: "ValueError: no such layer"."""
     lines = str(error).strip().splitlines()
     return f"{type(error).__name__}: {lines[0].strip()}" if lines else type(error).__name__
 
 
-def located(error: BaseException, known: str | None = None) -> str:
+def describe_with_location(error: BaseException, known: str | None = None) -> str:
     """Describe an exception with the innermost line of the user's code: "KeyError: 'gain' in layers.py, line 12".
 
     Args:
@@ -111,5 +111,5 @@ def located(error: BaseException, known: str | None = None) -> str:
         file = Path(frame.filename)
         if file.is_file() and libraries.isdisjoint(file.parents):
             place = "" if frame.filename == known else f" in {file.name}, line {frame.lineno}"
-            return f"{describe(error)}{place}"
-    return describe(error)
+            return f"{describe_error(error)}{place}"
+    return describe_error(error)

@@ -2,7 +2,8 @@
 
        1.234 s  master 0  mnist: 12,810 parameters, ...
 
-Seconds count from the call of `set_up`. The file gets the lines of all ranks, stderr those of rank 0 and only warnings
+Seconds count from the call of `configure_logging`.
+The file gets the lines of all ranks, stderr those of rank 0 and only warnings
 and errors of the others. The `extra` of a log call may name the rank that the line belongs to, {"rank": 3}, and may
 keep the line off the screen: `DETAIL`, `OFF_SCREEN`.
 """
@@ -30,7 +31,7 @@ OFF_SCREEN: dict[str, Any] = {"screen": logging.NOTSET}
 """For the log file only: the screen shows the same in another form."""
 
 
-def set_up(level: str, file: Path | None, rank: int) -> None:
+def configure_logging(level: str, file: Path | None, rank: int) -> None:
     """Log from `level` up, to stderr and to `file`; on stderr, ranks other than 0 show only warnings and errors.
 
     Raises OptionsError if the file cannot be written or is not a log of nnlo.
@@ -65,7 +66,7 @@ def _check_log_file(path: Path) -> None:
         raise OptionsError(f"--log-file {path} is there and is no log of nnlo: name another file")
 
 
-def note_error(text: str) -> None:
+def log_fatal_error(text: str) -> None:
     """Write the error that ends the job to the log file; it is printed to the screen separately."""
     if LOG.handlers:
         LOG.error("%s", text, extra=OFF_SCREEN)

@@ -26,7 +26,7 @@ from typing import Any, Protocol, Self, TypeVar
 import numpy as np
 
 from nnlo.errors import OptionsError
-from nnlo.registry import nearest
+from nnlo.registry import closest_names
 from nnlo.text.decoding import expand_path
 
 #: The limit of nested lists and mappings in what users type.
@@ -123,7 +123,7 @@ class Options:
     def __post_init__(self) -> None:
         hints = hints_of(type(self))
         for field in dataclasses.fields(self):
-            object.__setattr__(self, field.name, checked(field, hints[field.name], getattr(self, field.name)))
+            object.__setattr__(self, field.name, validate_option(field, hints[field.name], getattr(self, field.name)))
         self.check()
 
     def check(self) -> None:
@@ -136,13 +136,13 @@ class Options:
 
     def recorded(self) -> dict[str, Any]:
         """The options as plain values, as the history records them."""
-        return {f.name: plain(getattr(self, f.name)) for f in fields_of(type(self))}
+        return {f.name: to_plain_value(getattr(self, f.name)) for f in fields_of(type(self))}
 
 
 T = TypeVar("T", bound=Options)
 
 
-def build(section: type[T], *layers: Mapping[str, Any]) -> T:
+def build_options(section: type[T], *layers: Mapping[str, Any]) -> T:
     """An instance of `section` from dictionaries of values; the first one that contains a name takes precedence."""
     names = {field.name for field in fields_of(section)}
     values: dict[str, Any] = {}
@@ -151,18 +151,18 @@ def build(section: type[T], *layers: Mapping[str, Any]) -> T:
     return section(**values)
 
 
-def plain(value: Any) -> Any:
+def to_plain_value(value: Any) -> Any:
     """`value` converted to types that JSON supports."""
     if isinstance(value, Mapping):
-        return {str(k): plain(v) for k, v in value.items()}
+        return {str(k): to_plain_value(v) for k, v in value.items()}
     if isinstance(value, (list, tuple)):
-        return [plain(v) for v in value]
+        return [to_plain_value(v) for v in value]
     if value is None or isinstance(value, (bool, int, float, str)):
         return value
     return str(value)
 
 
-def checked(field: dataclasses.Field[Any], hint: Any, value: Any) -> Any:
+def validate_option(field: dataclasses.Field[Any], hint: Any, value: Any) -> Any:
     """`value` converted to the field's type and checked against its limits and choices. Raises OptionsError."""
     value = _convert_type(field.name, value, hint)
     _check_limits(field, value)
@@ -171,14 +171,14 @@ def checked(field: dataclasses.Field[Any], hint: Any, value: Any) -> Any:
 
 def _convert_type(name: str, value: Any, hint: Any) -> Any:
     """`value` converted to the type of its hint, if nothing is lost by that. Raises OptionsError."""
-    kind, optional = plain_type(hint)
-    value = unboxed(value)
+    kind, optional = unwrap_optional(hint)
+    value = to_python_number(value)
     if value is None and optional:
         return None
     if kind is float and isinstance(value, int) and not isinstance(value, bool):
         return float(value)
     if kind is Path and isinstance(value, (str, Path)):
-        return expanded(value)
+        return expand_user(value)
     if kind is tuple and isinstance(value, (list, str)):
         value = tuple(split_words(value) if isinstance(value, str) else value)
     if isinstance(value, kind) and not (kind is int and isinstance(value, bool)) and _has_string_names(value):
@@ -186,12 +186,12 @@ def _convert_type(name: str, value: Any, hint: Any) -> Any:
     raise OptionsError(f"{flag_of(name)} must be {_describe_type(kind)}, not {value!r}")
 
 
-def unboxed(value: Any) -> Any:
+def to_python_number(value: Any) -> Any:
     """A number of numpy, such as a seed from `np.arange`, as one of Python; anything else unchanged."""
     return value.item() if isinstance(value, np.generic) else value
 
 
-def expanded(path: str | Path) -> Path:
+def expand_user(path: str | Path) -> Path:
     """`path` with ~ replaced as by a shell: if there is no such user, it is part of the name."""
     return Path(os.path.expanduser(path))
 
@@ -215,7 +215,7 @@ def split_paths(text: str) -> list[str]:
     return [part for part in re.split(r"(?<!\[),|,(?!\])", text) if part]
 
 
-def plain_type(hint: Any) -> tuple[type, bool]:
+def unwrap_optional(hint: Any) -> tuple[type, bool]:
     """The class behind a hint, and whether None is allowed: `int | None` gives `(int, True)`."""
     optional = typing.get_origin(hint) in (typing.Union, types.UnionType)
     if optional:
@@ -273,7 +273,7 @@ def _resolve_choice(field: dataclasses.Field[Any], value: Any) -> Any:
         return value.lower()
     if value.lower() in NONE and field.default is None:
         return None
-    similar = nearest(value, known)
+    similar = closest_names(value, known)
     hint = f" (did you mean {similar[0]}?)" if similar else ""
     raise OptionsError(f"{flag_of(field.name)}: unknown value {value!r}: choose one of {', '.join(known)}{hint}")
 
@@ -293,7 +293,7 @@ def parse_params(text: str) -> dict[str, Any]:
     pairs = [word.partition("=") for word in split_words(text)]
     if any(not key.strip() or not sign for key, sign, _ in pairs):
         raise OptionsError(f"expected key=value,key=value or a JSON object, not {text!r}")
-    return unique_dict([(key.strip().replace("-", "_"), literal(value.strip())) for key, _, value in pairs])
+    return unique_dict([(key.strip().replace("-", "_"), parse_literal(value.strip())) for key, _, value in pairs])
 
 
 def unique_dict(pairs: Sequence[tuple[Any, Any]]) -> dict[Any, Any]:
@@ -329,7 +329,7 @@ _INTEGER = re.compile(r"[+-]?[1-9]\d{0,2}(_\d{3}){1,6}|\+[1-9]\d{0,20}")
 _PYTHON_FILE = re.compile(r".*\.py(:[\w.]+)?")
 
 
-def literal(text: str) -> Any:
+def parse_literal(text: str) -> Any:
     """The JSON value, number or Python constant that `text` spells, else the text itself."""
     words = {"True": True, "False": False, "None": None}
     try:
@@ -342,7 +342,7 @@ def literal(text: str) -> Any:
 
 def parse_value(name: str, text: str, hint: Any) -> Any:
     """Convert `text`, from the command line or a file, to the type of its hint. Raises OptionsError."""
-    kind, optional = plain_type(hint)
+    kind, optional = unwrap_optional(hint)
     try:
         if optional and kind is not str and text.lower() in NONE:
             return None

@@ -39,7 +39,7 @@ class Registry(Generic[T]):
             return name
         if name in self._aliases:
             return self._aliases[name]
-        similar = nearest(name, self.names)
+        similar = closest_names(name, self.names)
         hint = f" (did you mean {similar[0]}?)" if similar else ""
         raise OptionsError(f"{self._prefix}unknown {self.kind} '{name}': choose one of {', '.join(self)}{hint}")
 
@@ -62,7 +62,7 @@ class Registry(Generic[T]):
 MIN_SIMILARITY = 0.7
 
 
-def nearest(name: str, known: Iterable[str], count: int = 1) -> list[str]:
+def closest_names(name: str, known: Iterable[str], count: int = 1) -> list[str]:
     """Up to `count` known names that `name` may be a misspelling of, the most similar first; case is ignored."""
     folded = {candidate.casefold(): candidate for candidate in known}
     return [

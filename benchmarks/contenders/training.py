@@ -12,7 +12,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from turns import Counter
 
-from nnlo.cli.resolve import command, manager_of
+from nnlo.cli.resolve import build_manager, command
 from nnlo.comm import world_comm
 from nnlo.comm.base import Transport
 from nnlo.comm.trace import Trace
@@ -33,7 +33,7 @@ def main() -> None:
     *flags, folder = sys.argv[1:]
     line = command()
     Transport.trace = Counting(Path(folder))
-    manager_of(line, line.parse(flags), world_comm(), output=None).train()
+    build_manager(line, line.parse(flags), world_comm(), output=None).train()
 
 
 if __name__ == "__main__":

@@ -116,7 +116,7 @@ def ranges(count: int) -> list[tuple[int, BatchSpan]]:
     assigned = []
     while True:
         worker = busy.index(min(busy))
-        span = scheduler.grant(worker)
+        span = scheduler.assign(worker)
         if span is None or span.epoch:
             return assigned
         assigned.append((worker, span))

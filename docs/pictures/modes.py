@@ -15,8 +15,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nnlo.training.plots.curves import head_lines
-from nnlo.training.plots.style import COLORS, sheet
+from nnlo.training.plots.curves import add_heading
+from nnlo.training.plots.style import COLORS, open_figure
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -36,13 +36,13 @@ TITLES = {
 def draw(rows: Sequence[Row], path: Path, name: str, details: str, accuracy: str) -> None:
     """A panel for each setting of `rows`, side by side, with a curve of the loss for each number of workers."""
     groups = {key: list(group) for key, group in itertools.groupby(rows, key=lambda row: row["name"])}
-    with sheet(path, (3.5 * len(groups), 3.7)) as figure:
+    with open_figure(path, (3.5 * len(groups), 3.7)) as figure:
         panels = figure.subplots(1, len(groups), sharex=True, sharey=True)
         for panel, (key, group) in zip(panels, groups.items(), strict=True):
             draw_losses(panel, group, accuracy)
             panel.set_title(TITLES[key])
         panels[0].set_ylabel("training loss")
-        head_lines(figure, name, details)
+        add_heading(figure, name, details)
 
 
 def draw_losses(panel: Axes, rows: Sequence[Row], accuracy: str) -> None:

@@ -19,8 +19,8 @@ import numpy as np
 from torch import Tensor
 
 from nnlo.compress import Codec, CodecSpec
-from nnlo.compress.levels import WholeLevels
-from nnlo.optim import FlatOptimizer, Group, OptimizerSpec
+from nnlo.compress.levels import IntegerLevels
+from nnlo.optim import FlatOptimizer, OptimizerSpec, ParameterGroup
 from nnlo.options import Options, option
 from nnlo.tensors.flat import Layout
 
@@ -73,7 +73,7 @@ class InitContext:
     layout: Layout
     seed: int = 0
     optimizer: OptimizerSpec | None = None
-    groups: tuple[Group, ...] = ()
+    groups: tuple[ParameterGroup, ...] = ()
     neighbours: int = 0
 
     @property
@@ -247,7 +247,7 @@ class ServerAlgorithm(Algorithm):
         """
         return None
 
-    def shared_wire(self, layout: Layout) -> WholeLevels | None:
+    def shared_wire(self, layout: Layout) -> IntegerLevels | None:
         """How updates lie in memory that all ranks share; None if they are vectors of the weights' type."""
         return None
 

@@ -23,7 +23,7 @@ from nnlo.algos.gossip import GossipAlgorithm, Value
 from nnlo.compress.options import CompressOptions
 from nnlo.errors import OptionsError
 from nnlo.options import option
-from nnlo.tensors.ops import blocks
+from nnlo.tensors.ops import iter_blocks
 from nnlo.topology.graphs import GraphOptions
 
 
@@ -84,7 +84,7 @@ class Choco(GossipAlgorithm):
     def mix(self, x: Tensor, values: Sequence[Value], own: int, state: State) -> None:
         gamma = self.gamma
         weights = [value.weight for value in values]
-        vectors = blocks(x, state["known"], state["around"], *(value.vectors[0] for value in values))
+        vectors = iter_blocks(x, state["known"], state["around"], *(value.vectors[0] for value in values))
         for mine, known, around, *parts in vectors:
             known.add_(parts[own])
             for part, weight in zip(parts, weights, strict=True):

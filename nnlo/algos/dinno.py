@@ -22,7 +22,7 @@ from torch import Tensor
 from nnlo.algos.base import InitContext, State
 from nnlo.algos.gossip import GossipAlgorithm, Value
 from nnlo.options import option
-from nnlo.tensors.ops import blocks
+from nnlo.tensors.ops import iter_blocks
 from nnlo.topology.graphs import GraphOptions
 
 
@@ -74,7 +74,7 @@ class Dinno(GossipAlgorithm):
 
     def local(self, x: Tensor, gradient: Tensor, samples: int, state: State) -> None:
         twice = 2.0 * self.options.rho * state["growth"]
-        for g, p, now, anchor, pull in blocks(gradient, state["p"], x, state["anchor"], state["pull"]):
+        for g, p, now, anchor, pull in iter_blocks(gradient, state["p"], x, state["anchor"], state["pull"]):
             g.add_(p).add_(now - anchor, alpha=twice * state["degree"]).sub_(pull, alpha=twice)
         state["optimizer"].step(x, gradient)
 
@@ -87,7 +87,7 @@ class Dinno(GossipAlgorithm):
         state["degree"] = len(others)
         state["growth"] *= self.options.rho_scale
         twice = 2.0 * self.options.rho * state["growth"]
-        for p, anchor, pull, now, *theirs in blocks(state["p"], state["anchor"], state["pull"], x, *others):
+        for p, anchor, pull, now, *theirs in iter_blocks(state["p"], state["anchor"], state["pull"], x, *others):
             anchor.copy_(now)
             pull.zero_()
             for other in theirs:

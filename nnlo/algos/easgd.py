@@ -32,8 +32,8 @@ from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.optim import FlatOptimizer
 from nnlo.options import option
-from nnlo.tensors.fused import fused
-from nnlo.tensors.ops import blocks
+from nnlo.tensors.fused import run_fused
+from nnlo.tensors.ops import iter_blocks
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -259,9 +259,9 @@ class Easgd(ServerAlgorithm):
             x.sub_(state["exchanged"])
 
     def meet(self, x: Tensor, w: Tensor, state: State) -> None:
-        if fused("elastic", (x, w), state["alpha"]):
+        if run_fused("elastic", (x, w), state["alpha"]):
             return
-        for own, centre in blocks(x, w):
+        for own, centre in iter_blocks(x, w):
             before = centre.clone()
             centre.lerp_(own, state["alpha"])
             own.lerp_(before, state["alpha"])

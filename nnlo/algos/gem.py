@@ -25,8 +25,8 @@ from torch import Tensor
 
 from nnlo.algos.base import InitContext, ServerAlgorithm, State, SyncEveryOptions, Update, UpdateInfo, total
 from nnlo.options import option
-from nnlo.tensors.fused import fused
-from nnlo.tensors.ops import blocks
+from nnlo.tensors.fused import run_fused
+from nnlo.tensors.ops import iter_blocks
 
 EPS = 1e-16
 
@@ -111,9 +111,9 @@ class Gem(ServerAlgorithm):
         vectors = (x, state["update"], state["momentum"], state["stale"], w)
         rate = self.rate * state["factor"]
         numbers = rate, options.gem_momentum, options.gem_kappa, options.gem_clip, adds, steps_centre
-        if options.gem_clip and fused("gem", vectors, *numbers):
+        if options.gem_clip and run_fused("gem", vectors, *numbers):
             return
-        for own, update, momentum, stale, centre in blocks(*vectors):
+        for own, update, momentum, stale, centre in iter_blocks(*vectors):
             update.mul_(-rate)
             torch.add(update, momentum, alpha=options.gem_momentum, out=momentum)
             self._limit(update, momentum, moved=stale.sub_(centre).abs_())

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from nnlo.algos.base import Algorithm, InitContext, Pattern, State
 from nnlo.errors import OptionsError
-from nnlo.tensors.ops import blocks
+from nnlo.tensors.ops import iter_blocks
 from nnlo.topology.graphs import GraphOptions
 from nnlo.topology.mixing import Mixing
 
@@ -55,7 +55,7 @@ class GossipAlgorithm(Algorithm):
         name = self.graph.graph
         if self.one_graph and len(mixings) > 1:
             raise OptionsError(f"--graph {name} changes from round to round, and this --mode needs one: choose another")
-        if self.both_ways and not all(mixing.both_ways for mixing in mixings):
+        if self.both_ways and not all(mixing.is_symmetric for mixing in mixings):
             raise OptionsError(f"--graph {name} leads one way, and this --mode needs both: choose another")
         return mixings
 
@@ -79,7 +79,7 @@ def mixed(out: Tensor, values: Sequence[Value], own: int, row: int = 0) -> Tenso
     """
     others = [value for place, value in enumerate(values) if place != own]
     vectors = [values[own].vectors[row], *(value.vectors[row] for value in others)]
-    for target, mine, *parts in blocks(out, *vectors):
+    for target, mine, *parts in iter_blocks(out, *vectors):
         target.copy_(mine)
         for part, value in zip(parts, others, strict=True):
             target.add_(part - mine, alpha=value.weight)

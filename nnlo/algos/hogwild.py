@@ -24,7 +24,7 @@ from nnlo.algos.base import InitContext, ServerAlgorithm, State, UpdateInfo
 from nnlo.algos.downpour import DownpourOptions
 from nnlo.compress import Codec
 from nnlo.options import Options
-from nnlo.tensors.flat import Layout, finite
+from nnlo.tensors.flat import Layout, is_all_finite
 
 
 class _EmptyCodec(Codec[Options]):
@@ -56,7 +56,7 @@ class Hogwild(ServerAlgorithm):
         return {"optimizer": place.build_optimizer(x), "said": torch.zeros(1)}
 
     def local(self, x: Tensor, gradient: Tensor, samples: int, state: State) -> None:
-        if finite(gradient):
+        if is_all_finite(gradient):
             state["optimizer"].step(x, gradient)
         else:
             state["said"].fill_(math.nan)

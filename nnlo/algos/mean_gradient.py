@@ -5,7 +5,7 @@ from __future__ import annotations
 from torch import Tensor
 
 from nnlo.algos.base import Algorithm, State
-from nnlo.tensors.ops import mean_of, unit
+from nnlo.tensors.ops import divide_by_samples, samples_per_unit
 
 
 class MeanGradient(Algorithm):
@@ -31,12 +31,12 @@ class MeanGradient(Algorithm):
             return
         if state["samples"] == 0:
             state["sum"].zero_()
-        state["sum"].add_(gradient, alpha=samples / unit(gradient))
+        state["sum"].add_(gradient, alpha=samples / samples_per_unit(gradient))
         state["samples"] += samples
 
     def send(self, x: Tensor, state: State) -> Tensor:
         update: Tensor = state["sum"]
         if not self.gradient_is_update:
-            mean_of(update, state["samples"])
+            divide_by_samples(update, state["samples"])
             state["samples"] = 0
         return update

@@ -21,7 +21,7 @@ from nnlo.algos.base import State
 from nnlo.algos.voting import ZEROS, VoteOptions, Voting
 from nnlo.errors import OptionsError
 from nnlo.options import option
-from nnlo.tensors.ops import blocks
+from nnlo.tensors.ops import iter_blocks
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,5 +66,5 @@ class Sign(Voting):
     def vote(self, gradient: Tensor, levels: Tensor, state: State) -> None:
         if self.momentum:
             gradient = state["velocity"].mul_(self.momentum).add_(gradient, alpha=1 - self.momentum)
-        for place, piece in blocks(levels, gradient):
+        for place, piece in iter_blocks(levels, gradient):
             place.copy_(piece.sign())

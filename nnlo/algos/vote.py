@@ -24,8 +24,8 @@ from nnlo.algos.base import State
 from nnlo.algos.voting import VoteOptions, Voting
 from nnlo.errors import OptionsError
 from nnlo.options import option
-from nnlo.tensors.fused import fused
-from nnlo.tensors.ops import blocks
+from nnlo.tensors.fused import run_fused
+from nnlo.tensors.ops import iter_blocks
 
 MOST_BITS = 16
 #: With more bits there are too many levels to report each of them.
@@ -96,9 +96,9 @@ class BinnedVote(Voting):
         options = self.options
         bounds = (state["upper"], state["lower"])
         numbers = options.decay_max, options.decay_min, self.levels.most
-        if options.binning == "lin" and fused("bin", (levels, gradient, *bounds), *numbers):
+        if options.binning == "lin" and run_fused("bin", (levels, gradient, *bounds), *numbers):
             return
-        for place, piece, upper, lower in blocks(levels, gradient, *bounds):
+        for place, piece, upper, lower in iter_blocks(levels, gradient, *bounds):
             place.copy_(self.bin(piece, upper, lower))
 
     def bin(self, gradient: Tensor, upper: Tensor, lower: Tensor) -> Tensor:

@@ -34,11 +34,11 @@ from nnlo.algos.base import (
     total,
 )
 from nnlo.algos.mean_gradient import MeanGradient
-from nnlo.compress.levels import Levels, LevelSettings, WholeLevels, whole_type
+from nnlo.compress.levels import IntegerLevels, LevelSettings, PackedLevels, smallest_int_type
 from nnlo.options import option
-from nnlo.tensors.flat import Layout, finite
-from nnlo.tensors.fused import fused, pointers
-from nnlo.tensors.ops import blocks
+from nnlo.tensors.flat import Layout, is_all_finite
+from nnlo.tensors.fused import pointer_array, run_fused
+from nnlo.tensors.ops import iter_blocks
 
 EXCHANGES = (Pattern.SERVER.value, Pattern.COLLECTIVE.value)
 #: What a zero may become.
@@ -78,13 +78,13 @@ class Voting(MeanGradient, ServerAlgorithm, CollectiveAlgorithm):
         self.count = count
         self.workers_may_step = zero != "random" and not count  # coins and counts depend on all steps before
 
-    def wire(self, layout: Layout) -> Levels:
-        return Levels(self.levels, layout)
+    def wire(self, layout: Layout) -> PackedLevels:
+        return PackedLevels(self.levels, layout)
 
-    def shared_wire(self, layout: Layout) -> WholeLevels:
-        return WholeLevels(self.levels, layout)
+    def shared_wire(self, layout: Layout) -> IntegerLevels:
+        return IntegerLevels(self.levels, layout)
 
-    def reply_wire(self, layout: Layout) -> Levels:
+    def reply_wire(self, layout: Layout) -> PackedLevels:
         return self.wire(layout)
 
     @abstractmethod
@@ -109,7 +109,7 @@ class Voting(MeanGradient, ServerAlgorithm, CollectiveAlgorithm):
         """The levels; a gradient that is not finite is returned unchanged, so it is refused and leaves no trace."""
         levels: Tensor = state["levels"]
         update = super().send(x, state)
-        if not finite(update):
+        if not is_all_finite(update):
             return update
         self.vote(update, levels, state)
         fill_zeros(levels, self.zero, (state["seed"], state["index"], state["steps"]))
@@ -134,7 +134,7 @@ class Voting(MeanGradient, ServerAlgorithm, CollectiveAlgorithm):
 
     def integers(self, x: Tensor) -> Tensor:
         """Memory for a level of each weight."""
-        return torch.zeros(x.shape, dtype=whole_type(self.levels.most))
+        return torch.zeros(x.shape, dtype=smallest_int_type(self.levels.most))
 
     def replica(self, x: Tensor, place: InitContext, counts: bool) -> State:
         """The state that every rank needs to apply votes, and to count them if it `counts`."""
@@ -180,10 +180,10 @@ def rounded_mean(votes: Sequence[Tensor], most: int, voters: int, out: Tensor) -
     There are `voters` in all, and a vote may be the sum of several of theirs. Votes may be overwritten.
     """
     small = most * voters < 1 << 15 and all(vote.dtype is torch.int8 for vote in votes)
-    if small and fused("mean", (out,), pointers(votes), len(votes), voters):
+    if small and run_fused("mean", (out,), pointer_array(votes), len(votes), voters):
         return out
-    kind = whole_type((most + 1) * voters)
-    for mean, *parts in blocks(out, *votes):
+    kind = smallest_int_type((most + 1) * voters)
+    for mean, *parts in iter_blocks(out, *votes):
         summed = parts[0].to(kind)
         for part in parts[1:]:
             summed.add_(part.to(kind))
@@ -200,12 +200,12 @@ def fill_zeros(levels: Tensor, zero: str, stream: tuple[int, int, int]) -> None:
     if zero == "zero":
         return
     if zero == "plus":
-        for (part,) in blocks(levels):
+        for (part,) in iter_blocks(levels):
             part.add_(torch.eq(part, 0, out=torch.empty_like(part)))
         return
     zeros = len(levels) - np.count_nonzero(levels.numpy())
     signs = 2 * np.random.default_rng(stream).integers(0, 2, zeros, dtype=np.int8) - 1
-    for (part,) in blocks(levels):
+    for (part,) in iter_blocks(levels):
         numbers = part.numpy()
         places = np.flatnonzero(numbers == 0)
         numbers[places] = signs[: len(places)]

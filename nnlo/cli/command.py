@@ -22,8 +22,8 @@ from nnlo.cli.console import protect_streams
 from nnlo.cli.released_flags import RELEASED_FLAGS
 from nnlo.cli.short_help import SHORT_HELP
 from nnlo.errors import MpiFault, NnloError, OptionsError
-from nnlo.logs import LOG, note_error
-from nnlo.options import Options, checked, fields_of, flag_of, hints_of, plain_type, unique_dict
+from nnlo.logs import LOG, log_fatal_error
+from nnlo.options import Options, fields_of, flag_of, hints_of, unique_dict, unwrap_optional, validate_option
 from nnlo.runtime.launcher import launched_rank
 from nnlo.text.decoding import TextError, expand_path
 from nnlo.text.yaml_reader import convert_option, read_yaml
@@ -159,7 +159,7 @@ class Command:
         for name, value in values.items():
             if value == [] and not self._fields[name][0].metadata["positional"]:
                 values[name] = "--"  # argparse drops this word, even as a value: --trial-name=--
-            elif isinstance(value, str) and plain_type(self.hint(name))[0] is Path and _has_literal_dollar(value):
+            elif isinstance(value, str) and unwrap_optional(self.hint(name))[0] is Path and _has_literal_dollar(value):
                 values[name] = Path(value)
         flags = self.checked(values)
         return flags if config is None else {**self._read_config(Path(expand_path(str(config)))), **flags}
@@ -205,7 +205,7 @@ class Command:
         if name not in self._fields:
             raise OptionsError(f"unknown option '{name}'{self._suggest(name, list(self._fields))}")
         field, hint = self._fields[name]
-        return checked(field, hint, convert_option(name, value, hint, field.metadata["several"]))
+        return validate_option(field, hint, convert_option(name, value, hint, field.metadata["several"]))
 
     def _read_config(self, path: Path) -> dict[str, Any]:
         try:
@@ -238,7 +238,7 @@ def _format_positionals(sections: Sequence[type[Options]]) -> list[str]:
 
 
 def _takes_several(hint: Any) -> bool:
-    return plain_type(hint)[0] is tuple
+    return unwrap_optional(hint)[0] is tuple
 
 
 def _metavar(field: dataclasses.Field[Any]) -> str:
@@ -247,7 +247,7 @@ def _metavar(field: dataclasses.Field[Any]) -> str:
 
 def _add_option(group: Any, field: dataclasses.Field[Any], hint: Any) -> None:
     default = default_of(field)
-    if plain_type(hint)[0] is bool:
+    if unwrap_optional(hint)[0] is bool:
         _add_switch(group, field, default)
         return
     choices = field.metadata["choices"]
@@ -308,7 +308,7 @@ def run(prog: str, main: Callable[[], int | None]) -> NoReturn:
         code = main()
     except NnloError as error:
         if launched_rank() == 0:
-            note_error(str(error))
+            log_fatal_error(str(error))
             LOG.debug("the error that ends this job", exc_info=error)
             print(f"{prog}: {' '.join(str(error).splitlines())}", file=sys.stderr, flush=True)
         sys.exit(0 if isinstance(error, MpiFault) and launched_rank() else error.exit_code)

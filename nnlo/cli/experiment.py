@@ -11,7 +11,7 @@ from typing import Any
 from nnlo import MPIManager
 from nnlo.algos import MODES
 from nnlo.cli import resolve
-from nnlo.cli.resolve import ResolvedConfig, manager_of
+from nnlo.cli.resolve import ResolvedConfig, build_manager
 from nnlo.comm.agreement import broadcast_result, run_on_all_sync
 from nnlo.errors import OptionsError
 from nnlo.experiments.dinno_import import is_dinno_file, translate_dinno_file
@@ -21,10 +21,10 @@ from nnlo.experiments.pool import RunOutput
 from nnlo.experiments.runner import train_all_runs, train_run
 from nnlo.experiments.runs import RunFactory
 from nnlo.experiments.yaml_document import YamlDocument
-from nnlo.logs import LOG, set_up
-from nnlo.options import Options, build, fields_of, option, plain_type
-from nnlo.runtime.launcher import check_single, launched_rank
-from nnlo.training.config.core import OptimizerArguments, readers
+from nnlo.logs import LOG, configure_logging
+from nnlo.options import Options, build_options, fields_of, option, unwrap_optional
+from nnlo.runtime.launcher import check_single_process, launched_rank
+from nnlo.training.config.core import OptimizerArguments, modes_with_option
 
 EXCLUDED_OPTIONS = (
     "output", "trial_name", "overwrite", "checkpoint", "restore", "record", "replay", "config", "evaluate", "csv",
@@ -76,18 +76,18 @@ class TrainingRunFactory(RunFactory):
 
     def can_sweep(self, name: str) -> bool:
         hint = self._command.hint(name)
-        return hint is not None and plain_type(hint)[0] not in (tuple, list)
+        return hint is not None and unwrap_optional(hint)[0] not in (tuple, list)
 
     def mode_independent_options(self, options: Mapping[str, Any]) -> dict[str, Any]:
-        common = {name: value for name, value in options.items() if name != "mode" and not readers(name)}
+        common = {name: value for name, value in options.items() if name != "mode" and not modes_with_option(name)}
         config = ResolvedConfig.of(self._command, options)
         if MODES[config.training.mode].votes:
-            config = config.changed(self._command, common)
-        optimizer = build(OptimizerArguments, *config.layers)
+            config = config.with_options(self._command, common)
+        optimizer = build_options(OptimizerArguments, *config.layers)
         return common | {name: value for name in OPTIMIZER_OPTIONS if (value := getattr(optimizer, name)) is not None}
 
     def build_manager(self, options: Mapping[str, Any], comm: Any, **changes: Any) -> MPIManager:
-        return manager_of(self._command, options, comm, **changes)
+        return build_manager(self._command, options, comm, **changes)
 
 
 def load_planner(arguments: ExperimentArguments, warns: bool = True) -> ExperimentPlanner:
@@ -113,7 +113,7 @@ def load_planner(arguments: ExperimentArguments, warns: bool = True) -> Experime
         **{name: value for name, value in overrides.items() if value}
     )
     if experiment.options.virtual:
-        check_single()
+        check_single_process()
     elif arguments.processes is not None:
         raise OptionsError("--processes is for --virtual: over MPI, each run takes all ranks")
     return ExperimentPlanner(document, experiment, factory, arguments.only)
@@ -122,8 +122,8 @@ def load_planner(arguments: ExperimentArguments, warns: bool = True) -> Experime
 def run_experiment(arguments: ExperimentArguments) -> None:
     """Train the runs of the experiment and write their results; all ranks must call it."""
     if arguments.virtual:
-        check_single()
-    set_up("warning", None, launched_rank())
+        check_single_process()
+    configure_logging("warning", None, launched_rank())
     on_all_ranks: Callable[[Any], Any] = (
         _call_directly if arguments.virtual else partial(run_on_all_sync, undo=lambda _: None)
     )

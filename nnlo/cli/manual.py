@@ -24,7 +24,7 @@ _COMMANDS = {"doctor": "nnlo.doctor.command"}
 _MARKED = re.compile(r"(<!-- options (\w+)(?: (\w+))? -->\n).*?(<!-- /options -->)", re.DOTALL)
 
 
-def tables(command: Command, only: str | None = None) -> str:
+def format_tables(command: Command, only: str | None = None) -> str:
     """A table for each group of options, or only for the one called `only`."""
     groups = [(group.title, list(_option_rows(command, group))) for group in command.parser._action_groups]
     return "\n".join(_format_table(title or "", rows) for title, rows in groups if rows and only in (None, title))
@@ -83,9 +83,9 @@ def _escape_cell(text: str) -> str:
     return text.replace("|", "\\|")
 
 
-def filled(text: str) -> str:
+def fill_tables(text: str) -> str:
     """`text` with new tables between its markers."""
-    return _MARKED.sub(lambda match: f"{match[1]}\n{tables(command_of(match[2]), match[3])}\n{match[4]}", text)
+    return _MARKED.sub(lambda match: f"{match[1]}\n{format_tables(command_of(match[2]), match[3])}\n{match[4]}", text)
 
 
 def command_of(name: str) -> Command:
@@ -96,7 +96,7 @@ def command_of(name: str) -> Command:
 
 def main(paths: list[str]) -> None:
     for path in map(Path, paths):
-        path.write_text(filled(path.read_text(encoding="utf-8")), encoding="utf-8")
+        path.write_text(fill_tables(path.read_text(encoding="utf-8")), encoding="utf-8")
 
 
 if __name__ == "__main__":

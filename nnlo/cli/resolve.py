@@ -14,11 +14,11 @@ from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager
 from nnlo.model import ModelPytorch, ModelSource, load_model
-from nnlo.optim.flat_optimizer import ALIASES
-from nnlo.options import Options, build, flag_of
+from nnlo.optim.flat_optimizer import SETTING_ALIASES
+from nnlo.options import Options, build_options, flag_of
 from nnlo.runtime.launcher import launched_rank
 from nnlo.training.algo import Algo
-from nnlo.training.config.applicable import consistent, fitted
+from nnlo.training.config.applicable import drop_conflicting_defaults, drop_inapplicable
 from nnlo.training.config.callbacks import CallbackArguments
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import (
@@ -28,18 +28,18 @@ from nnlo.training.config.core import (
     OutputArguments,
     ScheduleArguments,
     TrainingArguments,
-    check_read,
-    names_for_models,
+    check_mode_options,
+    model_option_names,
     optimizer_settings,
 )
 from nnlo.training.config.devices import DeviceArguments
-from nnlo.training.config.faults import SurvivalArguments
-from nnlo.training.config.legacy import InheritedArguments
+from nnlo.training.config.faults import FaultToleranceArguments
+from nnlo.training.config.legacy import LegacyArguments
 from nnlo.training.config.ranks import RanksArguments
-from nnlo.training.config.reading import ReadingArguments
+from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.run_config import RunConfig
 from nnlo.training.config.weights import WeightsArguments
-from nnlo.training.profiling.session import ObserveArguments
+from nnlo.training.profiling.session import MonitoringArguments
 from nnlo.training.replay import ReplayArguments
 from nnlo.version import __version__
 
@@ -57,13 +57,13 @@ _RECORDED: tuple[type[Options], ...] = (
     ModelArguments,
     WeightsArguments,
     DataArguments,
-    ReadingArguments,
+    DataLoadingArguments,
     TrainingArguments,
-    SurvivalArguments,
+    FaultToleranceArguments,
     CheckpointArguments,
     ReplayArguments,
     OutputArguments,
-    ObserveArguments,
+    MonitoringArguments,
     CallbackArguments,
 )
 
@@ -71,11 +71,11 @@ _RECORDED: tuple[type[Options], ...] = (
 def command() -> Command:
     """The command line of TrainingDriver."""
     modes = [MODES[name].options for name in MODES]
-    inputs = [ModelArguments, WeightsArguments, DataArguments, ReadingArguments]
+    inputs = [ModelArguments, WeightsArguments, DataArguments, DataLoadingArguments]
     method = [TrainingArguments, OptimizerArguments, ScheduleArguments, *SHARED, *modes]
-    runtime = [RanksArguments, DeviceArguments, SurvivalArguments, CheckpointArguments, ReplayArguments]
-    outputs = [OutputArguments, ObserveArguments, CallbackArguments]
-    sections = [*inputs, *method, *runtime, *outputs, InheritedArguments]
+    runtime = [RanksArguments, DeviceArguments, FaultToleranceArguments, CheckpointArguments, ReplayArguments]
+    outputs = [OutputArguments, MonitoringArguments, CallbackArguments]
+    sections = [*inputs, *method, *runtime, *outputs, LegacyArguments]
     return Command(PROG, DESCRIPTION, sections, version=__version__, notes=NOTES)
 
 
@@ -83,12 +83,12 @@ def model_defaults(command_line: Command, source: ModelSource) -> Values:
     """The model's default options. Raises OptionsError for one that models may not set, such as the output folder."""
     origin = f"get_model.defaults of model '{source.name}'"
     defaults = command_line.checked(source.defaults, origin)
-    if forbidden := sorted(defaults.keys() - names_for_models()):
+    if forbidden := sorted(defaults.keys() - model_option_names()):
         raise OptionsError(f"{origin}: {flag_of(forbidden[0])} is for the command line alone: drop it there")
     return defaults
 
 
-def with_optimizer(defaults: Values, chosen: Values) -> Values:
+def drop_other_optimizer_defaults(defaults: Values, chosen: Values) -> Values:
     """A model's default options, without the settings of its optimizer if another optimizer is chosen."""
     model_optimizer = defaults.get("optimizer", OptimizerArguments.optimizer)
     if chosen.get("optimizer", model_optimizer) == model_optimizer:
@@ -96,7 +96,7 @@ def with_optimizer(defaults: Values, chosen: Values) -> Values:
     return {name: value for name, value in defaults.items() if name not in _OPTIMIZER_SETTINGS}
 
 
-def layers_of(
+def resolve_layers(
     command_line: Command, source: ModelSource, dataset_defaults: Values, user_options: Values
 ) -> tuple[Values, ...]:
     """The given options, then the defaults of the mode, of the data set and of the model.
@@ -105,13 +105,13 @@ def layers_of(
     Raises OptionsError.
     """
     of_model = model_defaults(command_line, source)
-    mode = build(TrainingArguments, user_options, dataset_defaults, of_model).mode
+    mode = build_options(TrainingArguments, user_options, dataset_defaults, of_model).mode
     of_mode = mode_defaults(mode, user_options)
-    of_model = with_optimizer(of_model, {**of_mode, **user_options})
-    defaults = consistent(mode, {**of_model, **dataset_defaults, **of_mode}, user_options)
-    applicable = fitted({**defaults, **user_options}, user_options, ())
+    of_model = drop_other_optimizer_defaults(of_model, {**of_mode, **user_options})
+    defaults = drop_conflicting_defaults(mode, {**of_model, **dataset_defaults, **of_mode}, user_options)
+    applicable = drop_inapplicable({**defaults, **user_options}, user_options, ())
     for name in user_options.get("optimizer_params", {}):
-        applicable.pop(ALIASES.get(name, name), None)
+        applicable.pop(SETTING_ALIASES.get(name, name), None)
     layers = (of_mode, dataset_defaults, of_model)
     return user_options, *({name: applicable[name] for name in layer if name in applicable} for layer in layers)
 
@@ -194,27 +194,27 @@ class ResolvedConfig:
     @classmethod
     def of(cls, command_line: Command, user_options: Values) -> ResolvedConfig:
         """Load the model, find its data, and add their defaults to the options. Raises OptionsError."""
-        source = load_model(build(ModelArguments, user_options).model)
-        evaluates = build(WeightsArguments, user_options).evaluate is not None
-        splits = build(ReadingArguments, user_options).train_split is not None
-        data = build(DataArguments, user_options)
+        source = load_model(build_options(ModelArguments, user_options).model)
+        evaluates = build_options(WeightsArguments, user_options).evaluate is not None
+        splits = build_options(DataLoadingArguments, user_options).train_split is not None
+        data = build_options(DataArguments, user_options)
         train_list, val_list, dataset_defaults = _find_data_lists(data, source, splits, evaluates)
-        layers = layers_of(command_line, source, dataset_defaults, user_options)
+        layers = resolve_layers(command_line, source, dataset_defaults, user_options)
         return cls(source, train_list, val_list, dataset_defaults, layers)
 
-    def changed(self, command_line: Command, user_options: Values) -> ResolvedConfig:
+    def with_options(self, command_line: Command, user_options: Values) -> ResolvedConfig:
         """The same model and data with other options. Raises OptionsError."""
-        return replace(self, layers=layers_of(command_line, self.source, self.dataset_defaults, user_options))
+        return replace(self, layers=resolve_layers(command_line, self.source, self.dataset_defaults, user_options))
 
     @property
     def training(self) -> TrainingArguments:
-        return build(TrainingArguments, *self.layers)
+        return build_options(TrainingArguments, *self.layers)
 
     def algo(self) -> Algo:
-        return make_algo(build(ModelArguments, *self.layers), self.training, self.layers)
+        return make_algo(build_options(ModelArguments, *self.layers), self.training, self.layers)
 
 
-def manager_of(command_line: Command, user_options: Values, comm: Any, **changes: Any) -> MPIManager:
+def build_manager(command_line: Command, user_options: Values, comm: Any, **changes: Any) -> MPIManager:
     """Build the manager of a training.
 
     Args:
@@ -226,33 +226,41 @@ def manager_of(command_line: Command, user_options: Values, comm: Any, **changes
     Raises:
         OptionsError: If the options cannot work.
     """
-    for section in (*_RECORDED, RanksArguments, DeviceArguments, InheritedArguments):
-        build(section, user_options)  # a wrong option is reported before the model is loaded or data are prepared
+    for section in (*_RECORDED, RanksArguments, DeviceArguments, LegacyArguments):
+        build_options(
+            section, user_options
+        )  # a wrong option is reported before the model is loaded or data are prepared
     resolved = ResolvedConfig.of(command_line, user_options)
     layers = resolved.layers
     is_rank_zero = getattr(comm, "rank", 0) == 0
     data = make_data(
-        build(DataArguments, *layers),
-        build(ReadingArguments, user_options),
+        build_options(DataArguments, *layers),
+        build_options(DataLoadingArguments, user_options),
         resolved.source,
         user_options,
         is_rank_zero,
     )
-    arguments = {name: value for section in _RECORDED for name, value in build(section, *layers).recorded().items()}
+    arguments = {
+        name: value for section in _RECORDED for name, value in build_options(section, *layers).recorded().items()
+    }
     arguments |= {"features_name": data.features_name, "labels_name": data.labels_name}
     train_list = changes.pop("train_list", resolved.train_list)
     val_list = changes.pop("val_list", resolved.val_list)
-    keywords = {"callbacks": build(CallbackArguments, user_options).build(), "verbose": True, "arguments": arguments}
+    keywords = {
+        "callbacks": build_options(CallbackArguments, user_options).build(),
+        "verbose": True,
+        "arguments": arguments,
+    }
     config = RunConfig.of(*layers, **{**keywords, **changes})
-    weights = build(WeightsArguments, user_options).initial
-    builder = ModelPytorch(comm, resolved.source, weights, **build(ModelArguments, *layers).model_params)
+    weights = build_options(WeightsArguments, user_options).initial
+    builder = ModelPytorch(comm, resolved.source, weights, **build_options(ModelArguments, *layers).model_params)
     return MPIManager.from_config(config, comm, data, resolved.algo(), builder, train_list, val_list)
 
 
 def make_algo(model: ModelArguments, training: TrainingArguments, layers: Sequence[Values]) -> Algo:
     """Build the algorithm. Raises OptionsError, also for an option of the user that the mode does not read."""
-    check_read(training.mode, layers[0])
-    optimizer = build(OptimizerArguments, *layers)
+    check_mode_options(training.mode, layers[0])
+    optimizer = build_options(OptimizerArguments, *layers)
     has_optimizer = MODES[training.mode].needs_optimizer
     return Algo(
         optimizer.optimizer if has_optimizer else None,
@@ -264,13 +272,13 @@ def make_algo(model: ModelArguments, training: TrainingArguments, layers: Sequen
         clip_norm=optimizer.clip_norm if has_optimizer else None,
         clip_value=optimizer.clip_value if has_optimizer else None,
         fused=optimizer.fused,
-        mode_options=build(MODES[training.mode].options, *layers),
+        mode_options=build_options(MODES[training.mode].options, *layers),
         **(optimizer_settings(optimizer) if has_optimizer else {}),
     )
 
 
 def make_data(
-    data: DataArguments, reading: ReadingArguments, source: ModelSource, user_options: Values, warns: bool
+    data: DataArguments, reading: DataLoadingArguments, source: ModelSource, user_options: Values, warns: bool
 ) -> H5Data:
     """The reader of the files. `warns`: whether this rank logs that a function of the model file is not used."""
     return H5Data(

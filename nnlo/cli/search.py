@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.cli.command import Command
-from nnlo.cli.resolve import ResolvedConfig, manager_of
+from nnlo.cli.resolve import ResolvedConfig, build_manager
 from nnlo.data.fold import Fold
-from nnlo.data.lists import summary_of
+from nnlo.data.lists import summarize_files
 from nnlo.errors import OptionsError
-from nnlo.logs import set_up
+from nnlo.logs import configure_logging
 from nnlo.manager import MPIManager
 from nnlo.manager.checks import check_split
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments, check_searcher_options
@@ -24,24 +24,24 @@ from nnlo.optimize.cross_validation import FileFold, file_folds, fold_groups, po
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.launch import dry_run_trial
 from nnlo.optimize.objective import FigureOfMerit
-from nnlo.optimize.plan import Plan
+from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.search import Limits, Search
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Space
-from nnlo.optimize.space_file import space_of_file
+from nnlo.optimize.space_file import read_space
 from nnlo.optimize.space_skopt import space_from_skopt
 from nnlo.optimize.trial import Parameters, Trial
-from nnlo.options import build, flag_of, plain
+from nnlo.options import build_options, flag_of, to_plain_value
 from nnlo.runtime.launcher import launched_rank
 from nnlo.topology import Blocks
-from nnlo.training.config.applicable import fitted
+from nnlo.training.config.applicable import drop_inapplicable
 from nnlo.training.config.checkpoint import CheckpointArguments
-from nnlo.training.config.core import OutputArguments, names_for_models, names_of, second_names
+from nnlo.training.config.core import OutputArguments, model_option_names, option_aliases, option_names
 from nnlo.training.config.devices import DeviceArguments
-from nnlo.training.config.faults import SurvivalArguments
-from nnlo.training.config.reading import ReadingArguments
-from nnlo.training.io.atomic import joined
+from nnlo.training.config.faults import FaultToleranceArguments
+from nnlo.training.config.reading import DataLoadingArguments
+from nnlo.training.io.atomic import merge_write_errors
 
 #: Options that no trial's result depends on. They are not stored, and may differ when a search is resumed.
 JOB_OPTIONS = {
@@ -51,10 +51,10 @@ JOB_OPTIONS = {
         ExampleArguments,
         CheckpointArguments,
         OutputArguments,
-        SurvivalArguments,
+        FaultToleranceArguments,
         DeviceArguments,
     )
-    for name in names_of(section)
+    for name in option_names(section)
 } - {"on_bad_file"}
 #: Options whose value decides which other options have an effect.
 SELECTOR_OPTIONS = ("mode", "optimizer", "graph", "schedule")
@@ -83,22 +83,22 @@ class SearchConfig:
     def __init__(self, parser: Command, user_options: Mapping[str, Any], comm: Any) -> None:
         self._parser = parser
         self._comm = comm
-        self.search = build(SearchArguments, user_options)
+        self.search = build_options(SearchArguments, user_options)
         check_searcher_options(self.search.hyper_opt, user_options)
-        self._options = {**user_options, **build(ExampleArguments, user_options).as_model_option(user_options)}
-        self.output = build(OutputArguments, user_options)
-        self.checkpoints = build(CheckpointArguments, user_options)
+        self._options = {**user_options, **build_options(ExampleArguments, user_options).as_model_option(user_options)}
+        self.output = build_options(OutputArguments, user_options)
+        self.checkpoints = build_options(CheckpointArguments, user_options)
         for name in SINGLE_TRAINING_OPTIONS:
             if name in user_options:
                 advice = "give --opt-restore to go on with a search" if name == "restore" else "drop it"
                 raise OptionsError(f"{flag_of(name)} is for one training: {advice}")
-        set_up(self.output.level, self.output.log_file, launched_rank())
+        configure_logging(self.output.level, self.output.log_file, launched_rank())
         self.resolved = ResolvedConfig.of(parser, self._options)
         self.source = self.resolved.source
         if "model_params" in self.source.defaults:
             self._options = {"model_params": self.source.defaults["model_params"], **self._options}
         self.blocks = Blocks.of(comm.size, self.search.block_size)
-        self.devices = build(DeviceArguments, user_options)
+        self.devices = build_options(DeviceArguments, user_options)
         self.device_options: dict[str, Any] = {}
         self.objective = FigureOfMerit.of(self.search.figure_of_merit)
         self.objective.check(self._metric_names())
@@ -109,10 +109,10 @@ class SearchConfig:
     def load_space(self) -> Space:
         """Read the search space from --search-space, or else from the model, and check it. Raises OptionsError."""
         if self.search.search_space is not None:
-            space = space_of_file(self.search.search_space)
+            space = read_space(self.search.search_space)
         else:
             space = space_from_skopt(self.source.parameter_range, f"model '{self.source.name}'")
-        aliases = {alias: name for alias, name in second_names().items() if alias not in self.source.parameters}
+        aliases = {alias: name for alias, name in option_aliases().items() if alias not in self.source.parameters}
         space = Space(
             replace(dimension, name=aliases.get(dimension.name, dimension.name)) for dimension in space.dimensions
         )
@@ -121,7 +121,7 @@ class SearchConfig:
         return space
 
     def _check_names(self, names: Sequence[str]) -> None:
-        searchable = {*self.source.parameters, *names_for_models()} - {"model_params", "optimizer_params"}
+        searchable = {*self.source.parameters, *model_option_names()} - {"model_params", "optimizer_params"}
         if unknown := [name for name in names if name not in searchable]:
             parameters = ", ".join(self.source.parameters) or "none"
             raise OptionsError(
@@ -146,7 +146,7 @@ class SearchConfig:
         for parameters in points:
             options = self.trial_options(parameters)
             try:
-                self.resolved.changed(self._parser, options).algo()
+                self.resolved.with_options(self._parser, options).algo()
             except OptionsError as error:
                 problems.append(str(error))
             else:
@@ -158,7 +158,7 @@ class SearchConfig:
     # The data and the metrics of trials.
 
     def _check_folds(self) -> None:
-        train_split = build(ReadingArguments, self._options).train_split
+        train_split = build_options(DataLoadingArguments, self._options).train_split
         if self.search.n_fold > 1 and train_split is not None:
             raise OptionsError("--n-fold splits the data by itself: drop --train-split")
         check_split(train_split, self.resolved.val_list, None)
@@ -180,7 +180,9 @@ class SearchConfig:
     def _metric_names(self) -> list[str]:
         """The names of the losses and metrics that a trial reports."""
         names = ["loss", *(metric.name for metric in self.resolved.algo().metrics)]
-        splits_data = self.search.n_fold > 1 or build(ReadingArguments, self._options).train_split is not None
+        splits_data = (
+            self.search.n_fold > 1 or build_options(DataLoadingArguments, self._options).train_split is not None
+        )
         validates = splits_data or self.resolved.val_list is not None
         return [*names, *(f"val_{name}" for name in names if validates)]
 
@@ -199,7 +201,7 @@ class SearchConfig:
             **self._parser.checked(searched_options, "the search space"),
             "model_params": {**self._options.get("model_params", {}), **model_params},
         }
-        return fitted(options, options, [name for name in SELECTOR_OPTIONS if name in searched_options])
+        return drop_inapplicable(options, options, [name for name in SELECTOR_OPTIONS if name in searched_options])
 
     def build_manager(self, comm: Any, parameters: Parameters, **options: Any) -> MPIManager:
         """Build the manager of a trial, or of one of its folds, on the ranks of `comm`."""
@@ -207,7 +209,7 @@ class SearchConfig:
         overrides |= options
         if self.search.n_fold > 1:
             overrides |= self._fold_data(options["train_split"])
-        return manager_of(self._parser, self.trial_options(parameters), comm, **overrides)
+        return build_manager(self._parser, self.trial_options(parameters), comm, **overrides)
 
     def trial_command(self, trial: Trial) -> str:
         """The shell command that trains a trial again, on as many ranks as trained it or one of its folds."""
@@ -217,7 +219,7 @@ class SearchConfig:
         }
         options = {name: value for name, value in self._stored_options().items() if name in used}
         if "output" in self._options:
-            options["output"] = plain(self._options["output"])
+            options["output"] = to_plain_value(self._options["output"])
         ranks = len(fold_groups(range(self.blocks.size), self.search.n_fold)[0].ranks)
         return f"mpirun -np {ranks} {build_command(parameters, options, self.source.parameters)}"
 
@@ -229,13 +231,13 @@ class SearchConfig:
         stem = f"{self.source.name}_{self.output.trial_name}" if self.output.trial_name else self.source.name
         return self.checkpoints.checkpoint or self.output.output / f"{stem}_search"
 
-    def build_plan(self, space: Space) -> Plan:
+    def build_plan(self, space: Space) -> SearchPlan:
         """Describe the search over `space`. Raises OptionsError."""
         search = self.search
         searcher = search.build_searcher(space)
         seconds = math.inf if search.seconds is None else search.seconds
         names = ("hyper_opt", "pruner", "random_state", "n_fold", "fold_by", *SEARCHERS[search.hyper_opt].settings)
-        return Plan(
+        return SearchPlan(
             searcher,
             pruner_of(search.pruner, self.resolved.training.epochs, searcher.trials),
             self.objective,
@@ -246,7 +248,7 @@ class SearchConfig:
             settings={  # the keys are stored in the journal
                 **{name: getattr(search, name) for name in names},
                 "training": self._stored_options(),
-                "of the model": plain(self.source.defaults),
+                "of the model": to_plain_value(self.source.defaults),
                 **self._data_summaries(),
             },
             files=SearchFiles(self.folder, f"search of {self.source.name}", self.trial_command),
@@ -259,11 +261,11 @@ class SearchConfig:
         if self._comm.rank != 0:
             return {}
         lists = {"--train-data": self.resolved.train_list, "--val-data": self.resolved.val_list}
-        return {flag: summary_of(files, flag) for flag, files in lists.items()}
+        return {flag: summarize_files(files, flag) for flag, files in lists.items()}
 
     def _stored_options(self) -> dict[str, Any]:
         """The user's options that trials depend on, in types that JSON supports."""
-        return {name: plain(value) for name, value in self._options.items() if name not in JOB_OPTIONS}
+        return {name: to_plain_value(value) for name, value in self._options.items() if name not in JOB_OPTIONS}
 
 
 def print_dry_run(comm: Any, config: SearchConfig, space: Space, trials: int) -> None:
@@ -295,7 +297,7 @@ def print_summary(search: Search, files: SearchFiles) -> None:
         lines.append(f"ended early: {search.closing}")
     lines += [f"  {path}" for path in files.paths]
     print("\n".join(lines), flush=True)
-    if error := joined([search.unwritten, files.write_error]):
+    if error := merge_write_errors([search.unwritten, files.write_error]):
         raise error
 
 

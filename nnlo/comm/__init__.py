@@ -7,7 +7,7 @@ from typing import Any
 
 def world_comm() -> Any:
     """MPI's communicator of all ranks. Raises OptionsError if there is no MPI library that matches the launcher."""
-    from nnlo.comm.mpi.lifecycle import MPI, check_company
+    from nnlo.comm.mpi.lifecycle import MPI, check_world_size
 
-    check_company()
+    check_world_size()
     return MPI.COMM_WORLD

@@ -29,7 +29,7 @@ _ERROR_CLASSES = (
 
 async def all_gather_object(transport: Transport, value: Any) -> list[Any]:
     """Every rank's `value` (plain JSON), in the order of the group."""
-    gather = transport.everyone if transport.starting else transport.allgather
+    gather = transport.all_gather_bytes_strict if transport.is_starting else transport.all_gather_bytes
     values = await gather(json.dumps(value).encode())
     distinct = list(set(values))  # most values are equal, and one call parses the others faster than many
     parsed = dict(zip(distinct, json.loads(b"[" + b",".join(distinct) + b"]"), strict=True))
@@ -49,7 +49,7 @@ async def raise_on_all(transport: Transport, error: Exception | None) -> None:
     if foreign := [rank for rank, failure in enumerate(values) if failure and failure[0] is None]:
         if error is not None and transport.rank == foreign[0]:
             raise error
-        await transport.allgather(b"")  # never returns: the error of that rank ends this one too
+        await transport.all_gather_bytes(b"")  # never returns: the error of that rank ends this one too
     name, _ = failures[0]
     messages = list(dict.fromkeys(message for other, message in failures if other == name))
     agreed: NnloError = getattr(errors, name)("; ".join(messages)[:MAX_MESSAGE_LENGTH])
@@ -64,7 +64,7 @@ def _error_class_name(error: Exception) -> str | None:
 
 async def run_on_all(transport: Transport, work: Callable[[], T]) -> T:
     """Run `work` on every rank and return this rank's result; if it fails on one, all raise, as in `raise_on_all`."""
-    results, fault = attempt(work)
+    results, fault = try_call(work)
     await raise_on_all(transport, fault)
     return results[0]
 
@@ -74,7 +74,7 @@ def run_on_all_sync(work: Callable[[], T], undo: Callable[[T], None]) -> T:
 
     If `work` fails on another rank, `undo` is called with this rank's result.
     """
-    results, fault = attempt(work)
+    results, fault = try_call(work)
     try:
         _on_all_ranks(lambda transport: raise_on_all(transport, fault), fault)
     except NnloError:
@@ -92,7 +92,7 @@ def broadcast_result(work: Callable[[], T]) -> T:
     shared: list[T] = []
 
     async def share(transport: Transport) -> None:
-        results, fault = ([None], None) if transport.rank else attempt(work)
+        results, fault = ([None], None) if transport.rank else try_call(work)
         await raise_on_all(transport, fault)
         shared.extend(await all_gather_object(transport, results[0]))
 
@@ -110,7 +110,7 @@ def _on_all_ranks(main: Main[None], fault: Exception | None = None) -> None:
     MpiWorld(MPI.COMM_WORLD, transport="mpi").run(main)
 
 
-def attempt(work: Callable[[], T]) -> tuple[list[T], Exception | None]:
+def try_call(work: Callable[[], T]) -> tuple[list[T], Exception | None]:
     """Run `work`; returns a list with its result and None or, if it fails, an empty list and the exception."""
     try:
         return [work()], None

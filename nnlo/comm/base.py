@@ -57,15 +57,15 @@ class Channel(Waitable):
 
     def __init__(self, transport: Transport, peer: int, nbytes: int, incoming: Tensor | None = None) -> None:
         self.peer = peer
-        self._storage = transport.storage
+        self._storage = transport.alloc
         self._nbytes = nbytes
-        self.incoming = transport.storage(nbytes) if incoming is None else incoming
+        self.incoming = transport.alloc(nbytes) if incoming is None else incoming
 
     @cached_property
     def outgoing(self) -> Tensor:
         return self._storage(self._nbytes)
 
-    def slot(self, nbytes: int) -> Tensor:
+    def send_buffer(self, nbytes: int) -> Tensor:
         """Memory to write messages into, uint8 of shape (nbytes,); if possible, the peer's own, which saves a copy.
 
         It may be written again once the last send is ready. The peer's end must have room for `nbytes` bytes. From now
@@ -74,40 +74,40 @@ class Channel(Waitable):
         return self._storage(nbytes)
 
     @abstractmethod
-    def post(self) -> None:
+    def post_recv(self) -> None:
         """Allow the next message to arrive in `incoming`, which must not be touched until the channel is ready.
 
         That message has to be taken before the next call.
         """
 
     @abstractmethod
-    def take(self) -> Header:
+    def recv_header(self) -> Header:
         """The header of the message that has arrived; raises PeerLost if none has and the peer is lost.
 
-        `post` makes room for the next message.
+        `post_recv` makes room for the next message.
         """
 
     def send(self, header: Header, memory: Tensor | None = None) -> SendRequest:
         """Write `header` to the start of `memory` (default `outgoing`), and start sending `header.nbytes` of it."""
         memory = self.outgoing if memory is None else memory
         header.write(memory.numpy().data)
-        return self.send_written(memory, header.nbytes)
+        return self.isend(memory, header.nbytes)
 
-    def tell(self, opening: Opening) -> SendRequest:
+    def send_header(self, opening: Opening) -> SendRequest:
         """Send a message that has a header and no payload."""
         memory = self._storage(opening.nbytes)
         opening.write(memory.numpy().data)
-        return self.send_written(memory, opening.nbytes)
+        return self.isend(memory, opening.nbytes)
 
     @abstractmethod
-    def send_written(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> SendRequest:
+    def isend(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> SendRequest:
         """Start sending `nbytes` bytes of `memory`, which begins with a header; other channels may be sending it too.
 
         Args:
             memory: The message, uint8, in memory of the transport.
             nbytes: Its length.
-            until_taken: Whether the send is ready only once the peer has called `post` for this message, even if the
-                message could be buffered before (MPI's synchronous mode).
+            until_taken: Whether the send is ready only once the peer has called `post_recv` for this message, even if
+                the message could be buffered before (MPI's synchronous mode).
         """
 
 
@@ -161,7 +161,7 @@ class Averaging(ABC):
     """Weighted means over a group whose ranks can read each other's memory; they are collectives like a transport's."""
 
     @abstractmethod
-    def slices(self, nbytes: int) -> bool:
+    def uses_slices(self, nbytes: int) -> bool:
         """Whether vectors of this size are long, so that each rank sums one slice of them."""
 
     @abstractmethod
@@ -170,7 +170,7 @@ class Averaging(ABC):
 
     @abstractmethod
     def gather_and_average(self, record: Sequence[float], table: Tensor, memory: Tensor) -> Waitable:
-        """`Transport.gather_all` of records into float64, and `average` of a short vector, as one collective.
+        """`Transport.all_gather` of records into float64, and `average` of a short vector, as one collective.
 
         The first number of a record is its rank's samples. If no rank has any, `memory` stays as it is.
         """
@@ -192,9 +192,9 @@ class Transport(ABC):
     id: int
     peers: tuple[int, ...]
     trace = Trace()
-    starting = False
-    direct = False
-    survives = True
+    is_starting = False
+    prefers_shared_store = False
+    is_fault_tolerant = True
     spin = False
 
     @property
@@ -216,17 +216,17 @@ class Transport(ABC):
         """Seconds since the start of the run, real or virtual."""
 
     @abstractmethod
-    def storage(self, nbytes: int) -> Tensor:
+    def alloc(self, nbytes: int) -> Tensor:
         """Allocate memory that this transport can send from without a copy: zeroed uint8, shape (nbytes,)."""
 
     @property
     @abstractmethod
-    def shares(self) -> bool:
+    def has_shared_memory(self) -> bool:
         """Whether the ranks of the group can share memory."""
 
     @abstractmethod
-    async def common(self, nbytes: int) -> Tensor:
-        """Allocate memory that all ranks of the group share: zeroed uint8, shape (nbytes,). Only if it `shares`.
+    async def alloc_shared(self, nbytes: int) -> Tensor:
+        """Allocate memory that the whole group shares: zeroed uint8, shape (nbytes,). Needs `has_shared_memory`.
 
         Every rank of the group calls this.
         """
@@ -239,7 +239,7 @@ class Transport(ABC):
         """
 
     @abstractmethod
-    def bell(self, condition: Callable[[], bool]) -> Doorbell:
+    def doorbell(self, condition: Callable[[], bool]) -> Doorbell:
         """A doorbell that is ready once `condition()` holds of the group's shared memory; each rank creates one."""
 
     @abstractmethod
@@ -249,10 +249,10 @@ class Transport(ABC):
     def progress(self) -> None:  # noqa: B027
         """Advance pending communication without waiting; to be called now and then during long computations."""
 
-    def stay_alert(self) -> None:  # noqa: B027
+    def enable_busy_poll(self) -> None:  # noqa: B027
         """From now on, poll more often while waiting: no other rank needs this one's core."""
 
-    def look(self) -> None:  # noqa: B027
+    def check_liveness(self) -> None:  # noqa: B027
         """Raise an error if this rank cannot continue, as others or the launcher are gone; for loops without `wait`."""
 
     @abstractmethod
@@ -279,14 +279,14 @@ class Transport(ABC):
         """
 
     @abstractmethod
-    async def allgather(self, data: bytes) -> list[bytes]:
+    async def all_gather_bytes(self, data: bytes) -> list[bytes]:
         """The `data` of all ranks but the lost ones, in the order of the group. Not for use during training."""
 
-    async def everyone(self, data: bytes) -> list[bytes]:
-        """Like `allgather`, but if a rank is missing, raises the same TrainingError on all remaining ones."""
-        parts = await self.allgather(data)
+    async def all_gather_bytes_strict(self, data: bytes) -> list[bytes]:
+        """Like `all_gather_bytes`, but if a rank is missing, raises the same TrainingError on all remaining ones."""
+        parts = await self.all_gather_bytes(data)
         if len(parts) < self.size:
-            present = set(await self.allgather(str(self.id).encode()))
+            present = set(await self.all_gather_bytes(str(self.id).encode()))
             missing = ", ".join(str(peer) for peer in self.peers if str(peer).encode() not in present)
             error = TrainingError(f"rank {missing} died before the training began: start the job again")
             error.agreed = True
@@ -297,16 +297,16 @@ class Transport(ABC):
     # until the source is ready.
 
     @abstractmethod
-    def allreduce(self, memory: Tensor) -> Waitable:
+    def all_reduce(self, memory: Tensor) -> Waitable:
         """Replace `memory`, which has the same type and shape on all ranks, with its sum over the group."""
 
     @property
     def averaging(self) -> Averaging | None:
-        """Means that are quicker than those by `allreduce`, if there are any."""
+        """Means that are quicker than those by `all_reduce`, if there are any."""
         return None
 
     @abstractmethod
-    def gather_all(self, local: Tensor, table: Tensor) -> Waitable:
+    def all_gather(self, local: Tensor, table: Tensor) -> Waitable:
         """Fill `table`, shape (size, n), with each rank's `local`, shape (n,), in the order of the group."""
 
     @abstractmethod
@@ -331,15 +331,15 @@ class Transport(ABC):
         """
 
     @abstractmethod
-    def outlive(self, peer: int) -> bool:
+    def evict(self, peer: int) -> bool:
         """Evict rank `peer`, which hangs, and treat it as lost; False if no rank can survive the loss of another."""
 
     @abstractmethod
-    async def perish(self, reason: str) -> NoReturn:
+    async def kill_self(self, reason: str) -> NoReturn:
         """End this rank's process at once, so that the others treat it as lost."""
 
     @abstractmethod
-    async def regroup(self, peers: tuple[int, ...]) -> Transport:
+    async def shrink(self, peers: tuple[int, ...]) -> Transport:
         """A new group of `peers`, which are the remaining ranks of this one; each of them calls this.
 
         Pending collectives of the old group are abandoned and touch no memory afterwards; no more may be started in it.

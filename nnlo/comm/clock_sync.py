@@ -12,17 +12,17 @@ BarrierTimes = tuple[float, float]
 BARRIERS = 50
 
 
-async def time_meetings(transport: Transport) -> list[BarrierTimes]:
+async def time_barriers(transport: Transport) -> list[BarrierTimes]:
     """Time BARRIERS barriers in a row; every rank of the group calls this."""
     times = []
     for _ in range(BARRIERS):
         before = transport.clock()
-        await transport.allgather(b"")
+        await transport.all_gather_bytes(b"")
         times.append((before, transport.clock()))
     return times
 
 
-def offset(reference: Sequence[BarrierTimes], other: Sequence[BarrierTimes]) -> tuple[float, float]:
+def estimate_offset(reference: Sequence[BarrierTimes], other: Sequence[BarrierTimes]) -> tuple[float, float]:
     """The seconds to add to the other clock to get the reference's, and the largest possible error of that.
 
     Nobody leaves a barrier before everyone has entered it, so each one bounds the offset on both sides: the other rank

@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Any, NoReturn
 
 #: Set by Open MPI's `mpirun --with-ft ulfm`.
-SURVIVES = "OMPI_MCA_mpi_ft_enable"
+ULFM_VARIABLE = "OMPI_MCA_mpi_ft_enable"
 
 _exit = sys.exit
 _skips_finalize = False
@@ -24,7 +24,7 @@ _codes: list[int] = []
 _before_exit: list[Callable[[int], object]] = []
 
 
-def end_without_mpi(before_exit: Callable[[int], object] | None = None) -> None:
+def exit_without_finalize(before_exit: Callable[[int], object] | None = None) -> None:
     """Arrange that this process ends without finalising MPI, with the exit code that `sys.exit` is given.
 
     before_exit: called with the exit code just before the end.
@@ -37,9 +37,9 @@ def end_without_mpi(before_exit: Callable[[int], object] | None = None) -> None:
         _before_exit[:] = [before_exit]
 
 
-def note_exit_codes() -> None:
+def record_exit_codes() -> None:
     """Have `sys.exit` remember the exit code, if this job may survive the loss of ranks."""
-    if SURVIVES in os.environ:
+    if ULFM_VARIABLE in os.environ:
         sys.exit = _recording_exit
 
 

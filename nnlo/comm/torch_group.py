@@ -35,7 +35,7 @@ COLLECTIVE_TIMEOUT = timedelta(days=365)
 class Collectives(Protocol):
     """The collectives that a group needs; a `Transport` has them too."""
 
-    def allreduce(self, memory: Tensor) -> Waitable: ...
+    def all_reduce(self, memory: Tensor) -> Waitable: ...
 
     def broadcast(self, memory: Tensor, root: int) -> Waitable: ...
 
@@ -66,7 +66,7 @@ class TorchGroup:
     def __init__(self, device: torch.device) -> None:
         self._device = device
 
-    def allreduce(self, memory: Tensor) -> Waitable:
+    def all_reduce(self, memory: Tensor) -> Waitable:
         staged = memory.to(self._device)
         return _TorchRequest(dist.all_reduce(staged, async_op=True), memory, staged)
 
@@ -78,7 +78,7 @@ class TorchGroup:
         dist.destroy_process_group()
 
 
-async def meet(world: Transport, group: Transport | None, backend: str) -> TorchGroup | None:
+async def create_torch_group(world: Transport, group: Transport | None, backend: str) -> TorchGroup | None:
     """Form a torch.distributed group of the ranks of `group`; gives None on ranks whose `group` is None.
 
     Every rank of `world` calls this. Raises the same OptionsError on every rank if one of them cannot take part.

@@ -107,7 +107,7 @@ class CodecSpec:
         except OptionsError as error:
             raise OptionsError(f"{flag}: {error}, or none") from None
         try:
-            return cls(name, checked_settings(CODECS[name].Settings, parse_params(params)), flag)
+            return cls(name, parse_settings(CODECS[name].Settings, parse_params(params)), flag)
         except OptionsError as error:
             raise OptionsError(f"{flag} {text}: {error}") from None
 
@@ -128,7 +128,7 @@ class CodecSpec:
         return issubclass(CODECS[self.name], Reduction)
 
 
-def checked_settings(section: type[Options], params: Mapping[str, Any]) -> Options:
+def parse_settings(section: type[Options], params: Mapping[str, Any]) -> Options:
     """The settings of a codec. Raises OptionsError, with the names as in `params` rather than as flags."""
     known = [field.name for field in dataclasses.fields(section)]
     if unknown := sorted(set(params) - set(known)):

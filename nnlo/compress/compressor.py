@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 
 from nnlo.compress.base import Codec, Reduction, State
-from nnlo.tensors.flat import finite
+from nnlo.tensors.flat import is_all_finite
 
 
 class Compressor:
@@ -56,7 +56,7 @@ class Compressor:
         residual = self._active_residual
         if residual is not None:
             vector = residual.add_(vector)
-            if not finite(vector):
+            if not is_all_finite(vector):
                 residual.zero_()
                 return False
         self.codec.encode(vector, memory, self.state["codec"])

@@ -10,7 +10,7 @@ from torch import Tensor
 from nnlo.compress.base import Codec, State
 from nnlo.options import Options
 from nnlo.tensors.flat import Layout
-from nnlo.tensors.ops import blocks
+from nnlo.tensors.ops import iter_blocks
 
 
 class Half(Codec[Options]):
@@ -25,7 +25,7 @@ class Half(Codec[Options]):
 
     def encode(self, vector: Tensor, memory: Tensor, state: State) -> None:
         limit = torch.finfo(self.narrow).max
-        for part, target in blocks(vector, memory.view(self.narrow)):
+        for part, target in iter_blocks(vector, memory.view(self.narrow)):
             target.copy_(part.clamp(-limit, limit))
 
     def decode(self, memory: Tensor, out: Tensor) -> None:

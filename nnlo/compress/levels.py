@@ -15,8 +15,8 @@ from nnlo.compress.packing import LookupDecoder, pack, packed_bytes, unpack
 from nnlo.errors import OptionsError
 from nnlo.options import Options, option
 from nnlo.tensors.flat import Layout
-from nnlo.tensors.fused import fused
-from nnlo.tensors.ops import blocks
+from nnlo.tensors.fused import run_fused
+from nnlo.tensors.ops import iter_blocks
 
 #: Types of integers, the smallest first.
 _INTEGER_TYPES = (torch.int8, torch.int16, torch.int32, torch.int64)
@@ -35,7 +35,7 @@ class LevelSettings(Options):
         return (2 * self.most + self.zeros - 1).bit_length()
 
 
-class Levels(Codec[LevelSettings]):
+class PackedLevels(Codec[LevelSettings]):
     """For vectors that hold only levels; half-precision types allow only -1, 0 and 1, whose sums they can count."""
 
     Settings = LevelSettings
@@ -48,7 +48,7 @@ class Levels(Codec[LevelSettings]):
             raise OptionsError(f"{layout.dtype} cannot count levels beyond 1: build the model in float32 or float64")
         self.nbytes = packed_bytes(layout.numel, settings.bits)
         self._codes = torch.empty(layout.numel, dtype=torch.uint8 if settings.bits <= 8 else torch.int32)
-        self._integer_type = whole_type(settings.most)
+        self._integer_type = smallest_int_type(settings.most)
         self._tables = {}
         if 8 % settings.bits == 0:
             levels = self._decode_codes(torch.arange(1 << settings.bits))
@@ -64,7 +64,7 @@ class Levels(Codec[LevelSettings]):
         if self.settings.bits == 1:
             pack(torch.gt(vector, 0), 1, memory)
             return
-        for part, codes in blocks(vector, self._codes):
+        for part, codes in iter_blocks(vector, self._codes):
             level = part.to(torch.int32) + self.settings.most
             if not self.settings.zeros:
                 level.sub_(torch.gt(part, 0).int())
@@ -78,14 +78,14 @@ class Levels(Codec[LevelSettings]):
             self._tables[out.dtype].read(memory, out)
             return
         unpack(memory, self.settings.bits, self._codes)
-        for codes, target in blocks(self._codes, out):
+        for codes, target in iter_blocks(self._codes, out):
             target.copy_(self._decode_codes(codes.to(self._integer_type)))
 
     def _run_fused(self, name: str, levels: Tensor, memory: Tensor) -> bool:
         bits = self.settings.bits
         most = self.settings.most
         zeros = self.settings.zeros
-        return most < 128 and fused(name, (levels, memory), bits, most, zeros)
+        return most < 128 and run_fused(name, (levels, memory), bits, most, zeros)
 
     def _decode_codes(self, codes: Tensor) -> Tensor:
         """Turn codes into the levels that they stand for, in place."""
@@ -93,16 +93,16 @@ class Levels(Codec[LevelSettings]):
         return levels if self.settings.zeros else levels.add_(torch.ge(levels, 0))
 
 
-class WholeLevels(Codec[LevelSettings]):
+class IntegerLevels(Codec[LevelSettings]):
     """The same levels, not packed: one integer each, for shared memory, where other ranks read them in place."""
 
     Settings = LevelSettings
     needs_feedback = False
-    types = Levels.types
+    types = PackedLevels.types
 
     def __init__(self, settings: LevelSettings, layout: Layout) -> None:
         super().__init__(settings, layout)
-        self._integer_type = whole_type(settings.most)
+        self._integer_type = smallest_int_type(settings.most)
         self.nbytes = layout.numel * self._integer_type.itemsize
 
     def levels(self, memory: Tensor) -> Tensor:
@@ -119,6 +119,6 @@ class WholeLevels(Codec[LevelSettings]):
         out.copy_(self.levels(memory))
 
 
-def whole_type(most: int) -> torch.dtype:
+def smallest_int_type(most: int) -> torch.dtype:
     """The smallest integer type that holds -most to most."""
     return next(dtype for dtype in _INTEGER_TYPES if torch.iinfo(dtype).max >= most)

@@ -10,7 +10,7 @@ import math
 import torch
 from torch import Tensor
 
-from nnlo.tensors.ops import blocks
+from nnlo.tensors.ops import iter_blocks
 
 
 def max_abs(vector: Tensor) -> float:
@@ -23,7 +23,7 @@ def max_abs(vector: Tensor) -> float:
 
 def mean_abs(vector: Tensor) -> float:
     """sum |x| / n."""
-    total = sum(block.abs().sum().item() for (block,) in blocks(vector))
+    total = sum(block.abs().sum().item() for (block,) in iter_blocks(vector))
     if total == math.inf and (maximum := max_abs(vector)) < math.inf:
         return maximum * mean_abs(vector / maximum)
     return total / max(1, len(vector))

@@ -22,7 +22,7 @@ from torch import Tensor
 from nnlo.compress.base import Reduction, State
 from nnlo.errors import OptionsError
 from nnlo.options import Options, option
-from nnlo.tensors.flat import Layout, Slot
+from nnlo.tensors.flat import Layout, TensorSlot
 
 #: The seed of the initial Q, which is the same on all ranks.
 SEED = 20190531
@@ -126,16 +126,16 @@ class Powersgd(Reduction[PowersgdOptions]):
             start += slot.size
 
 
-def _is_matrix(slot: Slot) -> bool:
+def _is_matrix(slot: TensorSlot) -> bool:
     return len(slot.shape) >= 2 and slot.size > 0
 
 
-def _count_columns(slot: Slot) -> int:
+def _count_columns(slot: TensorSlot) -> int:
     """The number of columns of a tensor seen as a matrix with as many rows as its first dimension."""
     return slot.size // slot.shape[0]
 
 
-def _check_rank(rank: int, matrices: Sequence[Slot]) -> None:
+def _check_rank(rank: int, matrices: Sequence[TensorSlot]) -> None:
     """Raises OptionsError if a matrix has a dimension smaller than `rank`."""
     dimensions = [(min(slot.shape[0], _count_columns(slot)), slot) for slot in matrices]
     max_rank, slot = min(dimensions, key=itemgetter(0), default=(rank, None))

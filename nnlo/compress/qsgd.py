@@ -24,7 +24,7 @@ from nnlo.compress.packing import pack
 from nnlo.compress.scaled import ScaledLevels, store_codes
 from nnlo.options import Options, option
 from nnlo.tensors.flat import Layout
-from nnlo.tensors.ops import blocks
+from nnlo.tensors.ops import iter_blocks
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,7 +59,7 @@ class Qsgd(ScaledLevels[QsgdOptions]):
             for block, codes in self._blocks_with_codes(index, part):
                 self._round(block, scale, codes, random)
             if state["feedback"]:
-                scales[index] /= 1 + sum(self._variance(block, scale) for (block,) in blocks(part)) / self.half**2
+                scales[index] /= 1 + sum(self._variance(block, scale) for (block,) in iter_blocks(part)) / self.half**2
         pack(self._codes, self.bits, packed)
 
     def _round(self, block: Tensor, scale: float, codes: Tensor, random: np.random.Generator) -> None:

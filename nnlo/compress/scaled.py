@@ -11,7 +11,7 @@ from torch import Tensor
 from nnlo.compress.base import Codec, SettingsT
 from nnlo.compress.packing import packed_bytes, unpack
 from nnlo.tensors.flat import Layout
-from nnlo.tensors.ops import blocks
+from nnlo.tensors.ops import iter_blocks
 
 
 class ScaledLevels(Codec[SettingsT]):
@@ -40,13 +40,13 @@ class ScaledLevels(Codec[SettingsT]):
     def _blocks_with_codes(self, index: int, part: Tensor) -> Iterator[tuple[Tensor, ...]]:
         """Blocks of a tensor's elements and of the memory for their codes, small enough for the cache."""
         start = self.layout.parameters[index].offset
-        return blocks(part, self._codes[start : start + len(part)])
+        return iter_blocks(part, self._codes[start : start + len(part)])
 
     def decode(self, memory: Tensor, out: Tensor) -> None:
         scales, packed = self._split_message(memory)
         unpack(packed, self.bits, out)
         for index, part in self._tensors(out):
-            for (block,) in blocks(part):
+            for (block,) in iter_blocks(part):
                 block.sub_(self.half).div_(self.half).mul_(scales[index])
 
 

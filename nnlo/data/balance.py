@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from nnlo.data.base import Arrays, Data, Span, as_list
-from nnlo.data.index import Index
+from nnlo.data.index import SampleIndex
 from nnlo.errors import DataError
 from nnlo.logs import LOG
 
@@ -45,7 +45,7 @@ def label_values(labels: Arrays, classifies: bool) -> NDArray[Any]:
 
 
 def read_label_groups(
-    data: Data, index: Index, groups: Sequence[Sequence[Span]], classifies: bool
+    data: Data, index: SampleIndex, groups: Sequence[Sequence[Span]], classifies: bool
 ) -> list[NDArray[Any]]:
     """Read the labels of several groups of samples, in one pass over the files.
 

@@ -114,7 +114,7 @@ class Data:
         samples = 0
         warn_at = time.monotonic() + _COUNT_WARNING_SECONDS
         for _, y in self.checked_batches():
-            samples += rows(y)
+            samples += count_rows(y)
             if time.monotonic() > warn_at:
                 warn_at = math.inf
                 LOG.warning(
@@ -130,11 +130,11 @@ class Data:
         for file in self.file_names:
             loaded = self._load(file)
             x, y = loaded if rest is None else (concatenate([rest[0], loaded[0]]), concatenate([rest[1], loaded[1]]))
-            in_full_batches = rows(y) // self.batch_size * self.batch_size
+            in_full_batches = count_rows(y) // self.batch_size * self.batch_size
             for start in range(0, in_full_batches, self.batch_size):
                 yield slice_rows(x, start, start + self.batch_size), slice_rows(y, start, start + self.batch_size)
-            rest = slice_rows(x, in_full_batches, rows(y)), slice_rows(y, in_full_batches, rows(y))
-        if rest is not None and rows(rest[1]):
+            rest = slice_rows(x, in_full_batches, count_rows(y)), slice_rows(y, in_full_batches, count_rows(y))
+        if rest is not None and count_rows(rest[1]):
             yield rest
 
     @property
@@ -161,7 +161,7 @@ class Data:
     def inspect_file(self, file: str) -> tuple[int, str]:
         """The number of samples in one file, and the form of one sample, which should be the same in all files."""
         x, y = self._load(file)
-        return rows(y), form([*as_list(x), *as_list(y)])
+        return count_rows(y), describe_form([*as_list(x), *as_list(y)])
 
     def chunk_rows(self, file: str) -> int:
         """The number of consecutive rows of a file that are stored together, and so are best read together."""
@@ -263,7 +263,7 @@ def as_list(arrays: Arrays) -> list[Array]:
     return list(arrays) if isinstance(arrays, (list, tuple)) else [arrays]
 
 
-def rows(arrays: Arrays) -> int:
+def count_rows(arrays: Arrays) -> int:
     """The number of samples."""
     return len(as_list(arrays)[0])
 
@@ -286,16 +286,18 @@ def copy_rows(name: str, arrays: Arrays, destination: Arrays) -> None:
     """Copy `arrays` to `destination`. Raises DataError, naming `name`, if their shapes differ."""
     sources = [np.asarray(a) for a in as_list(arrays)]
     targets = as_list(destination)
-    if form(sources) == form(targets) and rows(sources) != rows(targets):
-        counts = f"{rows(sources)} samples where there were {rows(targets)}"
+    if describe_form(sources) == describe_form(targets) and count_rows(sources) != count_rows(targets):
+        counts = f"{count_rows(sources)} samples where there were {count_rows(targets)}"
         raise DataError(f"{name}: {counts}: it has changed, or another host has another copy of it")
     if [a.shape for a in sources] != [a.shape for a in targets]:
-        raise DataError(f"{name}: samples of form {form(sources)}, where other files have {form(targets)}")
+        raise DataError(
+            f"{name}: samples of form {describe_form(sources)}, where other files have {describe_form(targets)}"
+        )
     for source, target in zip(sources, targets, strict=True):
         np.copyto(target, source, casting="unsafe")
 
 
-def form(arrays: Sequence[Any]) -> str:
+def describe_form(arrays: Sequence[Any]) -> str:
     """Dtype and shape of one sample, as text; every float type is "float", since it is cast to the model's."""
     return ", ".join(_array_form(np.asarray(array)) for array in arrays)
 

@@ -18,14 +18,14 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from nnlo.data.base import Array, Arrays, Data, Span, as_list, copy_rows, slice_rows
-from nnlo.data.index import Index, slice_spans
+from nnlo.data.index import SampleIndex, slice_spans
 from nnlo.data.shuffle import SampleOrder, WindowSlice, identity_order
 from nnlo.errors import DataError
 
 Tensors: TypeAlias = "Tensor | list[Tensor]"
 
 #: Windows that one loader keeps in memory, in addition to those that are read ahead.
-KEPT_BLOCKS = 2
+KEPT_WINDOWS = 2
 #: If all windows together take at most this many bytes, all of them are kept, so that each is read only once.
 KEPT_BYTES = 256 << 20
 #: Samples that cannot be read are found to within this fraction of a file's samples in a window.
@@ -53,10 +53,10 @@ class WindowMemory:
         """Memory for `samples` samples of the same form as `template`, for a model of type `dtype`."""
 
         def empty_like(array: Array) -> Array:
-            return np.empty((samples, *np.shape(array)[1:]), stored_type(np.asarray(array).dtype, dtype))
+            return np.empty((samples, *np.shape(array)[1:]), storage_dtype(np.asarray(array).dtype, dtype))
 
-        arrays = each(template[0], empty_like), each(template[1], empty_like)
-        return cls(arrays, (each(arrays[0], torch.from_numpy), each(arrays[1], torch.from_numpy)))
+        arrays = map_arrays(template[0], empty_like), map_arrays(template[1], empty_like)
+        return cls(arrays, (map_arrays(arrays[0], torch.from_numpy), map_arrays(arrays[1], torch.from_numpy)))
 
     @property
     def nbytes(self) -> int:
@@ -92,7 +92,7 @@ class ShuffleBuffer:
     submit: Callable[[Callable[[], WindowMemory]], PendingWindow]
 
     def __init__(
-        self, data: Data, index: Index, order: SampleOrder, dtype: torch.dtype, rows_per_read: int | None = None
+        self, data: Data, index: SampleIndex, order: SampleOrder, dtype: torch.dtype, rows_per_read: int | None = None
     ) -> None:
         self._data = data
         self._index = index
@@ -100,7 +100,7 @@ class ShuffleBuffer:
         self._dtype = dtype
         self._rows_per_read = rows_per_read or order.buffer
         self._cache: OrderedDict[int, PendingWindow] = OrderedDict()
-        self._capacity = KEPT_BLOCKS + data.preloading
+        self._capacity = KEPT_WINDOWS + data.preloading
         executor = ThreadPoolExecutor(1, "preloading") if data.preloading else None
         self.submit = executor.submit if executor else _run_now
         self._expected: list[int] = []
@@ -224,8 +224,8 @@ class ShuffleBuffer:
         memory = WindowMemory.allocate(samples, min(self._order.buffer, self._order.samples), self._dtype)
         for arrays, target in zip(samples, memory.part(offset, end), strict=True):
             copy_rows(file, arrays, target)
-        if can_keep_all(memory.nbytes * self._order.blocks):
-            self._capacity = max(self._capacity, self._order.blocks)
+        if can_keep_all(memory.nbytes * self._order.num_windows):
+            self._capacity = max(self._capacity, self._order.num_windows)
         return memory
 
 
@@ -256,7 +256,7 @@ def _run_now(read: Callable[[], WindowMemory]) -> Future[WindowMemory]:
     return future
 
 
-def stored_type(dtype: np.dtype[Any], model_dtype: torch.dtype) -> np.dtype[Any]:
+def storage_dtype(dtype: np.dtype[Any], model_dtype: torch.dtype) -> np.dtype[Any]:
     """The dtype in which data of this `dtype` are kept in memory: floats as the model's, integers as torch has them.
 
     Raises DataError if they are not numbers.
@@ -270,6 +270,6 @@ def stored_type(dtype: np.dtype[Any], model_dtype: torch.dtype) -> np.dtype[Any]
     return dtype.newbyteorder("=")
 
 
-def each(value: Any, function: Callable[[Any], Any]) -> Any:
+def map_arrays(value: Any, function: Callable[[Any], Any]) -> Any:
     """`function` applied to an array or tensor, or to each of a list."""
     return [function(item) for item in value] if isinstance(value, (list, tuple)) else function(value)

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 import numpy as np
 import torch
 
-from nnlo.data.base import Array, Arrays, Data, as_list, form, rows
-from nnlo.data.buffer import stored_type
-from nnlo.data.loader import labels_type
+from nnlo.data.base import Array, Arrays, Data, as_list, count_rows, describe_form
+from nnlo.data.buffer import storage_dtype
+from nnlo.data.loader import labels_dtype
 from nnlo.errors import DataError
 
 #: Bytes checked at a time, if a file can be read in parts.
@@ -26,7 +26,7 @@ def _accept_all(x: Arrays, y: Arrays, first_row: int) -> str:
 
 
 @dataclass
-class Values:
+class ArrayStats:
     """Statistics of one array over all batches.
 
     Attributes:
@@ -76,7 +76,7 @@ class Values:
 
 
 @dataclass
-class Report:
+class CheckReport:
     """The result of checking one file, or one epoch of a generator.
 
     Attributes:
@@ -93,31 +93,31 @@ class Report:
     form: str = ""
     fault: str = ""
     misfit: str = ""
-    values: list[Values] = field(default_factory=list)
+    values: list[ArrayStats] = field(default_factory=list)
 
     def add(self, x: Arrays, y: Arrays, dtype: torch.dtype) -> None:
         """Add the next samples, for a model of type `dtype`. Raises DataError if they cannot be trained on."""
         arrays = [np.asarray(array) for array in (*as_list(x), *as_list(y))]
         for array in arrays:
-            stored_type(array.dtype, torch.float32)
+            storage_dtype(array.dtype, torch.float32)
         if not self.values:
-            forms = [f"{name} {form([array])}" for name, array in zip(_array_names(x, y), arrays, strict=True)]
-            self.form = form(arrays)
-            self.values = [Values(text) for text in forms]
-        if self.form != form(arrays):
-            raise DataError(f"{self.name}: samples of form {form(arrays)} after such of form {self.form}")
+            forms = [f"{name} {describe_form([array])}" for name, array in zip(_array_names(x, y), arrays, strict=True)]
+            self.form = describe_form(arrays)
+            self.values = [ArrayStats(text) for text in forms]
+        if self.form != describe_form(arrays):
+            raise DataError(f"{self.name}: samples of form {describe_form(arrays)} after such of form {self.form}")
         for i, (values, array) in enumerate(zip(self.values, arrays, strict=True)):
-            values.add(array, self.samples, dtype if i < len(as_list(x)) else labels_type(dtype))
-        self.samples += rows(y)
+            values.add(array, self.samples, dtype if i < len(as_list(x)) else labels_dtype(dtype))
+        self.samples += count_rows(y)
 
     def __str__(self) -> str:
         if self.fault:
             return f"WRONG {self.fault}"
-        texts = [f"{'WRONG ' * self.wrong}{self.name}: {self.samples} samples", *map(str, self.values)]
+        texts = [f"{'WRONG ' * self.has_errors}{self.name}: {self.samples} samples", *map(str, self.values)]
         return "; ".join([*texts, self.misfit] if self.misfit else texts)
 
     @property
-    def wrong(self) -> bool:
+    def has_errors(self) -> bool:
         return bool(self.fault or self.misfit) or any(values.first_bad is not None for values in self.values)
 
 
@@ -133,7 +133,7 @@ def _array_names(x: Arrays, y: Arrays) -> list[str]:
 
 def check_file(
     data: Data, file: str, name: str | None = None, trial: ModelCheck = _accept_all, dtype: torch.dtype = torch.float32
-) -> Report:
+) -> CheckReport:
     """Check one file, reading it in parts unless `data` can only load it whole.
 
     Args:
@@ -146,7 +146,7 @@ def check_file(
     return _check_batches(name or file, _read_slices(data, file), trial, dtype)
 
 
-def check_generator(data: Data, trial: ModelCheck = _accept_all, dtype: torch.dtype = torch.float32) -> Report:
+def check_generator(data: Data, trial: ModelCheck = _accept_all, dtype: torch.dtype = torch.float32) -> CheckReport:
     """Check one epoch of `generate_data`."""
     name = f"generate_data() of {type(data).__name__}, worker {data.worker + 1}"
     return _check_batches(name, data.checked_batches(), trial, dtype)
@@ -154,9 +154,9 @@ def check_generator(data: Data, trial: ModelCheck = _accept_all, dtype: torch.dt
 
 def _check_batches(
     name: str, batches: Iterable[tuple[Arrays, Arrays]], check_model: ModelCheck, dtype: torch.dtype
-) -> Report:
+) -> CheckReport:
     """Check all batches, up to the first that cannot be used."""
-    result = Report(name)
+    result = CheckReport(name)
     try:
         for x, y in batches:
             first_row = result.samples

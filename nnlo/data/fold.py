@@ -15,7 +15,7 @@ from itertools import accumulate, islice
 import numpy as np
 
 from nnlo.data.base import Span
-from nnlo.data.index import Index
+from nnlo.data.index import SampleIndex
 from nnlo.data.split import SplitSet
 from nnlo.errors import OptionsError
 
@@ -49,9 +49,9 @@ class Fold:
         if self.count < 2 or not 0 <= self.number < self.count:
             raise OptionsError(f"--n-fold: there is no fold {self.number} of {self.count}: make 2 or more, from 0 on")
 
-    def split(self, index: Index, seed: int) -> tuple[SplitSet, SplitSet]:
+    def split(self, index: SampleIndex, seed: int) -> tuple[SplitSet, SplitSet]:
         """The training set, which is all other folds, and the validation set, which is this fold."""
-        numbers, counts = index.distinct()
+        numbers, counts = index.distinct_files()
         by_number = list(_fold_sizes_by_file(counts, self.count, seed))
         folds = tuple(by_number[number] for number in numbers)
         sizes = tuple((sum(file_sizes) - file_sizes[self.number], file_sizes[self.number]) for file_sizes in folds)

@@ -22,7 +22,7 @@ from nnlo.data.base import (
     concatenate,
     convert_types,
     copy_rows,
-    form,
+    describe_form,
     slice_rows,
 )
 from nnlo.data.hdf5.arrays import read_arrays
@@ -32,7 +32,7 @@ from nnlo.data.hdf5.selection import (
     LABELS_FLAG,
     WEIGHTS_FLAG,
     ArraySelection,
-    Column,
+    ArraySpec,
     DatasetName,
     describe_layout,
     select_arrays,
@@ -103,9 +103,9 @@ class H5Data(Data):
         self.sample_weights_name = sample_weights_name
         self.class_weights = class_weights
         self.ignore_label = ignore_label
-        self._features = Column.of(features_name, FEATURES_FLAG, feature_columns)
-        self._labels = Column.of(labels_name, LABELS_FLAG, label_columns)
-        self._weights = [] if sample_weights_name is None else [Column.of(sample_weights_name, WEIGHTS_FLAG)]
+        self._features = ArraySpec.of(features_name, FEATURES_FLAG, feature_columns)
+        self._labels = ArraySpec.of(labels_name, LABELS_FLAG, label_columns)
+        self._weights = [] if sample_weights_name is None else [ArraySpec.of(sample_weights_name, WEIGHTS_FLAG)]
         if self._weights:
             self.has_sample_weights = True
         self._handles: OrderedDict[str, h5py.File] = OrderedDict()
@@ -143,9 +143,9 @@ class H5Data(Data):
                 for selection in selections
             ]
         if not samples:  # a function need not cope with that
-            return 0, form([array for arrays in values for array in arrays])
+            return 0, describe_form([array for arrays in values for array in arrays])
         assembled = [selection.assemble(arrays) for selection, arrays in zip(selections, values, strict=True)]
-        return samples, form([array for arrays in assembled for array in as_list(arrays)])
+        return samples, describe_form([array for arrays in assembled for array in as_list(arrays)])
 
     def describe_file(self, file: str) -> FileLayout:
         if self.whole_files and not self._selections.get(file):  # a subclass has read it in a way of its own

@@ -46,18 +46,18 @@ class SpanTable:
 
 
 @dataclass(frozen=True)
-class Index:
+class SampleIndex:
     """The samples of a file list, numbered from 0 across all files; `ends` holds the running total after each file."""
 
     files: tuple[str, ...]
     ends: tuple[int, ...]
 
     @classmethod
-    def of(cls, files: Sequence[str], counts: Sequence[int]) -> Index:
+    def of(cls, files: Sequence[str], counts: Sequence[int]) -> SampleIndex:
         """The index of files with these numbers of samples."""
         return cls(tuple(files), tuple(accumulate(counts)))
 
-    def distinct(self) -> tuple[tuple[int, ...], list[int]]:
+    def distinct_files(self) -> tuple[tuple[int, ...], list[int]]:
         """The number of each file among the distinct ones, as a list may repeat a file, and the samples of these."""
         begins = (0, *self.ends)
         files = [os.path.realpath(file) for file in self.files]
@@ -76,7 +76,7 @@ class Index:
         return self.ends[-1] if self.ends else 0
 
     @property
-    def largest(self) -> int:
+    def max_file_samples(self) -> int:
         """The number of samples in the file that holds the most."""
         return max((end - begin for begin, end in zip((0, *self.ends), self.ends, strict=False)), default=0)
 

@@ -187,9 +187,9 @@ def _expand_line(line: str) -> str:
         raise
 
 
-def summary_of(source: FileList, flag: str) -> str:
+def summarize_files(source: FileList, flag: str) -> str:
     """The number of the files and a hash of their names, sizes and ends, wherever they lie: "8 files, 3f2a9c01"."""
-    files = [Path(name) for name in file_list(source, flag)]
+    files = [Path(name) for name in resolve_files(source, flag)]
     parts = [(file.name, *(_read_ends(file) if file.is_file() else ())) for file in files]
     return f"{len(files)} files, {blake2b(repr(parts).encode(), digest_size=4).hexdigest()}"
 
@@ -203,12 +203,12 @@ def _read_ends(file: Path) -> tuple[int, bytes, bytes]:
         return size, head, handle.read(_COMPARED_BYTES)
 
 
-def lasting(source: FileList) -> FileList:
+def materialize(source: FileList) -> FileList:
     """`source` in a form that can be read more than once, unlike an iterator such as that of `Path.glob`."""
     return list(source) if isinstance(source, Iterator) else source
 
 
-def file_list(source: FileList, flag: str) -> list[str]:
+def resolve_files(source: FileList, flag: str) -> list[str]:
     """The paths that `source` holds, with globs expanded, or those that it names (`read_list`). Raises DataError."""
     if source is None:
         return []

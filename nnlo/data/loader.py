@@ -18,9 +18,9 @@ import torch
 from torch import Tensor
 
 from nnlo.data.balance import BalanceMonitor
-from nnlo.data.base import Arrays, Data, rows
-from nnlo.data.buffer import ShuffleBuffer, Tensors, each, stored_type
-from nnlo.data.index import Index
+from nnlo.data.base import Arrays, Data, count_rows
+from nnlo.data.buffer import ShuffleBuffer, Tensors, map_arrays, storage_dtype
+from nnlo.data.index import SampleIndex
 from nnlo.data.scheduler import UNBOUNDED, BatchSpan
 from nnlo.data.shuffle import SampleOrder, WindowSlice
 
@@ -64,36 +64,36 @@ class BatchLoader(ABC):
     def read(self, epoch: int, k: int) -> Batch | None:
         """Batch k of an epoch, in newly allocated memory; None past the epoch's end."""
 
-    def ahead(self, epoch: int, k: int, upcoming: Sequence[BatchSpan], submit: Submit) -> PendingBatch | None:
+    def read_ahead(self, epoch: int, k: int, upcoming: Sequence[BatchSpan], submit: Submit) -> PendingBatch | None:
         """Start reading batch k of an epoch in the background, by `submit`; `upcoming` are the spans that follow it.
 
-        None if there is no room for it until an earlier batch is taken, or `forget` is called.
+        None if there is no room for it until an earlier batch is taken, or `cancel_read_ahead` is called.
         """
         task = submit(partial(self._read_and_preload, epoch, k, upcoming))
         return PendingBatch([task], task.result)
 
     def _read_and_preload(self, epoch: int, k: int, upcoming: Sequence[BatchSpan]) -> Batch | None:
         batch = self.read(epoch, k)
-        self.expect(upcoming)
+        self.preload(upcoming)
         return batch
 
-    def unread(self, epoch: int, k: int, fault: str) -> Batch | None:
+    def make_placeholder(self, epoch: int, k: int, fault: str) -> Batch | None:
         """A placeholder for batch k, which could not be read; None if its number of samples is not known."""
         return None
 
-    def forget(self) -> None:  # noqa: B027
+    def cancel_read_ahead(self) -> None:  # noqa: B027
         """The batches that were requested ahead will not be taken."""
 
-    def expect(self, upcoming: Sequence[BatchSpan]) -> None:  # noqa: B027
+    def preload(self, upcoming: Sequence[BatchSpan]) -> None:  # noqa: B027
         """Announce the spans that follow the last batch; a loader that preloads starts reading them."""
 
-    def in_order(self, epoch: int, first: int = 0, stop: int = UNBOUNDED) -> Iterator[Batch]:
+    def iter_batches(self, epoch: int, first: int = 0, stop: int = UNBOUNDED) -> Iterator[Batch]:
         """The batches [first, stop) of an epoch, or as many of them as there are; preloaded if this loader preloads."""
         for k in range(first, stop):
             batch = self.read(epoch, k)
             if batch is None:
                 return
-            self.expect([BatchSpan(epoch, k + 1, stop - k - 1)])
+            self.preload([BatchSpan(epoch, k + 1, stop - k - 1)])
             yield batch
 
 
@@ -105,7 +105,7 @@ class IndexedLoader(BatchLoader):
     """
 
     def __init__(
-        self, data: Data, index: Index, order: SampleOrder, dtype: torch.dtype, rows_per_read: int | None = None
+        self, data: Data, index: SampleIndex, order: SampleOrder, dtype: torch.dtype, rows_per_read: int | None = None
     ) -> None:
         self._order = order
         self._dtype = dtype
@@ -123,9 +123,9 @@ class IndexedLoader(BatchLoader):
         )
         return Batch(x, y, sum(piece.stop - piece.start for piece in pieces))
 
-    def ahead(self, epoch: int, k: int, upcoming: Sequence[BatchSpan], submit: Submit) -> PendingBatch | None:
-        if self._order.shortest < self._order.batch:  # a batch may span more windows than there is room for
-            return super().ahead(epoch, k, upcoming, submit)
+    def read_ahead(self, epoch: int, k: int, upcoming: Sequence[BatchSpan], submit: Submit) -> PendingBatch | None:
+        if self._order.shortest_window < self._order.batch:  # a batch may span more windows than there is room for
+            return super().read_ahead(epoch, k, upcoming, submit)
         self._buffer.submit = submit
         pieces = self._order.batch_pieces(epoch, k)
         windows = [piece.window for piece in pieces]
@@ -135,32 +135,32 @@ class IndexedLoader(BatchLoader):
         if len(started) < len(windows):
             return None
         self._pending_windows[epoch, k] = windows
-        self.expect(upcoming, keep)
+        self.preload(upcoming, keep)
         return PendingBatch(started, partial(self._take, (epoch, k), pieces))
 
     def _take(self, key: tuple[int, int], pieces: Sequence[WindowSlice]) -> Batch:
         self._pending_windows.pop(key, None)
         return self._assemble(pieces)
 
-    def unread(self, epoch: int, k: int, fault: str) -> Batch:
+    def make_placeholder(self, epoch: int, k: int, fault: str) -> Batch:
         start, stop = self._order.span(k)
         return Batch([], [], stop - start, fault)
 
-    def forget(self) -> None:
+    def cancel_read_ahead(self) -> None:
         self._pending_windows.clear()
 
-    def expect(self, upcoming: Sequence[BatchSpan], keep: Collection[int] = ()) -> None:
+    def preload(self, upcoming: Sequence[BatchSpan], keep: Collection[int] = ()) -> None:
         if self._preloads:
             self._buffer.preload((window for span in upcoming for window in self._order.windows_of(span)), keep)
 
     def _gather(self, piece: WindowSlice) -> tuple[Tensors, Tensors]:
         x, y = self._buffer[piece.window]
         index = torch.from_numpy(self._buffer.rows(piece))
-        return _select_rows(x, index, self._dtype), _select_rows(y, index, labels_type(self._dtype))
+        return _select_rows(x, index, self._dtype), _select_rows(y, index, labels_dtype(self._dtype))
 
 
 def _select_rows(value: Tensors, index: Tensor, dtype: torch.dtype) -> Tensors:
-    return each(value, lambda t: _cast_floats(t.index_select(0, index), dtype))  # type: ignore[no-any-return]
+    return map_arrays(value, lambda t: _cast_floats(t.index_select(0, index), dtype))  # type: ignore[no-any-return]
 
 
 class GeneratorLoader(BatchLoader):
@@ -188,12 +188,12 @@ class GeneratorLoader(BatchLoader):
     def read(self, epoch: int, k: int) -> Batch | None:
         if epoch != self._epoch:
             self._epoch = epoch
-            self._batches = filter(lambda batch: rows(batch[1]) > 0, self._own_batches())
+            self._batches = filter(lambda batch: count_rows(batch[1]) > 0, self._own_batches())
             deque(islice(self._batches, k), maxlen=0)  # when training resumes within an epoch
         for x, y in self._batches:
             batch = as_batch(x, y, self._dtype)
             if self._monitor:
-                self._monitor.observe(each(batch.y, Tensor.cpu))
+                self._monitor.observe(map_arrays(batch.y, Tensor.cpu))
             return batch
         if self._monitor:
             self._monitor.finish()
@@ -205,20 +205,24 @@ class GeneratorLoader(BatchLoader):
 
 def as_batch(x: Arrays, y: Arrays, dtype: torch.dtype) -> Batch:
     """A batch with copies of the arrays, since a generator may reuse them while this batch waits."""
-    return Batch(each(x, lambda a: copied(a, dtype)), each(y, lambda a: copied(a, labels_type(dtype))), rows(y))
+    return Batch(
+        map_arrays(x, lambda a: copy_to_tensor(a, dtype)),
+        map_arrays(y, lambda a: copy_to_tensor(a, labels_dtype(dtype))),
+        count_rows(y),
+    )
 
 
-def labels_type(model_dtype: torch.dtype) -> torch.dtype:
+def labels_dtype(model_dtype: torch.dtype) -> torch.dtype:
     """The dtype of labels that are floats: narrower ones would round the numbers of classes."""
     return torch.float64 if model_dtype == torch.float64 else torch.float32
 
 
-def copied(array: Any, dtype: torch.dtype) -> Tensor:
+def copy_to_tensor(array: Any, dtype: torch.dtype) -> Tensor:
     """A copy of an array or tensor, with floats in `dtype`."""
     if isinstance(array, Tensor):
         return _cast_floats(array.detach().clone(), dtype)
     array = np.asarray(array)
-    return _cast_floats(torch.from_numpy(np.array(array, stored_type(array.dtype, dtype), order="C")), dtype)
+    return _cast_floats(torch.from_numpy(np.array(array, storage_dtype(array.dtype, dtype), order="C")), dtype)
 
 
 def _cast_floats(tensor: Tensor, dtype: torch.dtype) -> Tensor:

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from nnlo.data.base import Data, Span
 from nnlo.data.fold import Fold
-from nnlo.data.index import Index
+from nnlo.data.index import SampleIndex
 from nnlo.data.scheduler import even_share
 from nnlo.errors import DataError, OptionsError
 from nnlo.options import parse_params
@@ -27,23 +27,23 @@ _MAX_CLASSES = 10_000_000
 
 
 @dataclass(frozen=True)
-class SampleSubset(Index):
+class SampleSubset(SampleIndex):
     """A subset of the samples of `whole`, numbered from 0.
 
     `chosen` holds the selected spans of each file, as positions among the samples that `whole` has of that file.
     """
 
-    whole: Index
+    whole: SampleIndex
     chosen: tuple[tuple[Span, ...], ...]
 
     @classmethod
-    def within(cls, whole: Index, chosen: Sequence[Sequence[Span]]) -> SampleSubset:
+    def within(cls, whole: SampleIndex, chosen: Sequence[Sequence[Span]]) -> SampleSubset:
         """The samples in the spans `chosen`, which are given for each file, in order."""
         counts = (sum(high - low for low, high in spans) for spans in chosen)
         return cls(whole.files, tuple(accumulate(counts)), whole, tuple(tuple(spans) for spans in chosen))
 
     @classmethod
-    def where(cls, whole: Index, mask: NDArray[np.bool_]) -> SampleSubset:
+    def where(cls, whole: SampleIndex, mask: NDArray[np.bool_]) -> SampleSubset:
         """The samples for which `mask`, shape (samples,), is true."""
         return cls.within(whole, [_true_runs(mask[begin:end]) for begin, end in pairwise((0, *whole.ends))])
 
@@ -52,9 +52,9 @@ class SampleSubset(Index):
         return [span for low, high in chosen for span in self.whole.span_table(file_number).between(low, high)]
 
 
-def among(whole: Index, subset: Index) -> Index:
+def restrict_split(whole: SampleIndex, subset: SampleIndex) -> SampleIndex:
     """Apply a split of `whole` to the samples that `whole` has, which may be only some of its files' rows."""
-    if type(whole) is Index:
+    if type(whole) is SampleIndex:
         return subset
     return SampleSubset.within(whole, [subset.spans(file_number) for file_number in range(len(whole.files))])
 
@@ -65,14 +65,16 @@ def _true_runs(mask: NDArray[np.bool_]) -> list[Span]:
     return list(zip(edges[::2].tolist(), edges[1::2].tolist(), strict=True))
 
 
-def read_classes(data: Data, index: Index, flag: str) -> Classes:
+def read_classes(data: Data, index: SampleIndex, flag: str) -> Classes:
     """The class of every sample, from integer or one-hot labels. Raises DataError, naming `flag`, for other labels."""
     files = index.by_file(0, index.samples)
-    per_file = [one_file(data.read_labels(file, spans), file, flag, data.ignore_label) for file, spans in files]
+    per_file = [
+        labels_to_classes(data.read_labels(file, spans), file, flag, data.ignore_label) for file, spans in files
+    ]
     return np.concatenate(per_file)
 
 
-def one_file(labels: object, file: str, flag: str, ignore_label: int | None = None) -> Classes:
+def labels_to_classes(labels: object, file: str, flag: str, ignore_label: int | None = None) -> Classes:
     """The class of each sample of one file. Raises DataError, naming `flag`, if the labels are no classes."""
     array = np.asarray(labels[0] if isinstance(labels, (list, tuple)) else labels)
     if array.ndim == 2 and array.shape[1] == 1:
@@ -84,7 +86,7 @@ def one_file(labels: object, file: str, flag: str, ignore_label: int | None = No
     raise DataError(f"{file}: {flag} takes classes, and the labels are {array.dtype} of shape {array.shape}: drop it")
 
 
-def check_classes(text: str) -> list[int]:
+def parse_classes(text: str) -> list[int]:
     """The sorted classes that a text such as "0-4,7" names. Raises OptionsError."""
     classes: set[int] = set()
     for word in text.split(",") if isinstance(text, str) else [repr(text)]:
@@ -97,9 +99,9 @@ def check_classes(text: str) -> list[int]:
     return sorted(classes)
 
 
-def of_classes(data: Data, index: Index, text: str) -> Index:
+def select_classes(data: Data, index: SampleIndex, text: str) -> SampleIndex:
     """The samples of the classes that `text` names, such as "0-4,7". Raises DataError if there are none."""
-    subset = SampleSubset.where(index, np.isin(read_classes(data, index, f"--classes {text}"), check_classes(text)))
+    subset = SampleSubset.where(index, np.isin(read_classes(data, index, f"--classes {text}"), parse_classes(text)))
     if not subset.samples:
         raise DataError(f"--classes {text}: none of {index.samples} samples is of these: name others")
     return subset
@@ -129,28 +131,28 @@ class DataSplit:
     def __str__(self) -> str:
         return f"{self.name}:alpha={self.alpha:g}" if self.name == "dirichlet" else self.name
 
-    def parts(self, data: Data, index: Index, workers: int, seed: int) -> list[Index]:
+    def parts(self, data: Data, index: SampleIndex, workers: int, seed: int) -> list[SampleIndex]:
         """The samples of each worker. Raises DataError if one would have none."""
         return SPLITS[self.name](self, data, index, workers, seed)
 
 
-_SplitFunction = Callable[[DataSplit, Data, Index, int, int], "list[Index]"]
+_SplitFunction = Callable[[DataSplit, Data, SampleIndex, int, int], list[SampleIndex]]
 SPLITS: Registry[_SplitFunction] = Registry("data split")
 
 
-def _split_evenly(split: DataSplit, data: Data, index: Index, workers: int, seed: int) -> list[Index]:
+def _split_evenly(split: DataSplit, data: Data, index: SampleIndex, workers: int, seed: int) -> list[SampleIndex]:
     """Parts that differ by at most one sample, each spread over every file (see `nnlo.data.fold`)."""
     if workers == 1:
         return [index]
-    return [among(index, Fold(number, workers).split(index, seed)[1]) for number in range(workers)]
+    return [restrict_split(index, Fold(number, workers).split(index, seed)[1]) for number in range(workers)]
 
 
-def _share_all(split: DataSplit, data: Data, index: Index, workers: int, seed: int) -> list[Index]:
+def _share_all(split: DataSplit, data: Data, index: SampleIndex, workers: int, seed: int) -> list[SampleIndex]:
     """Every worker has all samples."""
     return [index] * workers
 
 
-def _split_by_label(split: DataSplit, data: Data, index: Index, workers: int, seed: int) -> list[Index]:
+def _split_by_label(split: DataSplit, data: Data, index: SampleIndex, workers: int, seed: int) -> list[SampleIndex]:
     """Whole classes, spread as evenly as possible; with more workers than classes, several workers share a class."""
     classes = read_classes(data, index, f"--data-split {split}")
     is_ignored = np.asarray(classes == data.ignore_label)
@@ -170,7 +172,7 @@ def _split_by_label(split: DataSplit, data: Data, index: Index, workers: int, se
     return _parts_by_owner(index, owner, workers, split)
 
 
-def _split_by_dirichlet(split: DataSplit, data: Data, index: Index, workers: int, seed: int) -> list[Index]:
+def _split_by_dirichlet(split: DataSplit, data: Data, index: SampleIndex, workers: int, seed: int) -> list[SampleIndex]:
     """Divide each class in proportions from a symmetric Dirichlet distribution (Hsu et al. 2019, arXiv 1909.06335)."""
     classes = read_classes(data, index, f"--data-split {split}")
     rng = np.random.default_rng(seed)
@@ -185,7 +187,7 @@ def _split_by_dirichlet(split: DataSplit, data: Data, index: Index, workers: int
     return _parts_by_owner(index, owner, workers, split)
 
 
-def _parts_by_owner(index: Index, owner: Classes, workers: int, split: DataSplit) -> list[Index]:
+def _parts_by_owner(index: SampleIndex, owner: Classes, workers: int, split: DataSplit) -> list[SampleIndex]:
     """The part of each worker; `owner` holds each sample's worker. Raises DataError if a worker has no sample."""
     parts = [SampleSubset.where(index, owner == worker) for worker in range(workers)]
     empty = [number for number, part in enumerate(parts, 1) if not part.samples]

@@ -8,12 +8,12 @@ from dataclasses import dataclass
 import numpy as np
 import torch
 
-from nnlo.data.base import Array, Arrays, Data, as_list, form, rows
-from nnlo.data.index import Index
+from nnlo.data.base import Array, Arrays, Data, as_list, count_rows, describe_form
+from nnlo.data.index import SampleIndex
 from nnlo.data.loader import Batch, BatchLoader
 from nnlo.data.scheduler import UNBOUNDED
 from nnlo.data.schema import Schema
-from nnlo.data.shuffle import Shuffle
+from nnlo.data.shuffle import WindowShuffle
 
 #: Builds a loader whose floating-point features have the given type.
 LoaderFactory = Callable[[torch.dtype], BatchLoader]
@@ -21,7 +21,7 @@ LoaderFactory = Callable[[torch.dtype], BatchLoader]
 
 @dataclass(frozen=True)
 class ProbeBatch:
-    """A few samples; `bytes_each` is the size of one, `form` describes it in words, `schema` their files."""
+    """A few samples; `bytes_per_sample` is the size of one, `form` describes it in words, `schema` their files."""
 
     x: Arrays
     y: Arrays
@@ -32,24 +32,24 @@ class ProbeBatch:
         return [np.asarray(array) for array in (*as_list(self.x), *as_list(self.y))]
 
     @property
-    def bytes_each(self) -> int:
-        return sum(array.nbytes for array in self.arrays) // max(1, rows(self.y))
+    def bytes_per_sample(self) -> int:
+        return sum(array.nbytes for array in self.arrays) // max(1, count_rows(self.y))
 
     @property
     def form(self) -> str:
-        return form(self.arrays)
+        return describe_form(self.arrays)
 
 
 @dataclass(frozen=True)
 class BatchRange:
-    """The batches [first, stop) of an epoch, read by `feed`."""
+    """The batches [first, stop) of an epoch, read by `make_loader`."""
 
-    feed: LoaderFactory
+    make_loader: LoaderFactory
     first: int = 0
     stop: int = UNBOUNDED
 
     def batches(self, dtype: torch.dtype) -> Iterator[Batch]:
-        return self.feed(dtype).in_order(0, self.first, self.stop)
+        return self.make_loader(dtype).iter_batches(0, self.first, self.stop)
 
 
 @dataclass(frozen=True)
@@ -67,8 +67,8 @@ class FileSource:
     """
 
     data: Data
-    index: Index
-    order: Shuffle
+    index: SampleIndex
+    order: WindowShuffle
     sample: ProbeBatch
     buffer: int
     capacity: int
@@ -94,14 +94,14 @@ class TrainingDataPlan:
     """
 
     samples: int
-    pools: tuple[int, ...]
-    grain: int
+    epoch_batches: tuple[int, ...]
+    batches_per_assignment: int
     sample: ProbeBatch | None
-    feed: LoaderFactory
-    measured: BatchRange
-    ahead: int = 0
-    held_out: Index | None = None
-    files: str | None = None
+    make_loader: LoaderFactory
+    accuracy_batches: BatchRange
+    preload_batches: int = 0
+    held_out: SampleIndex | None = None
+    files_digest: str | None = None
     source: FileSource | None = None
     order: str | None = None
 
@@ -117,5 +117,5 @@ class ValidationDataPlan:
     """
 
     samples: int | None
-    feed: LoaderFactory
+    make_loader: LoaderFactory
     sample: ProbeBatch | None = None

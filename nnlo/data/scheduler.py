@@ -112,7 +112,7 @@ class BatchScheduler:
         self._pool_of = {worker: self.pools[i if len(batches) > 1 else 0] for i, worker in enumerate(workers)}
         for worker, pool in self._pool_of.items():
             pool.workers.add(worker)
-        self.granted: dict[int, list[BatchSpan]] = {worker: [] for worker in workers}
+        self.assigned: dict[int, list[BatchSpan]] = {worker: [] for worker in workers}
         self._numbers = {worker: number for number, worker in enumerate(workers, 1)}
         self._epoch: int | None = None
 
@@ -120,30 +120,30 @@ class BatchScheduler:
     def epoch(self) -> int:
         """The first epoch with a batch that is not done."""
         if self._epoch is None:
-            in_progress = (spans[0].epoch for spans in self.granted.values() if spans)
+            in_progress = (spans[0].epoch for spans in self.assigned.values() if spans)
             self._epoch = min((*in_progress, *(pool.oldest for pool in self.pools)))
         return self._epoch
 
     @property
-    def finished(self) -> bool:
+    def is_finished(self) -> bool:
         """Whether every batch of every epoch is done, except those that only lost workers could have made."""
         return self.epoch >= self.epochs
 
     @property
-    def busy(self) -> bool:
+    def has_assignments(self) -> bool:
         """Whether any worker has batches left to do."""
-        return any(self.granted.values())
+        return any(self.assigned.values())
 
     def outstanding(self, worker: int) -> int:
         """The number of batches that this worker was assigned and has not done."""
-        return sum(span.count for span in self.granted[worker])
+        return sum(span.count for span in self.assigned[worker])
 
-    def ahead(self, worker: int) -> int:
+    def lookahead(self, worker: int) -> int:
         """The batches that a worker may hold in advance: few near an epoch's end, so that no other waits for it."""
         pool = self._pool_of[worker]
         return min(self.most_ahead, (pool.batches - pool.next) // (_SPANS_PER_WORKER * len(pool.workers)))
 
-    def grant(self, worker: int) -> BatchSpan | None:
+    def assign(self, worker: int) -> BatchSpan | None:
         """The next span for a worker; None if there is none now, or none any more."""
         pool = self._pool_of[worker]
         if pool.returned:
@@ -158,7 +158,7 @@ class BatchScheduler:
         return self._add_assignment(worker, span)
 
     def _add_assignment(self, worker: int, span: BatchSpan) -> BatchSpan:
-        insort(self.granted[worker], span)
+        insort(self.assigned[worker], span)
         return span
 
     def _span_length(self, worker: int, pool: _BatchPool) -> int:
@@ -187,19 +187,19 @@ class BatchScheduler:
             pool.returned.insert(0, BatchSpan(oldest.epoch, oldest.first + share, oldest.count - share))
         return self._add_assignment(worker, BatchSpan(oldest.epoch, oldest.first, share))
 
-    def done(self, worker: int, covered: BatchSpan) -> None:
+    def mark_done(self, worker: int, covered: BatchSpan) -> None:
         """Record the batches behind an update. Raises ValueError unless one of the worker's spans starts with them."""
-        for index, span in enumerate(self.granted[worker]):
+        for index, span in enumerate(self.assigned[worker]):
             if (span.epoch, span.first) == (covered.epoch, covered.first) and covered.count <= span.count:
                 rest = BatchSpan(span.epoch, covered.stop, span.count - covered.count)
-                self.granted[worker][index : index + 1] = [rest] if rest.count else []
+                self.assigned[worker][index : index + 1] = [rest] if rest.count else []
                 self._epoch = self._epoch if rest.count else None
                 return
         raise ValueError(f"worker {worker} was not assigned {covered}")
 
-    def exhaust(self, worker: int, epoch: int) -> None:
+    def mark_exhausted(self, worker: int, epoch: int) -> None:
         """This worker's own generator has no more batches in that epoch."""
-        self.granted[worker] = [span for span in self.granted[worker] if span.epoch != epoch]
+        self.assigned[worker] = [span for span in self.assigned[worker] if span.epoch != epoch]
         pool = self._pool_of[worker]
         if pool.epoch == epoch:
             pool.next_epoch()
@@ -220,7 +220,7 @@ class BatchScheduler:
                 }
                 for pool in self.pools
             ],
-            "granted": {numbers[worker]: [astuple(span) for span in spans] for worker, spans in self.granted.items()},
+            "granted": {numbers[worker]: [astuple(span) for span in spans] for worker, spans in self.assigned.items()},
         }
 
     def load_state_dict(self, state: dict[str, Any], kept: Collection[int], closed: int = 0) -> bool:
@@ -259,21 +259,21 @@ class BatchScheduler:
 
     def _load_assigned(self, number: int, spans: list[BatchSpan], is_kept: bool) -> None:
         if is_kept:
-            self.granted[list(self._numbers)[number - 1]] = spans
+            self.assigned[list(self._numbers)[number - 1]] = spans
             return
         for span in spans:
             insort(self._pool_by_number(number).returned, span)
 
-    def lose(self, worker: int) -> None:
+    def remove_worker(self, worker: int) -> None:
         """Remove a worker; the batches that it has not done return to its pool, for the others that share it.
 
-        A pool without workers is dropped, unless no worker is left at all: training is then not `finished`.
+        A pool without workers is dropped, unless no worker is left at all: training is then not `is_finished`.
         """
         pool = self._pool_of.pop(worker)
-        spans = self.granted.pop(worker)
+        spans = self.assigned.pop(worker)
         pool.workers.discard(worker)
         pool.served.discard(worker)
-        if pool.workers or not self.granted:
+        if pool.workers or not self.assigned:
             for span in spans:
                 insort(pool.returned, span)
         else:

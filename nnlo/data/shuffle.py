@@ -1,8 +1,8 @@
 """The sample order of an epoch: a pure function of seed and epoch.
 
 Samples are numbered across the whole file list and divided into windows. A window is one filling of the shuffle buffer,
-up to `buffer` samples: consecutive ones in `Shuffle`, stretches from all over the list in `StratifiedShuffle`. Each
-epoch visits the windows in random order, and the samples within each window in random order. Batch k is the k-th slice
+up to `buffer` samples: consecutive ones in `WindowShuffle`, stretches from all over the list in `StratifiedShuffle`.
+Each epoch visits the windows in random order, and the samples within each in random order. Batch k is the k-th slice
 of that order. The last batch may be short, but a single sample joins the batch before it, since layers such as
 BatchNorm cannot train on one.
 """
@@ -27,7 +27,7 @@ from nnlo.data.scheduler import BatchSpan
 _GOLDEN_RATIO = (5**0.5 - 1) / 2
 
 
-def training_batches(samples: int, batch: int) -> int:
+def count_training_batches(samples: int, batch: int) -> int:
     """The number of batches in an epoch of training: a single sample that is left over makes none of its own."""
     full, rest = divmod(samples, batch)
     return full + (rest > 1 or samples == 1 < batch)
@@ -72,12 +72,12 @@ class SampleOrder(ABC):
         return k * self.batch if k < self.batches else self.samples
 
     @property
-    def blocks(self) -> int:
+    def num_windows(self) -> int:
         """The number of windows in an epoch."""
         return -(-self.samples // self.buffer)
 
     @property
-    def shortest(self) -> int:
+    def shortest_window(self) -> int:
         """The number of samples in the shortest window."""
         return self.samples % self.buffer or self.buffer
 
@@ -104,7 +104,7 @@ class SampleOrder(ABC):
 
 
 @dataclass(frozen=True)
-class InOrder(SampleOrder):
+class SequentialOrder(SampleOrder):
     """Every epoch in the order of the file list, as for validation. A window is a whole number of batches."""
 
     samples: int
@@ -112,7 +112,7 @@ class InOrder(SampleOrder):
     buffer: int
 
     @classmethod
-    def of(cls, samples: int, batch: int, buffer: int) -> InOrder:
+    def of(cls, samples: int, batch: int, buffer: int) -> SequentialOrder:
         """With windows of about `buffer` samples."""
         return cls(samples, batch, max(1, buffer // batch) * batch)
 
@@ -132,7 +132,7 @@ def identity_order(samples: int) -> NDArray[np.int64]:
     return np.arange(samples)
 
 
-class Shuffle(SampleOrder):
+class WindowShuffle(SampleOrder):
     """A new random order in each epoch, shuffled in windows of `buffer` consecutive samples."""
 
     def __init__(self, samples: int, batch: int, buffer: int, seed: int) -> None:
@@ -145,7 +145,7 @@ class Shuffle(SampleOrder):
 
     @property
     def batches(self) -> int:
-        return training_batches(self.samples, self.batch)
+        return count_training_batches(self.samples, self.batch)
 
     def batch_pieces(self, epoch: int, k: int) -> list[WindowSlice]:
         order, ends = self._window_order(epoch)
@@ -169,7 +169,7 @@ class Shuffle(SampleOrder):
 
     def _permute_windows(self, epoch: int) -> tuple[list[int], list[int]]:
         """The windows in the epoch's order, and the position at which each of them ends."""
-        order = np.random.default_rng([self.seed, epoch]).permutation(self.blocks).tolist()
+        order = np.random.default_rng([self.seed, epoch]).permutation(self.num_windows).tolist()
         sizes = (high - low for low, high in map(self.bounds, order))
         return order, list(accumulate(sizes))
 
@@ -178,7 +178,7 @@ class Shuffle(SampleOrder):
         return np.random.default_rng([self.seed, epoch, window + 1]).permutation(high - low)
 
 
-class StratifiedShuffle(Shuffle):
+class StratifiedShuffle(WindowShuffle):
     """A new random order in each epoch, in which every window is a stratified sample of the whole list.
 
     The stretches form a table, filled row by row, with as many columns as there are windows. So each row, a stratum, is
@@ -200,47 +200,47 @@ class StratifiedShuffle(Shuffle):
     def __init__(self, edges: NDArray[np.int64], batch: int, buffer: int, seed: int, redraws: bool) -> None:
         super().__init__(int(edges[-1]), batch, buffer, seed)
         self.redraws = redraws
-        strata = -(-(len(edges) - 1) // self.blocks)
-        self._edges = np.pad(edges, (0, strata * self.blocks + 1 - len(edges)), mode="edge")
+        strata = -(-(len(edges) - 1) // self.num_windows)
+        self._edges = np.pad(edges, (0, strata * self.num_windows + 1 - len(edges)), mode="edge")
         self._strata = np.argsort(np.argsort(np.arange(strata) * _GOLDEN_RATIO % 1))
         self._table = lru_cache(maxsize=2)(self._rotate_strata)
-        self._full_windows = max(0, self.blocks - 2)
+        self._full_windows = max(0, self.num_windows - 2)
         rest = self.samples - self._full_windows * buffer
         half = rest // 2 // batch * batch
         if not half or rest - half > buffer:
             half = rest // 2
-        self._last_start = self.samples - rest + half if self.blocks > 1 else 0
+        self._last_start = self.samples - rest + half if self.num_windows > 1 else 0
 
     @property
-    def shortest(self) -> int:
-        return min(high - low for low, high in map(self.bounds, range(self._full_windows, self.blocks)))
+    def shortest_window(self) -> int:
+        return min(high - low for low, high in map(self.bounds, range(self._full_windows, self.num_windows)))
 
     def bounds(self, window: int) -> tuple[int, int]:
-        window %= self.blocks
-        if window == self.blocks - 1:
+        window %= self.num_windows
+        if window == self.num_windows - 1:
             return self._last_start, self.samples
         return window * self.buffer, min((window + 1) * self.buffer, self._last_start)
 
     def spans(self, window: int) -> list[Span]:
-        rotations, ends = self._table(window // self.blocks)
+        rotations, ends = self._table(window // self.num_windows)
         start, stop = self.bounds(window)
         first, last = np.searchsorted(ends, (start, stop - 1), side="right")
         columns = np.arange(first, last + 1)[:, None]
-        stretches = (self._strata * self.blocks + (columns + rotations) % self.blocks).ravel()
+        stretches = (self._strata * self.num_windows + (columns + rotations) % self.num_windows).ravel()
         spans = list(zip(self._edges[stretches].tolist(), self._edges[stretches + 1].tolist(), strict=True))
         skipped = int(ends[first - 1]) if first else 0
         return sorted(slice_spans(spans, start - skipped, stop - skipped))
 
     def _rotate_strata(self, epoch: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
         """The rotation of each row, and the position at which each column ends."""
-        rotations = np.random.default_rng([self.seed, epoch, 0, 1]).integers(self.blocks, size=len(self._strata))
-        sizes = np.zeros(self.blocks, np.int64)
-        for begin, rotation in zip(self._strata * self.blocks, rotations, strict=True):
-            sizes += np.roll(np.diff(self._edges[begin : begin + self.blocks + 1]), -rotation)
+        rotations = np.random.default_rng([self.seed, epoch, 0, 1]).integers(self.num_windows, size=len(self._strata))
+        sizes = np.zeros(self.num_windows, np.int64)
+        for begin, rotation in zip(self._strata * self.num_windows, rotations, strict=True):
+            sizes += np.roll(np.diff(self._edges[begin : begin + self.num_windows + 1]), -rotation)
         return rotations, np.cumsum(sizes)
 
     def _permute_windows(self, epoch: int) -> tuple[list[int], list[int]]:
         full = np.random.default_rng([self.seed, epoch]).permutation(self._full_windows).tolist()
-        first = epoch * self.blocks if self.redraws else 0
-        order = [first + window for window in (*full, *range(self._full_windows, self.blocks))]
+        first = epoch * self.num_windows if self.redraws else 0
+        order = [first + window for window in (*full, *range(self._full_windows, self.num_windows))]
         return order, list(accumulate(high - low for low, high in map(self.bounds, order)))

@@ -15,14 +15,14 @@ from math import floor
 import numpy as np
 
 from nnlo.data.base import Span
-from nnlo.data.index import Index
+from nnlo.data.index import SampleIndex
 
 #: Runs held out of each file, or one for each held-out sample if there are fewer.
 RUNS = 16
 
 
 @dataclass(frozen=True)
-class SplitSet(Index):
+class SplitSet(SampleIndex):
     """The training or the validation set of a split; its samples are numbered from 0.
 
     Attributes:
@@ -49,9 +49,9 @@ class SplitSet(Index):
         return _draw_held_out_runs(*self.sizes[file_number], rng)
 
 
-def split(index: Index, fraction: float, seed: int) -> tuple[SplitSet, SplitSet]:
+def split_index(index: SampleIndex, fraction: float, seed: int) -> tuple[SplitSet, SplitSet]:
     """The training set, with `fraction` of all samples (rounded), and the validation set, with the rest."""
-    numbers, counts = index.distinct()
+    numbers, counts = index.distinct_files()
     train_ends = [floor(fraction * end + 0.5) for end in (0, *accumulate(counts))]
     parts = [
         (stop - begin, count - (stop - begin))

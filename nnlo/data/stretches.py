@@ -8,8 +8,8 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from nnlo.data.index import Index
-from nnlo.data.shuffle import Shuffle
+from nnlo.data.index import SampleIndex
+from nnlo.data.shuffle import WindowShuffle
 
 
 @dataclass(frozen=True)
@@ -37,7 +37,9 @@ MIXING_LEVELS = (
 )
 
 
-def stretch_edges(index: Index, chunk_rows: Mapping[str, int], order: Shuffle, level: MixingLevel) -> NDArray[np.int64]:
+def stretch_edges(
+    index: SampleIndex, chunk_rows: Mapping[str, int], order: WindowShuffle, level: MixingLevel
+) -> NDArray[np.int64]:
     """Where the stretches begin. None of them spans two files.
 
     Args:
@@ -61,6 +63,6 @@ def stretch_edges(index: Index, chunk_rows: Mapping[str, int], order: Shuffle, l
         chunk = chunk_rows[index.files[file_number]] or int(spans.stops[-1])
         cuts = level.reads * max(1, round(chunk / order.buffer))
         # No window loads a file twice, so from one cut for each window on, more of them cost nothing.
-        step = 1 if is_loaded_whole and level.reads > 1 and cuts >= order.blocks else -(-chunk // cuts)
+        step = 1 if is_loaded_whole and level.reads > 1 and cuts >= order.num_windows else -(-chunk // cuts)
         edges.append(begin + spans.positions_of(rows - rows % chunk % step))
     return np.unique(np.concatenate(edges))

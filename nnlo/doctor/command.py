@@ -15,7 +15,7 @@ from nnlo.doctor.guard import CrashGuard
 from nnlo.doctor.run import CheckRunner
 from nnlo.doctor.verdict import exit_code, format_verdicts, verdicts_to_json
 from nnlo.errors import OptionsError
-from nnlo.options import Options, build, option, split_paths
+from nnlo.options import Options, build_options, option, split_paths
 from nnlo.runtime.launcher import launched_rank
 from nnlo.version import __version__
 
@@ -61,7 +61,7 @@ def run_doctor(argv: Sequence[str] | None) -> int:
     Only the launcher's rank 0 prints, even if MPI gives each process a job of its own. All others return 0, because
     launchers end a job as soon as one of its processes exits with another code.
     """
-    options = build(DoctorOptions, command().parse(argv))
+    options = build_options(DoctorOptions, command().parse(argv))
     checks = CheckRunner(options.data, options.output)
     is_first = launched_rank() == 0
     with CrashGuard(options.timeout, prints=is_first) as guard:

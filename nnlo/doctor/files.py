@@ -24,7 +24,7 @@ BUILT_IN_FILTERS = {"gzip": 1, "shuffle": 2, "fletcher32": 3, "szip": 4, "lzf": 
 LOCKED_ERRNOS = (errno.EAGAIN, errno.EACCES, errno.EWOULDBLOCK)
 
 
-def files_of(data: Path) -> list[str]:
+def find_data_files(data: Path) -> list[str]:
     """The HDF5 files that --data names; none for its default, the current folder. Raises DataError."""
     from nnlo.data.lists import find_hdf5_files, read_list
 
@@ -35,7 +35,7 @@ def files_of(data: Path) -> list[str]:
 
 def check_locks(data: Path) -> Verdict:
     """Whether file locks work in the data's folder, and whether another process has locked one of the files."""
-    names = files_of(data)
+    names = find_data_files(data)
     for name in names:
         if holder := _lock_holder(name):
             fix = "wait until that process has closed the file, or end it"
@@ -94,7 +94,7 @@ def check_filters(data: Path) -> Verdict:
     """Whether the HDF5 filters that the files need are installed; without files, lists those that are."""
     import h5py
 
-    names = files_of(data)
+    names = find_data_files(data)
     needed = set[str]()
     for name in names[:MAX_FILES]:
         missing = _find_missing_filter(name, needed)
@@ -116,15 +116,15 @@ def _find_missing_filter(name: str, needed: set[str]) -> tuple[str, str] | None:
     """The first filter missing for the file, and the fix; None if there is none. Adds the names of all to `needed`."""
     import h5py
 
-    from nnlo.data.hdf5.files import filters_of, missing_filter, open_file
+    from nnlo.data.hdf5.files import find_missing_filter, list_filters, open_file
 
     known = {number: label for label, number in BUILT_IN_FILTERS.items()}
     with open_file(name) as file:
         datasets: list[h5py.Dataset] = []
         file.visititems(lambda _, item: datasets.append(item) if isinstance(item, h5py.Dataset) else None)
         for dataset in datasets:
-            needed |= {known.get(code) or word.decode(errors="replace") for code, _, _, word in filters_of(dataset)}
-        return next((missing for dataset in datasets if (missing := missing_filter(dataset))), None)
+            needed |= {known.get(code) or word.decode(errors="replace") for code, _, _, word in list_filters(dataset)}
+        return next((missing for dataset in datasets if (missing := find_missing_filter(dataset))), None)
 
 
 def check_free_space(output: Path) -> Verdict:

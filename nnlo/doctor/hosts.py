@@ -11,7 +11,7 @@ from pathlib import Path
 
 from nnlo.doctor.verdict import OK, WARN, Verdict, format_ranks
 from nnlo.errors import OptionsError
-from nnlo.runtime.threads import Place, about_binding, fair_threads, own_place
+from nnlo.runtime.threads import Placement, binding_warning, own_placement, threads_per_rank
 from nnlo.training.config.devices import DeviceArguments
 
 UNBIND_FIX = (
@@ -46,14 +46,14 @@ class RankInfo:
     @classmethod
     def of_this_process(cls) -> RankInfo:
         """Collect the information about this process."""
-        host, cores = own_place()
+        host, cores = own_placement()
         threads = os.environ.get("OMP_NUM_THREADS", "")
         visible = os.environ.get("CUDA_VISIBLE_DEVICES", "")
         thread_count = int(threads) if threads.isdigit() else 0
         return cls(host, list(cores), os.cpu_count() or 1, thread_count, _gpu_names(), visible, DRIVER.exists())
 
     @property
-    def place(self) -> Place:
+    def place(self) -> Placement:
         return self.host, self.cores
 
 
@@ -84,7 +84,7 @@ def check_cores(job: Sequence[RankInfo]) -> Verdict:
     places = [info.place for info in job]
     for host, ranks in ranks_by_host(job).items():
         host_cores = job[ranks[0]].host_cores
-        if warning := about_binding(ranks[0], places, MASTERS, host_cores):
+        if warning := binding_warning(ranks[0], places, MASTERS, host_cores):
             finding, _, fix = warning.partition(": ")
             return Verdict("cores", WARN, finding, fix)
         allowed = set().union(*(job[rank].cores for rank in ranks))
@@ -113,7 +113,7 @@ def _describe_threads(job: Sequence[RankInfo]) -> str:
         return _format_threads(len(job[0].cores))
     ranks_by_count: dict[int, list[int]] = {}
     for rank in range(len(job)):
-        ranks_by_count.setdefault(fair_threads(rank, [info.place for info in job], MASTERS), []).append(rank)
+        ranks_by_count.setdefault(threads_per_rank(rank, [info.place for info in job], MASTERS), []).append(rank)
     if len(ranks_by_count) == 1:
         return f"{_format_threads(*ranks_by_count)} a rank"
     return ", ".join(f"{_format_threads(count)} on {format_ranks(ranks)}" for count, ranks in ranks_by_count.items())
@@ -128,17 +128,17 @@ def check_gpus(job: Sequence[RankInfo]) -> Verdict:
     if not any(info.gpus for info in job):
         return _check_without_gpus(job)
     # nnlo.manager imports torch, and the doctor has to run without it.
-    from nnlo.manager.devices import VisibleDevices, dealt, told
+    from nnlo.manager.devices import VisibleDevices, choose_devices, describe_devices
 
     visible = [VisibleDevices(info.host, info.visible, len(info.gpus)) for info in job]
     users = range(1, len(job)) if len(job) > 1 else [0]
     try:
-        devices = dealt(DeviceArguments(), visible, users)
+        devices = choose_devices(DeviceArguments(), visible, users)
     except OptionsError as error:
         finding, fix = str(error).removeprefix("--device auto: ").split(": ", 1)
         return Verdict("GPUs", WARN, finding, fix)
     models = ", ".join(dict.fromkeys(name for info in job for name in info.gpus))
-    finding = f"{told(visible, devices)} ({models})"
+    finding = f"{describe_devices(visible, devices)} ({models})"
     user_counts = Counter((visible[rank], devices[rank]) for rank in users)
     (shared_by, device), sharers = user_counts.most_common(1)[0]
     if sharers > 1:

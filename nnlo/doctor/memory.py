@@ -9,7 +9,7 @@ from pathlib import Path
 
 from nnlo.doctor.hosts import RankInfo, ranks_by_host
 from nnlo.doctor.verdict import OK, WARN, Verdict
-from nnlo.runtime.mpi_library import Library
+from nnlo.runtime.mpi_library import MpiLibrary
 
 SHM = Path("/dev/shm")
 #: With fewer free bytes in SHM, MPI may crash.
@@ -20,10 +20,10 @@ CUDA_GPUS = 0
 
 def check_shared_memory() -> Verdict:
     """Whether the system provides shared memory of the kind that ranks on the same host exchange updates through."""
-    from nnlo.comm.shm.host import check_system
+    from nnlo.comm.shm.host import check_shared_memory_support
 
     try:
-        check_system()
+        check_shared_memory_support()
     except OSError as error:
         fix = "ranks exchange MPI messages instead; sharing needs Linux, and a container that allows memfd_create"
         return Verdict("shared memory", WARN, f"none ({error})", fix)
@@ -45,13 +45,13 @@ def check_host_sharing(job: Sequence[RankInfo], can_share: Sequence[bool]) -> li
     return [Verdict("shared memory", WARN, f"ranks of {', '.join(hosts)} cannot reach one another's memory", fix)]
 
 
-def check_cuda_aware(library: Library) -> Verdict:
+def check_cuda_aware(library: MpiLibrary) -> Verdict:
     """Whether MPI can read GPU memory. For information only: nnlo always passes it host memory."""
     answer = "yes" if _has_cuda_support(library) else "no"
     return Verdict("CUDA-aware MPI", OK, f"{answer}; not needed: what ranks exchange goes through the host's memory")
 
 
-def _has_cuda_support(library: Library) -> bool:
+def _has_cuda_support(library: MpiLibrary) -> bool:
     """The answer of the MPI extension that tells this, Open MPI's or MPICH's; False if there is neither."""
     loaded = ctypes.CDLL(str(library.path) if library.path else None)
     if hasattr(loaded, "MPIX_Query_cuda_support"):

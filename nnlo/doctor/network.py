@@ -55,14 +55,14 @@ async def _measure_pairs(transport: Transport, rank_pairs: Sequence[Pair]) -> di
                 speed = await _measure_pair(transport, pair)
                 if transport.id == pair[0]:
                     speed_of_pair[pair] = speed
-        await transport.allgather(b"")
+        await transport.all_gather_bytes(b"")
     return speed_of_pair
 
 
 async def _measure_pair(transport: Transport, pair: Pair) -> Speed:
     first = transport.id == pair[0]
     channel = transport.channel(pair[1] if first else pair[0], TAG, LARGE)
-    channel.post()
+    channel.post_recv()
     if not first:
         await _echo(transport, channel)
         return 0.0, 0.0
@@ -85,9 +85,9 @@ async def _time_round_trip(transport: Transport, channel: Channel, nbytes: int) 
     start = transport.clock()
     await _send(transport, channel, nbytes)
     await transport.wait([channel])
-    channel.take()
+    channel.recv_header()
     seconds = transport.clock() - start
-    channel.post()
+    channel.post_recv()
     return seconds
 
 
@@ -97,10 +97,10 @@ async def _echo(transport: Transport, channel: Channel) -> None:
 
     while True:
         await transport.wait([channel])
-        header = channel.take()
+        header = channel.recv_header()
         if header.kind == Kind.STOP:
             return
-        channel.post()
+        channel.post_recv()
         await _send(transport, channel, header.nbytes)
 
 

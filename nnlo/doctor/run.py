@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, cast
 from nnlo.doctor import files, memory, network, software
 from nnlo.doctor.hosts import RankInfo, check_cores, check_gpus, check_hosts, ranks_by_host
 from nnlo.doctor.verdict import FAIL, Verdict, merge_verdicts
-from nnlo.errors import NnloError, OptionsError, describe
-from nnlo.runtime.launcher import launched_rank, launcher
+from nnlo.errors import NnloError, OptionsError, describe_error
+from nnlo.runtime.launcher import detect_launcher, launched_rank
 
 if TYPE_CHECKING:
     from nnlo.comm.base import Transport
@@ -58,9 +58,9 @@ class CheckRunner:
         except (OptionsError, ImportError) as error:
             self._check_without_mpi(software.mpi_load_failure(error))
             return
-        from nnlo.comm.mpi.lifecycle import MPI, loaded
+        from nnlo.comm.mpi.lifecycle import MPI, loaded_library
 
-        verdict = software.check_mpi(loaded(), MPI.COMM_WORLD.size)
+        verdict = software.check_mpi(loaded_library(), MPI.COMM_WORLD.size)
         if verdict.status == FAIL:
             self._check_without_mpi(verdict)
             return
@@ -82,7 +82,7 @@ class CheckRunner:
 
     async def _check_with_mpi(self, transport: Transport) -> None:
         from nnlo.comm.agreement import all_gather_object
-        from nnlo.comm.mpi.lifecycle import loaded
+        from nnlo.comm.mpi.lifecycle import loaded_library
 
         job = [RankInfo(**info) for info in await all_gather_object(transport, asdict(RankInfo.of_this_process()))]
         first_on_host = ranks_by_host(job)[job[transport.rank].host][0]
@@ -91,8 +91,8 @@ class CheckRunner:
         self.verdicts = merge_verdicts([[Verdict(**verdict) for verdict in of_rank] for of_rank in gathered])
         self._check_job(job)
         if any(info.gpus for info in job):
-            self.verdicts.append(run_check("CUDA-aware MPI", memory.check_cuda_aware, loaded()))
-        can_share = await all_gather_object(transport, cast("MpiTransport", transport).motion.node is not None)
+            self.verdicts.append(run_check("CUDA-aware MPI", memory.check_cuda_aware, loaded_library()))
+        can_share = await all_gather_object(transport, cast("MpiTransport", transport).engine.host is not None)
         self.verdicts += memory.check_host_sharing(job, can_share) + await network.check_network(transport, job)
 
     def _check_rank(self, first_on_host: bool, is_rank_zero: bool) -> list[Verdict]:
@@ -113,7 +113,7 @@ class CheckRunner:
 
 def _start_failure() -> Verdict:
     """The verdict if MPI ends the process, or hangs, while it starts."""
-    started_by = launcher()
+    started_by = detect_launcher()
     by = f"started by {started_by.name}" if started_by else "without a launcher"
     fix = (
         "see what MPI wrote above, open the ports between the hosts if there are several, and start ranks with the "
@@ -135,4 +135,4 @@ def run_check(name: str, check: Callable[..., Verdict], *arguments: Any) -> Verd
     except NnloError as error:
         return Verdict(name, FAIL, str(error), "correct what it names")
     except Exception as error:
-        return Verdict(name, FAIL, f"cannot be looked at ({describe(error)})", "see to what it names first")
+        return Verdict(name, FAIL, f"cannot be looked at ({describe_error(error)})", "see to what it names first")

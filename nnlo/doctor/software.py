@@ -9,9 +9,16 @@ import shutil
 from pathlib import Path
 
 from nnlo.doctor.verdict import FAIL, OK, WARN, Verdict
-from nnlo.errors import OptionsError, describe
-from nnlo.runtime.launcher import launcher
-from nnlo.runtime.mpi_library import Library, check_alone, family_of, installed_wheels, own_mpirun, reinstall
+from nnlo.errors import OptionsError, describe_error
+from nnlo.runtime.launcher import detect_launcher
+from nnlo.runtime.mpi_library import (
+    MpiLibrary,
+    check_launched_alone,
+    find_mpirun,
+    installed_wheels,
+    mpirun_family,
+    reinstall_advice,
+)
 
 #: Packages that are imported as a check. Importing mpi4py would load MPI, which has a check of its own.
 IMPORTED = ("torch", "numpy", "h5py")
@@ -43,7 +50,7 @@ def _try_import(name: str) -> str:
     try:
         importlib.import_module(name)
     except (ImportError, OSError) as error:
-        return f"{name} cannot be imported ({describe(error)})"
+        return f"{name} cannot be imported ({describe_error(error)})"
     return ""
 
 
@@ -54,42 +61,44 @@ def check_wheels() -> Verdict:
     """
     installed = installed_wheels()
     if len(installed) > 1:
-        return Verdict("MPI wheels", FAIL, f"{' and '.join(installed)} are in one environment", reinstall(installed))
+        return Verdict(
+            "MPI wheels", FAIL, f"{' and '.join(installed)} are in one environment", reinstall_advice(installed)
+        )
     return Verdict("MPI wheels", OK, "".join(installed) or "none, so MPI comes from elsewhere")
 
 
 def check_c_loops() -> Verdict:
     """Whether the C extension, which replaces some element-wise operations of torch, is compiled."""
-    from nnlo.tensors.fused import LIBRARY, suits
+    from nnlo.tensors.fused import LIBRARY, is_supported
 
-    if LIBRARY is None and suits():
+    if LIBRARY is None and is_supported():
         slow = "not compiled, so --mode easgd, gem, sign and vote take longer with large models"
         return Verdict("C loops", WARN, slow, "install gcc, then nnlo again")
     return Verdict("C loops", OK, "compiled" if LIBRARY else "none for this processor: torch does their work")
 
 
-def check_mpi(library: Library, size: int) -> Verdict:
+def check_mpi(library: MpiLibrary, size: int) -> Verdict:
     """Whether all processes that were started form one MPI job; without a launcher, whether the mpirun in PATH fits."""
     if size == 1:
         try:
-            check_alone(library)
+            check_launched_alone(library)
         except OptionsError as error:
             return mpi_load_failure(error)
-    if started_by := launcher():
+    if started_by := detect_launcher():
         return Verdict(
             "MPI", OK, f"{library} joins {size} of the {started_by.size} processes that {started_by.name} started"
         )
     mpirun = shutil.which("mpirun")
-    family = family_of(Path(mpirun)) if mpirun else None
+    family = mpirun_family(Path(mpirun)) if mpirun else None
     if family in (None, library.family):
         return Verdict("MPI", OK, f"{library}, in one process; mpirun -np 4 nnlo doctor looks at a job")
-    fix = f"start ranks with {own_mpirun(library) or f'the mpirun of {library.name}'}"
+    fix = f"start ranks with {find_mpirun(library) or f'the mpirun of {library.name}'}"
     return Verdict("MPI", WARN, f"{library}, and the mpirun at hand, {mpirun}, is {family}'s", fix)
 
 
 def mpi_load_failure(error: OptionsError | ImportError) -> Verdict:
     """The verdict for an error when MPI is loaded; in an OptionsError, the fix follows the first colon."""
     if isinstance(error, ImportError):
-        return Verdict("MPI", FAIL, f"cannot be looked at ({describe(error)})", "install what it names first")
+        return Verdict("MPI", FAIL, f"cannot be looked at ({describe_error(error)})", "install what it names first")
     finding, _, fix = str(error).partition(": ")
     return Verdict("MPI", FAIL, finding, fix)

@@ -8,14 +8,14 @@ from typing import Any
 from nnlo.errors import OptionsError
 from nnlo.experiments.runs import Run, RunFactory, format_value
 from nnlo.experiments.yaml_document import YamlDocument
-from nnlo.training.config.core import DataArguments, ModelArguments, names_of
+from nnlo.training.config.core import DataArguments, ModelArguments, option_names
 from nnlo.training.config.ranks import RanksArguments
-from nnlo.training.config.reading import ReadingArguments
+from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.weights import WeightsArguments
 
 #: A baseline is comparable with runs that agree in these options, whatever their optimizer.
 CONDITIONS = {"seed", "workers"}.union(
-    *map(names_of, (ModelArguments, WeightsArguments, DataArguments, ReadingArguments))
+    *map(option_names, (ModelArguments, WeightsArguments, DataArguments, DataLoadingArguments))
 )
 ISOLATED_WORKERS = {"mode": "dsgd", "graph": "none"}
 #: With one worker, this exchanges nothing.
@@ -56,7 +56,7 @@ def _baseline_options(
         common = factory.mode_independent_options(run.options)
     except OptionsError as error:
         document.fail(run.place, f"run '{run.name}': {error}")
-    dropped = names_of(RanksArguments) | ({"rounds"} if "epochs" in solo_options else set())
+    dropped = option_names(RanksArguments) | ({"rounds"} if "epochs" in solo_options else set())
     return {**{name: value for name, value in common.items() if name not in dropped}, **solo_options}
 
 

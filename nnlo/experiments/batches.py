@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import save_file
 
 from nnlo.training.callbacks import Callback, Logs
-from nnlo.training.io.atomic import replacing
+from nnlo.training.io.atomic import atomic_write
 
 
 class UpdateLog(Callback):
@@ -35,5 +35,5 @@ class UpdateLog(Callback):
     def write(self, path: Path) -> None:
         """Write each quantity, by its name in the logs, as a float64 tensor of shape (updates,)."""
         tensors = {name: torch.tensor(column, dtype=torch.float64) for name, column in self._columns.items() if column}
-        with replacing(path) as scratch:
+        with atomic_write(path) as scratch:
             save_file(tensors, scratch)

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from nnlo.errors import OptionsError
-from nnlo.options import Options, literal, option, parse_params
+from nnlo.options import Options, option, parse_literal, parse_params
 from nnlo.registry import Registry
 
 
@@ -107,7 +107,7 @@ def parse_delay(spec: Any) -> BatchDelay:
         raise OptionsError(f"expected a kind, one of {', '.join(DELAYS)}, or {{kind: ..., mean: ...}}, not {spec!r}")
     kind = DELAYS[settings["kind"]]
     known = [field.name for field in fields(kind)]
-    values = {str(name): literal(value) if isinstance(value, str) else value for name, value in settings.items()}
+    values = {str(name): parse_literal(value) if isinstance(value, str) else value for name, value in settings.items()}
     del values["kind"]
     if unknown := sorted(set(values) - set(known)):
         raise OptionsError(f"{settings['kind']} has no setting '{unknown[0]}': it has {', '.join(known) or 'none'}")

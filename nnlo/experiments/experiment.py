@@ -14,7 +14,7 @@ from nnlo.errors import OptionsError
 from nnlo.experiments.baselines import create_baselines
 from nnlo.experiments.runs import Run, RunFactory, check_names, check_setting, normalized_entries, parse_runs
 from nnlo.experiments.yaml_document import YamlDocument
-from nnlo.options import Options, fields_of, hints_of, option, plain
+from nnlo.options import Options, fields_of, hints_of, option, to_plain_value
 from nnlo.text.yaml_reader import convert_option, is_null
 
 EVALUATE_ON = ("validation", "train")
@@ -111,7 +111,7 @@ class Experiment:
     def recorded(self) -> dict[str, Any]:
         """The experiment in plain values, in the format of its file, without options that do not affect results."""
         own = {name: value for name, value in self.options.recorded().items() if name not in ("folder", "verbose")}
-        own["solo"] = plain(self.solo_options) or own["solo"]
+        own["solo"] = to_plain_value(self.solo_options) or own["solo"]
         own["costs"] = {name: getattr(self.costs, name) for name in COSTS}
         return {
             "experiment": {name: value for name, value in own.items() if value is not None},

@@ -17,7 +17,7 @@ from typing import Any
 import networkx as nx
 import yaml
 
-from nnlo.data.lists import summary_of
+from nnlo.data.lists import summarize_files
 from nnlo.data.prepare import ready
 from nnlo.errors import DataError, OptionsError
 from nnlo.experiments.batches import UpdateLog
@@ -31,7 +31,7 @@ from nnlo.model import load_model
 from nnlo.text.yaml_reader import format_yaml
 from nnlo.topology.mixing import Mixing
 from nnlo.training.config.core import ModelArguments
-from nnlo.training.io.atomic import replacing
+from nnlo.training.io.atomic import atomic_write
 from nnlo.training.plots.style import try_drawing
 
 DATE_GLOB = "[0-9]" * 4 + "-[0-9][0-9]" * 2
@@ -50,7 +50,7 @@ def fingerprint_inputs(runs: Sequence[Run]) -> dict[str, str]:
     for path, name in option_of_path.items():
         with suppress(DataError, OSError):  # a ready-made model, or missing files, which their run reports
             if name in FILE_LIST_OPTIONS:
-                hashes[path] = summary_of(path, path)
+                hashes[path] = summarize_files(path, path)
             else:
                 hashes[path] = blake2b(Path(path).read_bytes(), digest_size=8).hexdigest()
     return {**hashes, **dict.fromkeys(map(str, data_sets), "ready-made")}
@@ -112,7 +112,7 @@ class ExperimentFiles:
             raise OptionsError(f"{self.path}: cannot be written: {error}: name another 'folder'") from None
 
     def _write(self, name: str, text: str) -> None:
-        with replacing(self.path / name) as scratch:
+        with atomic_write(self.path / name) as scratch:
             scratch.write_text(text, encoding="utf-8")
 
     def _result_path(self, run: Run) -> Path:
@@ -142,11 +142,11 @@ class ExperimentFiles:
 
     def _write_graph(self, name: str, stem: str, mixing: Mixing) -> None:
         """Write the edges of a graph, and a plot of it if matplotlib is installed."""
-        edges = sorted({(min(i, j), max(i, j)) for i in range(mixing.nodes) for j in mixing.heard_by(i)})
+        edges = sorted({(min(i, j), max(i, j)) for i in range(mixing.nodes) for j in mixing.in_neighbours(i)})
         self._write(f"graph_{stem}.txt", "".join(f"{i} {j}\n" for i, j in edges))
         graph = nx.empty_graph(mixing.nodes)
         graph.add_edges_from(edges)
-        draw = partial(draw_graph, title=f"{self.title}: {name}", graph=graph, gap=mixing.gap)
+        draw = partial(draw_graph, title=f"{self.title}: {name}", graph=graph, gap=mixing.spectral_gap)
         try_drawing(self.path / f"graph_{stem}.png", draw)
 
     def write_summary(self, results: Sequence[RunResult]) -> list[Path]:

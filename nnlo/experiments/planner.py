@@ -11,7 +11,7 @@ from nnlo.algos import Pattern
 from nnlo.comm import world_comm
 from nnlo.comm.costs import Host
 from nnlo.comm.virtual.world import VirtualWorld
-from nnlo.data.lists import file_list
+from nnlo.data.lists import resolve_files
 from nnlo.errors import NnloError, OptionsError
 from nnlo.experiments.delays import BatchDelay, make_delay_sampler
 from nnlo.experiments.experiment import Experiment
@@ -19,7 +19,7 @@ from nnlo.experiments.results import expected_metrics
 from nnlo.experiments.runs import Run, RunFactory
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.manager import MPIManager
-from nnlo.manager.data_setup import training_intake
+from nnlo.manager.data_setup import plan_training_data
 from nnlo.topology import Topology
 from nnlo.topology.mixing import Mixing
 
@@ -142,8 +142,8 @@ class ExperimentPlanner:
         manager = self.build_manager(run, VirtualWorld(run.ranks))
         manager.close()
         manager.job.builder.build_model()
-        job = replace(manager.job, train_files=file_list(manager.train_list, "--train-data"))
-        VirtualWorld(1).run(partial(training_intake, job=job))
+        job = replace(manager.job, train_files=resolve_files(manager.train_list, "--train-data"))
+        VirtualWorld(1).run(partial(plan_training_data, job=job))
 
     def create_world(self, run: Run) -> Any:
         """The communicator of the run, or a virtual one; None on a rank that takes no part in it."""

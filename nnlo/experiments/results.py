@@ -15,7 +15,7 @@ from nnlo.algos import Pattern
 from nnlo.errors import DataError
 from nnlo.experiments.runs import Run
 from nnlo.topology import Topology
-from nnlo.training.io.atomic import replacing
+from nnlo.training.io.atomic import atomic_write
 from nnlo.training.job import Job
 
 Point = dict[str, Any]
@@ -90,7 +90,7 @@ class RunResult:
         return float(max(values) if is_higher_better(metric) else min(values))
 
     def write(self, path: Path) -> None:
-        with replacing(path) as scratch:
+        with atomic_write(path) as scratch:
             scratch.write_text(json.dumps(_to_strict_json(vars(self)), indent=1) + "\n", encoding="utf-8")
 
 

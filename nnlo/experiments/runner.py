@@ -20,7 +20,7 @@ from nnlo.experiments.results import RunResult, failure_result, metric_value, re
 from nnlo.experiments.runs import Run
 from nnlo.experiments.summary import format_table
 from nnlo.runtime.threads import allowed_cores
-from nnlo.training.history import versions
+from nnlo.training.history import package_versions
 
 RankZeroCall = Callable[[Callable[[], Any]], Any]
 """Calls a function on rank 0 and returns its result, or raises its error, on all ranks."""
@@ -42,7 +42,7 @@ class _ResultRecorder:
         self._planner.check_data()
         options = self._experiment.options
         self.files = (ExperimentFiles if options.writeout else NullExperimentFiles)(self._experiment)
-        self.files.create(versions(), self._planner.graphs)
+        self.files.create(package_versions(), self._planner.graphs)
         complete = [run.name for run in self._experiment.all_runs if self.files.load_result(run)]
         selected = self._planner.runs
         complete_count = len({run.name for run in selected}.intersection(complete))

@@ -18,11 +18,11 @@ from nnlo.experiments.delays import BatchDelay, parse_delay
 from nnlo.experiments.file_names import slug
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.manager import MPIManager
-from nnlo.options import build, plain
+from nnlo.options import build_options, to_plain_value
 from nnlo.text.yaml_reader import KeyPath, convert_untyped, is_null
 from nnlo.topology import Topology
-from nnlo.training.config.applicable import fitted, lost
-from nnlo.training.config.core import second_names
+from nnlo.training.config.applicable import drop_inapplicable, find_unused_options
+from nnlo.training.config.core import option_aliases
 from nnlo.training.config.ranks import RanksArguments
 
 RunOptions = dict[str, Any]
@@ -105,7 +105,7 @@ class Run:
     @property
     def masters_and_team_size(self) -> tuple[int, int]:
         """The number of masters, and of ranks in each worker."""
-        ranks = build(RanksArguments, self.options)
+        ranks = build_options(RanksArguments, self.options)
         return ranks.n_masters, ranks.n_processes
 
     @property
@@ -121,7 +121,7 @@ class Run:
     def recorded(self) -> dict[str, Any]:
         """The run in the format of the experiment file."""
         own = {"name": self.name, "workers": self.workers, "delays": self.delay.recorded()}
-        return {name: value for name, value in {**own, **plain(self.options)}.items() if value is not None}
+        return {name: value for name, value in {**own, **to_plain_value(self.options)}.items() if value is not None}
 
 
 class RunFactory(ABC):
@@ -163,7 +163,7 @@ def _parse_delays(spec: Any) -> BatchDelay:
 
 #: The settings of a run that are not options of training, with their checks.
 RUN_SETTINGS: Mapping[str, Callable[[Any], Any]] = {"workers": _parse_workers, "delays": _parse_delays}
-ALIASES = {"delay": "delays", **second_names()}
+ALIASES = {"delay": "delays", **option_aliases()}
 
 
 def normalized_entries(
@@ -240,7 +240,7 @@ def _parse_entry(
     settings = list(normalized_entries(document, {key: value for key, value in entry.items() if key != "name"}, place))
     own = {name: check_setting(document, factory, name, value, where) for name, value, where in settings}
     runs = _expand_entry(title, common, own)
-    unused = list(lost({**common, **own}, [options for _, options in runs]))
+    unused = list(find_unused_options({**common, **own}, [options for _, options in runs]))
     for name, _, where in settings:
         for other, problem in unused:
             if other == name:
@@ -267,7 +267,7 @@ def _expand_entry(name: str, common: Mapping[str, Any], own: Mapping[str, Any]) 
     if settings["mode"] is None:
         del settings["mode"]
     varied = [key for key, value in settings.items() if isinstance(value, list)]
-    return expand_grid(name, settings, lambda options: fitted(options, own, varied))
+    return expand_grid(name, settings, lambda options: drop_inapplicable(options, own, varied))
 
 
 def _make_run(name: str, options: dict[str, Any], place: KeyPath) -> Run:

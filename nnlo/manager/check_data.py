@@ -14,15 +14,15 @@ from numpy.typing import NDArray
 
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
-from nnlo.data.base import Arrays, Data, rows
-from nnlo.data.buffer import each
-from nnlo.data.check import Report, Values, check_file, check_generator
+from nnlo.data.base import Arrays, Data, count_rows
+from nnlo.data.buffer import map_arrays
+from nnlo.data.check import ArrayStats, CheckReport, check_file, check_generator
 from nnlo.data.loader import Batch, as_batch
-from nnlo.data.partition import check_classes, one_file
+from nnlo.data.partition import labels_to_classes, parse_classes
 from nnlo.data.schema import Schema
 from nnlo.errors import DataError, OptionsError
 from nnlo.manager.data_probe import SAMPLE_ROWS, FileSummary, add_data_hint, inspect_files
-from nnlo.manager.data_setup import copy_for_worker, training_intake, validation_intake
+from nnlo.manager.data_setup import copy_for_worker, plan_training_data, plan_validation_data
 from nnlo.manager.preflight import build_model, make_layout, try_model
 from nnlo.model import check_fit
 from nnlo.topology import Role, Topology
@@ -50,15 +50,15 @@ async def check_job_data(transport: Transport, job: Job, original: Job) -> list[
         schema = data.schema
         samples = sum(report.samples for report in reports)
         lines += [f"{'WRONG ' * (samples == 0)}{flag}: {samples} samples", *map(str, reports)]
-        wrong += sum(report.wrong for report in reports) or samples == 0
+        wrong += sum(report.has_errors for report in reports) or samples == 0
         total += len(reports)
     if transport.rank == 0:
         print("\n".join(lines), flush=True)
     fault = f"--check-data: {wrong} of {total} files or generators are wrong: see the lines that begin with WRONG"
     await raise_on_all(transport, DataError(fault) if wrong else None)
     if not job.data.makes_batches:  # what is refused of the lists as a whole, such as a split that leaves no sample
-        train_data = await training_intake(transport, job)
-        await validation_intake(transport, job, train_data.held_out, train_data.sample)
+        train_data = await plan_training_data(transport, job)
+        await plan_validation_data(transport, job, train_data.held_out, train_data.sample)
     return lines
 
 
@@ -70,7 +70,7 @@ async def _check_list(
     names: list[str],
     flag: str,
     checker: _ModelFitCheck,
-) -> list[Report]:
+) -> list[CheckReport]:
     """A report on each file of one list, or on each worker's generator."""
     if data.makes_batches:
         return await _check_generators(transport, topology, data, files, checker)
@@ -86,16 +86,16 @@ async def _check_list(
 
 def _check_file(
     data: Data, file: str, summary: FileSummary, originals: dict[str, str], checker: _ModelFitCheck
-) -> Report:
+) -> CheckReport:
     """The report on a file; `originals` has the listed name for each path, which may be that of a cached copy."""
     name = originals[file]
     if summary.fault:
         fault = summary.fault if file in summary.fault else f"{file}: {summary.fault}"
         for path, original in originals.items():
             fault = fault.replace(path, original)
-        return Report(name, summary.samples, fault=fault)
+        return CheckReport(name, summary.samples, fault=fault)
     if not summary.samples:
-        return Report(name)
+        return CheckReport(name)
     report = check_file(data, file, name, partial(checker, schema=data.schema), checker.dtype)
     report.misfit = "; ".join(filter(None, [*summary.layout.unwritten, report.misfit]))
     return report
@@ -103,7 +103,7 @@ def _check_file(
 
 async def _check_generators(
     transport: Transport, topology: Topology, data: Data, files: list[str], checker: _ModelFitCheck
-) -> list[Report]:
+) -> list[CheckReport]:
     """A report on one epoch of each worker's generator; just the first if workers take turns with the same batches."""
     node = topology.nodes[transport.rank]
     data = copy_for_worker(data, max(0, node.worker - 1), topology.workers, files)
@@ -118,9 +118,9 @@ async def _check_generators(
     return [_report_from_dict(fields) for fields, _ in (by_worker[:1] if by_worker[0][1] else by_worker)]
 
 
-def _report_from_dict(fields: dict[str, Any]) -> Report:
+def _report_from_dict(fields: dict[str, Any]) -> CheckReport:
     """A report that another rank has sent as a dictionary."""
-    return Report(**{**fields, "values": [Values(**values) for values in fields["values"]]})
+    return CheckReport(**{**fields, "values": [ArrayStats(**values) for values in fields["values"]]})
 
 
 class _ModelFitCheck:
@@ -130,7 +130,7 @@ class _ModelFitCheck:
         self._job = job
         self._module = build_model(job)
         self._layout, _ = make_layout(job, self._module, None)
-        self._classes = None if job.classes is None else check_classes(job.classes)
+        self._classes = None if job.classes is None else parse_classes(job.classes)
 
     @property
     def dtype(self) -> torch.dtype:
@@ -149,9 +149,11 @@ class _ModelFitCheck:
         Returns:
             What is wrong with them; empty if nothing is.
         """
-        indices = np.arange(rows(y))
+        indices = np.arange(count_rows(y))
         if self._classes is not None:
-            classes = one_file(y, "these samples", f"--classes {self._job.classes}", self._job.data.ignore_label)
+            classes = labels_to_classes(
+                y, "these samples", f"--classes {self._job.classes}", self._job.data.ignore_label
+            )
             indices = indices[np.isin(classes, self._classes)]
         find_fault = partial(self._find_fault, x, y)
         size = max(SAMPLE_ROWS, self._job.data.batch_size)
@@ -187,7 +189,7 @@ class _ModelFitCheck:
     def _batch(self, x: Arrays, y: Arrays, indices: NDArray[np.int64]) -> Batch:
         """The samples at these indices; a single one twice, since a model may squeeze its axis away."""
         chosen = np.resize(indices, max(SAMPLE_ROWS, len(indices)))
-        x, y = (each(arrays, lambda array: np.asarray(array)[chosen]) for arrays in (x, y))
+        x, y = (map_arrays(arrays, lambda array: np.asarray(array)[chosen]) for arrays in (x, y))
         with np.errstate(over="ignore"):  # the report names values that are too large
             return as_batch(x, y, self.dtype)
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from nnlo.algos import Pattern, ServerAlgorithm
 from nnlo.comm.base import World
-from nnlo.comm.virtual.local import LocalWorld, on_virtual_clock
+from nnlo.comm.virtual.local import LocalWorld, has_virtual_clock
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.base import Data
 from nnlo.data.fold import Fold
@@ -81,7 +81,7 @@ def _check_team_backend(world: World, num_processes: int, team_backend: str) -> 
 
 def resolve_devices(world: World, options: DeviceArguments) -> DeviceArguments:
     """The device options that hold in `world`. Raises OptionsError for GPUs on the virtual clock."""
-    if on_virtual_clock(world) and options.device != CPU:
+    if has_virtual_clock(world) and options.device != CPU:
         if options != DeviceArguments():
             raise OptionsError("--device: ranks on the virtual clock compute on the CPU: drop it")
         return DeviceArguments(device=CPU)
@@ -96,10 +96,10 @@ def choose_world(comm: Any, wait: str, transport: str) -> World:
         return LocalWorld(2)
     if not hasattr(comm, "size"):
         raise OptionsError(f"comm must be a communicator, such as MPI.COMM_WORLD, not {comm!r}")
-    from nnlo.comm.mpi.lifecycle import check_company
+    from nnlo.comm.mpi.lifecycle import check_world_size
     from nnlo.comm.mpi.world import MpiWorld
 
     if comm.size == 1:
-        check_company()
+        check_world_size()
         return LocalWorld(2)
     return MpiWorld(comm, spin=wait == "spin", transport=transport)

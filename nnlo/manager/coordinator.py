@@ -16,18 +16,18 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator
 from nnlo.roles.coordinator.checkpointer import load_callback_states
 from nnlo.roles.dispatch import make_coordinator
-from nnlo.training.callbacks import Callback, Callbacks
-from nnlo.training.checkpoint.contents import Restored
-from nnlo.training.checkpoint.lock import claimed
-from nnlo.training.history import History, outcome
-from nnlo.training.io.atomic import joined
-from nnlo.training.io.export import Exports
+from nnlo.training.callbacks import Callback, CallbackList
+from nnlo.training.checkpoint.contents import RestoredCheckpoint
+from nnlo.training.checkpoint.lock import lock_folder
+from nnlo.training.history import History, describe_outcome
+from nnlo.training.io.atomic import merge_write_errors
+from nnlo.training.io.export import ModelExporter
 from nnlo.training.io.files import OutputFiles
 from nnlo.training.job import Job
-from nnlo.training.loggers.progress import Progress
-from nnlo.training.loggers.run_log import RunLog
-from nnlo.training.profiling.session import Observation
-from nnlo.training.recorder import Recorder
+from nnlo.training.loggers.progress import ProgressLogger
+from nnlo.training.loggers.run_log import RunLogger
+from nnlo.training.profiling.session import ProfilingSession
+from nnlo.training.recorder import EpochRecorder
 
 
 class RunState(Protocol):
@@ -39,7 +39,7 @@ class RunState(Protocol):
     overwrite: bool
     restored: bool
     model: nn.Module | None
-    recorder: Recorder | None
+    recorder: EpochRecorder | None
 
     def stop(self, reason: str, at_once: bool = False) -> None: ...
 
@@ -57,7 +57,7 @@ class Reporting:
 
     callbacks: Sequence[Callback]
     files: OutputFiles | None
-    observation: Observation
+    observation: ProfilingSession
     verbose: bool
 
 
@@ -67,7 +67,7 @@ async def run_coordinator(
     context: RankContext,
     state: RunState,
     reporting: Reporting,
-    exports: Exports | None,
+    exports: ModelExporter | None,
     history: History,
 ) -> None:
     """Train, fill in `history`, and write the results.
@@ -76,9 +76,9 @@ async def run_coordinator(
         NnloError: On every rank, if training fails or a file cannot be written.
     """
     files = reporting.files
-    log = RunLog(job, history)
-    progress = [Progress(job.epochs, context.train_data.samples)] if reporting.verbose else []
-    callbacks = Callbacks([*reporting.callbacks, log, *progress])
+    log = RunLogger(job, history)
+    progress = [ProgressLogger(job.epochs, context.train_data.samples)] if reporting.verbose else []
+    callbacks = CallbackList([*reporting.callbacks, log, *progress])
     coordinator = make_coordinator(job, context, callbacks, state, history)
     model = coordinator.validation.snapshot.module
     state.model = model
@@ -88,26 +88,26 @@ async def run_coordinator(
     if context.restored is not None:
         _restore_callbacks(context.restored, reporting.callbacks, state)
     coordinator.checkpointer.check()
-    callbacks.on_epoch_begin(context.restored.epochs if context.restored else 0, {})
+    callbacks.on_epoch_begin(context.restored.num_epochs if context.restored else 0, {})
     if files is not None:
         files.written = ()
-    lock = claimed(job.checkpoints.checkpoint)
+    lock = lock_folder(job.checkpoints.checkpoint)
     with record_failure(files, history, coordinator), lock:
         await coordinator.run()
         coordinator.failure = coordinator.failure or _untrained_error(history)
         _record_outcome(coordinator, state, history)
         writer = ResultWriter(files, model, exports) if files is not None else None
         write_error = await _write_results(transport, coordinator, writer, reporting, callbacks, history)
-    log.wrote(files.written if files else ())
+    log.log_written(files.written if files else ())
     await raise_on_all(transport, coordinator.failure or write_error)
     state.recorder = None
 
 
-def _restore_callbacks(restored: Restored, callbacks: Sequence[Callback], state: RunState) -> None:
+def _restore_callbacks(restored: RestoredCheckpoint, callbacks: Sequence[Callback], state: RunState) -> None:
     """Restore the callbacks, and a stop that one of them had requested."""
     load_callback_states(callbacks, restored.record["callbacks"])
-    Callbacks([callback for callback in callbacks if callback.retells]).retell(restored.history)
-    if restored.record["stopping"] and not restored.saved.about["over"]:
+    CallbackList([callback for callback in callbacks if callback.retells]).replay_history(restored.history)
+    if restored.record["stopping"] and not restored.checkpoint.manifest["over"]:
         state.stop(restored.record["stop"])
 
 
@@ -125,7 +125,7 @@ def _record_outcome(coordinator: Coordinator, state: RunState, history: History)
     """Record in the history how long training took and how it ended."""
     stopped = state.stop_training and not coordinator.finished
     history["seconds"] = coordinator.seconds()
-    history["outcome"] = outcome(coordinator.failure, stopped)
+    history["outcome"] = describe_outcome(coordinator.failure, stopped)
     history["stop_reason"] = (state.stop_reason or "a callback") if stopped else None
     if stopped and not (state.stop_at_once or coordinator.failure):
         coordinator.validation.close_partial_epoch(coordinator)
@@ -136,7 +136,7 @@ async def _write_results(
     coordinator: Coordinator,
     writer: ResultWriter | None,
     reporting: Reporting,
-    callbacks: Callbacks,
+    callbacks: CallbackList,
     history: History,
 ) -> DataError | None:
     """Write the results, including what the workers report; returns the error if files could not be written.
@@ -155,8 +155,8 @@ async def _write_results(
         callbacks.on_train_end(history["epochs"][-1] if history["epochs"] else {})
     finally:
         other_errors = writer.write_other_files(history, spans, failed) if writer else []
-        write_error: DataError | None = joined([weights_error, *other_errors])
-        if files and not failed and not files.wanted.weights:  # so that only the last checkpoint holds them
+        write_error: DataError | None = merge_write_errors([weights_error, *other_errors])
+        if files and not failed and not files.selection.weights:  # so that only the last checkpoint holds them
             write_error = write_error or coordinator.checkpointer.fault
     error = coordinator.failure or write_error
     status = "failed" if write_error else history["outcome"].partition(":")[0]

@@ -13,7 +13,7 @@ from nnlo.comm.base import Transport
 from nnlo.data.cache import CacheSettings, RunFolder
 from nnlo.errors import NnloError
 from nnlo.logs import LOG
-from nnlo.training.formatting import plural
+from nnlo.training.formatting import pluralize
 from nnlo.training.job import Job
 
 
@@ -82,5 +82,5 @@ class CachedFiles:
             size = folder.fill(paths, settings.command)
             seconds = time.perf_counter() - start
             LOG.info(
-                "copied %s, %.1f MB, to %s in %.1f s", plural(len(paths), "file"), size / 1e6, folder.path, seconds
+                "copied %s, %.1f MB, to %s in %.1f s", pluralize(len(paths), "file"), size / 1e6, folder.path, seconds
             )

@@ -11,14 +11,14 @@ from dataclasses import asdict, dataclass, field
 
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
-from nnlo.data.base import Data, rows
-from nnlo.data.hdf5.missing import NoDataset, wrong_name
-from nnlo.data.index import Index
+from nnlo.data.base import Data, count_rows
+from nnlo.data.hdf5.missing import MissingDatasetError, common_missing_error
+from nnlo.data.index import SampleIndex
 from nnlo.data.plan import ProbeBatch
 from nnlo.data.schema import FileLayout, Schema, describe_repeated_source
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
-from nnlo.manager.file_consistency import same_files
+from nnlo.manager.file_consistency import check_same_files
 
 #: The number of bad files that an error message names.
 _NAMED_FILES = 10
@@ -35,7 +35,7 @@ class FileSummary:
         form: The types and shapes of one sample.
         layout: What else the file says about its samples.
         fault: Why the file cannot be used; empty if it can.
-        absent: For a missing dataset or column, what `wrong_name` needs.
+        absent: For a missing dataset or column, what `common_missing_error` needs.
     """
 
     samples: int = 0
@@ -45,7 +45,9 @@ class FileSummary:
     absent: Sequence[str] = ()
 
 
-async def count_files(transport: Transport, data: Data, files: Sequence[str], flag: str, warns: bool = True) -> Index:
+async def count_files(
+    transport: Transport, data: Data, files: Sequence[str], flag: str, warns: bool = True
+) -> SampleIndex:
     """Inspect the files of a list as `inspect_files` does; with `warns`, warn of rows that were never written.
 
     Returns:
@@ -55,7 +57,7 @@ async def count_files(transport: Transport, data: Data, files: Sequence[str], fl
         DataError: On every rank, naming the bad files.
     """
     summaries = await inspect_files(transport, data, files, flag)
-    if files and (wrong := wrong_name(files, [summary.absent for summary in summaries], flag)):
+    if files and (wrong := common_missing_error(files, [summary.absent for summary in summaries], flag)):
         await raise_on_all(transport, wrong)
     if faults := [summary.fault for summary in summaries if summary.fault]:
         await raise_on_all(transport, DataError(f"{_join_first(faults)}: correct the list ({flag}) or the files"))
@@ -70,7 +72,7 @@ async def count_files(transport: Transport, data: Data, files: Sequence[str], fl
     layouts = [summary.layout for summary in summaries]
     if warns and transport.rank == 0 and (repeated := describe_repeated_source(files, layouts)):
         LOG.warning("%s: list only one of them (%s)", repeated, flag)
-    return Index.of(files, [summary.samples for summary in summaries])
+    return SampleIndex.of(files, [summary.samples for summary in summaries])
 
 
 async def inspect_files(transport: Transport, data: Data, files: Sequence[str], flag: str) -> list[FileSummary]:
@@ -88,7 +90,7 @@ async def inspect_files(transport: Transport, data: Data, files: Sequence[str], 
     Raises:
         DataError: On every rank, if the ranks have different lists.
     """
-    await same_files(transport, files, flag)
+    await check_same_files(transport, files, flag)
     own_files = files[transport.rank :: transport.size]
     shares = await all_gather_object(
         transport, await run_on_all(transport, lambda: [asdict(_inspect(data, file)) for file in own_files])
@@ -111,7 +113,7 @@ async def inspect_files(transport: Transport, data: Data, files: Sequence[str], 
 def _inspect(data: Data, file: str) -> FileSummary:
     try:
         return FileSummary(*data.inspect_file(file), data.describe_file(file))
-    except NoDataset as error:
+    except MissingDatasetError as error:
         return FileSummary(fault=str(error), absent=(error.what, error.there, error.flag))
     except DataError as error:
         return FileSummary(fault=str(error))
@@ -124,15 +126,15 @@ def _join_first(texts: Sequence[str]) -> str:
     return "; ".join([*texts[:_NAMED_FILES], *more])
 
 
-def first_rows(data: Data, index: Index) -> ProbeBatch:
+def read_first_rows(data: Data, index: SampleIndex) -> ProbeBatch:
     """The first few samples."""
     x, y = index.read(data, 0, min(SAMPLE_ROWS, index.samples))
     return ProbeBatch(x, y, data.schema)
 
 
-def first_batch(data: Data) -> ProbeBatch | None:
+def read_first_batch(data: Data) -> ProbeBatch | None:
     """The first batch of a user's generator that is not empty; None if there is none."""
-    return next((ProbeBatch(x, y) for x, y in data.checked_batches() if rows(y)), None)
+    return next((ProbeBatch(x, y) for x, y in data.checked_batches() if count_rows(y)), None)
 
 
 @contextmanager

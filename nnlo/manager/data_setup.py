@@ -11,19 +11,19 @@ from nnlo.comm.base import Transport
 from nnlo.data.balance import BalanceMonitor, has_simple_labels, label_skew, read_label_groups
 from nnlo.data.base import Data
 from nnlo.data.fold import Fold
-from nnlo.data.index import Index
+from nnlo.data.index import SampleIndex
 from nnlo.data.loader import GeneratorLoader, IndexedLoader
-from nnlo.data.partition import DataSplit, among, of_classes
+from nnlo.data.partition import DataSplit, restrict_split, select_classes
 from nnlo.data.plan import BatchRange, FileSource, ProbeBatch, TrainingDataPlan, ValidationDataPlan
 from nnlo.data.scheduler import UNBOUNDED
-from nnlo.data.shuffle import InOrder, Shuffle, training_batches
-from nnlo.data.split import split
+from nnlo.data.shuffle import SequentialOrder, WindowShuffle, count_training_batches
+from nnlo.data.split import split_index
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
-from nnlo.manager.data_probe import count_files, first_batch, first_rows
+from nnlo.manager.data_probe import count_files, read_first_batch, read_first_rows
 from nnlo.topology import Node
 from nnlo.training.job import BUFFER_BYTES, Job
-from nnlo.training.seeds import Purpose, derived
+from nnlo.training.seeds import SeedPurpose, derive_seed
 
 #: Smaller validation batches are enlarged to this many samples, as far as they fit into this many bytes.
 _VALIDATION_SAMPLES = 256
@@ -35,10 +35,10 @@ _SPLIT_SAMPLES = 4096
 _SPLIT_SKEW = 0.1
 
 
-async def training_intake(transport: Transport, job: Job) -> TrainingDataPlan:
+async def plan_training_data(transport: Transport, job: Job) -> TrainingDataPlan:
     """Inspect the training data and plan their batches. Raises the same DataError or OptionsError on every rank."""
     data = copy.copy(job.data)
-    data.skips = job.survival.on_bad_file == "skip"
+    data.skips = job.fault_tolerance.on_bad_file == "skip"
     data.worker = max(0, job.topology.nodes[transport.rank].worker - 1)
     data.num_workers = job.topology.workers
     if data.makes_batches:
@@ -49,22 +49,22 @@ async def training_intake(transport: Transport, job: Job) -> TrainingDataPlan:
 
 async def index_training_data(
     transport: Transport, job: Job, data: Data, warns: bool = True
-) -> tuple[Index, Index | None]:
+) -> tuple[SampleIndex, SampleIndex | None]:
     """The samples to train on, and those that a split holds out. Raises the same DataError on every rank."""
     index = await count_files(transport, data, job.train_files, "--train-data", warns)
     if job.classes is not None and index.samples:
-        index = await run_on_all(transport, partial(of_classes, data, index, job.classes))
+        index = await run_on_all(transport, partial(select_classes, data, index, job.classes))
     held_out = None
     if job.train_split is not None:
         shares = await run_on_all(transport, partial(_split_samples, job, index))
-        index, held_out = (among(index, share) for share in shares)
+        index, held_out = (restrict_split(index, share) for share in shares)
     return index, held_out
 
 
 async def _plan_files(transport: Transport, job: Job, data: Data) -> TrainingDataPlan:
     index, held_out = await index_training_data(transport, job, data)
     sample = await run_on_all(
-        transport, lambda: first_rows(data, require_samples(index, data.num_workers, "--train-data"))
+        transport, lambda: read_first_rows(data, require_samples(index, data.num_workers, "--train-data"))
     )
     if held_out and transport.rank == 0 and is_classification(job) and has_simple_labels(sample.y):
         _warn_of_uneven_split(job, data, index, held_out)
@@ -73,13 +73,15 @@ async def _plan_files(transport: Transport, job: Job, data: Data) -> TrainingDat
     node = job.topology.nodes[transport.rank]
     parts = await run_on_all(transport, partial(_partition_samples, job, data, index))
     own_index = parts[data.worker] if parts else index
-    seed = derived(job.seed, Purpose.SHUFFLE, data.worker) if parts else derived(job.seed, Purpose.SHUFFLE)
-    shuffle = Shuffle(own_index.samples, data.batch_size, min(buffer, own_index.samples), seed)
+    seed = (
+        derive_seed(job.seed, SeedPurpose.SHUFFLE, data.worker) if parts else derive_seed(job.seed, SeedPurpose.SHUFFLE)
+    )
+    shuffle = WindowShuffle(own_index.samples, data.batch_size, min(buffer, own_index.samples), seed)
     grain = max(1, min(buffer, index.samples) // data.batch_size)
     measured = _measured_batches(
         node, data, own_index if parts and node.worker else index, shuffle.buffer, whole=bool(parts)
     )
-    pools = tuple(training_batches(part.samples, data.batch_size) for part in parts or [index])
+    pools = tuple(count_training_batches(part.samples, data.batch_size) for part in parts or [index])
     make_loader = partial(IndexedLoader, data, own_index, shuffle)
     ahead = data.preloading * grain
     source = FileSource(
@@ -95,7 +97,7 @@ def is_classification(job: Job) -> bool:
     return job.loss.classifies or any("acc" in metric.name for metric in job.metrics)
 
 
-def _warn_of_uneven_split(job: Job, data: Data, *parts: Index) -> None:
+def _warn_of_uneven_split(job: Job, data: Data, *parts: SampleIndex) -> None:
     """Warn if the parts of a split have other classes, as in a sorted file with more classes than held-out runs."""
     if len(parts[0].files) > _SPLIT_FILES:
         return
@@ -115,7 +117,7 @@ def _warn_of_uneven_split(job: Job, data: Data, *parts: Index) -> None:
         )
 
 
-def _partition_samples(job: Job, data: Data, index: Index) -> list[Index]:
+def _partition_samples(job: Job, data: Data, index: SampleIndex) -> list[SampleIndex]:
     """Each worker's own samples; empty if all share one pool of batches. Raises DataError.
 
     Nodes of a graph always have samples of their own; with `--data-split shared`, each of them has all.
@@ -124,16 +126,16 @@ def _partition_samples(job: Job, data: Data, index: Index) -> list[Index]:
     split = job.data_split or DataSplit("even" if on_graph else "shared")
     if split.name == "shared" and not on_graph:
         return []
-    return split.parts(data, index, job.topology.workers, derived(job.seed, Purpose.PARTS))
+    return split.parts(data, index, job.topology.workers, derive_seed(job.seed, SeedPurpose.PARTS))
 
 
-def _measured_batches(node: Node, data: Data, index: Index, buffer: int, whole: bool) -> BatchRange:
+def _measured_batches(node: Node, data: Data, index: SampleIndex, buffer: int, whole: bool) -> BatchRange:
     """The training samples on which a rank measures accuracy: all on a master, an equal share on a worker.
 
     With `whole`, `index` is the worker's own, so all of it counts. The samples are read through a copy of `data`, since
     threads may still be reading ahead through the original.
     """
-    order = InOrder.of(index.samples, data.batch_size, buffer)
+    order = SequentialOrder.of(index.samples, data.batch_size, buffer)
     first = 0
     stop = order.batches
     if node.worker and not whole:
@@ -142,9 +144,9 @@ def _measured_batches(node: Node, data: Data, index: Index, buffer: int, whole: 
     return BatchRange(partial(IndexedLoader, copy.copy(data), index, order), first, stop)
 
 
-def _split_samples(job: Job, index: Index) -> tuple[Index, Index]:
+def _split_samples(job: Job, index: SampleIndex) -> tuple[SampleIndex, SampleIndex]:
     """Split the samples into those to train on and those to validate on, at least one each. Raises DataError."""
-    seed = derived(job.seed, Purpose.SPLIT)
+    seed = derive_seed(job.seed, SeedPurpose.SPLIT)
     if isinstance(job.train_split, Fold):
         fold = job.train_split
         if 0 < index.samples < fold.count:
@@ -152,7 +154,7 @@ def _split_samples(job: Job, index: Index) -> tuple[Index, Index]:
             raise DataError(f"--n-fold {fold.count} is more than {samples}: lower it")
         return fold.split(index, seed)
     share = job.train_split or 1.0
-    parts = split(index, share, seed)
+    parts = split_index(index, share, seed)
     if index.samples and not all(part.samples for part in parts):
         what = "validate" if parts[0].samples else "train"
         raise DataError(
@@ -166,13 +168,13 @@ def _round_to_batches(samples: int, batch: int) -> int:
     return max(batch, samples // batch * batch)
 
 
-def _buffer_capacity(data: Data, index: Index, sample: ProbeBatch) -> int:
+def _buffer_capacity(data: Data, index: SampleIndex, sample: ProbeBatch) -> int:
     """The number of samples to hold in memory at once: at least the largest file if files can only be loaded whole."""
-    fitting = max(data.batch_size, BUFFER_BYTES // max(1, sample.bytes_each))
-    return max(fitting, index.largest) if data.whole_files else fitting
+    fitting = max(data.batch_size, BUFFER_BYTES // max(1, sample.bytes_per_sample))
+    return max(fitting, index.max_file_samples) if data.whole_files else fitting
 
 
-def require_samples(index: Index, workers: int, flag: str) -> Index:
+def require_samples(index: SampleIndex, workers: int, flag: str) -> SampleIndex:
     """The index, if it has a sample for each worker. Raises DataError otherwise."""
     if not index.files:
         raise DataError(f"{flag}: no files: name a list of files, or override generate_data()")
@@ -229,7 +231,7 @@ def _unsupported_option_error(job: Job, data: Data) -> OptionsError | None:
         "--preload-data": data.preloading > 0,
         "--data-split": job.data_split is not None,
         "--classes": job.classes is not None,
-        "--on-bad-file skip": job.survival.on_bad_file == "skip",
+        "--on-bad-file skip": job.fault_tolerance.on_bad_file == "skip",
     }
     for flag, is_set in options.items():
         if is_set:
@@ -242,7 +244,7 @@ def _probe_generator(data: Data, has_files: bool) -> tuple[ProbeBatch | None, bo
     """Its first batch (None if there is none), whether workers take its batches in turn, and its samples per epoch."""
     data.reads_files = False
     data.reads_worker = False
-    sample = first_batch(data)
+    sample = read_first_batch(data)
     reads_files = data.reads_files
     in_turn = not (reads_files or data.shards_itself)
     if in_turn and data.reads_worker and data.num_workers > 1 and data.worker == 0:
@@ -256,8 +258,8 @@ def _probe_generator(data: Data, has_files: bool) -> tuple[ProbeBatch | None, bo
     return sample, in_turn, int(data.count_data())
 
 
-async def validation_intake(
-    transport: Transport, job: Job, held_out: Index | None, train_sample: ProbeBatch | None = None
+async def plan_validation_data(
+    transport: Transport, job: Job, held_out: SampleIndex | None, train_sample: ProbeBatch | None = None
 ) -> ValidationDataPlan | None:
     """The validation data; None if there are none. Raises the same DataError on every rank.
 
@@ -280,14 +282,14 @@ async def validation_intake(
     data.schema = train_sample.schema if train_sample and type(job.val_data) is type(job.data) else None
     index = held_out or await count_files(transport, data, job.val_files, "--val-data")
     if job.classes is not None and held_out is None and index.samples:
-        index = await run_on_all(transport, partial(of_classes, data, index, job.classes))
-    sample = await run_on_all(transport, lambda: first_rows(data, require_samples(index, 1, "--val-data")))
-    batch = max(data.batch_size, min(_VALIDATION_SAMPLES, _VALIDATION_BYTES // max(1, sample.bytes_each)))
-    order = InOrder.of(index.samples, batch, _buffer_capacity(data, index, sample))
+        index = await run_on_all(transport, partial(select_classes, data, index, job.classes))
+    sample = await run_on_all(transport, lambda: read_first_rows(data, require_samples(index, 1, "--val-data")))
+    batch = max(data.batch_size, min(_VALIDATION_SAMPLES, _VALIDATION_BYTES // max(1, sample.bytes_per_sample)))
+    order = SequentialOrder.of(index.samples, batch, _buffer_capacity(data, index, sample))
     return ValidationDataPlan(index.samples, partial(IndexedLoader, data, index, order), sample)
 
 
 def _require_validation_batch(data: Data) -> None:
     """Raises DataError if a generator yields no sample to validate on."""
-    if first_batch(data) is None:
+    if read_first_batch(data) is None:
         raise DataError(f"generate_data() of {type(data).__name__} yields no sample to validate on")

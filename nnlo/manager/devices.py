@@ -34,25 +34,31 @@ class DeviceAssignment(NamedTuple):
     """The device of each rank, and the assignment of GPUs as text, empty if no rank uses one."""
 
     devices: list[str]
-    told: str
+    description: str
 
     @classmethod
     def none(cls, ranks: int) -> DeviceAssignment:
         return cls([CPU] * ranks, "")
 
 
-async def deal(transport: Transport, options: DeviceArguments, gpu_ranks: Collection[int]) -> DeviceAssignment:
+async def assign_devices(
+    transport: Transport, options: DeviceArguments, gpu_ranks: Collection[int]
+) -> DeviceAssignment:
     """Choose each rank's device by its own `options`; they may differ between ranks. Raises OptionsError on all."""
     visible_by_rank = [VisibleDevices(*fields) for fields in await all_gather_object(transport, VisibleDevices.own())]
-    required = await all_gather_object(transport, options.asks)
+    required = await all_gather_object(transport, options.requires_gpu)
     if not any(required) and not any(visible.gpus for visible in visible_by_rank):
         return DeviceAssignment.none(transport.size)
-    own_device = await run_on_all(transport, lambda: dealt(options, visible_by_rank, gpu_ranks)[transport.rank])
+    own_device = await run_on_all(
+        transport, lambda: choose_devices(options, visible_by_rank, gpu_ranks)[transport.rank]
+    )
     devices = await all_gather_object(transport, own_device)
-    return DeviceAssignment(devices, told(visible_by_rank, devices))
+    return DeviceAssignment(devices, describe_devices(visible_by_rank, devices))
 
 
-def dealt(options: DeviceArguments, visible_by_rank: Sequence[VisibleDevices], gpu_ranks: Collection[int]) -> list[str]:
+def choose_devices(
+    options: DeviceArguments, visible_by_rank: Sequence[VisibleDevices], gpu_ranks: Collection[int]
+) -> list[str]:
     """The device of each rank, "cpu" for all but `gpu_ranks`. Raises OptionsError if there are too few GPUs.
 
     Ranks that see the same GPUs are assigned them in turn, in the order of `gpu_ranks`. If the launcher gives each
@@ -60,14 +66,16 @@ def dealt(options: DeviceArguments, visible_by_rank: Sequence[VisibleDevices], g
     """
     devices = [CPU] * len(visible_by_rank)
     with_gpu = [rank for rank in gpu_ranks if visible_by_rank[rank].gpus]
-    if options.device == CPU or not (options.asks or with_gpu):
+    if options.device == CPU or not (options.requires_gpu or with_gpu):
         return devices
     _check_all_have_gpus(options, visible_by_rank, gpu_ranks, with_gpu)
     assigned: Counter[VisibleDevices] = Counter()
     for rank in gpu_ranks:
         visible = visible_by_rank[rank]
         _check_gpu_count(options, visible)
-        number = assigned[visible] % (options.max_gpus or visible.gpus) if options.number is None else options.number
+        number = (
+            assigned[visible] % (options.max_gpus or visible.gpus) if options.gpu_index is None else options.gpu_index
+        )
         devices[rank] = f"cuda:{number}"
         assigned[visible] += 1
     return devices
@@ -107,12 +115,12 @@ def _check_gpu_count(options: DeviceArguments, visible: VisibleDevices) -> None:
     count_text = f"{visible.gpus} GPU{'s are' if visible.gpus > 1 else ' is'} visible on {visible.host}"
     if options.max_gpus is not None and options.max_gpus > visible.gpus:
         raise OptionsError(f"--max-gpus {options.max_gpus}: {count_text}: give at most {visible.gpus}")
-    if options.number is not None and options.number >= visible.gpus:
+    if options.gpu_index is not None and options.gpu_index >= visible.gpus:
         last = f"cuda:0 to cuda:{visible.gpus - 1}" if visible.gpus > 1 else "cuda:0"
         raise OptionsError(f"--device {options.device}: {count_text}: give {last}")
 
 
-def told(visible_by_rank: Sequence[VisibleDevices], devices: Sequence[str]) -> str:
+def describe_devices(visible_by_rank: Sequence[VisibleDevices], devices: Sequence[str]) -> str:
     """The assignment as text, for example "node1: rank 1 cuda:0, rank 2 cuda:1; node2: rank 3 cuda:0"."""
     hosts: dict[str, list[str]] = {}
     for rank, (visible, device) in enumerate(zip(visible_by_rank, devices, strict=True)):

@@ -13,7 +13,7 @@ from nnlo.roles.server.wire import WireFormat
 from nnlo.tensors.flat import Arena, Layout
 from nnlo.topology import Role
 from nnlo.training.callbacks import Callback, Logs
-from nnlo.training.formatting import plural, size
+from nnlo.training.formatting import format_size, pluralize
 from nnlo.training.history import History
 from nnlo.training.job import Job
 
@@ -37,7 +37,7 @@ class DryRun(Callback):
         self.worker_stats: _WorkerStats = {}
 
     def on_train_batch_end(self, batch: int, logs: Logs) -> None:
-        self._stop({worker: self.manager.recorder.so_far(worker) for worker in self._workers}, False)
+        self._stop({worker: self.manager.recorder.worker_totals(worker) for worker in self._workers}, False)
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
         """Stop here if there are fewer batches than workers."""
@@ -83,8 +83,8 @@ def _rank_lines(job: Job, history: History) -> Iterator[_Line]:
     for (names, host, device, threads), group in groupby(range(len(descriptions)), key=descriptions.__getitem__):
         members = list(group)
         several = len(members) > 1
-        most = size(max(peak[str(rank)] for rank in members))
-        text = f"{names[several]} on {host}, {device}, {plural(threads, 'thread')}, {most} of memory"
+        most = format_size(max(peak[str(rank)] for rank in members))
+        text = f"{names[several]} on {host}, {device}, {pluralize(threads, 'thread')}, {most} of memory"
         yield (f"ranks {members[0]}-{members[-1]}" if several else f"rank {members[0]}"), text + " each" * several
 
 
@@ -117,7 +117,7 @@ def _exchange_lines(job: Job, layout: Layout, worker_stats: _WorkerStats) -> Ite
         updates = max(1, stats["updates"] + stats["refused"])
         up = stats["bytes_up"] // updates
         down = stats["bytes_down"] // updates
-    every = plural(job.algorithm.sync_every, "batch")
+    every = pluralize(job.algorithm.sync_every, "batch")
     yield "exchange", f"a worker sends {up:,} bytes and gets {down:,}, after every {every.removeprefix('1 ')}"
 
 
@@ -127,5 +127,5 @@ def _memory_lines(history: History, one_process: bool) -> Iterator[_Line]:
     for rank, host in enumerate(history["hosts"]):
         peak = history["peak_memory_bytes"][str(rank)]
         host_bytes[host] = peak if one_process else host_bytes.get(host, 0) + peak
-    hosts = ", ".join(f"{size(nbytes)} on {host}" for host, nbytes in host_bytes.items())
+    hosts = ", ".join(f"{format_size(nbytes)} on {host}" for host, nbytes in host_bytes.items())
     yield "memory", f"{hosts}; validation may take more"

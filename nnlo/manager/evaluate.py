@@ -13,7 +13,7 @@ from nnlo.comm.base import Transport
 from nnlo.data.loader import Tensors
 from nnlo.data.plan import ValidationDataPlan
 from nnlo.errors import OptionsError
-from nnlo.manager.data_setup import training_intake, validation_intake
+from nnlo.manager.data_setup import plan_training_data, plan_validation_data
 from nnlo.manager.preflight import build_model, parameter_dtype
 from nnlo.model import check_fit, evaluate, replica_of
 from nnlo.roles.context import RankContext
@@ -43,10 +43,10 @@ async def run_evaluation(
     held_out = None
     train_sample = None
     if job.train_split is not None:
-        train_data = await training_intake(transport, job)
+        train_data = await plan_training_data(transport, job)
         held_out = train_data.held_out
         train_sample = train_data.sample
-    val_data = await validation_intake(transport, job, held_out, train_sample)
+    val_data = await plan_validation_data(transport, job, held_out, train_sample)
     if val_data is None:
         await raise_on_all(
             transport, OptionsError("there is nothing to evaluate on: name a list of files (--val-data)")
@@ -60,11 +60,11 @@ def _validate(job: Job, val_data: ValidationDataPlan, module: nn.Module | None, 
     """Loss and metrics of the module over all validation data."""
     module = build_model(job) if module is None else module
     dtype = parameter_dtype(module)
-    batch = val_data.feed(dtype).read(0, 0)
+    batch = val_data.make_loader(dtype).read(0, 0)
     if batch is not None:
         check_fit(module, batch.x, batch.y, job.loss, job.metrics)
     replica = replica_of(module, device, (batch.x, batch.y) if batch else None, job.loss, job.metrics)
-    return Validator(module, job.loss, job.metrics, val_data.feed(dtype), replica=replica).evaluate()
+    return Validator(module, job.loss, job.metrics, val_data.make_loader(dtype), replica=replica).evaluate()
 
 
 def measure_worker(job: Job, context: RankContext) -> dict[str, float]:
@@ -72,7 +72,7 @@ def measure_worker(job: Job, context: RankContext) -> dict[str, float]:
 
     If the share is empty, there is only the number, 0. Raises DataError.
     """
-    batches = context.train_data.measured.batches(context.layout.dtype)
+    batches = context.train_data.accuracy_batches.batches(context.layout.dtype)
     samples = 0
     first = next(batches, None)
     if first is None:

@@ -13,7 +13,7 @@ from nnlo.comm.base import Transport
 from nnlo.errors import DataError
 
 
-async def same_files(transport: Transport, files: Sequence[str], flag: str) -> None:
+async def check_same_files(transport: Transport, files: Sequence[str], flag: str) -> None:
     """Raises DataError on every rank unless all list files of the same names and sizes, in the same order.
 
     Their folders may differ, as those of local disks do.
@@ -27,10 +27,10 @@ async def same_files(transport: Transport, files: Sequence[str], flag: str) -> N
         await raise_on_all(transport, DataError(f"{flag}: {fault}: give all hosts the same files in the same order"))
     hosts = [host for _, _, host in by_rank]
     if len(set(hosts)) > 1:
-        await same_sizes(transport, hosts, files, flag)
+        await check_same_sizes(transport, hosts, files, flag)
 
 
-async def same_sizes(transport: Transport, hosts: Sequence[str], files: Sequence[str], flag: str) -> None:
+async def check_same_sizes(transport: Transport, hosts: Sequence[str], files: Sequence[str], flag: str) -> None:
     """Raises DataError on every rank unless all `hosts`, one for each rank, have the files in the same sizes.
 
     The ranks of a host share its files: each looks at the same ones as a rank of every other host.

@@ -14,7 +14,7 @@ from torch import nn
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.base import Data
 from nnlo.data.fold import Fold
-from nnlo.data.lists import FileList, lasting
+from nnlo.data.lists import FileList, materialize
 from nnlo.errors import OptionsError
 from nnlo.manager.checks import check_split, check_types, choose_world, make_topology, resolve_devices
 from nnlo.manager.coordinator import Reporting
@@ -23,25 +23,25 @@ from nnlo.manager.session import Session, TrainingResult
 from nnlo.manager.weighting import weighted_loss, weighting_of
 from nnlo.model import ModelBuilder
 from nnlo.optim import Schedule
-from nnlo.optim.schedules import Function
+from nnlo.optim.schedules import ScheduleFunction
 from nnlo.runtime.memory import keep_freed_memory
 from nnlo.runtime.scoped import freeze_heap, skip_compiler_import
 from nnlo.tensors.flat import Layout
 from nnlo.training.algo import Algo
-from nnlo.training.callbacks import Callback, Callbacks
+from nnlo.training.callbacks import Callback, CallbackList
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import OutputArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
-from nnlo.training.config.faults import SurvivalArguments
+from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.run_config import RunConfig
 from nnlo.training.history import History
 from nnlo.training.io.files import OutputFiles, OutputSelection, write_history
 from nnlo.training.job import Job
-from nnlo.training.profiling.session import Observation
-from nnlo.training.recorder import Recorder
+from nnlo.training.profiling.session import ProfilingSession
+from nnlo.training.recorder import EpochRecorder
 from nnlo.training.replay import ReplayArguments
-from nnlo.training.signals import Signals
+from nnlo.training.signals import SignalCatcher
 from nnlo.training.stopping import EarlyStopping, TargetMetric
 
 
@@ -115,7 +115,7 @@ class MPIManager:
     stop_reason: str | None = None
     restored = False  # whether training resumes from a checkpoint
     model: nn.Module | None = None
-    recorder: Recorder | None = None  # on rank 0, while it trains
+    recorder: EpochRecorder | None = None  # on rank 0, while it trains
     history: History | None = None
     _running_call: str | None = None
 
@@ -136,7 +136,7 @@ class MPIManager:
         early_stopping: str | EarlyStopping | None = None,
         target_metric: str | TargetMetric | None = None,
         seed: int = TrainingArguments.seed,
-        schedule: str | Schedule | Function | None = None,
+        schedule: str | Schedule | ScheduleFunction | None = None,
         output: str | Path | None = OutputArguments.output,
         trial_name: str | None = None,
         overwrite: bool = False,
@@ -151,10 +151,10 @@ class MPIManager:
         model_accuracy: bool = False,
         worker_accuracy: bool = False,
         max_bad_updates: int = TrainingArguments.max_bad_updates,
-        on_worker_loss: str = SurvivalArguments.on_worker_loss,
-        min_workers: int = SurvivalArguments.min_workers,
-        on_bad_file: str = SurvivalArguments.on_bad_file,
-        stall_timeout: float = SurvivalArguments.stall_timeout,
+        on_worker_loss: str = FaultToleranceArguments.on_worker_loss,
+        min_workers: int = FaultToleranceArguments.min_workers,
+        on_bad_file: str = FaultToleranceArguments.on_bad_file,
+        stall_timeout: float = FaultToleranceArguments.stall_timeout,
         checkpoint: str | Path | None = None,
         checkpoint_interval: int = CheckpointArguments.checkpoint_interval,
         checkpoint_every: str | None = None,
@@ -213,13 +213,13 @@ class MPIManager:
         self.world = choose_world(comm, config.training.wait, config.training.transport)
         topology = make_topology(self.world, algo, config.ranks)
         self._config = replace(config, devices=resolve_devices(self.world, config.devices))
-        self.train_list = lasting(train_list)
-        self.val_list = lasting(val_list)
+        self.train_list = materialize(train_list)
+        self.val_list = materialize(val_list)
         self.job = Job.of(config, topology, algo, model_builder, data, val_data)
         weighted_loss(self.job)  # refuses what cannot be weighted
         self._settings = _recorded_settings(self._config, algo, data)
         self.callbacks = [*config.callbacks, *config.rules]
-        self.signals = Signals()
+        self.signals = SignalCatcher()
         output = config.output
         self.overwrite = output.overwrite
         selection = OutputSelection(output.save_model, output.report, config.observation.timeline, config.exports)
@@ -227,7 +227,7 @@ class MPIManager:
         self.files: OutputFiles | None = None
         if config.folder is not None:
             self.files = OutputFiles(config.folder, model_builder.name, output.trial_name, output.overwrite, selection)
-        self._observation = Observation(config.observation, one_process=isinstance(self.world, VirtualWorld))
+        self._observation = ProfilingSession(config.observation, one_process=isinstance(self.world, VirtualWorld))
         atexit.register(self._abort_unused)
 
     def _make_session(self) -> Session:
@@ -259,11 +259,11 @@ class MPIManager:
 
     def _train(self) -> TrainingResult | None:
         signal_handlers = self.signals if self.job.checkpoints.checkpoint is not None else nullcontext()
-        with self._exclusive_call("train()"), self._observation, signal_handlers, self.job.reading():
+        with self._exclusive_call("train()"), self._observation, signal_handlers, self.job.release_on_exit():
             self.stop_training = False
             self.stop_at_once = False
             self.stop_reason = None
-            Callbacks(self.callbacks).set_manager(self)
+            CallbackList(self.callbacks).set_manager(self)
             keep_freed_memory()
             with freeze_heap(), skip_compiler_import():
                 result = self.world.run(self._make_session().train)
@@ -315,7 +315,7 @@ class MPIManager:
             OptionsError: On every rank, if there are no validation data, or they do not fit the model.
             DataError: On every rank, if they cannot be read.
         """
-        with self._exclusive_call("evaluate()"), self.job.reading():
+        with self._exclusive_call("evaluate()"), self.job.release_on_exit():
             return self.world.run(self._make_session().evaluate)
 
     def check_data(self) -> list[str] | None:
@@ -329,7 +329,7 @@ class MPIManager:
         Raises:
             DataError: On every rank, if something is wrong.
         """
-        with self._exclusive_call("check_data()"), self.job.reading():
+        with self._exclusive_call("check_data()"), self.job.release_on_exit():
             return self.world.run(self._make_session().check_data)
 
     @contextmanager

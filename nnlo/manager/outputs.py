@@ -10,15 +10,15 @@ from logging import ERROR, INFO
 from torch import Tensor, nn
 
 from nnlo.data.loader import as_batch
-from nnlo.errors import DataError, describe
+from nnlo.errors import DataError, describe_error
 from nnlo.logs import LOG
-from nnlo.manager.data_probe import first_batch
+from nnlo.manager.data_probe import read_first_batch
 from nnlo.manager.data_setup import unsharded_copy
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator
 from nnlo.training.history import PREEMPTED, History
-from nnlo.training.io.atomic import WriteError, superseding
-from nnlo.training.io.export import Exports
+from nnlo.training.io.atomic import WriteError, try_overwrite
+from nnlo.training.io.export import ModelExporter
 from nnlo.training.io.files import OutputFiles
 from nnlo.training.job import Job
 from nnlo.training.profiling.timeline import RankSpans, write_timeline
@@ -27,14 +27,14 @@ from nnlo.training.profiling.timeline import RankSpans, write_timeline
 class ResultWriter:
     """Writes the files of a training that has ended with the weights in `model`."""
 
-    def __init__(self, files: OutputFiles, model: nn.Module, exports: Exports | None) -> None:
+    def __init__(self, files: OutputFiles, model: nn.Module, exports: ModelExporter | None) -> None:
         self._files = files
         self._model = model
         self._exports = exports
 
     def write_weights(self) -> WriteError | None:
         """Write the weights; returns the error if that fails."""
-        return superseding(partial(self._files.keep, self._model))
+        return try_overwrite(partial(self._files.write_selected_weights, self._model))
 
     def write_other_files(self, history: History, spans: Sequence[RankSpans], failed: bool) -> list[WriteError | None]:
         """Write all other files, even if one of them cannot be written; returns the errors."""
@@ -44,13 +44,13 @@ class ResultWriter:
             [partial(_write_partial_history, files, history)] if failed else files.writers(history)
         )
         if exports and not failed:
-            writers.append(lambda: files.wrote(*exports.write(self._model)))
+            writers.append(lambda: files.mark_written(*exports.write(self._model)))
         if spans:
-            writers.append(lambda: files.wrote(write_timeline(files.timeline, spans)))
-        return [superseding(write) for write in writers]
+            writers.append(lambda: files.mark_written(write_timeline(files.timeline, spans)))
+        return [try_overwrite(write) for write in writers]
 
 
-def prepare_exports(files: OutputFiles | None, job: Job, context: RankContext) -> Exports | None:
+def prepare_exports(files: OutputFiles | None, job: Job, context: RankContext) -> ModelExporter | None:
     """Try each export format once, on rank 0; returns None if there are none.
 
     Raises:
@@ -59,11 +59,11 @@ def prepare_exports(files: OutputFiles | None, job: Job, context: RankContext) -
     """
     if not files or not files.exports:
         return None
-    sample = context.train_data.sample or first_batch(unsharded_copy(job))  # only workers have run a generator
+    sample = context.train_data.sample or read_first_batch(unsharded_copy(job))  # only workers have run a generator
     if sample is None:
         raise DataError(f"generate_data() of {type(job.data).__name__} yields no sample to export the model with")
     x = as_batch(sample.x, sample.y, context.layout.dtype).x
-    exports = Exports(files.exports, [x] if isinstance(x, Tensor) else list(x))
+    exports = ModelExporter(files.exports, [x] if isinstance(x, Tensor) else list(x))
     exports.check(context.module)
     return exports
 
@@ -81,7 +81,7 @@ def record_failure(files: OutputFiles | None, history: History, coordinator: Coo
         finally:
             history.setdefault("seconds", coordinator.seconds())
             history.setdefault("stop_reason", None)
-            history["outcome"] = f"failed: {describe(cause)}"
+            history["outcome"] = f"failed: {describe_error(cause)}"
             if files is not None:
                 _write_partial_history(files, history)
         raise
@@ -90,7 +90,7 @@ def record_failure(files: OutputFiles | None, history: History, coordinator: Coo
 def _write_partial_history(files: OutputFiles, history: History) -> None:
     """Write the history and log where. If that fails, only log it: it is not what ended the training."""
     try:
-        paths = files.write_account(history)
+        paths = files.write_failed_run(history)
     except Exception as error:
         LOG.error("the history of the training that failed is lost: %s", error)
     else:

@@ -18,13 +18,13 @@ from nnlo.data.plan import ProbeBatch
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import add_data_hint
-from nnlo.manager.data_setup import training_intake, validation_intake
+from nnlo.manager.data_setup import plan_training_data, plan_validation_data
 from nnlo.model import GradientStep, Replica, check_amp, check_fit, check_gradient, replica_of, user_code
-from nnlo.model.checks import unused_parameters
-from nnlo.model.step import enter_training
-from nnlo.optim import Group, OptimizerSpec, groups_of
-from nnlo.optim.groups import without_decay
-from nnlo.optim.shared_state import can_share, state_bytes
+from nnlo.model.checks import find_unused_parameters
+from nnlo.model.step import enter_training_mode
+from nnlo.optim import OptimizerSpec, ParameterGroup, groups_of
+from nnlo.optim.groups import exclude_from_decay
+from nnlo.optim.shared_state import can_share_state, state_bytes
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import Backend, ExchangePlan
 from nnlo.roles.server.wire import WireFormat
@@ -33,14 +33,14 @@ from nnlo.roles.team import form_exchange_group, form_team
 from nnlo.tensors.flat import Arena, Layout
 from nnlo.training.config.devices import CPU
 from nnlo.training.job import Job
-from nnlo.training.seeds import Purpose, derived, seed_everything
+from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
 
 
-async def prepare(transport: Transport, job: Job, device: str = CPU) -> RankContext:
+async def prepare_rank(transport: Transport, job: Job, device: str = CPU) -> RankContext:
     """Set up this rank, which computes on `device`. Raises the same NnloError on every rank if one cannot start."""
     plan = await run_on_all(transport, partial(_plan_exchange, job))
-    train_data = await training_intake(transport, job)
-    val_data = await validation_intake(transport, job, train_data.held_out, train_data.sample)
+    train_data = await plan_training_data(transport, job)
+    val_data = await plan_validation_data(transport, job, train_data.held_out, train_data.sample)
     module = await run_on_all(transport, partial(build_model, job))
     layout, groups = await run_on_all(transport, partial(make_layout, job, module, train_data.sample))
     await _require_same_model(transport, layout)
@@ -51,7 +51,7 @@ async def prepare(transport: Transport, job: Job, device: str = CPU) -> RankCont
     replica = await run_on_all(transport, partial(_make_replica, device, job, module, layout, train_data.sample))
     node = job.topology.nodes[transport.rank]
     leader = transport.peers[node.team[0]] if node.team else transport.id
-    seed_everything(*(derived(job.seed, Purpose.RANK, peer) for peer in (transport.id, leader)))
+    seed_everything(*(derive_seed(job.seed, SeedPurpose.RANK, peer) for peer in (transport.id, leader)))
     group = await form_exchange_group(transport, job, node)
     team = await form_team(transport, job, node)
     if plan.is_in_place:
@@ -68,14 +68,20 @@ def _plan_exchange(job: Job) -> ExchangePlan:
 def _require_shared_memory(group: Transport | None, job: Job) -> None:
     if job.topology.masters > 1:
         raise OptionsError("--hogwild knows one master: drop --n-masters, or --hogwild")
-    if group is not None and not group.shares:
+    if group is not None and not group.has_shared_memory:
         raise OptionsError("--hogwild needs all ranks on one host, in shared memory: start it so, or drop --hogwild")
 
 
 def _can_use_shared_store(group: Transport, job: Job, plan: ExchangePlan) -> bool:
     """Whether workers may apply their updates themselves; aggregators, records and replays need messages."""
     is_ordered = job.replay.record is not None or job.replay.replay is not None
-    return plan.allows_shared_store and group.direct and group.shares and job.topology.masters == 1 and not is_ordered
+    return (
+        plan.allows_shared_store
+        and group.prefers_shared_store
+        and group.has_shared_memory
+        and job.topology.masters == 1
+        and not is_ordered
+    )
 
 
 async def _with_shared_store(context: RankContext, job: Job) -> RankContext:
@@ -90,7 +96,7 @@ async def _with_shared_store(context: RankContext, job: Job) -> RankContext:
         plan = replace(plan, backend=Backend.SHARED_MEMORY)
         if job.optimizer is not None:
             optimizer = job.optimizer.build(torch.zeros(layout.numel, dtype=layout.dtype), context.groups)
-            if not can_share(optimizer):
+            if not can_share_state(optimizer):
                 return context
             optimizer.begin()
             optimizer_bytes = state_bytes(optimizer)
@@ -98,7 +104,7 @@ async def _with_shared_store(context: RankContext, job: Job) -> RankContext:
     workers = group.peers[1:]
     store_bytes = SharedStoreMemory.header_bytes(sums) + optimizer_bytes + Arena.nbytes(layout, sums)
     slot_bytes = WireFormat.for_worker(job, plan, layout).update_bytes if plan.is_synchronous else 0
-    memory = await group.common(store_bytes + (StepBarrier.nbytes(len(workers), slot_bytes) if slot_bytes else 0))
+    memory = await group.alloc_shared(store_bytes + (StepBarrier.nbytes(len(workers), slot_bytes) if slot_bytes else 0))
     shared = SharedStoreMemory(memory[:store_bytes], sums, optimizer_bytes, group.mutex(memory), group.id)
     barrier = StepBarrier(shared, memory[store_bytes:], workers, slot_bytes) if slot_bytes else None
     return replace(context, plan=plan, shared=shared, barrier=barrier)
@@ -114,15 +120,15 @@ def _make_replica(
 
 def build_model(job: Job) -> nn.Module:
     """The model with its initial weights, which no other rank of this process has."""
-    seed_everything(derived(job.seed, Purpose.MODEL))
+    seed_everything(derive_seed(job.seed, SeedPurpose.MODEL))
     module = job.builder.build_model()
     if not isinstance(module, nn.Module):
         raise OptionsError(f"build_model() must return a torch module, not {type(module).__name__}")
-    if module in job.built:
+    if module in job.built_modules:
         with user_code("build_model() returns the same module each time, and it cannot be copied"):
             module = copy.deepcopy(module)
-    job.built.add(module)
-    enter_training(module)
+    job.built_modules.add(module)
+    enter_training_mode(module)
     return module
 
 
@@ -132,7 +138,7 @@ def parameter_dtype(module: nn.Module) -> torch.dtype:
     return next(dtypes, torch.get_default_dtype())
 
 
-def make_layout(job: Job, module: nn.Module, sample: ProbeBatch | None) -> tuple[Layout, tuple[Group, ...]]:
+def make_layout(job: Job, module: nn.Module, sample: ProbeBatch | None) -> tuple[Layout, tuple[ParameterGroup, ...]]:
     """The layout of the model and its parameter groups, after it was tried on a few samples."""
     layout = Layout.of(module)
     job.algorithm.wire(layout)
@@ -171,7 +177,7 @@ def _try_validation(
             raise OptionsError(f"--val-data: {error}") from error
 
 
-def _make_groups(job: Job, module: nn.Module, layout: Layout) -> tuple[Group, ...]:
+def _make_groups(job: Job, module: nn.Module, layout: Layout) -> tuple[ParameterGroup, ...]:
     """The model's parameter groups. Raises OptionsError if the optimizer lacks their settings, or if there is none."""
     with user_code("param_groups()"):
         groups = groups_of(module, layout, job.builder.param_groups(module))
@@ -182,10 +188,10 @@ def _make_groups(job: Job, module: nn.Module, layout: Layout) -> tuple[Group, ..
     return groups
 
 
-def _has_weight_decay(optimizer: OptimizerSpec, groups: Sequence[Group]) -> bool:
+def _has_weight_decay(optimizer: OptimizerSpec, groups: Sequence[ParameterGroup]) -> bool:
     """Whether the optimizer shrinks any weights."""
     general = optimizer.build(torch.zeros(1)).optimizer.param_groups[0].get("weight_decay", 0.0)
-    return any(group.settings.get("weight_decay", general) for group in groups or [Group({}, ())])
+    return any(group.settings.get("weight_decay", general) for group in groups or [ParameterGroup({}, ())])
 
 
 async def _exclude_unused_from_decay(
@@ -193,14 +199,14 @@ async def _exclude_unused_from_decay(
     job: Job,
     module: nn.Module,
     layout: Layout,
-    groups: tuple[Group, ...],
+    groups: tuple[ParameterGroup, ...],
     sample: ProbeBatch | None,
-) -> tuple[Group, ...]:
+) -> tuple[ParameterGroup, ...]:
     """The groups without weight decay for parameters that get no gradient, as torch's optimizers leave those alone."""
 
     def unused() -> list[str] | None:
         batch = as_batch(sample.x, sample.y, layout.dtype) if sample else None
-        return unused_parameters(module, batch.x, batch.y, job.loss) if batch else None
+        return find_unused_parameters(module, batch.x, batch.y, job.loss) if batch else None
 
     gathered = await all_gather_object(transport, await run_on_all(transport, unused))
     by_rank = [set(names) for names in gathered if names is not None]
@@ -209,7 +215,7 @@ async def _exclude_unused_from_decay(
         return groups
     if transport.rank == 0:
         LOG.info("no gradient, and so no weight decay, for %s", ", ".join(sorted(names)))
-    return without_decay(groups, layout, names)
+    return exclude_from_decay(groups, layout, names)
 
 
 async def _require_same_model(transport: Transport, layout: Layout) -> None:

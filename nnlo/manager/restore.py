@@ -10,9 +10,9 @@ from nnlo.logs import LOG
 from nnlo.manager.outputs import ResultWriter, prepare_exports
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.validation import Snapshot
-from nnlo.training.checkpoint.contents import Restored
-from nnlo.training.checkpoint.store import Saved, Store
-from nnlo.training.io.atomic import joined
+from nnlo.training.checkpoint.contents import RestoredCheckpoint
+from nnlo.training.checkpoint.store import CheckpointStore, SavedCheckpoint
+from nnlo.training.io.atomic import merge_write_errors
 from nnlo.training.io.files import OutputFiles
 from nnlo.training.job import Job
 
@@ -24,8 +24,12 @@ def is_restart(source: Path | None, files: OutputFiles | None) -> bool:
     """
     if source is None:
         return False
-    store = Store(source)
-    return Saved.is_at(source) or bool(store.names()) or (files is not None and store.told("output") == files.prefix)
+    store = CheckpointStore(source)
+    return (
+        SavedCheckpoint.is_checkpoint(source)
+        or bool(store.list_names())
+        or (files is not None and store.read_status("output") == files.prefix)
+    )
 
 
 def open_checkpoint_folder(folder: Path, source: Path | None, overwrite: bool) -> None:
@@ -34,9 +38,9 @@ def open_checkpoint_folder(folder: Path, source: Path | None, overwrite: bool) -
     Raises:
         OptionsError: If it holds checkpoints that this run does not resume from; `overwrite` deletes those instead.
     """
-    store = Store(folder)
+    store = CheckpointStore(folder)
     store.open()
-    if store.names() and source not in (folder, *(folder / name for name in store.names())):
+    if store.list_names() and source not in (folder, *(folder / name for name in store.list_names())):
         if not overwrite:
             raise OptionsError(f"--checkpoint {folder}: there are checkpoints: give --restore auto, or --overwrite")
         store.clear()
@@ -44,7 +48,7 @@ def open_checkpoint_folder(folder: Path, source: Path | None, overwrite: bool) -
 
 def load_checkpoint(
     source: Path, job: Job, context: RankContext, rules: Sequence[str], files: OutputFiles | None, overwrite: bool
-) -> Restored | None:
+) -> RestoredCheckpoint | None:
     """Read the checkpoint to resume from, on rank 0.
 
     Args:
@@ -62,29 +66,31 @@ def load_checkpoint(
         Finished: If there is nothing left to train.
         OptionsError: If the checkpoint is that of another job, or the output files are those of another run.
     """
-    restored = Restored.of(source, context.fingerprint(job), fresh=job.checkpoints.automatic)
+    restored = RestoredCheckpoint.load(source, context.fingerprint(job), fresh=job.checkpoints.is_auto_restore)
     if restored is None:
         LOG.info("--restore auto: no checkpoint in %s yet, training begins", source)
         return None
-    if reason := restored.over(job, rules):
+    if reason := restored.finished_reason(job, rules):
         if files and job.checkpoints.checkpoint == source and _has_missing_results(restored):
             _write_missing_results(restored, job, context, files)
             reason = f"{reason}; its results, which were missing, are now in {files.folder}"
-        raise Finished(f"{restored.saved.folder}: {reason}")
+        raise Finished(f"{restored.checkpoint.folder}: {reason}")
     if files and not overwrite and restored.history.get("trial") != files.trial_name:
         files.overwrite = False
         files.check()
-    LOG.info("goes on from checkpoint %s: epoch %.4g", restored.saved.folder, restored.saved.about["epoch"])
+    LOG.info(
+        "goes on from checkpoint %s: epoch %.4g", restored.checkpoint.folder, restored.checkpoint.manifest["epoch"]
+    )
     return restored
 
 
-def _has_missing_results(restored: Restored) -> bool:
+def _has_missing_results(restored: RestoredCheckpoint) -> bool:
     """Whether the training wrote its last checkpoint, but not its output files."""
-    status = Store(restored.saved.folder.parent).told("state")
-    return status not in ("done", "stopped") and bool(restored.saved.about["over"])
+    status = CheckpointStore(restored.checkpoint.folder.parent).read_status("state")
+    return status not in ("done", "stopped") and bool(restored.checkpoint.manifest["over"])
 
 
-def _write_missing_results(restored: Restored, job: Job, context: RankContext, files: OutputFiles) -> None:
+def _write_missing_results(restored: RestoredCheckpoint, job: Job, context: RankContext, files: OutputFiles) -> None:
     """Write the output files from the last checkpoint. Raises WriteError if that fails again."""
     centre = restored.master.get("stepper", restored.master)
     weights = {name: centre[name] for name in ("vector", "buffers", "counters")}
@@ -93,6 +99,8 @@ def _write_missing_results(restored: Restored, job: Job, context: RankContext, f
     status = "stopped" if restored.record["stopping"] else "done"
     ending = {"seconds": restored.master["seconds"], "outcome": status, "stop_reason": restored.record["stop"]}
     history = {**restored.history, **ending}
-    if error := joined([writer.write_weights(), *writer.write_other_files(history, [], failed=False)]):
+    if error := merge_write_errors([writer.write_weights(), *writer.write_other_files(history, [], failed=False)]):
         raise error
-    Store(restored.saved.folder.parent).status(state=status, checkpoint=restored.saved.folder.name, exit_code=0)
+    CheckpointStore(restored.checkpoint.folder.parent).write_status(
+        state=status, checkpoint=restored.checkpoint.folder.name, exit_code=0
+    )

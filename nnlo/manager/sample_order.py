@@ -13,17 +13,17 @@ import torch
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.balance import HARMFUL_SKEW, has_simple_labels, label_skew, read_label_groups
-from nnlo.data.buffer import KEPT_BLOCKS, can_keep_all, stored_type
+from nnlo.data.buffer import KEPT_WINDOWS, can_keep_all, storage_dtype
 from nnlo.data.loader import IndexedLoader
 from nnlo.data.plan import FileSource, TrainingDataPlan
-from nnlo.data.shuffle import Shuffle, StratifiedShuffle
+from nnlo.data.shuffle import StratifiedShuffle, WindowShuffle
 from nnlo.data.stretches import MIXING_LEVELS, MixingLevel, stretch_edges
 from nnlo.errors import DataError
 from nnlo.logs import LOG
 from nnlo.manager.data_setup import is_classification
 from nnlo.roles.context import RankContext
 from nnlo.training.job import Job
-from nnlo.training.replay import read_record
+from nnlo.training.replay import read_recorded_run
 
 #: The labels of this many shuffle buffers are looked at, or of as many as hold this many samples, if those are more.
 _PROBED_BUFFERS = 8
@@ -55,7 +55,7 @@ async def choose_order(transport: Transport, job: Job, context: RankContext) -> 
             _warn(transport, job, "this run goes on in the order it began in: train anew to have the samples mixed")
         return context
     plan = await _mix(transport, job, context, source)
-    if stored and stored != [plan.order] and context.restored and len(plan.pools) == 1:
+    if stored and stored != [plan.order] and context.restored and len(plan.epoch_batches) == 1:
         LOG.warning("--restore: the training files have other chunks or labels: samples of this epoch may count twice")
     return replace(context, train_data=plan)
 
@@ -63,8 +63,8 @@ async def choose_order(transport: Transport, job: Job, context: RankContext) -> 
 def _stored_order(job: Job, context: RankContext) -> list[str | None]:
     """The order that the checkpoint, or else the record, names; empty if there is neither."""
     if context.restored:
-        return [context.restored.saved.about["job"].get("order")]
-    return [read_record(job.replay.replay).about.get("order")] if job.replay.replay else []
+        return [context.restored.checkpoint.manifest["job"].get("order")]
+    return [read_recorded_run(job.replay.replay).job_info.get("order")] if job.replay.replay else []
 
 
 async def _mix(transport: Transport, job: Job, context: RankContext, source: FileSource) -> TrainingDataPlan:
@@ -74,11 +74,11 @@ async def _mix(transport: Transport, job: Job, context: RankContext, source: Fil
         return replace(plan, order=_WHOLE)
     batch = source.data.batch_size
     nbytes = source.largest_part * _stored_bytes(source, context.layout.dtype)
-    stays_in_memory = can_keep_all(nbytes) or source.largest_part <= KEPT_BLOCKS * source.capacity
+    stays_in_memory = can_keep_all(nbytes) or source.largest_part <= KEPT_WINDOWS * source.capacity
     if stays_in_memory and job.shuffle_buffer is None:
-        whole = Shuffle(source.index.samples, batch, source.index.samples, source.order.seed)
+        whole = WindowShuffle(source.index.samples, batch, source.index.samples, source.order.seed)
         make_loader = partial(IndexedLoader, source.data, source.index, whole, rows_per_read=source.capacity)
-        return replace(plan, feed=make_loader, order=_WHOLE)
+        return replace(plan, make_loader=make_loader, order=_WHOLE)
 
     chunk_rows = await _share_chunk_rows(transport, source)
     candidates = []
@@ -99,12 +99,12 @@ async def _mix(transport: Transport, job: Job, context: RankContext, source: Fil
         LOG.info("--train-data: sorted samples are read several times to mix them; to read faster, %s", fix)
     description = repr((level.stretches, level.reads, order.redraws, list(chunk_rows.values())))
     name = f"stratified ({hashlib.sha256(description.encode()).hexdigest()[:12]})"
-    return replace(plan, feed=partial(IndexedLoader, source.data, source.index, order), order=name)
+    return replace(plan, make_loader=partial(IndexedLoader, source.data, source.index, order), order=name)
 
 
 def _stored_bytes(source: FileSource, dtype: torch.dtype) -> int:
     """The size of a sample in a shuffle buffer."""
-    return sum(array[:1].size * stored_type(array.dtype, dtype).itemsize for array in source.sample.arrays)
+    return sum(array[:1].size * storage_dtype(array.dtype, dtype).itemsize for array in source.sample.arrays)
 
 
 def _stratify(
@@ -125,11 +125,11 @@ async def _share_chunk_rows(transport: Transport, source: FileSource) -> dict[st
     return {file: shares[number % transport.size][number // transport.size] for number, file in enumerate(files)}
 
 
-async def _measure_skew(transport: Transport, job: Job, context: RankContext, order: Shuffle | None) -> float:
+async def _measure_skew(transport: Transport, job: Job, context: RankContext, order: WindowShuffle | None) -> float:
     """The `label_skew` of the shuffle buffers of `order`, or of the consecutive ones; the worst of all data splits."""
     source = context.train_data.source
     assert source is not None
-    probes = transport.rank in job.topology.leads if len(context.train_data.pools) > 1 else transport.rank == 0
+    probes = transport.rank in job.topology.leads if len(context.train_data.epoch_batches) > 1 else transport.rank == 0
     probe = partial(_probe, source, order or source.order, is_classification(job))
     skews: list[float] = await all_gather_object(
         transport, await run_on_all(transport, probe if probes else lambda: 0.0)
@@ -137,11 +137,11 @@ async def _measure_skew(transport: Transport, job: Job, context: RankContext, or
     return max(skews)
 
 
-def _probe(source: FileSource, order: Shuffle, classifies: bool) -> float:
-    if order.blocks == 1 or not has_simple_labels(source.sample.y):
+def _probe(source: FileSource, order: WindowShuffle, classifies: bool) -> float:
+    if order.num_windows == 1 or not has_simple_labels(source.sample.y):
         return 0.0
-    count = min(order.blocks, max(_PROBED_BUFFERS, _PROBED_SAMPLES // order.buffer))
-    groups = [order.spans(block) for block in np.linspace(0, order.blocks - 1, count).astype(int).tolist()]
+    count = min(order.num_windows, max(_PROBED_BUFFERS, _PROBED_SAMPLES // order.buffer))
+    groups = [order.spans(block) for block in np.linspace(0, order.num_windows - 1, count).astype(int).tolist()]
     try:
         return label_skew(read_label_groups(source.data, source.index, groups, classifies), classifies)
     except (DataError, OSError):  # the worker that reads these samples reports it, as --on-bad-file says

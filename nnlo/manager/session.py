@@ -12,18 +12,18 @@ import torch
 
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport, World
-from nnlo.comm.virtual.local import LocalWorld, on_virtual_clock
+from nnlo.comm.virtual.local import LocalWorld, has_virtual_clock
 from nnlo.comm.virtual.world import VirtualWorld
-from nnlo.data.lists import FileList, file_list
+from nnlo.data.lists import FileList, resolve_files
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.check_data import check_job_data
 from nnlo.manager.coordinator import Reporting, RunState, run_coordinator
 from nnlo.manager.data_cache import CachedFiles
-from nnlo.manager.devices import DeviceAssignment, VisibleDevices, deal, dealt, told
+from nnlo.manager.devices import DeviceAssignment, VisibleDevices, assign_devices, choose_devices, describe_devices
 from nnlo.manager.evaluate import measure_worker, run_evaluation
 from nnlo.manager.outputs import prepare_exports
-from nnlo.manager.preflight import prepare
+from nnlo.manager.preflight import prepare_rank
 from nnlo.manager.restore import is_restart, load_checkpoint, open_checkpoint_folder
 from nnlo.manager.sample_order import choose_order
 from nnlo.manager.weighting import has_balanced_weights, resolve_weights, weighted_loss
@@ -32,16 +32,16 @@ from nnlo.roles.coordinator.checkpointer import keep_best_monitor, measured_name
 from nnlo.roles.dispatch import run_role
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.replay import open_message_order
-from nnlo.runtime.threads import Place, about_binding, has_own_core, own_place, set_threads
+from nnlo.runtime.threads import Placement, binding_warning, has_own_core, own_placement, set_threads
 from nnlo.runtime.watchdog import Watchdog
 from nnlo.topology import Role
-from nnlo.training.callbacks import Callbacks
+from nnlo.training.callbacks import CallbackList
 from nnlo.training.config.run_config import RunConfig
-from nnlo.training.history import History, begin_history, named
+from nnlo.training.history import History, begin_history, describe_file_list
 from nnlo.training.job import Job
-from nnlo.training.replay import side_by_side
-from nnlo.training.seeds import streams
-from nnlo.training.signals import Signals
+from nnlo.training.replay import flatten_settings
+from nnlo.training.seeds import seeds_by_purpose
+from nnlo.training.signals import SignalCatcher
 from nnlo.version import __version__
 
 
@@ -84,7 +84,7 @@ class Session:
     settings: Mapping[str, Any]
     state: RunState
     reporting: Reporting
-    signals: Signals
+    signals: SignalCatcher
 
     async def evaluate(self, transport: Transport) -> dict[str, float] | None:
         """Validate once; returns loss and metrics on rank 0."""
@@ -108,22 +108,22 @@ class Session:
     async def train(self, transport: Transport) -> TrainingResult | None:
         """Set up all ranks and train; returns the result on rank 0."""
         overwrite = self.state.overwrite  # as it is before a restart allows the run to replace its own files
-        transport.starting = True
+        transport.is_starting = True
         self.reporting.observation.begin(transport)
         places = await _gather_places(transport)
         await _run_on_rank_zero(transport, self._check_output_files)
         assignment = await self._assign_devices(transport, self._gpu_ranks())
         with CachedFiles(await run_on_all(transport, self._job_with_files)) as cache:
             job = await resolve_weights(transport, await cache.copy_files(transport))
-            context = await prepare(transport, job, assignment.devices[transport.rank])
-            job = await run_on_all(transport, partial(job.resolved, context.train_data.samples))
+            context = await prepare_rank(transport, job, assignment.devices[transport.rank])
+            job = await run_on_all(transport, partial(job.with_rounds_in_epochs, context.train_data.samples))
             await _run_on_rank_zero(transport, partial(self._check_callbacks, job, context))
             context = await self._open_checkpoints(transport, job, context, overwrite)
             context = await choose_order(transport, job, context)
             exports = await _run_on_rank_zero(transport, partial(prepare_exports, self.reporting.files, job, context))
             threads = await self._set_threads(transport, places)
             context = await self._open_message_order(transport, job, context, threads)
-            transport.starting = False
+            transport.is_starting = False
             transport.trace.add("setup", 0.0)
             if transport.rank:
                 await self._run_other_rank(transport, job, context, places[transport.rank][0])
@@ -134,13 +134,13 @@ class Session:
                 await run_coordinator(transport, job, context, self.state, self.reporting, exports, history)
             finally:
                 context.message_order.close()
-                Callbacks(self.reporting.callbacks).close()
-            return TrainingResult(history, context.plan, context.train_data.pools)
+                CallbackList(self.reporting.callbacks).close()
+            return TrainingResult(history, context.plan, context.train_data.epoch_batches)
 
     def _job_with_files(self) -> Job:
         """The job with the files that this rank finds in the file lists."""
-        train_files = file_list(self.train_list, "--train-data")
-        return replace(self.job, train_files=train_files, val_files=file_list(self.val_list, "--val-data"))
+        train_files = resolve_files(self.train_list, "--train-data")
+        return replace(self.job, train_files=train_files, val_files=resolve_files(self.val_list, "--val-data"))
 
     def _check_output_files(self) -> None:
         files = self.reporting.files
@@ -150,7 +150,7 @@ class Session:
             files.check()
 
     def _check_callbacks(self, job: Job, context: RankContext) -> None:
-        Callbacks(self.reporting.callbacks).check(measured_names(job, context))
+        CallbackList(self.reporting.callbacks).check(measured_names(job, context))
         keep_best_monitor(job, context)
 
     def _gpu_ranks(self) -> list[int]:
@@ -161,24 +161,24 @@ class Session:
     async def _assign_devices(self, transport: Transport, gpu_ranks: Collection[int]) -> DeviceAssignment:
         """Choose the device of each rank; if all ranks run in one process, they share one GPU, rank 0 included."""
         options = self.config.devices
-        if on_virtual_clock(self.world):
+        if has_virtual_clock(self.world):
             return DeviceAssignment.none(transport.size)
         if isinstance(self.world, LocalWorld):
             visible = VisibleDevices.own()
-            devices = await run_on_all(transport, lambda: dealt(options, [visible], [0]))
-            return DeviceAssignment(devices * transport.size, told([visible], devices))
-        return await deal(transport, options, gpu_ranks)
+            devices = await run_on_all(transport, lambda: choose_devices(options, [visible], [0]))
+            return DeviceAssignment(devices * transport.size, describe_devices([visible], devices))
+        return await assign_devices(transport, options, gpu_ranks)
 
-    async def _set_threads(self, transport: Transport, places: Sequence[Place]) -> list[int]:
+    async def _set_threads(self, transport: Transport, places: Sequence[Placement]) -> list[int]:
         """Fit this rank's threads, and how it waits, to its cores; returns the number of threads of each rank."""
         if isinstance(self.world, VirtualWorld):
             return await all_gather_object(transport, torch.get_num_threads())
         masters = [node.rank for node in self.job.topology.nodes if not node.worker]
-        if warning := about_binding(transport.rank, places, masters, os.cpu_count() or 1):
+        if warning := binding_warning(transport.rank, places, masters, os.cpu_count() or 1):
             LOG.warning(warning, extra={"rank": transport.id})
         threads = await all_gather_object(transport, set_threads(transport.rank, places, masters))
         if has_own_core(transport.rank, places, threads):
-            transport.stay_alert()
+            transport.enable_busy_poll()
         return threads
 
     async def _open_checkpoints(
@@ -206,7 +206,7 @@ class Session:
         if job.replay.record is None and job.replay.replay is None:
             return context
         device_options = self.config.devices.recorded()
-        header = side_by_side({name: value for name, value in self.settings.items() if name not in device_options})
+        header = flatten_settings({name: value for name, value in self.settings.items() if name not in device_options})
         header |= {"ranks": transport.size, "threads": threads, "checkpoints": str(context.checkpointing)}
         header |= context.fingerprint(job)
         order = await _run_on_rank_zero(transport, partial(open_message_order, job, context.plan, header))
@@ -216,7 +216,7 @@ class Session:
         """Run the role of any rank but 0, then send what `run_coordinator` collects for the history."""
         log_extra = {"rank": transport.id}
         LOG.info("begins on %s, torch threads: %d", host, torch.get_num_threads(), extra=log_extra)
-        timeout = 0.0 if isinstance(self.world, VirtualWorld) else job.survival.stall_timeout
+        timeout = 0.0 if isinstance(self.world, VirtualWorld) else job.fault_tolerance.stall_timeout
         watchdog = Watchdog(timeout, f"rank {transport.id} on {host}")
         watchdog.start()
         try:
@@ -242,40 +242,40 @@ class Session:
             samples += f", {context.val_data.samples:,} to validate on"
         LOG.info("%s", f"{self.job.builder.name}: {context.layout.numel:,} parameters, {samples}; {ranks}")
         LOG.info("exchange: %s", context.plan)
-        if assignment.told:
-            LOG.info("GPUs: %s", assignment.told)
+        if assignment.description:
+            LOG.info("GPUs: %s", assignment.description)
 
     def _begin_history(
         self,
         peers: Sequence[int],
         context: RankContext,
-        places: Sequence[Place],
+        places: Sequence[Placement],
         threads: list[int],
         devices: list[str],
     ) -> History:
         files = self.reporting.files
         return begin_history(
-            context.restored.resumed if context.restored else None,
+            context.restored.resumed_history if context.restored else None,
             model=self.job.builder.name,
             trial=files.trial_name if files else None,
             arguments={**self.config.arguments, **self.settings},
             seed=self.job.seed,
-            seeds=streams(self.job.seed, peers),
+            seeds=seeds_by_purpose(self.job.seed, peers),
             ranks=len(places),
             hosts=[host for host, _ in places],
             threads=threads,
             devices=devices,
             parameters=context.layout.numel,
-            train_data=named(self.train_list),
-            val_data=named(self.val_list),
+            train_data=describe_file_list(self.train_list),
+            val_data=describe_file_list(self.val_list),
             train_samples=context.train_data.samples,
             val_samples=context.val_data.samples if context.val_data else 0,
         )
 
 
-async def _gather_places(transport: Transport) -> list[Place]:
+async def _gather_places(transport: Transport) -> list[Placement]:
     """The host and the cores of each rank. Raises OptionsError if ranks have different versions of nnlo."""
-    gathered = await all_gather_object(transport, [__version__, own_place()])
+    gathered = await all_gather_object(transport, [__version__, own_placement()])
     expected = gathered[0][0]
     if other := next((f"{host} has {version}" for version, (host, _) in gathered if version != expected), None):
         fault = f"rank 0 has nnlo {expected}, and {other}: install the same version on all hosts"

@@ -11,16 +11,16 @@ import torch
 
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
-from nnlo.data.base import Arrays, Data, as_list, rows
-from nnlo.data.index import Index
-from nnlo.data.loader import as_batch, copied
+from nnlo.data.base import Arrays, Data, as_list, count_rows
+from nnlo.data.index import SampleIndex
+from nnlo.data.loader import as_batch, copy_to_tensor
 from nnlo.errors import DataError, OptionsError
-from nnlo.manager.data_probe import add_data_hint, first_batch, first_rows
+from nnlo.manager.data_probe import add_data_hint, read_first_batch, read_first_rows
 from nnlo.manager.data_setup import index_training_data, require_samples, unsharded_copy
 from nnlo.manager.preflight import build_model, parameter_dtype
 from nnlo.model import Loss, check_fit, output_of
-from nnlo.model.weighted_loss import LabelWeightedLoss, OutputScale, with_weights
-from nnlo.model.weighting import BALANCED, LabelForm, Weighting, balanced_weights
+from nnlo.model.label_weights import BALANCED, LabelForm, Weighting, balanced_class_weights
+from nnlo.model.weighted_loss import LabelWeightedLoss, OutputScale, apply_weighting
 from nnlo.training.job import Job
 
 #: The most elements of labels that are read at once.
@@ -43,7 +43,7 @@ def weighted_loss(job: Job) -> Loss:
     for name in ("class_weights", "ignore_label"):
         if getattr(validation, name) not in (None, getattr(weighting, name)):
             raise OptionsError(f"the {name} of data holds for validation too: give it there, and none to val_data")
-    return with_weights(job.loss, job.metrics, weighting)
+    return apply_weighting(job.loss, job.metrics, weighting)
 
 
 def weighting_of(data: Data) -> Weighting:
@@ -78,7 +78,7 @@ async def resolve_weights(transport: Transport, job: Job, trains: bool = True) -
         index, _ = await index_training_data(transport, job, data, warns=False)
         await run_on_all(transport, partial(require_samples, index, 1, flag))
     forms, elements = await run_on_all(transport, partial(_inspect_labels, job, loss, data, index))
-    labels = _own_labels(transport, data, index, elements, job.survival.on_bad_file == "skip")
+    labels = _own_labels(transport, data, index, elements, job.fault_tolerance.on_bad_file == "skip")
     rank_counts = await all_gather_object(
         transport, await run_on_all(transport, partial(_count, loss.weighting, forms, labels))
     )
@@ -86,12 +86,14 @@ async def resolve_weights(transport: Transport, job: Job, trains: bool = True) -
     return replace(job, loss=LabelWeightedLoss(job.loss, loss.weighting, scales))
 
 
-def _inspect_labels(job: Job, loss: LabelWeightedLoss, data: Data, index: Index | None) -> tuple[list[LabelForm], int]:
+def _inspect_labels(
+    job: Job, loss: LabelWeightedLoss, data: Data, index: SampleIndex | None
+) -> tuple[list[LabelForm], int]:
     """The form of each output's labels, which a few samples and a model show, and their elements in one sample."""
-    sample = first_batch(data) if index is None else first_rows(data, index)
+    sample = read_first_batch(data) if index is None else read_first_rows(data, index)
     if sample is None:
         raise DataError(f"generate_data() of {type(data).__name__} yields no sample: it must yield (x, y) batches")
-    module = build_model(replace(job, built=WeakSet()))
+    module = build_model(replace(job, built_modules=WeakSet()))
     dtype = parameter_dtype(module)
     batch = as_batch(sample.x, sample.y, dtype)
     with add_data_hint(sample.schema):
@@ -100,15 +102,17 @@ def _inspect_labels(job: Job, loss: LabelWeightedLoss, data: Data, index: Index 
     return loss.forms(output_of(module, batch.x), batch.y), sum(array[0].numel() for array in labels)
 
 
-def _own_labels(transport: Transport, data: Data, index: Index | None, elements: int, skips: bool) -> Iterator[Arrays]:
+def _own_labels(
+    transport: Transport, data: Data, index: SampleIndex | None, elements: int, skips: bool
+) -> Iterator[Arrays]:
     """This rank's share of the labels, piece by piece."""
     if index is None:
         if transport.rank == 0:
-            yield from (y for _, y in data.checked_batches() if rows(y))
+            yield from (y for _, y in data.checked_batches() if count_rows(y))
         return
     step = min(max(1, _ELEMENTS_AT_ONCE // elements), -(-index.samples // transport.size))
     if data.whole_files:
-        step = max(step, index.largest)
+        step = max(step, index.max_file_samples)
     for start in range(transport.rank * step, index.samples, transport.size * step):
         for file, spans in index.by_file(start, min(start + step, index.samples)):
             try:
@@ -122,8 +126,8 @@ def _count(weighting: Weighting, forms: Sequence[LabelForm], labels: Iterator[Ar
     totals = [torch.zeros(2, form.classes, dtype=torch.float64) for form in forms]
     samples = 0
     for y in labels:
-        arrays, weights = weighting.split([copied(array, torch.float64) for array in as_list(y)])
-        samples += rows(y)
+        arrays, weights = weighting.split([copy_to_tensor(array, torch.float64) for array in as_list(y)])
+        samples += count_rows(y)
         for total, form, array in zip(totals, forms, arrays, strict=True):
             total += torch.stack([form.class_totals(array, None), form.class_totals(array, weights)])
     return samples, [total.tolist() for total in totals]
@@ -136,7 +140,11 @@ def _output_scales(weighting: Weighting, rank_counts: Sequence[_Counts]) -> list
     scales = []
     for number, by_rank in enumerate(by_output, 1):
         counts, weights = torch.tensor(by_rank, dtype=torch.float64).sum(0)
-        table = balanced_weights(counts) if weighting.class_weights == BALANCED else weighting.given_class_weights()
+        table = (
+            balanced_class_weights(counts)
+            if weighting.class_weights == BALANCED
+            else weighting.explicit_class_weights()
+        )
         total = float(weights.sum() if table is None else weights @ table)
         if not total > 0:
             output = f" of output {number}" if len(by_output) > 1 else ""

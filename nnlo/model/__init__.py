@@ -2,7 +2,7 @@
 
 from nnlo.model.builder import ModelBuilder, ModelPytorch
 from nnlo.model.checks import check_fit, check_gradient, output_of
-from nnlo.model.gradient import BatchGradient, RemoteGradient
+from nnlo.model.gradient import BatchGradient, DeviceGradient
 from nnlo.model.losses import LOSSES, Loss, get_loss
 from nnlo.model.metrics import METRICS, Metric, get_metric, get_metrics
 from nnlo.model.precision import AMP, ScaledStep, check_amp, get_amp
@@ -10,13 +10,14 @@ from nnlo.model.replica import Replica, replica_of
 from nnlo.model.source import ModelSource, load_model, ready_made
 from nnlo.model.step import GradientStep, evaluate
 from nnlo.model.user_code import user_code
-from nnlo.model.weights import load_weights
+from nnlo.model.weight_files import load_weights
 
 __all__ = [
     "AMP",
     "LOSSES",
     "METRICS",
     "BatchGradient",
+    "DeviceGradient",
     "GradientStep",
     "Loss",
     "Metric",
@@ -41,3 +42,5 @@ __all__ = [
     "replica_of",
     "user_code",
 ]
+
+RemoteGradient = DeviceGradient  # the name in release 0.1.0

@@ -10,7 +10,7 @@ from typing import Any
 from torch import nn
 
 from nnlo.model.source import ModelSource, load_model
-from nnlo.model.weights import load_weights
+from nnlo.model.weight_files import load_weights
 
 
 class ModelBuilder:

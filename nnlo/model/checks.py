@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor, nn
 
-from nnlo.errors import OptionsError, located
+from nnlo.errors import OptionsError, describe_with_location
 from nnlo.model.labels import (
     LABELS_ADVICE,
     LabelRule,
@@ -20,7 +20,7 @@ from nnlo.model.labels import (
 )
 from nnlo.model.losses import Loss
 from nnlo.model.metrics import CustomMetric, Metric, format_other_metrics
-from nnlo.model.step import eval_mode, evaluating, forward, training_mode
+from nnlo.model.step import eval_mode, eval_without_grad, forward, training_mode
 from nnlo.model.weighted_loss import WeightedLoss
 
 
@@ -34,7 +34,7 @@ def check_fit(module: nn.Module, x: Tensors, y: Tensors, loss: Loss, metrics: Se
     if isinstance(loss, WeightedLoss):
         y = loss.plain_labels(output, y)
         loss = loss.unweighted
-    with evaluating(module):
+    with eval_without_grad(module):
         if loss.labels is None:
             _check_broadcasting(f"loss '{loss.name}'", loss.function, output, y)
         _check_labels(f"loss '{loss.name}'", loss.labels, output, y, LABELS_ADVICE)
@@ -51,13 +51,13 @@ def check_fit(module: nn.Module, x: Tensors, y: Tensors, loss: Loss, metrics: Se
 def output_of(module: nn.Module, x: Tensors) -> Tensors:
     """The model's output for a small batch, in eval mode. Raises OptionsError if the model cannot take the input."""
     try:
-        with evaluating(module):
+        with eval_without_grad(module):
             output = forward(module, x)
     except Exception as error:
         dtype = str(first_tensor(x).dtype).removeprefix("torch.")
         advice = _input_advice(first_tensor(x))
         raise OptionsError(
-            f"the model cannot take input {format_shapes(x)} {dtype} ({located(error)}): {advice}"
+            f"the model cannot take input {format_shapes(x)} {dtype} ({describe_with_location(error)}): {advice}"
         ) from error
     is_tensor_list = isinstance(output, (list, tuple)) and output and all(isinstance(item, Tensor) for item in output)
     if not isinstance(output, Tensor) and not is_tensor_list:
@@ -113,7 +113,7 @@ def _check_call(subject: str, function: Loss | Metric, output: Tensors, y: Tenso
     try:
         value = function(output, y)
     except Exception as error:
-        raise OptionsError(f"{where} fails ({located(error)}): {fix}") from error
+        raise OptionsError(f"{where} fails ({describe_with_location(error)}): {fix}") from error
     if not isinstance(value, Tensor) or value.dim() != 0:
         description = format_shapes(value) if isinstance(value, Tensor) else type(value).__name__
         raise OptionsError(f"{where} gives {description}: a scalar tensor, the mean over the samples, is wanted")
@@ -160,7 +160,7 @@ def _find_gradient_break(module: nn.Module, x: Tensors, y: Tensors, loss: Loss) 
     return f"loss '{loss.name}'" if any(tensor.requires_grad for tensor in outputs) else "the model's output"
 
 
-def unused_parameters(module: nn.Module, x: Tensors, y: Tensors, loss: Loss) -> list[str]:
+def find_unused_parameters(module: nn.Module, x: Tensors, y: Tensors, loss: Loss) -> list[str]:
     """The names of trainable parameters to which a small batch gives no gradient, since they take no part in it.
 
     Some are used in training mode only, such as auxiliary heads.
@@ -184,7 +184,7 @@ def _find_parameters_without_gradient(module: nn.Module, x: Tensors, y: Tensors,
     return names
 
 
-def changes_itself(module: nn.Module, x: Tensors) -> bool:
+def has_mutating_forward(module: nn.Module, x: Tensors) -> bool:
     """Whether a forward pass in training changes the model's parameters, as that of an embedding with `max_norm` does.
 
     Compares checksums, since changes through `.data` leave no other trace. True as well if the pass fails.

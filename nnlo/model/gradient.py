@@ -15,8 +15,8 @@ from nnlo.model.metrics import Metric
 from nnlo.model.precision import ScaledStep
 from nnlo.model.replica import Replica
 from nnlo.model.step import GradientStep, sum_names
-from nnlo.tensors.flat import Flat, Layout, count_elements
-from nnlo.tensors.staging import CudaStream, Staging, Stream
+from nnlo.tensors.flat import FlatModel, Layout, count_elements
+from nnlo.tensors.staging import CopyStream, CudaStream, StagingBuffer
 
 
 class BatchGradient:
@@ -63,18 +63,18 @@ class BatchGradient:
         self._gradients.close()
 
 
-class RemoteGradient(BatchGradient):
+class DeviceGradient(BatchGradient):
     """A BatchGradient on a GPU: the weights and buffers of `flat` are copied to `replica`, and the results back."""
 
     def __init__(
         self,
         replica: Replica,
-        flat: Flat,
+        flat: FlatModel,
         gradient: Tensor,
         loss: Loss,
         metrics: Sequence[Metric] = (),
         amp: torch.dtype | None = None,
-        stream: Stream | None = None,
+        stream: CopyStream | None = None,
     ) -> None:
         layout = flat.layout
         device = replica.device
@@ -85,22 +85,22 @@ class RemoteGradient(BatchGradient):
         self._replica = replica
         self._flat = flat
         self._gradient = gradient
-        self._device_flat = Flat(replica.module, layout, weights, flat.buffers.to(device, copy=True))
+        self._device_flat = FlatModel(replica.module, layout, weights, flat.buffers.to(device, copy=True))
         self._counters = torch.zeros(count_elements(layout.counters), dtype=torch.int64)
         self._sums = torch.zeros(len(sum_names(loss, metrics)), dtype=torch.float64, device=device)
-        self._weights_staging = Staging(weights, stream)
-        self._gradient_staging = Staging(device_gradient, stream)
+        self._weights_staging = StagingBuffer(weights, stream)
+        self._gradient_staging = StagingBuffer(device_gradient, stream)
 
     def __call__(self, x: Tensors, y: Tensors, sums: Tensor) -> None:
         self._upload_state()
         super().__call__(self._replica.moved(x), self._replica.moved(y), self._sums.zero_())
-        self._gradient_staging.get(self._gradient)
+        self._gradient_staging.download(self._gradient)
         sums.add_(self._sums.to(sums.device))
         self._download_buffers()
 
     def _upload_state(self) -> None:
         """Copy the current weights and buffers to the replica."""
-        self._weights_staging.put(self._flat.vector)
+        self._weights_staging.upload(self._flat.vector)
         self._device_flat.buffers.copy_(self._flat.buffers)
         self._flat.gather(self._counters)
         self._device_flat.write_counters(self._counters.to(self._replica.device))

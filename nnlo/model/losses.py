@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from nnlo.errors import DataError, OptionsError
 from nnlo.model.labels import ClassLabels, ElementLabels, LabelRule, ProbabilityLabels, Tensors, pair_outputs
 from nnlo.model.user_code import check_name, load_function
-from nnlo.registry import Registry, nearest
+from nnlo.registry import Registry, closest_names
 
 _EPSILON = 1e-7
 # By default torch leaves samples of class -100 out of the mean; no label has this value, so all samples count.
@@ -59,7 +59,7 @@ class Loss:
         return torch.stack(terms).sum()
 
     def sum_names(self, metric_names: tuple[str, ...]) -> tuple[str, ...]:
-        """The names of the sums behind these metrics, the first of which is "loss"; see `nnlo.model.sums`."""
+        """The names of the sums behind these metrics, the first of which is "loss"; see `nnlo.model.metric_sums`."""
         return metric_names
 
 
@@ -267,7 +267,7 @@ def _require_no_parameters(spec: str, function: Callable[..., Tensor]) -> Callab
 def _unknown_loss_error(spec: str) -> OptionsError:
     """The error for an unknown loss; it suggests similar names first, since there are many."""
     classes = [name.removesuffix("Loss") for name in torch_losses()]
-    similar = nearest(spec, [*classes, *LOSSES.names], 3)
+    similar = closest_names(spec, [*classes, *LOSSES.names], 3)
     hint = f"did you mean {' or '.join(similar)}? Known are" if similar else "choose one of"
     return OptionsError(
         f"--loss: unknown loss '{spec}': {hint} {', '.join(LOSSES)}, a class of torch.nn with or without 'Loss'"

@@ -9,7 +9,7 @@ from itertools import chain
 import torch
 from torch import Tensor, nn
 
-from nnlo.errors import OptionsError, describe
+from nnlo.errors import OptionsError, describe_error
 from nnlo.model.checks import check_fit
 from nnlo.model.labels import Tensors
 from nnlo.model.losses import Loss
@@ -70,7 +70,7 @@ def replica_of(
     except OptionsError as error:
         raise OptionsError(f"--device: on {device} {error}") from error
     except Exception as error:
-        reason = f"the model cannot be on {device} ({describe(error)})"
+        reason = f"the model cannot be on {device} ({describe_error(error)})"
         raise OptionsError(
             f"--device: {reason}: use registered buffers and fewer ranks a GPU, or give --device cpu"
         ) from error

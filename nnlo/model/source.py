@@ -15,7 +15,7 @@ from torch import nn
 
 from nnlo.errors import OptionsError
 from nnlo.model.user_code import find_running_script, load_file, user_code
-from nnlo.registry import nearest
+from nnlo.registry import closest_names
 
 
 class ModelSource:
@@ -148,7 +148,7 @@ class ModelSource:
 
 def _parameter_advice(name: str, known: Iterable[str]) -> str:
     """The advice for an unknown parameter name: choose one of `known`."""
-    similar = nearest(name, known)
+    similar = closest_names(name, known)
     choice = f"choose among {', '.join(known)}" if known else "it has none: drop it"
     return f"{choice} (did you mean {similar[0]}?)" if similar else choice
 

@@ -11,8 +11,8 @@ from torch import Tensor, nn
 from nnlo.errors import DataError
 from nnlo.model.labels import Tensors, first_tensor
 from nnlo.model.losses import Loss
+from nnlo.model.metric_sums import compute_means, weighted_sum_names
 from nnlo.model.metrics import Metric
-from nnlo.model.sums import means_of, weighted_sum_names
 from nnlo.model.weighted_loss import WeightedLoss
 
 
@@ -89,7 +89,7 @@ def evaluate(
     """
     sums: Tensor | None = None
     samples = 0
-    with evaluating(module):
+    with eval_without_grad(module):
         for x, y in batches:
             labels = first_tensor(y)
             output = forward(module, x)
@@ -106,7 +106,7 @@ def evaluate(
     names = ("loss", *(metric.name for metric in metrics))
     if isinstance(loss, WeightedLoss):
         names = weighted_sum_names(names, 1 if isinstance(output, Tensor) else len(output))
-    return means_of(names, sums.tolist(), samples)
+    return compute_means(names, sums.tolist(), samples)
 
 
 def sum_names(loss: Loss, metrics: Sequence[Metric]) -> tuple[str, ...]:
@@ -114,14 +114,14 @@ def sum_names(loss: Loss, metrics: Sequence[Metric]) -> tuple[str, ...]:
     return loss.sum_names(("loss", *(metric.name for metric in metrics)))
 
 
-def enter_training(module: nn.Module) -> None:
+def enter_training_mode(module: nn.Module) -> None:
     """Call `train()` if a module overrides it, which it may do to keep parts of the model in eval mode."""
     if any(getattr(submodule.train, "__func__", None) is not nn.Module.train for submodule in module.modules()):
         module.train()
 
 
 @contextmanager
-def evaluating(module: nn.Module) -> Iterator[None]:
+def eval_without_grad(module: nn.Module) -> Iterator[None]:
     """Eval mode without gradients; afterwards every submodule's mode is restored."""
     with eval_mode(module), torch.no_grad():
         yield

@@ -15,7 +15,7 @@ from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any
 
-from nnlo.errors import NnloError, OptionsError, located
+from nnlo.errors import NnloError, OptionsError, describe_with_location
 
 
 @contextmanager
@@ -31,7 +31,7 @@ def user_code(what: str, file: str | None = None) -> Iterator[None]:
     except (Exception, SystemExit) as error:
         line = _error_line(file, error)
         location = f"{what}, line {line}" if line else what
-        raise OptionsError(f"{location}: {located(error, file)}") from error
+        raise OptionsError(f"{location}: {describe_with_location(error, file)}") from error
 
 
 class _UncachedLoader(importlib.machinery.SourceFileLoader):
@@ -69,7 +69,7 @@ def load_file(path: Path, what: str) -> ModuleType:
     return module
 
 
-def named_object(spec: str, what: str, kind: str, fits: Callable[[Any], bool]) -> Any:
+def load_object(spec: str, what: str, kind: str, fits: Callable[[Any], bool]) -> Any:
     """Import the object that a user names. The script that is being run may name its own objects.
 
     Args:
@@ -104,7 +104,7 @@ def load_function(spec: str, what: str) -> Callable[..., Any]:
 
     A class is instantiated. Raises OptionsError.
     """
-    target = named_object(spec, what, "callable", fits=callable)
+    target = load_object(spec, what, "callable", fits=callable)
     with user_code(what):
         function = target() if isinstance(target, type) else target
     if not callable(function):

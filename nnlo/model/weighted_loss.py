@@ -11,11 +11,11 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
+from nnlo.model.label_weights import LabelForm, Weighting
 from nnlo.model.labels import Tensors, pair_outputs
 from nnlo.model.losses import Loss
+from nnlo.model.metric_sums import weighted_sum_names
 from nnlo.model.metrics import METRICS, CustomMetric, Metric
-from nnlo.model.sums import weighted_sum_names
-from nnlo.model.weighting import LabelForm, Weighting
 
 #: A weighted sum and the total weight that divides it, both float64 scalars.
 _Term = tuple[Tensor, Tensor]
@@ -76,7 +76,7 @@ class LabelWeightedLoss(WeightedLoss):
         super().__init__(unweighted, max(1, len(scales)))
         self.weighting = weighting
         self._scales = scales
-        self._default_scale = OutputScale(weighting.given_class_weights(), 1.0)
+        self._default_scale = OutputScale(weighting.explicit_class_weights(), 1.0)
 
     def forms(self, output: Tensors, target: Tensors) -> list[LabelForm]:
         """The form of the labels of each output.
@@ -163,7 +163,7 @@ class ModuleWeightedLoss(WeightedLoss):
         return value, _as_sums(terms)
 
 
-def with_weights(loss: Loss, metrics: Sequence[Metric], weighting: Weighting) -> Loss:
+def apply_weighting(loss: Loss, metrics: Sequence[Metric], weighting: Weighting) -> Loss:
     """The loss with the weights that are asked for, or that it has itself; `loss` if there are none.
 
     Raises:

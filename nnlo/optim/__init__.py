@@ -2,7 +2,7 @@
 
 from nnlo.optim.clip import NO_CLIP, Clip
 from nnlo.optim.flat_optimizer import OPTIMIZERS, FlatOptimizer, OptimizerSpec
-from nnlo.optim.groups import Group, groups_of
+from nnlo.optim.groups import ParameterGroup, groups_of
 from nnlo.optim.schedules import SCHEDULES, Schedule
 
 __all__ = [
@@ -13,6 +13,9 @@ __all__ = [
     "FlatOptimizer",
     "Group",
     "OptimizerSpec",
+    "ParameterGroup",
     "Schedule",
     "groups_of",
 ]
+
+Group = ParameterGroup  # the name in release 0.1.0

@@ -21,11 +21,11 @@ from torch import Tensor
 
 from nnlo.errors import OptionsError
 from nnlo.optim.clip import NO_CLIP, Clip
-from nnlo.optim.groups import GROUPS_SOURCE, Group
-from nnlo.options import flag_of, unboxed
+from nnlo.optim.groups import GROUPS_SOURCE, ParameterGroup
+from nnlo.options import flag_of, to_python_number
 from nnlo.registry import Registry
 from nnlo.runtime.scoped import skip_compiler_import
-from nnlo.tensors.fused import fused
+from nnlo.tensors.fused import run_fused
 
 #: `x` <- Opt(x, gradient), given torch's state of the parameter and torch's settings of its group.
 Kernel: TypeAlias = "Callable[[Tensor, Tensor, dict[str, Any], dict[str, Any]], None]"
@@ -78,11 +78,11 @@ KERNELS: Mapping[type[torch.optim.Optimizer], Kernel] = {
 
 #: Arguments that say how torch runs a step; users cannot set them.
 _INTERNAL_ARGUMENTS = {"params", "foreach", "fused", "capturable", "differentiable", "maximize"}
-ALIASES = {"learning_rate": "lr", "epsilon": "eps"}
+SETTING_ALIASES = {"learning_rate": "lr", "epsilon": "eps"}
 #: Only these types are fused: torch 2.13's fused SGD on the CPU leaves most elements of narrower vectors unchanged.
 FUSED_TYPES = (torch.float32, torch.float64)
 #: Settings that have a command-line flag of their own.
-WITH_FLAG = {"lr", "momentum", "weight_decay"}
+SETTINGS_WITH_FLAG = {"lr", "momentum", "weight_decay"}
 
 
 @dataclass(frozen=True)
@@ -172,7 +172,7 @@ class OptimizerSpec:
         return spec
 
     @skip_compiler_import()
-    def build(self, vector: Tensor, groups: Sequence[Group] = ()) -> FlatOptimizer:
+    def build(self, vector: Tensor, groups: Sequence[ParameterGroup] = ()) -> FlatOptimizer:
         """An optimizer for `vector`, shape (n,); `groups`, if there are any, cover all of it. Raises OptionsError."""
         kind = OPTIMIZERS[self.name]
         fused = self.fused and vector.dtype in FUSED_TYPES and kind.has_fused
@@ -189,15 +189,15 @@ class OptimizerSpec:
 def _normalize_settings(name: str, settings: Mapping[str, Any]) -> dict[str, Any]:
     """Settings of the optimizer `name` by torch's names. Raises OptionsError for those that it does not have."""
     known = OPTIMIZERS[name].parameters()
-    for alias, setting in ALIASES.items():
+    for alias, setting in SETTING_ALIASES.items():
         if {alias, setting} <= settings.keys():
             raise OptionsError(f"optimizer '{name}': '{setting}' and '{alias}' are the same: give one of them")
     for key, value in settings.items():
         if isinstance(value, float) and not math.isfinite(value):
             raise OptionsError(f"optimizer '{name}': {key} must be a finite number, not {value}")
-    renamed = {ALIASES.get(key, key): unboxed(value) for key, value in settings.items()}
+    renamed = {SETTING_ALIASES.get(key, key): to_python_number(value) for key, value in settings.items()}
     if unknown := sorted(set(renamed) - set(known)):
-        flag = f" ({flag_of(unknown[0])})" if unknown[0] in WITH_FLAG else ""
+        flag = f" ({flag_of(unknown[0])})" if unknown[0] in SETTINGS_WITH_FLAG else ""
         raise OptionsError(f"optimizer '{name}' has no setting '{unknown[0]}'{flag}: it has {', '.join(known)}")
     _check_numbers(name, renamed)
     return renamed
@@ -233,12 +233,12 @@ class ParameterSlice:
 
 
 def _make_param_groups(
-    name: str, vector: Tensor, groups: Sequence[Group]
+    name: str, vector: Tensor, groups: Sequence[ParameterGroup]
 ) -> tuple[list[ParameterSlice], list[dict[str, Any]]]:
     """The slices of the vector, and its parameter groups in torch's format."""
     parts: list[ParameterSlice] = []
     param_groups: list[dict[str, Any]] = []
-    for index, group in enumerate(groups or [Group({}, ((0, len(vector)),))]):
+    for index, group in enumerate(groups or [ParameterGroup({}, ((0, len(vector)),))]):
         group_slices = [
             ParameterSlice(torch.nn.Parameter(vector[start:stop]), index, start, stop, stop - start == len(vector))
             for start, stop in group.runs
@@ -294,7 +294,7 @@ class FlatOptimizer:
         if not plain or any(group["momentum"] or group["weight_decay"] for group in groups):
             return False
         pieces = [(part.view(vector), part.view(gradient), groups[part.group]["lr"]) for part in self._slices]
-        return all(fused("descend", piece, rate) for *piece, rate in pieces)
+        return all(run_fused("descend", piece, rate) for *piece, rate in pieces)
 
     def _torch_step(self, vector: Tensor, gradient: Tensor) -> None:
         """Take the step with torch's own code, which also creates the state."""

@@ -9,20 +9,22 @@ from typing import Any
 from torch import nn
 
 from nnlo.errors import OptionsError
-from nnlo.tensors.flat import Layout, Slot
+from nnlo.tensors.flat import Layout, TensorSlot
 
 GROUPS_SOURCE = "param_groups()"
 
 
 @dataclass(frozen=True)
-class Group:
+class ParameterGroup:
     """A parameter group: `settings` override those of the optimizer for `runs`, ranges [start, stop) of the vector."""
 
     settings: Mapping[str, Any]
     runs: tuple[tuple[int, int], ...]
 
 
-def groups_of(module: nn.Module, layout: Layout, wanted: Iterable[Mapping[str, Any]] | None) -> tuple[Group, ...]:
+def groups_of(
+    module: nn.Module, layout: Layout, wanted: Iterable[Mapping[str, Any]] | None
+) -> tuple[ParameterGroup, ...]:
     """Translate torch's parameter groups into ranges of the flat vector.
 
     Args:
@@ -41,14 +43,16 @@ def groups_of(module: nn.Module, layout: Layout, wanted: Iterable[Mapping[str, A
     trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
     slots = {id(parameter): slot for parameter, slot in zip(trained, layout.parameters, strict=True)}
     known = {id(parameter) for parameter in module.parameters()}
-    explicit: list[tuple[dict[str, Any], list[Slot]]] = []
+    explicit: list[tuple[dict[str, Any], list[TensorSlot]]] = []
     taken: set[int] = set()
     for group in _list_groups(wanted):
         settings = {key: value for key, value in group.items() if key != "params"}
         members = _claim_parameters(group["params"], known, taken)
         explicit.append((settings, [slots[key] for key in members if key in slots]))
-    rest: list[Slot] = [slot for key, slot in slots.items() if key not in taken]
-    return tuple(Group(settings, _merge_ranges(members)) for settings, members in [({}, rest), *explicit] if members)
+    rest: list[TensorSlot] = [slot for key, slot in slots.items() if key not in taken]
+    return tuple(
+        ParameterGroup(settings, _merge_ranges(members)) for settings, members in [({}, rest), *explicit] if members
+    )
 
 
 def _list_groups(description: Any) -> list[Mapping[str, Any]]:
@@ -77,21 +81,23 @@ def _claim_parameters(params: Any, known: set[int], taken: set[int]) -> list[int
     return [id(member) for member in members]
 
 
-def without_decay(groups: Sequence[Group], layout: Layout, names: Collection[str]) -> tuple[Group, ...]:
+def exclude_from_decay(
+    groups: Sequence[ParameterGroup], layout: Layout, names: Collection[str]
+) -> tuple[ParameterGroup, ...]:
     """The groups, but with a weight decay of 0 for the parameters of these names."""
-    result: list[Group] = []
-    for group in groups or [Group({}, _merge_ranges(layout.parameters))]:
+    result: list[ParameterGroup] = []
+    for group in groups or [ParameterGroup({}, _merge_ranges(layout.parameters))]:
         members = [slot for slot in layout.parameters if any(a <= slot.offset < b for a, b in group.runs)]
         decayed = [slot for slot in members if slot.name not in names]
         exempt = [slot for slot in members if slot.name in names]
         result += [
-            Group(group.settings, _merge_ranges(decayed)),
-            Group({**group.settings, "weight_decay": 0.0}, _merge_ranges(exempt)),
+            ParameterGroup(group.settings, _merge_ranges(decayed)),
+            ParameterGroup({**group.settings, "weight_decay": 0.0}, _merge_ranges(exempt)),
         ]
     return tuple(group for group in result if group.runs)
 
 
-def _merge_ranges(slots: Sequence[Slot]) -> tuple[tuple[int, int], ...]:
+def _merge_ranges(slots: Sequence[TensorSlot]) -> tuple[tuple[int, int], ...]:
     """The ranges of the vector that the slots take, with adjacent ones merged."""
     runs: list[tuple[int, int]] = []
     for slot in sorted(slots, key=lambda slot: slot.offset):

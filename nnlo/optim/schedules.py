@@ -19,7 +19,7 @@ from nnlo.errors import OptionsError
 from nnlo.options import Options, option
 from nnlo.registry import Registry
 
-Function: TypeAlias = "Callable[[float], float]"
+ScheduleFunction: TypeAlias = "Callable[[float], float]"
 
 #: The number of points at which a schedule is checked before training.
 _CHECKED_POINTS = 1000
@@ -33,7 +33,10 @@ class Schedule(Options):
 
     @classmethod
     def of(
-        cls, what: str | Schedule | Function | None = None, params: Mapping[str, Any] | None = None, warmup: float = 0.0
+        cls,
+        what: str | Schedule | ScheduleFunction | None = None,
+        params: Mapping[str, Any] | None = None,
+        warmup: float = 0.0,
     ) -> Schedule:
         """Create a schedule from its name and parameters, or from a function of the epoch. Raises OptionsError.
 
@@ -46,7 +49,7 @@ class Schedule(Options):
         if not isinstance(what, str | None):
             raise OptionsError(f"schedule must be a name, a Schedule or a function of the epoch, not {what!r}")
         kind = SCHEDULES[what or "constant"]
-        known = parameters(what or "constant")
+        known = schedule_parameters(what or "constant")
         if unknown := sorted(set(params or {}) - set(known)):
             raise _unknown_parameter_error(what or "constant", unknown[0], known)
         if warmup < 0:
@@ -189,19 +192,19 @@ def _progress(epoch: float, epochs: float) -> float:
     return min(1.0, epoch / epochs) if epochs > 0 else 1.0
 
 
-def parameters(schedule: str) -> list[str]:
+def schedule_parameters(schedule: str) -> list[str]:
     """The parameters of a schedule, by its name."""
     return [field.name for field in fields(SCHEDULES[schedule]) if field.name != "warmup"]
 
 
-def having(parameter: str) -> list[str]:
+def schedules_with_parameter(parameter: str) -> list[str]:
     """The schedules with a parameter of that name."""
-    return [name for name in SCHEDULES if parameter in parameters(name)]
+    return [name for name in SCHEDULES if parameter in schedule_parameters(name)]
 
 
 def _unknown_parameter_error(schedule: str, name: str, known: Sequence[str]) -> OptionsError:
     """The error for a parameter that the schedule does not have; it names the schedules that do."""
-    others = having(name)
+    others = schedules_with_parameter(name)
     fix = f"name a --schedule that has it: {', '.join(others)}" if others else "drop it or name another --schedule"
     has = f"it has {', '.join(known)}" if known else "it has none"
     return OptionsError(f"--schedule-params: --schedule {schedule} has no parameter '{name}': {has}; {fix}")

@@ -8,10 +8,10 @@ from typing import Any
 from torch import Tensor
 
 from nnlo.optim.flat_optimizer import FlatOptimizer
-from nnlo.tensors.flat import aligned
+from nnlo.tensors.flat import align_up
 
 
-def can_share(optimizer: FlatOptimizer) -> bool:
+def can_share_state(optimizer: FlatOptimizer) -> bool:
     """Whether the state can exist before the first step, as it must if several processes are to share it."""
     return not any(group.get("dampening") for group in optimizer.optimizer.param_groups)
 
@@ -25,11 +25,11 @@ def _state_tensors(optimizer: FlatOptimizer) -> Iterator[tuple[dict[str, Any], s
 
 
 def state_bytes(optimizer: FlatOptimizer) -> int:
-    """The memory that `share` needs, in bytes. The optimizer's state must exist."""
-    return sum(aligned(value.nbytes) for _, _, value in _state_tensors(optimizer))
+    """The memory that `share_state` needs, in bytes. The optimizer's state must exist."""
+    return sum(align_up(value.nbytes) for _, _, value in _state_tensors(optimizer))
 
 
-def share(optimizer: FlatOptimizer, memory: Tensor, keeps: bool) -> None:
+def share_state(optimizer: FlatOptimizer, memory: Tensor, keeps: bool) -> None:
     """Move the optimizer's state into shared memory.
 
     Args:
@@ -41,4 +41,4 @@ def share(optimizer: FlatOptimizer, memory: Tensor, keeps: bool) -> None:
     for state, name, value in list(_state_tensors(optimizer)):
         view = memory[start : start + value.nbytes].view(value.dtype).view(value.shape)
         state[name] = view.copy_(value) if keeps else view
-        start += aligned(value.nbytes)
+        start += align_up(value.nbytes)

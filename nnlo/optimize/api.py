@@ -9,14 +9,14 @@ from typing import Any
 from nnlo.manager import MPIManager
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.objective import DEFAULT_OBJECTIVE, FigureOfMerit
-from nnlo.optimize.plan import Plan
+from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.pruners import check_folds, pruner_of
 from nnlo.optimize.search import Limits, Search
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Space
-from nnlo.optimize.space_file import space_of
+from nnlo.optimize.space_file import parse_space
 from nnlo.optimize.space_skopt import space_from_skopt
-from nnlo.options import unboxed
+from nnlo.options import to_python_number
 from nnlo.topology import Blocks
 
 
@@ -76,10 +76,10 @@ def optimize(
     blocks = Blocks.of(comm.size, block_size)
     objective = FigureOfMerit.of(figure)
     check_folds(pruner, folds)
-    seed = unboxed(seed)
+    seed = to_python_number(seed)
     method = SEARCHERS[searcher](_as_space(space), seed, iterations, **settings)
     path = None if folder is None else Path(folder)
-    plan = Plan(
+    plan = SearchPlan(
         method,
         pruner_of(pruner, epochs, method.trials),
         objective,
@@ -99,4 +99,4 @@ def _as_space(space: Space | Mapping[str, Any] | Sequence[Any]) -> Space:
     """Convert any of the accepted descriptions to a search space. Raises OptionsError."""
     if isinstance(space, Space):
         return space
-    return space_of(space) if isinstance(space, Mapping) else space_from_skopt(space, "the space")
+    return parse_space(space) if isinstance(space, Mapping) else space_from_skopt(space, "the space")

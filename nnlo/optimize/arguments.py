@@ -13,7 +13,7 @@ from nnlo.optimize.search import MAX_FAILURES
 from nnlo.optimize.searchers import SEARCHERS, Searcher
 from nnlo.optimize.space import Space
 from nnlo.options import Options, flag_of, option
-from nnlo.training.config.checkpoint import seconds_of
+from nnlo.training.config.checkpoint import parse_duration
 
 POPULATION = 10
 GRID_POINTS = 5
@@ -90,7 +90,7 @@ class SearchArguments(Options):
     @property
     def seconds(self) -> float | None:
         """The seconds after which no more trials begin; None for no limit. Raises OptionsError."""
-        return None if self.timeout is None else seconds_of("--timeout", self.timeout)
+        return None if self.timeout is None else parse_duration("--timeout", self.timeout)
 
     def build_searcher(self, space: Space) -> Searcher:
         """The searcher that these options describe. Raises OptionsError."""

@@ -11,12 +11,12 @@ from typing import Any
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
 from nnlo.errors import PeerLost
-from nnlo.optimize.protocol import EpochDecision, EpochVerdict, Outcome, Work
+from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome
 from nnlo.roles.blob_channel import BlobChannel
 
 COORDINATOR = 0
 #: Serialises the trained weights of a trial when it is called.
-Weights = Callable[[], bytes]
+WeightsSerializer = Callable[[], bytes]
 
 
 class CoordinatorLink:
@@ -29,29 +29,29 @@ class CoordinatorLink:
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
         self._channel = BlobChannel(transport, transport.peers[COORDINATOR])
-        self.last = EpochVerdict(EpochDecision.ON)
+        self.verdict = EpochVerdict(EpochDecision.CONTINUE)
 
     def begin_trial(self, until: int) -> None:
         """Reset the verdict for a new trial, which is to train until the end of epoch `until`."""
-        self.last = EpochVerdict(EpochDecision.ON, until)
+        self.verdict = EpochVerdict(EpochDecision.CONTINUE, until)
 
-    async def epoch(self, epoch: int, value: float) -> EpochVerdict:
+    async def report_epoch(self, epoch: int, value: float) -> EpochVerdict:
         """Report the metric value after an epoch, counted from 1, and return the coordinator's verdict."""
-        if self.last.say is EpochDecision.ON:
-            await self._send({"epoch": epoch, "until": self.last.until, "value": value})
+        if self.verdict.decision is EpochDecision.CONTINUE:
+            await self._send({"epoch": epoch, "until": self.verdict.until, "value": value})
             await self._receive_verdict()
-        return self.last
+        return self.verdict
 
     async def report_fold_epoch(self) -> None:
         """Report that one fold has finished an epoch, which gives the trial no metric value yet."""
         await self._send({"fold_epoch": True})
 
-    async def asked(self) -> EpochVerdict:
+    async def poll_verdict(self) -> EpochVerdict:
         """Return the latest verdict without waiting. The coordinator sends one within an epoch to end all trials."""
         self._transport.progress()
-        if self.last.say is EpochDecision.ON and self._channel.listen().ready:
+        if self.verdict.decision is EpochDecision.CONTINUE and self._channel.listen().ready:
             await self._receive_verdict()
-        return self.last
+        return self.verdict
 
     async def receive_assignment(self) -> Mapping[str, Any] | None:
         """Wait for the next assignment and return its fields; None when the search is over."""
@@ -60,13 +60,13 @@ class CoordinatorLink:
             await self._send({"bye": True})
         return message.get("assignment")
 
-    async def report_outcome(self, outcome: Outcome, weights: Weights | None) -> None:
+    async def report_outcome(self, outcome: TrialOutcome, weights: WeightsSerializer | None) -> None:
         """Report how the trial ended. The weights are serialised and sent only if the coordinator asks for them."""
         await self._send({"outcome": asdict(outcome), "has_weights": weights is not None})
         if weights is not None and (await self._receive("send_weights"))["send_weights"]:
             await self._channel.send(weights())
 
-    async def gone(self, reason: str) -> None:
+    async def report_lost(self, reason: str) -> None:
         """Report that this block cannot train any more."""
         await self._send({"lost": reason})
 
@@ -75,7 +75,7 @@ class CoordinatorLink:
 
     async def _receive_verdict(self) -> None:
         decision, until, reason = (await self._receive("verdict"))["verdict"]
-        self.last = EpochVerdict(EpochDecision(decision), until, reason)
+        self.verdict = EpochVerdict(EpochDecision(decision), until, reason)
 
     async def _receive(self, *keys: str) -> dict[str, Any]:
         """Wait for a message with one of these keys. Others are obsolete: they crossed with one from this block."""
@@ -85,13 +85,13 @@ class CoordinatorLink:
                 return message
 
 
-class Trainer(ABC):
+class TrialTrainer(ABC):
     """Trains trials on the ranks of a block."""
 
     @abstractmethod
     async def train(
-        self, group: Transport, assignment: Work, link: CoordinatorLink | None
-    ) -> tuple[Outcome | None, Weights | None]:
+        self, group: Transport, assignment: TrialAssignment, link: CoordinatorLink | None
+    ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
         """Train a trial. All ranks of the block call this.
 
         Args:
@@ -110,7 +110,7 @@ class Trainer(ABC):
 class BlockRunner:
     """The main loop of a rank in a block."""
 
-    def __init__(self, transport: Transport, trainer: Trainer) -> None:
+    def __init__(self, transport: Transport, trainer: TrialTrainer) -> None:
         self._transport = transport
         self._trainer = trainer
 
@@ -123,7 +123,7 @@ class BlockRunner:
             if lost.peer == COORDINATOR:
                 raise
             if link:
-                await link.gone(lost.reason)
+                await link.report_lost(lost.reason)
 
     async def _serve(self, group: Transport, link: CoordinatorLink | None) -> None:
         while True:
@@ -131,7 +131,7 @@ class BlockRunner:
             fields = (await all_gather_object(group, received))[0]
             if fields is None:
                 return
-            assignment = Work(**fields)
+            assignment = TrialAssignment(**fields)
             await self._trainer.drop_lost_ranks(group)
             if link:
                 link.begin_trial(assignment.until)

@@ -10,7 +10,7 @@ from typing import Any
 from nnlo.algos import MODES
 from nnlo.errors import OptionsError
 from nnlo.optimize.trial import Parameters
-from nnlo.options import Options, fields_of, flag_of, hints_of, parse_params, plain_type
+from nnlo.options import Options, fields_of, flag_of, hints_of, parse_params, unwrap_optional
 from nnlo.training.config.core import (
     DataArguments,
     ModelArguments,
@@ -61,7 +61,7 @@ def _accepts_none(name: str) -> bool:
     if name not in declared:
         return False
     section, field = declared[name]
-    kind, optional = plain_type(hints_of(section)[name])
+    kind, optional = unwrap_optional(hints_of(section)[name])
     return optional and (kind is not str or bool(field.metadata["choices"]))
 
 

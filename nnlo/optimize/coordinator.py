@@ -12,33 +12,33 @@ from typing import Any
 from nnlo.comm.base import Task, Transport, Waitable
 from nnlo.errors import PeerLost, TrainingError
 from nnlo.logs import LOG
-from nnlo.optimize.protocol import EpochDecision, EpochVerdict, Outcome, Work
+from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome
 from nnlo.optimize.search import Search
 from nnlo.optimize.trial import Parameters, Status, Trial
 from nnlo.roles.blob_channel import BlobChannel
 from nnlo.topology import Blocks
-from nnlo.training.signals import Signals
+from nnlo.training.signals import SignalCatcher
 
 #: Seconds between checks of the clock and of signals while no messages arrive.
 POLL_SECONDS = 1.0
 
 
-class Watcher:
+class SearchObserver:
     """Receives the events of a search. This base class ignores them.
 
     Attributes:
         keeps: Whether the blocks are to send the weights of each new best trial.
     """
 
-    keeps = True
+    needs_weights = True
 
-    def ended(self, trial: Trial, weights: bytes | None) -> None:
+    def on_trial_end(self, trial: Trial, weights: bytes | None) -> None:
         """Called when a trial has ended or is paused, with its serialised weights if it is the best so far."""
 
-    def changed(self) -> None:
+    def on_progress(self) -> None:
         """Called after each round of messages, or after POLL_SECONDS without any."""
 
-    def over(self) -> None:
+    def on_search_end(self) -> None:
         """Called when the search has ended, complete or not."""
 
 
@@ -51,7 +51,7 @@ class SearchCoordinator:
     """
 
     def __init__(
-        self, transport: Transport, blocks: Blocks, search: Search, observer: Watcher, signals: Signals
+        self, transport: Transport, blocks: Blocks, search: Search, observer: SearchObserver, signals: SignalCatcher
     ) -> None:
         self._transport = transport
         self.search = search
@@ -61,7 +61,7 @@ class SearchCoordinator:
             block: BlobChannel(transport, transport.peers[blocks.head(block)]) for block in range(1, blocks.count + 1)
         }
         self._idle_blocks = list(self._channels)
-        self._assignments: dict[int, Work] = {}  # by block
+        self._assignments: dict[int, TrialAssignment] = {}  # by block
         self._proposal_task: Task[Parameters] | None = None
         self._proposal_for = (0, 0)  # the trial's number, and how many results the searcher was given
         self.halt_decision: EpochDecision | None = None
@@ -75,10 +75,10 @@ class SearchCoordinator:
             for block in [block for block, channel in self._channels.items() if channel.listen() in ready]:
                 await self._receive(block)
             await self._halt_if_due()
-            self._observer.changed()
-        if self.halt_decision is not EpochDecision.LEAVE:
+            self._observer.on_progress()
+        if self.halt_decision is not EpochDecision.INTERRUPT:
             self.search.finish()
-        self._observer.over()
+        self._observer.on_search_end()
         await self._shut_down_blocks()
 
     def _waitables(self) -> list[Waitable]:
@@ -147,9 +147,9 @@ class SearchCoordinator:
             return
         previous_best = self.search.best
         trial = self.search.end(number, outcome)
-        is_needed = self._observer.keeps and self.search.best is trial and trial is not previous_best
+        is_needed = self._observer.needs_weights and self.search.best is trial and trial is not previous_best
         weights = await self._fetch_weights(block, is_needed) if message["has_weights"] else None
-        self._observer.ended(trial, weights)
+        self._observer.on_trial_end(trial, weights)
 
     async def _fetch_weights(self, block: int, is_needed: bool) -> bytes | None:
         """Tell a block whether to send its weights, and return them; None if not needed, or if the block is lost."""
@@ -191,9 +191,11 @@ class SearchCoordinator:
         """
         self.signal_name = self.signal_name or self._signals.caught
         if self.halt_decision is None and self.signal_name is not None:
-            await self._halt(EpochDecision.LEAVE, self.signal_name)
+            await self._halt(EpochDecision.INTERRUPT, self.signal_name)
         elif self.halt_decision is None and self.search.halts:
-            await self._halt(EpochDecision.LEAVE if self.search.gave_up else EpochDecision.STOP, self.search.closing)
+            await self._halt(
+                EpochDecision.INTERRUPT if self.search.gave_up else EpochDecision.STOP, self.search.closing
+            )
 
     async def _halt(self, decision: EpochDecision, reason: str | None) -> None:
         self.halt_decision = decision
@@ -209,6 +211,6 @@ class SearchCoordinator:
                 await channel.receive_all()
 
 
-def _parse_outcome(fields: Mapping[str, Any]) -> Outcome:
+def _parse_outcome(fields: Mapping[str, Any]) -> TrialOutcome:
     sequences = {name: tuple(fields[name]) for name in ("folds", "figures")}
-    return Outcome(**{**fields, **sequences, "status": Status(fields["status"])})
+    return TrialOutcome(**{**fields, **sequences, "status": Status(fields["status"])})

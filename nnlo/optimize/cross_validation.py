@@ -18,21 +18,21 @@ import numpy as np
 
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
-from nnlo.comm.mpi.world import drive
+from nnlo.comm.mpi.world import run_coroutine
 from nnlo.data.fold import Fold
-from nnlo.data.lists import FileList, file_list
+from nnlo.data.lists import FileList, resolve_files
 from nnlo.errors import Finished, NnloError, OptionsError, PeerLost, Preempted
-from nnlo.optimize.block import CoordinatorLink, Trainer, Weights
+from nnlo.optimize.block import CoordinatorLink, TrialTrainer, WeightsSerializer
 from nnlo.optimize.files import trial_folder
 from nnlo.optimize.objective import FigureOfMerit
-from nnlo.optimize.protocol import Outcome, Work
+from nnlo.optimize.protocol import TrialAssignment, TrialOutcome
 from nnlo.optimize.trainer import ManagerFactory, TrainingRunner
 from nnlo.optimize.trial import Status
-from nnlo.topology.blocks import LEAST
+from nnlo.topology.blocks import MIN_BLOCK_SIZE
 from nnlo.training.callbacks import Callback, Logs
-from nnlo.training.checkpoint.contents import RECORD
-from nnlo.training.checkpoint.store import newest
-from nnlo.training.signals import Signals
+from nnlo.training.checkpoint.contents import RECORD_FILE
+from nnlo.training.checkpoint.store import find_latest_checkpoint
+from nnlo.training.signals import SignalCatcher
 
 
 @dataclass(frozen=True)
@@ -53,7 +53,7 @@ class FoldGroup:
 
 def pool_files(train_list: FileList, val_list: FileList) -> list[str]:
     """The files of both lists without duplicates, so that each file is in exactly one validation part."""
-    files = file_list(train_list, "--train-data") + file_list(val_list, "--val-data")
+    files = resolve_files(train_list, "--train-data") + resolve_files(val_list, "--val-data")
     by_real_path: dict[str, str] = {}
     for file in files:
         by_real_path.setdefault(os.path.realpath(file), file)
@@ -83,7 +83,7 @@ def fold_groups(ranks: Sequence[int], folds: int) -> list[FoldGroup]:
 
     If ranks or folds cannot be divided evenly, the first groups get one more.
     """
-    groups = max(1, min(folds, len(ranks) // LEAST))
+    groups = max(1, min(folds, len(ranks) // MIN_BLOCK_SIZE))
     return [
         FoldGroup(tuple(group_ranks), tuple(group_folds))
         for group_ranks, group_folds in zip(
@@ -117,10 +117,10 @@ class _FoldProgressCallback(Callback):
         self._link = link
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
-        drive(self._link.report_fold_epoch())
+        run_coroutine(self._link.report_fold_epoch())
 
 
-class FoldTrainer(Trainer):
+class FoldTrainer(TrialTrainer):
     """Trains the folds of each trial on the ranks of a block, `comm`. Their weights are not kept."""
 
     def __init__(
@@ -130,7 +130,7 @@ class FoldTrainer(Trainer):
         build: ManagerFactory,
         objective: FigureOfMerit,
         folder: Path | None,
-        signals: Signals,
+        signals: SignalCatcher,
     ) -> None:
         own_group = fold_group_of(comm.rank, comm.size, folds)
         self._num_folds = folds
@@ -140,8 +140,8 @@ class FoldTrainer(Trainer):
         self._runner = TrainingRunner(comm.Split(own_group.ranks[0], comm.rank), build, signals)
 
     async def train(
-        self, group: Transport, assignment: Work, link: CoordinatorLink | None
-    ) -> tuple[Outcome | None, Weights | None]:
+        self, group: Transport, assignment: TrialAssignment, link: CoordinatorLink | None
+    ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
         """Train all folds. Raises PeerLost on all remaining ranks if one has died, since folds need every rank."""
         try:
             own_results = {fold: self._train_fold(assignment, fold, link) for fold in self._own_folds}
@@ -155,7 +155,7 @@ class FoldTrainer(Trainer):
         results = {int(fold): result for by_fold, _ in reports for fold, result in by_fold.items()}
         return (_combine_folds([results[fold] for fold in range(self._num_folds)]) if link else None), None
 
-    def _train_fold(self, assignment: Work, fold: int, link: CoordinatorLink | None) -> FoldResult:
+    def _train_fold(self, assignment: TrialAssignment, fold: int, link: CoordinatorLink | None) -> FoldResult:
         checkpoints = self._folder and trial_folder(self._folder, assignment.number) / f"fold-{fold}"
         try:
             split = Fold(fold, self._num_folds)
@@ -175,8 +175,8 @@ class FoldTrainer(Trainer):
 
 def _read_final_history(checkpoints: Path | None) -> Mapping[str, Any] | None:
     """The history of a fold that an earlier job has trained to its end, from its last checkpoint."""
-    checkpoint = newest(checkpoints) if checkpoints is not None else None
-    history: dict[str, Any] | None = checkpoint.tree(RECORD)["history"] if checkpoint else None
+    checkpoint = find_latest_checkpoint(checkpoints) if checkpoints is not None else None
+    history: dict[str, Any] | None = checkpoint.read_tree(RECORD_FILE)["history"] if checkpoint else None
     return history
 
 
@@ -185,14 +185,14 @@ def fold_group_of(rank: int, ranks: int, folds: int) -> FoldGroup:
     return next(group for group in fold_groups(range(ranks), folds) if rank in group.ranks)
 
 
-def _combine_folds(results: Sequence[FoldResult]) -> Outcome:
+def _combine_folds(results: Sequence[FoldResult]) -> TrialOutcome:
     """Combine the results of a trial's folds; its metric value is the mean of theirs."""
     if None in results:
-        return Outcome(Status.RUNNING, reason="a signal")
+        return TrialOutcome(Status.RUNNING, reason="a signal")
     curves = [result for result in results if isinstance(result, list)]
     if reasons := [result for result in results if isinstance(result, str)]:
-        return Outcome(Status.FAILED, reason="; ".join(reasons))
+        return TrialOutcome(Status.FAILED, reason="; ".join(reasons))
     last = [curve[-1] if curve else math.nan for curve in curves]
     mean, spread = mean_and_spread(last)
     means = [mean_and_spread(values)[0] for values in zip(*curves, strict=False)]
-    return Outcome(Status.DONE, mean, spread, tuple(last), figures=tuple(means))
+    return TrialOutcome(Status.DONE, mean, spread, tuple(last), figures=tuple(means))

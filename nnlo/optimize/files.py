@@ -17,7 +17,14 @@ from nnlo.optimize.protocol import write_packed_weights
 from nnlo.optimize.results import write_results
 from nnlo.optimize.search import Search
 from nnlo.optimize.trial import Status, Trial
-from nnlo.training.io.atomic import WriteError, attempted, discard, joined, replacing, superseding
+from nnlo.training.io.atomic import (
+    WriteError,
+    atomic_write,
+    merge_write_errors,
+    remove_if_possible,
+    try_overwrite,
+    try_write,
+)
 from nnlo.training.io.weights import WeightFiles
 
 COMMAND_FILE = "best_command.sh"
@@ -72,14 +79,14 @@ class SearchFiles:
         for folder in self.folder.glob(CHECKPOINT_PATTERN):
             shutil.rmtree(folder, ignore_errors=True)
         for path in (self.origin, *self.weights, self.folder / COMMAND_FILE):
-            discard(path)
+            remove_if_possible(path)
 
     def on_trial_ended(self, search: Search, trial: Trial, weights: bytes | None) -> None:
         """Update the files when a trial has ended or is paused. `weights` are given if it is the best so far."""
         if trial.status is not Status.RESTING:
             shutil.rmtree(trial_folder(self.folder, trial.number), ignore_errors=True)
         if weights is not None:
-            self._weights_error = _log_error(attempted(partial(self._write_weights, trial, weights)))
+            self._weights_error = _log_error(try_write(partial(self._write_weights, trial, weights)))
         self._table_is_stale = True
         self.refresh_table(search)
 
@@ -89,14 +96,14 @@ class SearchFiles:
         is_due = rows <= SHORT_TABLE or search.clock() >= self._table_written_at + rows * SECONDS_PER_ROW
         if self._table_is_stale and is_due:
             self._table_is_stale = False
-            _log_error(attempted(partial(self._write_table, search)))
+            _log_error(try_write(partial(self._write_table, search)))
             self._table_written_at = search.clock()
 
     def _write_weights(self, trial: Trial, weights: bytes) -> None:
         """Write a trial's weights, and only then their origin: a job may die or run out of disk space in between."""
-        discard(self.origin)
+        remove_if_possible(self.origin)
         write_packed_weights(self.weights, weights)
-        with replacing(self.origin) as scratch:
+        with atomic_write(self.origin) as scratch:
             scratch.write_text(json.dumps(_weights_origin(trial), indent=1) + "\n", encoding="utf-8")
 
     def finish(self, search: Search) -> None:
@@ -104,12 +111,14 @@ class SearchFiles:
         for number in search.ended:
             shutil.rmtree(trial_folder(self.folder, number), ignore_errors=True)
         writers = [partial(write, search) for write in (self._write_table, self._write_command, self._write_plots)]
-        self.write_error = joined([self._weights_error, *(_log_error(superseding(write)) for write in writers)])
+        self.write_error = merge_write_errors(
+            [self._weights_error, *(_log_error(try_overwrite(write)) for write in writers)]
+        )
         if not self._has_weights_of(search.best):
             if any(path.exists() for path in self.weights):
                 LOG.warning("%s: deleted, as no weights of the best trial were kept", self.weights.pt)
             for path in (self.origin, *self.weights):
-                discard(path)
+                remove_if_possible(path)
         self.paths = [path for path in (*self.paths, *self.weights, self.origin) if path.is_file()]
 
     def _has_weights_of(self, best: Trial | None) -> bool:
@@ -130,7 +139,7 @@ class SearchFiles:
         if search.best is None or self._command is None:
             return
         path = self.folder / COMMAND_FILE
-        with replacing(path) as scratch:
+        with atomic_write(path) as scratch:
             scratch.write_text(f"cd {quote(os.getcwd())}\n{self._command(search.best)}\n", encoding="utf-8")
         self.paths.append(path)
 

@@ -22,10 +22,10 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.optimize.trial import BusyInterval, Status, Trial
 from nnlo.training.checkpoint.store import write_all
-from nnlo.training.formatting import plural
-from nnlo.training.io.atomic import WriteError, flush, writing
-from nnlo.training.io.history_reader import NUMBER, fits
-from nnlo.training.io.strict_json import strict
+from nnlo.training.formatting import pluralize
+from nnlo.training.io.atomic import WriteError, catch_write_errors, fsync_path
+from nnlo.training.io.history_reader import NUMBER, matches_schema
+from nnlo.training.io.strict_json import to_json_value
 
 NAME = "trials.jsonl"
 HEADER = "search"
@@ -40,34 +40,34 @@ FIELD_TYPES: dict[str, Any] = {
 }
 
 
-class Record:
+class TrialJournal:
     """The journal, open for appending. A line that cannot be written is kept and written with the next one.
 
     Attributes:
         unwritten: The error, if lines are missing from the file.
     """
 
-    unwritten: WriteError | None = None
+    write_error: WriteError | None = None
 
     def __init__(self, path: Path, size: int, pending: bytes = b"") -> None:
         """Truncate the file to its first `size` bytes, and append the lines in `pending`."""
         self.path = path
         self._size = size
         self._pending = pending
-        with writing(path):
+        with catch_write_errors(path):
             path.parent.mkdir(parents=True, exist_ok=True)
             self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o666)
             try:
                 self._lock()
                 os.ftruncate(self._file, size)
                 self._write()
-                flush(path.parent)
+                fsync_path(path.parent)
             except (OSError, OptionsError):
                 os.close(self._file)
                 raise
 
     @classmethod
-    def begin(cls, folder: Path, settings: Mapping[str, Any]) -> Record:
+    def create(cls, folder: Path, settings: Mapping[str, Any]) -> TrialJournal:
         """Start the journal of a new search with these settings; it replaces any other journal in `folder`.
 
         Raises OptionsError if another search is writing to the file, and DataError if it cannot be written.
@@ -75,11 +75,11 @@ class Record:
         return cls(folder / NAME, 0, encode_line({HEADER: settings}))
 
     @classmethod
-    def go_on(cls, contents: JournalContents) -> Record:
+    def resume(cls, contents: JournalContents) -> TrialJournal:
         """Continue a journal that was read, without its torn last line, if any. Raises as for a new journal."""
         return cls(contents.path, contents.size)
 
-    def add(self, trial: Trial) -> None:
+    def append(self, trial: Trial) -> None:
         """Write the trial's status to disk. If that fails, a warning is logged and the search continues."""
         self._pending += encode_line(trial_to_json(trial))
         self._try_write()
@@ -90,12 +90,12 @@ class Record:
         os.close(self._file)
 
     def _try_write(self) -> None:
-        self.unwritten = None
+        self.write_error = None
         try:
             self._write()
         except OSError as error:
-            self.unwritten = WriteError([self.path], error.strerror)
-            missing = plural(self._pending.count(b"\n"), "line")
+            self.write_error = WriteError([self.path], error.strerror)
+            missing = pluralize(self._pending.count(b"\n"), "line")
             LOG.warning("%s: cannot write (%s): %s missing: make room there", self.path, error.strerror, missing)
 
     def _write(self) -> None:
@@ -127,7 +127,7 @@ class JournalContents:
     """
 
     path: Path
-    search: dict[str, Any]
+    settings: dict[str, Any]
     lines: tuple[Trial, ...]
     size: int
 
@@ -146,7 +146,7 @@ class JournalContents:
         return max((trial.at for trial in self.lines), default=0.0)
 
     @property
-    def stretches(self) -> list[BusyInterval]:
+    def busy_intervals(self) -> list[BusyInterval]:
         """When each block worked on which trial, without work that was interrupted before it was recorded."""
         intervals = []
         seconds_so_far: dict[int, float] = {}
@@ -158,7 +158,7 @@ class JournalContents:
         return intervals
 
 
-def read_record(folder: Path) -> JournalContents | None:
+def read_trial_journal(folder: Path) -> JournalContents | None:
     """Read the journal in `folder`; None if there is none. A torn last line is dropped with a warning.
 
     Raises:
@@ -209,7 +209,7 @@ def parse_trial(path: Path, number: int, text: bytes) -> Trial:
     """The trial on line `number` of the file. Raises DataError if the line does not describe one."""
     document = _parse_json(text)
     try:
-        if not isinstance(document, dict) or not fits(document, FIELD_TYPES):
+        if not isinstance(document, dict) or not matches_schema(document, FIELD_TYPES):
             raise ValueError
         values = {name: _parse_field(FIELD_TYPES[name], value) for name, value in document.items()}
         return Trial(**{**values, "status": Status(values["status"])})
@@ -232,7 +232,7 @@ def trial_to_json(trial: Trial) -> dict[str, Any]:
     """The JSON object of a trial. Its parameters are plain values already, and are left as they are."""
     values = {field.name: getattr(trial, field.name) for field in fields(trial)}
     present = {name: value for name, value in values.items() if value is not None}
-    return {**strict(present), "parameters": dict(trial.parameters)}
+    return {**to_json_value(present), "parameters": dict(trial.parameters)}
 
 
 def encode_line(document: Mapping[str, Any]) -> bytes:

@@ -7,26 +7,26 @@ from typing import Any
 
 import numpy as np
 
-from nnlo.comm.agreement import attempt, run_on_all_sync
+from nnlo.comm.agreement import run_on_all_sync, try_call
 from nnlo.comm.base import Transport
 from nnlo.comm.mpi.world import MpiWorld
 from nnlo.data.fold import Fold
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager
-from nnlo.manager.devices import DeviceAssignment, deal
-from nnlo.optimize.block import Trainer
+from nnlo.manager.devices import DeviceAssignment, assign_devices
+from nnlo.optimize.block import TrialTrainer
 from nnlo.optimize.cross_validation import FoldTrainer, fold_group_of
-from nnlo.optimize.plan import Plan, searched
+from nnlo.optimize.plan import SearchPlan, run_search
 from nnlo.optimize.search import Search
 from nnlo.optimize.space import Space
 from nnlo.optimize.trainer import ManagerFactory, ManagerTrainer, TrainingRunner
 from nnlo.topology import Blocks
 from nnlo.training.config.devices import CPU, DeviceArguments
-from nnlo.training.signals import Signals
+from nnlo.training.signals import SignalCatcher
 
 
 def launch_search(
-    comm: Any, blocks: Blocks, plan: Plan, build: ManagerFactory, checkpoints: Path | None = None
+    comm: Any, blocks: Blocks, plan: SearchPlan, build: ManagerFactory, checkpoints: Path | None = None
 ) -> Search | None:
     """Run a search. All ranks of `comm` call this, and all raise the same error.
 
@@ -41,11 +41,11 @@ def launch_search(
         The search on rank 0, None on the other ranks.
     """
     block = comm.Split(blocks.block(comm.rank), comm.rank)
-    with Signals() as signals:
-        trainer: Trainer = ManagerTrainer(TrainingRunner(block, build, signals), plan.objective, checkpoints)
+    with SignalCatcher() as signals:
+        trainer: TrialTrainer = ManagerTrainer(TrainingRunner(block, build, signals), plan.objective, checkpoints)
         if plan.folds > 1:
             trainer = FoldTrainer(block, plan.folds, build, plan.objective, checkpoints, signals)
-        return MpiWorld(comm).run(lambda transport: searched(transport, blocks, plan.make, trainer, signals))
+        return MpiWorld(comm).run(lambda transport: run_search(transport, blocks, plan.create_search, trainer, signals))
 
 
 def assign_device(comm: Any, blocks: Blocks, options: DeviceArguments) -> dict[str, Any]:
@@ -58,11 +58,13 @@ def assign_device(comm: Any, blocks: Blocks, options: DeviceArguments) -> dict[s
     assignments: list[DeviceAssignment] = []
 
     async def main(transport: Transport) -> None:
-        assignments.append(await deal(transport, options, [*workers, *(masters if options.master_gpu else [])]))
+        assignments.append(
+            await assign_devices(transport, options, [*workers, *(masters if options.master_gpu else [])])
+        )
 
     MpiWorld(comm).run(main)
-    if comm.rank == 0 and assignments[0].told:
-        LOG.info("GPUs: %s", assignments[0].told)
+    if comm.rank == 0 and assignments[0].description:
+        LOG.info("GPUs: %s", assignments[0].description)
     device = assignments[0].devices[comm.rank]
     return {"device": device, "max_gpus": None, "master_gpu": device != CPU and comm.rank in masters}
 
@@ -81,13 +83,13 @@ def dry_run_trial(comm: Any, blocks: Blocks, space: Space, build: ManagerFactory
         group = group.Split(fold_group_of(group.rank, group.size, folds).ranks[0], group.rank)
     point = space.from_unit(np.full(len(space.names), 0.5))
     manager = run_on_all_sync(lambda: build(group, point, **fold) if comm.rank else None, undo=_close)
-    results, error = attempt(manager.rehearse if manager else lambda: None)
+    results, error = try_call(manager.rehearse if manager else lambda: None)
     report = run_on_all_sync(lambda: _result_or_raise(results, error), undo=lambda _: None)
     return report if comm.rank == blocks.head(1) else None
 
 
 def _result_or_raise(results: list[str | None], error: Exception | None) -> str | None:
-    """Return the result of an `attempt`, or raise its error."""
+    """Return the result of an `try_call`, or raise its error."""
     if error is not None:
         raise error
     return results[0]

@@ -18,10 +18,10 @@ from nnlo.errors import OptionsError
 from nnlo.training.metric_monitor import (
     LESS_IS_BETTER,
     MORE_IS_BETTER,
-    canonical,
+    canonical_metric_name,
     check_mode,
-    direction,
-    measured_figure,
+    infer_mode,
+    resolve_metric_name,
 )
 
 FLAG = "--figure-of-merit"
@@ -44,15 +44,15 @@ class FigureOfMerit:
         parts = [part.strip() for part in text.split(",")]
         if len(parts) > 2 or not all(parts):
             raise OptionsError(f"{FLAG} {text!r}: expected metric,min or metric,max, such as '{DEFAULT_OBJECTIVE}'")
-        name = canonical(parts[0])
-        return cls(name, parts[1] if len(parts) == 2 else direction(name, FLAG))
+        name = canonical_metric_name(parts[0])
+        return cls(name, parts[1] if len(parts) == 2 else infer_mode(name, FLAG))
 
     def __post_init__(self) -> None:
         """Raises OptionsError if a metric has the wrong direction, such as the largest loss."""
         check_mode(self.mode, FLAG)
         metric = self.name.removeprefix("val_")
-        if metric in (*LESS_IS_BETTER, *MORE_IS_BETTER) and self.mode != direction(self.name, FLAG):
-            corrected = f"{self.name},{direction(self.name, FLAG)}"
+        if metric in (*LESS_IS_BETTER, *MORE_IS_BETTER) and self.mode != infer_mode(self.name, FLAG):
+            corrected = f"{self.name},{infer_mode(self.name, FLAG)}"
             raise OptionsError(f"{FLAG} {self}: {self.mode} looks for the worst {self.name}: write '{corrected}'")
 
     def __str__(self) -> str:
@@ -60,7 +60,7 @@ class FigureOfMerit:
 
     def check(self, measured: Collection[str]) -> None:
         """Raises OptionsError if this metric is not among those that a run records, `measured`."""
-        measured_figure(self.name, measured, FLAG)
+        resolve_metric_name(self.name, measured, FLAG)
 
     def value_of(self, entry: Mapping[str, Any]) -> float:
         """The metric's value in the history entry of an epoch; NaN if it is missing."""

@@ -12,10 +12,10 @@ from nnlo.comm.agreement import raise_on_all, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.errors import NnloError, OptionsError, Preempted, TrainingError
 from nnlo.logs import LOG
-from nnlo.optimize.block import BlockRunner, Trainer
-from nnlo.optimize.coordinator import SearchCoordinator, Watcher
+from nnlo.optimize.block import BlockRunner, TrialTrainer
+from nnlo.optimize.coordinator import SearchCoordinator, SearchObserver
 from nnlo.optimize.files import SearchFiles
-from nnlo.optimize.journal import JournalContents, Record, read_record
+from nnlo.optimize.journal import JournalContents, TrialJournal, read_trial_journal
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.progress import SearchProgress, TrialCounts
 from nnlo.optimize.protocol import EpochDecision
@@ -24,13 +24,13 @@ from nnlo.optimize.search import Limits, Search
 from nnlo.optimize.searchers import Searcher
 from nnlo.optimize.trial import Status, Trial
 from nnlo.topology import Blocks
-from nnlo.training.signals import Signals
+from nnlo.training.signals import SignalCatcher
 
-SearchFactory = Callable[[Callable[[], float]], tuple[Search, Watcher]]
+SearchFactory = Callable[[Callable[[], float]], tuple[Search, SearchObserver]]
 
 
-async def searched(
-    transport: Transport, blocks: Blocks, create: SearchFactory, trainer: Trainer, signals: Signals
+async def run_search(
+    transport: Transport, blocks: Blocks, create: SearchFactory, trainer: TrialTrainer, signals: SignalCatcher
 ) -> Search | None:
     """Run a search. Every rank calls this, and all raise the same error.
 
@@ -70,7 +70,7 @@ def _final_error(coordinator: SearchCoordinator) -> NnloError | None:
     search = coordinator.search
     if search.gave_up is not None:
         return TrainingError(search.gave_up)
-    if coordinator.halt_decision is EpochDecision.LEAVE:
+    if coordinator.halt_decision is EpochDecision.INTERRUPT:
         return Preempted(f"stopped by {coordinator.signal_name}: --opt-restore goes on from there")
     if search.best is None:
         reasons = [search.trials[number].reason for number in search.ended]
@@ -78,7 +78,7 @@ def _final_error(coordinator: SearchCoordinator) -> NnloError | None:
     return None
 
 
-class Plan:
+class SearchPlan:
     """The description of a search. The coordinator creates the search from it, or resumes the one in `folder`.
 
     Args:
@@ -140,21 +140,21 @@ class Plan:
             raise OptionsError("trials that are paused or resumed need a folder: name one")
         return self._folder
 
-    def make(self, clock: Callable[[], float]) -> tuple[Search, Watcher]:
+    def create_search(self, clock: Callable[[], float]) -> tuple[Search, SearchObserver]:
         """Create or resume the search, and create its observer.
 
         Raises:
             OptionsError: If the folder holds another search.
             DataError: If the journal there is damaged.
         """
-        stored = read_record(self._folder) if self._folder else None
+        stored = read_trial_journal(self._folder) if self._folder else None
         journal = self._open_journal(stored)
         resumed = stored if self._restore else None
         elapsed = resumed.seconds if resumed else 0.0
         search = Search(
             self._searcher, self._pruner, self.objective, lambda: elapsed + clock(), record=journal, limits=self._limits
         )
-        newly_ended = search.go_on(resumed.trials, resumed.stretches) if resumed else []
+        newly_ended = search.go_on(resumed.trials, resumed.busy_intervals) if resumed else []
         if self._searcher.warning:
             LOG.warning("%s", self._searcher.warning)
         if self._restore:
@@ -162,25 +162,25 @@ class Plan:
         export = self._searcher.journal(self._folder, self.objective.mode == "min") if self._folder else None
         reporter = SearchReporter(search, self.files, self._verbose, export)
         for trial in newly_ended:
-            reporter.ended(trial, None)
+            reporter.on_trial_end(trial, None)
         return search, reporter
 
-    def _open_journal(self, stored: JournalContents | None) -> Record | None:
+    def _open_journal(self, stored: JournalContents | None) -> TrialJournal | None:
         """The journal to write to: that of the resumed search, or a new one; None if there is no folder."""
         if self._folder is None:
             return None
         if stored is not None and self._restore:
             self._check_same_settings(stored)
-            return Record.go_on(stored)
+            return TrialJournal.resume(stored)
         if stored is not None and not self._overwrite:
             raise OptionsError(f"{stored.path}: there is a search: give --opt-restore to go on, or --overwrite")
         if stored is not None and self.files is not None:
             self.files.clear()
-        return Record.begin(self._folder, self._settings)
+        return TrialJournal.create(self._folder, self._settings)
 
     def _check_same_settings(self, stored: JournalContents) -> None:
         """Raises OptionsError, which lists the differences, if the journal is that of a search with other settings."""
-        previous = dict(stored.search)
+        previous = dict(stored.settings)
         differences = self._searcher.space.differences(previous.pop("space", []))
         differences += _describe_changes(
             {name: value for name, value in self._settings.items() if name != "space"}, previous
@@ -202,7 +202,7 @@ def _describe_changes(current: Mapping[str, Any], previous: Mapping[str, Any]) -
     return differences
 
 
-class SearchReporter(Watcher):
+class SearchReporter(SearchObserver):
     """Shows the progress of the search, updates its files, and passes ended trials to the searcher's `export`."""
 
     def __init__(
@@ -215,12 +215,12 @@ class SearchReporter(Watcher):
         self._search = search
         self._files = files
         self._export = export
-        self.keeps = files is not None
+        self.needs_weights = files is not None
         self._num_exported = 0  # how many of the ended trials were exported
         self._statuses: Counter[Status] = Counter()  # of the ended trials
         self._progress = SearchProgress(search.searcher.trials, len(search.ended)) if verbose else None
 
-    def ended(self, trial: Trial, weights: bytes | None) -> None:
+    def on_trial_end(self, trial: Trial, weights: bytes | None) -> None:
         if trial.status is Status.FAILED:
             LOG.warning("trial %d failed: %s", trial.number, trial.reason)
         if self._files is not None:
@@ -236,14 +236,14 @@ class SearchReporter(Watcher):
                 LOG.warning("the journal of trial %d cannot be written (%s): make room there", number, error.strerror)
         self._num_exported = len(self._search.ended)
 
-    def changed(self) -> None:
+    def on_progress(self) -> None:
         self._export_trials()
         if self._files is not None:
             self._files.refresh_table(self._search)
         if self._progress is not None and (self._search.running or self._search.ended):
             self._progress.show(self._count())
 
-    def over(self) -> None:
+    def on_search_end(self) -> None:
         self._export_trials()
         if self._progress is not None:
             self._progress.show(self._count())

@@ -15,8 +15,8 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import NamedTuple, TextIO
 
-from nnlo.training.formatting import figure
-from nnlo.training.loggers.progress import LINE_SECONDS, Bar, has_width
+from nnlo.training.formatting import format_metric_short
+from nnlo.training.loggers.progress import LINE_SECONDS, ProgressBar, is_drawable_terminal
 
 
 class TrialCounts(NamedTuple):
@@ -54,7 +54,7 @@ class SearchProgress:
         self._ended_before = before
         self._clock = clock
         self._stream = sys.stderr if stream is None else stream
-        self._bar = Bar(trials, self._stream) if has_width(self._stream) else None
+        self._bar = ProgressBar(trials, self._stream) if is_drawable_terminal(self._stream) else None
         self._start_time = clock()
         self._next_line_at = -math.inf
         self._last_counts: TrialCounts | None = None
@@ -82,7 +82,7 @@ class SearchProgress:
             self._bar = None
 
     def _status_text(self, counts: TrialCounts, now: float) -> str:
-        parts = [] if counts.best is None else [f"best {figure(counts.best[1])} (#{counts.best[0]})"]
+        parts = [] if counts.best is None else [f"best {format_metric_short(counts.best[1])} (#{counts.best[0]})"]
         parts += [f"running {counts.running}", f"pruned {counts.pruned}", f"failed {counts.failed}"]
         return "  ".join([*parts, self._time_text(counts.ended, now - self._start_time)])
 

@@ -12,16 +12,16 @@ from torch import Tensor, nn
 
 from nnlo.optimize.trial import Parameters, Status
 from nnlo.training.checkpoint.serialize import deserialize, serialize
-from nnlo.training.io.atomic import replacing
-from nnlo.training.io.weights import WeightFiles, detached, untied
+from nnlo.training.io.atomic import atomic_write
+from nnlo.training.io.weights import WeightFiles, copy_state_dict, drop_tied_tensors
 
 
 def pack_weights(module: nn.Module) -> bytes:
     """Serialise a module's weights as one message, which holds both files of `WeightFiles`."""
-    state = detached(module)
+    state = copy_state_dict(module)
     pickled = io.BytesIO()
     torch.save(state, pickled)
-    files = {"safetensors": save(untied(state), metadata={"format": "pt"}), "pt": pickled.getvalue()}
+    files = {"safetensors": save(drop_tied_tensors(state), metadata={"format": "pt"}), "pt": pickled.getvalue()}
     return serialize({name: _as_tensor(data) for name, data in files.items()})
 
 
@@ -29,7 +29,7 @@ def write_packed_weights(paths: WeightFiles, message: bytes) -> None:
     """Write the files in a message of `pack_weights` without parsing them. Raises DataError."""
     files = deserialize(message, "a block")
     for path, data in ((paths.safetensors, files["safetensors"]), (paths.pt, files["pt"])):
-        with replacing(path) as scratch:
+        with atomic_write(path) as scratch:
             scratch.write_bytes(data.numpy().tobytes())
 
 
@@ -38,7 +38,7 @@ def _as_tensor(data: bytes) -> Tensor:
 
 
 @dataclass(frozen=True)
-class Work:
+class TrialAssignment:
     """The task of a block: train trial `number` until the end of epoch `until`.
 
     Attributes:
@@ -48,29 +48,29 @@ class Work:
     number: int
     parameters: Parameters
     until: int
-    known: int = 0
+    reported_epochs: int = 0
 
 
 class EpochDecision(StrEnum):
     """The coordinator's decision about a running trial, usually made after an epoch."""
 
-    ON = "on"  # continue until the end of epoch `until`
-    REST = "rest"  # pause the training at this rung
+    CONTINUE = "on"  # continue until the end of epoch `until`
+    PAUSE = "rest"  # pause the training at this rung
     STOP = "stop"  # end the training for good
-    LEAVE = "leave"  # the job is ending: interrupt the training so that it can be resumed
+    INTERRUPT = "leave"  # the job is ending: interrupt the training so that it can be resumed
 
 
 @dataclass(frozen=True)
 class EpochVerdict:
     """A decision, with the epoch after which the trial is next to pause or end, and the reason for a stop."""
 
-    say: EpochDecision
+    decision: EpochDecision
     until: int = 0
     reason: str | None = None
 
 
 @dataclass(frozen=True)
-class Outcome:
+class TrialOutcome:
     """How a block's work on a trial ended, as its master reports it.
 
     Attributes:

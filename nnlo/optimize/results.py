@@ -9,7 +9,7 @@ from typing import Any
 
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.trial import Status, Trial
-from nnlo.training.io.atomic import replacing
+from nnlo.training.io.atomic import atomic_write
 from nnlo.training.io.csv_rows import csv_row
 
 NAME = "results.csv"
@@ -45,7 +45,7 @@ def write_results(folder: Path, trials: Iterable[Trial], names: Sequence[str], o
     be written.
     """
     path = folder / NAME
-    with replacing(path) as scratch, open(scratch, "w", encoding="utf-8", newline="") as file:
+    with atomic_write(path) as scratch, open(scratch, "w", encoding="utf-8", newline="") as file:
         file.write(csv_row([*COLUMNS, *map(_column_name, names)]))
         file.writelines(csv_row(_table_row(trial, names)) for trial in rank_trials(trials, objective))
     return path

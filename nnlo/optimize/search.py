@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from nnlo.optimize.journal import Record
+from nnlo.optimize.journal import TrialJournal
 from nnlo.optimize.objective import FigureOfMerit
-from nnlo.optimize.protocol import EpochDecision, EpochVerdict, Outcome, Work
+from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome
 from nnlo.optimize.pruners import Pruner
 from nnlo.optimize.pruners.base import CostCurves
 from nnlo.optimize.results import cost_of
@@ -66,7 +66,7 @@ class Search:
         pruner: Pruner[Any],
         figure: FigureOfMerit,
         clock: Callable[[], float],
-        record: Record | None = None,
+        record: TrialJournal | None = None,
         limits: Limits | None = None,
     ) -> None:
         self.searcher = searcher
@@ -126,7 +126,7 @@ class Search:
 
     # Assigning work to blocks.
 
-    def next_work(self, block: int) -> Work | None:
+    def next_work(self, block: int) -> TrialAssignment | None:
         """Choose what an idle block is to do, and note that the block does it; None if there is no work at present."""
         assignment = self._resume_interrupted() or (
             None if self.closed else self._promote_paused() or self._start_new()
@@ -135,7 +135,7 @@ class Search:
             self._assigned[assignment.number] = block, self.clock()
         return assignment
 
-    def _resume_interrupted(self) -> Work | None:
+    def _resume_interrupted(self) -> TrialAssignment | None:
         """Resume a trial that was interrupted, by the end of an earlier job or by the death of its ranks."""
         suspect_is_running = any(self._is_suspect(number) for number in self._assigned)
         candidates = [number for number in self._interrupted if not (suspect_is_running and self._is_suspect(number))]
@@ -144,26 +144,26 @@ class Search:
         self._interrupted.remove(candidates[0])
         trial = self._store(replace(self.trials[candidates[0]], reason=None))
         segment = self.pruner.first_leg(trial.number, trial.epochs)
-        return Work(trial.number, trial.parameters, segment.until, trial.epochs)
+        return TrialAssignment(trial.number, trial.parameters, segment.until, trial.epochs)
 
     def _is_suspect(self, number: int) -> bool:
         return self.trials[number].deaths >= MAX_DEATHS
 
-    def _promote_paused(self) -> Work | None:
+    def _promote_paused(self) -> TrialAssignment | None:
         segment = self.pruner.next_leg(self._paused, self.curves, self._ended_set) if self._paused else None
         if segment is None:
             return None
         del self._paused[segment.number]
         trial = self._store(replace(self.trials[segment.number], status=Status.RUNNING, reason=None))
-        return Work(trial.number, trial.parameters, segment.until, trial.epochs)
+        return TrialAssignment(trial.number, trial.parameters, segment.until, trial.epochs)
 
-    def _start_new(self) -> Work | None:
+    def _start_new(self) -> TrialAssignment | None:
         if self._proposal is None:
             return None
         trial = replace(self._proposal, began=round(self.clock(), 3))
         self._proposal = None
         self._store(trial)
-        return Work(trial.number, trial.parameters, self.pruner.first_leg(trial.number).until)
+        return TrialAssignment(trial.number, trial.parameters, self.pruner.first_leg(trial.number).until)
 
     # Reports from blocks.
 
@@ -184,12 +184,12 @@ class Search:
         self.curves.record(number, epoch, [self.figure.cost(value)])
         self._halt_if_target_reached(number, value)
         if epoch >= self.pruner.epochs:
-            return EpochVerdict(EpochDecision.ON, until)
+            return EpochVerdict(EpochDecision.CONTINUE, until)
         if self._reaches_target(value):
             return EpochVerdict(EpochDecision.STOP, reason=self.closing)
         if reason := self.pruner.stops(number, self.curves):
             return EpochVerdict(EpochDecision.STOP, reason=reason)
-        return EpochVerdict(EpochDecision.ON, until) if epoch < until else self._decide_at_rung(number, epoch)
+        return EpochVerdict(EpochDecision.CONTINUE, until) if epoch < until else self._decide_at_rung(number, epoch)
 
     def advances(self, number: int) -> None:
         """Record that a trial has finished another epoch of one of its folds, which has no metric value yet."""
@@ -209,12 +209,12 @@ class Search:
         paused = {**self._paused, number: epoch}
         segment = None if self.closed else self.pruner.next_leg(paused, self.curves, self._ended_set)
         return (
-            EpochVerdict(EpochDecision.ON, segment.until)
+            EpochVerdict(EpochDecision.CONTINUE, segment.until)
             if segment and segment.number == number
-            else EpochVerdict(EpochDecision.REST)
+            else EpochVerdict(EpochDecision.PAUSE)
         )
 
-    def end(self, number: int, outcome: Outcome) -> Trial:
+    def end(self, number: int, outcome: TrialOutcome) -> Trial:
         """Record that a block has finished its work on a trial, which has ended or is paused. Returns the trial."""
         block, began = self._assigned.pop(number)
         for epoch, value in enumerate(outcome.figures, 1):
@@ -230,7 +230,7 @@ class Search:
             self._on_trial_ended(self.trials[number])
         return self.trials[number]
 
-    def _with_outcome(self, trial: Trial, outcome: Outcome) -> Trial:
+    def _with_outcome(self, trial: Trial, outcome: TrialOutcome) -> Trial:
         """The trial with its outcome.
 
         It has failed if its metric value is not finite, and is done, not pruned, if it has reached the target.
@@ -270,7 +270,7 @@ class Search:
         trial = replace(trial, deaths=trial.deaths + (reason is None))
         self.trials[number] = trial
         if reason is None and trial.deaths >= MAX_DEATHS:
-            self.end(number, Outcome(Status.FAILED, reason=f"ranks that trained it died {trial.deaths} times"))
+            self.end(number, TrialOutcome(Status.FAILED, reason=f"ranks that trained it died {trial.deaths} times"))
         else:
             del self._assigned[number]
             self._store(replace(trial, reason=reason or "its ranks died"))
@@ -279,7 +279,7 @@ class Search:
     @property
     def unwritten(self) -> WriteError | None:
         """The error if the journal lacks lines that could not be written."""
-        return self._journal.unwritten if self._journal is not None else None
+        return self._journal.write_error if self._journal is not None else None
 
     def close(self) -> None:
         """Close the journal."""
@@ -305,7 +305,7 @@ class Search:
         trial = replace(trial, at=round(self.clock(), 3))
         self.trials[trial.number] = trial
         if self._journal is not None:
-            self._journal.add(trial)
+            self._journal.append(trial)
         self._index_result(trial)
         return trial
 

@@ -21,10 +21,10 @@ from nnlo.text.yaml_reader import Unquoted, convert_untyped, read_yaml
 KINDS: dict[str, type[Dimension]] = {kind.kind: kind for kind in (Real, Integer, Categorical)}
 
 
-def space_of_file(path: Path) -> Space:
+def read_space(path: Path) -> Space:
     """The search space in the file. Raises OptionsError, which names the file."""
     try:
-        return space_of(_read_descriptions(path))
+        return parse_space(_read_descriptions(path))
     except TextError as error:
         problem = error.describe("give a YAML or JSON file of parameters and their ranges")
         raise OptionsError(f"--search-space {path}: {problem}") from None
@@ -32,14 +32,14 @@ def space_of_file(path: Path) -> Space:
         raise OptionsError(f"--search-space {path}: {error}") from None
 
 
-def space_of(descriptions: Mapping[str, Any]) -> Space:
+def parse_space(descriptions: Mapping[str, Any]) -> Space:
     """The search space from {name: its description as in a file}. Raises OptionsError."""
     return Space([parse_dimension(name, description) for name, description in descriptions.items()])
 
 
 def space_from_json(recorded: Sequence[Mapping[str, Any]]) -> Space:
     """The search space from what `Space.recorded` returned."""
-    return space_of(
+    return parse_space(
         {dimension["name"]: {key: dimension[key] for key in dimension if key != "name"} for dimension in recorded}
     )
 

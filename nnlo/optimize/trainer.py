@@ -14,30 +14,34 @@ from torch import nn
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
 from nnlo.comm.mpi.trial_world import TrialWorld
-from nnlo.comm.mpi.world import MpiWorld, drive
-from nnlo.errors import Finished, NnloError, PeerLost, Preempted, TrialFailed, located
+from nnlo.comm.mpi.world import MpiWorld, run_coroutine
+from nnlo.errors import Finished, NnloError, PeerLost, Preempted, TrialFailed, describe_with_location
 from nnlo.manager import MPIManager
-from nnlo.optimize.block import CoordinatorLink, Trainer, Weights
+from nnlo.optimize.block import CoordinatorLink, TrialTrainer, WeightsSerializer
 from nnlo.optimize.files import trial_folder
 from nnlo.optimize.objective import FigureOfMerit
-from nnlo.optimize.protocol import EpochDecision, EpochVerdict, Outcome, Work, pack_weights
+from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome, pack_weights
 from nnlo.optimize.trial import Parameters, Status
 from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.config.checkpoint import AUTO
-from nnlo.training.signals import Signals
+from nnlo.training.signals import SignalCatcher
 
 #: `build(comm, parameters, **options)` returns the manager of one training on the ranks of `comm`. The options are
 #: arguments for the manager: checkpoint and restore if checkpoints are kept, train_split for cross-validation.
 ManagerFactory = Callable[..., MPIManager]
 #: Seconds between checks within an epoch for a new verdict from the coordinator.
 POLL_SECONDS = 0.05
-STATUS_AFTER = {EpochDecision.ON: Status.DONE, EpochDecision.REST: Status.RESTING, EpochDecision.STOP: Status.PRUNED}
+STATUS_AFTER = {
+    EpochDecision.CONTINUE: Status.DONE,
+    EpochDecision.PAUSE: Status.RESTING,
+    EpochDecision.STOP: Status.PRUNED,
+}
 
 
 class ReportingCallback(Callback):
     """Reports each epoch's metric value to the coordinator, and ends the training if the verdict says so.
 
-    `known` is the number of epochs that were reported before the training was resumed.
+    `reported_epochs` is the number of epochs that were reported before the training was resumed.
     """
 
     retells = True
@@ -54,14 +58,14 @@ class ReportingCallback(Callback):
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
         if epoch >= self._reported_epochs:
-            verdict = drive(self._link.epoch(epoch + 1, self._objective.value_of(logs)))
-            if verdict.say in (EpochDecision.REST, EpochDecision.STOP):
+            verdict = run_coroutine(self._link.report_epoch(epoch + 1, self._objective.value_of(logs)))
+            if verdict.decision in (EpochDecision.PAUSE, EpochDecision.STOP):
                 self._validated_weights = pack_weights(self.manager.model)
             self._apply(verdict)
 
     def on_train_batch_end(self, batch: int, logs: Logs) -> None:
         if time.monotonic() - self._last_poll > POLL_SECONDS:
-            self._apply(drive(self._link.asked()))
+            self._apply(run_coroutine(self._link.poll_verdict()))
             self._last_poll = time.monotonic()
 
     def weights(self, model: nn.Module) -> bytes:
@@ -69,16 +73,16 @@ class ReportingCallback(Callback):
         return self._validated_weights or pack_weights(model)
 
     def _apply(self, verdict: EpochVerdict) -> None:
-        if verdict.say is EpochDecision.LEAVE:
+        if verdict.decision is EpochDecision.INTERRUPT:
             self.manager.signals.caught = verdict.reason
-        if verdict.say is not EpochDecision.ON and not self.manager.stop_at_once:
-            self.manager.stop(verdict.reason or f"it {verdict.say}s", at_once=True)
+        if verdict.decision is not EpochDecision.CONTINUE and not self.manager.stop_at_once:
+            self.manager.stop(verdict.reason or f"it {verdict.decision}s", at_once=True)
 
 
 class TrainingRunner:
     """Runs one training after another on the ranks of `comm`; an error ends only the current one."""
 
-    def __init__(self, comm: Any, build: ManagerFactory, signals: Signals) -> None:
+    def __init__(self, comm: Any, build: ManagerFactory, signals: SignalCatcher) -> None:
         self.comm = comm
         self._build = build
         self._signals = signals
@@ -87,10 +91,10 @@ class TrainingRunner:
     def build_manager(self, parameters: Parameters, checkpoints: Path | None, **options: Any) -> MPIManager:
         """Build a training's manager; all ranks call this. Raises TrialFailed on all ranks if `build` fails on one."""
         checkpointing = {} if checkpoints is None else {"checkpoint": checkpoints, "restore": AUTO}
-        manager = self._world.everywhere(
+        manager = self._world.run_on_all(
             lambda: self._build(self.comm, parameters, **checkpointing, **options), MPIManager.close
         )
-        manager.signals = Signals(self._signals)
+        manager.signals = SignalCatcher(self._signals)
         if isinstance(manager.world, MpiWorld):
             self._world.spin = manager.world.spin
             self._world.transport = manager.world.transport
@@ -104,12 +108,12 @@ class TrainingRunner:
         except NnloError:
             raise
         except (Exception, SystemExit) as error:
-            raise TrialFailed(located(error)) from error
+            raise TrialFailed(describe_with_location(error)) from error
 
     @property
     def has_lost_rank(self) -> bool:
         """Whether a rank has died."""
-        return self._world.lost
+        return self._world.has_lost_ranks
 
     def shrink(self) -> None:
         """Continue with the remaining ranks, all of which call this."""
@@ -117,7 +121,7 @@ class TrainingRunner:
         self._world = TrialWorld(self.comm)
 
 
-class ManagerTrainer(Trainer):
+class ManagerTrainer(TrialTrainer):
     """Trains each trial on all ranks of a block, and keeps its checkpoints in a subfolder of `folder`, if given."""
 
     def __init__(self, runner: TrainingRunner, objective: FigureOfMerit, folder: Path | None) -> None:
@@ -126,12 +130,12 @@ class ManagerTrainer(Trainer):
         self._folder = folder
 
     async def train(
-        self, group: Transport, assignment: Work, link: CoordinatorLink | None
-    ) -> tuple[Outcome | None, Weights | None]:
+        self, group: Transport, assignment: TrialAssignment, link: CoordinatorLink | None
+    ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
         checkpoints = self._folder and trial_folder(self._folder, assignment.number)
         try:
             manager = self._runner.build_manager(assignment.parameters, checkpoints)
-            callback = ReportingCallback(link, self._objective, assignment.known) if link else None
+            callback = ReportingCallback(link, self._objective, assignment.reported_epochs) if link else None
             manager.callbacks += [callback] if callback else []
             self._runner.train(manager)
         except (
@@ -141,27 +145,29 @@ class ManagerTrainer(Trainer):
         except PeerLost as lost:  # its peer is a rank within the block, not within the search
             raise PeerLost(group.peers[0], f"a block cannot do without its master ({lost.reason})") from lost
         except Preempted:
-            return Outcome(Status.RUNNING, reason=manager.signals.caught or "a signal"), None
+            return TrialOutcome(Status.RUNNING, reason=manager.signals.caught or "a signal"), None
         except NnloError as error:
             if self._runner.has_lost_rank:
-                return Outcome(Status.RUNNING), None
-            return Outcome(Status.FAILED, reason=str(error)), None
+                return TrialOutcome(Status.RUNNING), None
+            return TrialOutcome(Status.FAILED, reason=str(error)), None
         if link is None or callback is None:
             return None, None
-        verdict = link.last
+        verdict = link.verdict
         history = manager.history
         model = manager.model
-        if history and history["outcome"] == "done" and verdict.say is not EpochDecision.ON:
+        if history and history["outcome"] == "done" and verdict.decision is not EpochDecision.CONTINUE:
             # The verdict came after the end, so it is void, and the epochs since then have not been reported.
             values = tuple(map(self._objective.value_of, history["epochs"]))
-            return Outcome(Status.DONE, figures=values), model and partial(pack_weights, model)
-        if verdict.say is EpochDecision.LEAVE:
-            return Outcome(Status.RUNNING, reason=verdict.reason), None
-        return Outcome(STATUS_AFTER[verdict.say], reason=verdict.reason), model and partial(callback.weights, model)
+            return TrialOutcome(Status.DONE, figures=values), model and partial(pack_weights, model)
+        if verdict.decision is EpochDecision.INTERRUPT:
+            return TrialOutcome(Status.RUNNING, reason=verdict.reason), None
+        return TrialOutcome(STATUS_AFTER[verdict.decision], reason=verdict.reason), model and partial(
+            callback.weights, model
+        )
 
     async def _train_from_scratch(
-        self, group: Transport, assignment: Work, link: CoordinatorLink | None, checkpoints: Path | None
-    ) -> tuple[Outcome | None, Weights | None]:
+        self, group: Transport, assignment: TrialAssignment, link: CoordinatorLink | None, checkpoints: Path | None
+    ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
         """Train the trial again from the beginning, since the weights of the finished training are not available."""
         if link and checkpoints is not None:
             shutil.rmtree(checkpoints, ignore_errors=True)

@@ -58,7 +58,7 @@ class BlobChannel:
     def listen(self) -> Waitable:
         """Post a receive; the result is ready once a message arrives or the peer is lost."""
         if not self._posted:
-            self._channel.post()
+            self._channel.post_recv()
             self._posted = True
         return self._channel
 
@@ -92,7 +92,7 @@ class BlobChannel:
     async def _receive_chunk(self) -> Header:
         await self._wait(self.listen())
         self._posted = False
-        return self._channel.take()
+        return self._channel.recv_header()
 
     async def _wait(self, source: Waitable) -> None:
         while not source.ready:

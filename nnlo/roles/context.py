@@ -10,16 +10,16 @@ from torch import nn
 from nnlo.comm.base import Transport
 from nnlo.data.plan import TrainingDataPlan, ValidationDataPlan
 from nnlo.model import Replica
-from nnlo.optim import Group
+from nnlo.optim import ParameterGroup
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.replay import MessageOrder
 from nnlo.roles.shared_store import SharedStoreMemory, StepBarrier
 from nnlo.roles.team import Team
 from nnlo.runtime.watchdog import Watchdog
 from nnlo.tensors.flat import Layout
-from nnlo.training.checkpoint.contents import Restored, fingerprint
+from nnlo.training.checkpoint.contents import RestoredCheckpoint, fingerprint
 from nnlo.training.job import Job
-from nnlo.training.signals import Signals
+from nnlo.training.signals import SignalCatcher
 
 
 @dataclass(frozen=True)
@@ -49,7 +49,7 @@ class RankContext:
     plan: ExchangePlan
     module: nn.Module
     layout: Layout
-    groups: tuple[Group, ...]
+    groups: tuple[ParameterGroup, ...]
     train_data: TrainingDataPlan
     val_data: ValidationDataPlan | None
     exchange_group: Transport | None
@@ -58,8 +58,8 @@ class RankContext:
     barrier: StepBarrier | None = None
     checkpointing: bool = False
     resuming: bool = False
-    restored: Restored | None = None
-    signals: Signals = field(default_factory=Signals)
+    restored: RestoredCheckpoint | None = None
+    signals: SignalCatcher = field(default_factory=SignalCatcher)
     message_order: MessageOrder = field(default_factory=MessageOrder)
     watchdog: Watchdog = field(default_factory=Watchdog)
     replica: Replica | None = None
@@ -67,4 +67,4 @@ class RankContext:
     def fingerprint(self, job: Job) -> dict[str, Any]:
         """What a checkpoint or a record stores to recognise the job that wrote it."""
         data = self.train_data
-        return fingerprint(job, self.layout, data.samples, data.grain, data.files, data.order)
+        return fingerprint(job, self.layout, data.samples, data.batches_per_assignment, data.files_digest, data.order)

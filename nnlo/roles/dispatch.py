@@ -22,13 +22,13 @@ from nnlo.roles.server.shm_master import SharedMemoryMaster
 from nnlo.roles.server.shm_worker import AsyncSharedMemoryWorker, SyncSharedMemoryWorker
 from nnlo.roles.server.worker import Worker
 from nnlo.topology import Role
-from nnlo.training.callbacks import Callbacks
+from nnlo.training.callbacks import CallbackList
 from nnlo.training.history import History
 from nnlo.training.job import Job
 
 
 def make_coordinator(
-    job: Job, context: RankContext, callbacks: Callbacks, stop_request: StopRequest, history: History
+    job: Job, context: RankContext, callbacks: CallbackList, stop_request: StopRequest, history: History
 ) -> Coordinator:
     """Build the role of rank 0; the arguments are those of `Coordinator`."""
     assert context.exchange_group is not None

@@ -14,7 +14,7 @@ from nnlo.logs import LOG
 from nnlo.roles.plan import ExchangePlan
 from nnlo.tensors.flat import Arena
 from nnlo.training.job import Job
-from nnlo.training.replay import LOST, NOW, Record, Recorded, read_record
+from nnlo.training.replay import CHECKPOINT_CODE, LOST_WORKER_CODE, RecordedRun, RecordedRunWriter, read_recorded_run
 
 
 class MessageOrder:
@@ -44,18 +44,18 @@ class MessageOrder:
 class RecordingOrder(MessageOrder):
     """Messages are received as they arrive, and their order is recorded."""
 
-    def __init__(self, record: Record) -> None:
+    def __init__(self, record: RecordedRunWriter) -> None:
         self._record = record
 
     def on_message(self, channel: Channel) -> None:
         self._record.add(channel.peer)
 
     def on_peer_lost(self, channel: Channel) -> None:
-        self._record.add(LOST)
+        self._record.add(LOST_WORKER_CODE)
 
     def decide_checkpoint(self, due: bool) -> bool:
         if due:
-            self._record.add(NOW)
+            self._record.add(CHECKPOINT_CODE)
         return due
 
     def finish(self, arena: Arena) -> None:
@@ -73,7 +73,7 @@ class ReplayOrder(MessageOrder):
         source: The flag and the file, for messages.
     """
 
-    def __init__(self, recorded: Recorded, source: str) -> None:
+    def __init__(self, recorded: RecordedRun, source: str) -> None:
         self._codes = recorded.codes
         self._digest = recorded.digest
         self._source = source
@@ -83,7 +83,7 @@ class ReplayOrder(MessageOrder):
         if self._next == len(self._codes):
             return channels
         peer = self._codes[self._next]
-        if peer == LOST:
+        if peer == LOST_WORKER_CODE:
             raise TrainingError(f"{self._source}: there a rank was lost, which a replay cannot repeat")
         selected = [channel for channel in channels if channel.peer == peer]
         if not selected or peer in awaiting_reply:
@@ -102,7 +102,7 @@ class ReplayOrder(MessageOrder):
     def decide_checkpoint(self, due: bool) -> bool:
         if self._next == len(self._codes):
             return due
-        recorded = self._codes[self._next] == NOW
+        recorded = self._codes[self._next] == CHECKPOINT_CODE
         self._next += recorded
         return recorded
 
@@ -138,12 +138,12 @@ def open_message_order(job: Job, plan: ExchangePlan, settings: Mapping[str, Any]
     if plan.is_in_place:
         raise OptionsError(f"{flag} is not for --hogwild, where no order is kept: drop one of them")
     if job.replay.record is not None:
-        return RecordingOrder(Record(job.replay.record, settings))
+        return RecordingOrder(RecordedRunWriter(job.replay.record, settings))
     assert job.replay.replay is not None
     source = f"{flag} {job.replay.replay}"
-    recorded = read_record(job.replay.replay)
+    recorded = read_recorded_run(job.replay.replay)
     for name, value in settings.items():
-        if (before := recorded.about.get(name)) != value:
+        if (before := recorded.job_info.get(name)) != value:
             raise OptionsError(f"{source}: {name} was {before} then and is {value} now: give the same")
     return ReplayOrder(recorded, source)
 

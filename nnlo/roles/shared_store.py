@@ -28,8 +28,8 @@ from torch import Tensor
 from nnlo.algos.base import State
 from nnlo.comm.messages import Header
 from nnlo.comm.shm.mutex import MUTEX_BYTES
-from nnlo.optim.shared_state import share
-from nnlo.tensors.flat import ALIGNMENT, HEADER_BYTES, aligned
+from nnlo.optim.shared_state import share_state
+from nnlo.tensors.flat import ALIGNMENT, HEADER_BYTES, align_up
 
 #: Seconds between two reads of the journal.
 JOURNAL_POLL_SECONDS = 0.1
@@ -132,7 +132,7 @@ class SharedStoreMemory:
         """Move the optimizer of a master's `state` into shared memory; one rank has to `copy_values` there."""
         if len(self._optimizer_state):
             state["optimizer"].begin()
-            share(state["optimizer"], self._optimizer_state, copy_values)
+            share_state(state["optimizer"], self._optimizer_state, copy_values)
 
     def read_field(self, field: int) -> int:
         return self._fields[field]
@@ -238,7 +238,7 @@ class SharedStoreMemory:
 
 
 def _entry_bytes(sums: int) -> int:
-    return aligned(HEADER_BYTES + (6 + sums) * 8 + _CHECKSUM_BYTES)
+    return align_up(HEADER_BYTES + (6 + sums) * 8 + _CHECKSUM_BYTES)
 
 
 # The fields of the barrier. Versions are stored plus 1, so that zeroed memory holds none.
@@ -280,13 +280,13 @@ class StepBarrier:
         self._fields = memory[:start].numpy().data.cast("q")
         self._offsets = {peer: _FIRST_WORKER + 2 * index for index, peer in enumerate(peers)}
         self.slots: Mapping[int, Tensor] = {
-            peer: memory[start + index * aligned(update_bytes) :][:update_bytes] for index, peer in enumerate(peers)
+            peer: memory[start + index * align_up(update_bytes) :][:update_bytes] for index, peer in enumerate(peers)
         }
         self.joined_version = 0
 
     @staticmethod
     def nbytes(workers: int, update_bytes: int) -> int:
-        return aligned((_FIRST_WORKER + 2 * workers) * 8) + workers * aligned(update_bytes)
+        return align_up((_FIRST_WORKER + 2 * workers) * 8) + workers * align_up(update_bytes)
 
     def try_join(self, peer: int, updates_left: int, is_routine: bool) -> bool:
         """Add a worker's update to the current step.

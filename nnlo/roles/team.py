@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from torch import Tensor
 
 from nnlo.comm.base import Transport, Waitable
-from nnlo.comm.torch_group import Collectives, TorchGroup, meet
+from nnlo.comm.torch_group import Collectives, TorchGroup, create_torch_group
 from nnlo.errors import PeerLost
 from nnlo.topology import Node, Role
 from nnlo.training.job import Job
@@ -49,7 +49,7 @@ class Team:
 
     async def all_reduce(self, tensors: Sequence[Tensor]) -> None:
         """Replace each tensor by its sum over the team."""
-        await self._wait_all([self._collectives.allreduce(tensor) for tensor in tensors])
+        await self._wait_all([self._collectives.all_reduce(tensor) for tensor in tensors])
 
     async def _wait_all(self, sources: Sequence[Waitable]) -> None:
         try:
@@ -57,7 +57,7 @@ class Team:
                 await self.transport.wait(pending)
         except PeerLost as lost:
             if self.transport.rank == LEADER:
-                await self.transport.perish(f"rank {lost.peer} of its team is lost")
+                await self.transport.kill_self(f"rank {lost.peer} of its team is lost")
             raise
 
     def close(self) -> None:
@@ -73,7 +73,7 @@ async def form_team(transport: Transport, job: Job, node: Node) -> Team | None:
     group = await transport.split(node.worker or None)
     collectives: Collectives | None = group
     if job.team_backend != "mpi":
-        collectives = await meet(transport, group, job.team_backend)
+        collectives = await create_torch_group(transport, group, job.team_backend)
     return Team(group, collectives, job.data.batch_size) if group and collectives else None
 
 

@@ -42,7 +42,7 @@ LAUNCHERS = (
 )
 
 
-def launcher() -> Launcher | None:
+def detect_launcher() -> Launcher | None:
     """The launcher that started this process; None if there is none, or an unknown one."""
     return None if _is_in_srun_shell() else _innermost_launcher()
 
@@ -82,7 +82,7 @@ def detach_from_srun_shell() -> None:
 
 def launched_size() -> int:
     """The number of processes that the launcher started; 1 without a launcher."""
-    current = launcher()
+    current = detect_launcher()
     return current.size if current else 1
 
 
@@ -95,7 +95,7 @@ def launched_rank() -> int:
     return _first_number(RANK_VARIABLES, 0)
 
 
-def check_single() -> None:
+def check_single_process() -> None:
     """Raises OptionsError if a launcher started several processes of a command that runs in a single one."""
     launched = launched_size()
     if launched > 1:

@@ -7,10 +7,10 @@ import socket
 from collections.abc import Collection, Sequence
 
 #: A host's name and the cores that a rank may use there.
-Place = tuple[str, Sequence[int]]
+Placement = tuple[str, Sequence[int]]
 
 
-def own_place() -> Place:
+def own_placement() -> Placement:
     """This process's host and cores."""
     return socket.gethostname(), allowed_cores()
 
@@ -20,7 +20,7 @@ def allowed_cores() -> list[int]:
     return sorted(os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else range(os.cpu_count() or 1))
 
 
-def fair_threads(rank: int, places: Sequence[Place], masters: Collection[int] = (0,)) -> int:
+def threads_per_rank(rank: int, places: Sequence[Placement], masters: Collection[int] = (0,)) -> int:
     """The number of threads for a rank: 1 for masters; for a worker, its share of the cores, rounded down.
 
     Each core is shared by all workers that may use it.
@@ -33,7 +33,7 @@ def fair_threads(rank: int, places: Sequence[Place], masters: Collection[int] = 
     return max(1, int(share + 1e-9))
 
 
-def has_own_core(rank: int, places: Sequence[Place], threads: Sequence[int]) -> bool:
+def has_own_core(rank: int, places: Sequence[Placement], threads: Sequence[int]) -> bool:
     """Whether a rank's cores are enough for the `threads` of all ranks that may use any of them."""
     host = places[rank][0]
     cores = set(places[rank][1])
@@ -41,7 +41,7 @@ def has_own_core(rank: int, places: Sequence[Place], threads: Sequence[int]) -> 
     return sum(threads[other] for other in sharing) <= len(cores)
 
 
-def about_binding(rank: int, places: Sequence[Place], masters: Collection[int], cores: int) -> str | None:
+def binding_warning(rank: int, places: Sequence[Placement], masters: Collection[int], cores: int) -> str | None:
     """A warning if the workers of a host outnumber the cores that they are bound to, though it has more `cores`.
 
     None on all but the first rank of the host.
@@ -58,10 +58,10 @@ def about_binding(rank: int, places: Sequence[Place], masters: Collection[int], 
     )
 
 
-def set_threads(rank: int, places: Sequence[Place], masters: Collection[int]) -> int:
+def set_threads(rank: int, places: Sequence[Placement], masters: Collection[int]) -> int:
     """Set the number of threads that torch uses, unless OMP_NUM_THREADS is set; returns that number."""
     import torch
 
     if not os.environ.get("OMP_NUM_THREADS", "").isdigit():
-        torch.set_num_threads(fair_threads(rank, places, masters))
+        torch.set_num_threads(threads_per_rank(rank, places, masters))
     return torch.get_num_threads()

@@ -14,7 +14,7 @@ import sys
 import threading
 import time
 
-from nnlo.logs import note_error
+from nnlo.logs import log_fatal_error
 
 STDERR = 2
 #: The number of checks within the time limit.
@@ -69,7 +69,7 @@ class Watchdog:
 
     def _kill_process(self) -> None:
         text = f"nnlo: {self._name} hangs: it has read or computed one batch for {self._seconds:g} s (--stall-timeout)"
-        note_error(text)
+        log_fatal_error(text)
         print(f"{text}; it ends, and this is where it was:", file=sys.stderr, flush=True)
         faulthandler.dump_traceback(STDERR, all_threads=True)
         os.kill(os.getpid(), signal.SIGKILL)

@@ -24,7 +24,7 @@ ALIGNMENT = 64
 
 
 @dataclass(frozen=True)
-class Slot:
+class TensorSlot:
     """Where one tensor of the module lies: `vector[offset : offset + size]`, in elements."""
 
     name: str
@@ -52,9 +52,9 @@ class Layout:
     """
 
     dtype: torch.dtype
-    parameters: tuple[Slot, ...]
-    buffers: tuple[Slot, ...]
-    counters: tuple[Slot, ...]
+    parameters: tuple[TensorSlot, ...]
+    buffers: tuple[TensorSlot, ...]
+    counters: tuple[TensorSlot, ...]
     digest: str
 
     @property
@@ -102,21 +102,21 @@ def _check_ties(trained: Sequence[tuple[str, Tensor]]) -> None:
             )
 
 
-def _make_slots(tensors: Sequence[tuple[str, Tensor]]) -> tuple[Slot, ...]:
+def _make_slots(tensors: Sequence[tuple[str, Tensor]]) -> tuple[TensorSlot, ...]:
     slots = []
     offset = 0
     for name, tensor in tensors:
-        slots.append(Slot(name, tuple(tensor.shape), offset))
+        slots.append(TensorSlot(name, tuple(tensor.shape), offset))
         offset += tensor.numel()
     return tuple(slots)
 
 
-def count_elements(slots: tuple[Slot, ...]) -> int:
+def count_elements(slots: tuple[TensorSlot, ...]) -> int:
     """The length of the vector that holds these slots."""
     return slots[-1].offset + slots[-1].size if slots else 0
 
 
-def _compute_digest(dtype: torch.dtype, slots: tuple[tuple[Slot, ...], ...], module: nn.Module) -> str:
+def _compute_digest(dtype: torch.dtype, slots: tuple[tuple[TensorSlot, ...], ...], module: nn.Module) -> str:
     """A fingerprint of type, names, shapes and frozen values: ranks whose digests differ built different models."""
     names = [[(s.name, s.shape) for s in group] for group in slots]
     state = hashlib.sha256(json.dumps([str(dtype), names]).encode())
@@ -170,12 +170,12 @@ class Arena:
     def nbytes(layout: Layout, sums: int, encoded: int | None = None) -> int:
         """The size in bytes of an arena with these arguments."""
         start, count, dtype = list(_sections(layout, sums, encoded))[-1]
-        return start + aligned(count * dtype.itemsize)
+        return start + align_up(count * dtype.itemsize)
 
     @staticmethod
     def sums_end(sums: int) -> int:
         """Size in bytes of the header and the sums, which can be sent without the rest."""
-        return HEADER_BYTES + aligned(sums * torch.float64.itemsize)
+        return HEADER_BYTES + align_up(sums * torch.float64.itemsize)
 
     def copy_buffers(self, other: Arena) -> None:
         """Copy the float and integer buffers of another arena."""
@@ -199,15 +199,15 @@ def _sections(layout: Layout, sums: int, encoded: int | None) -> Iterator[tuple[
     )
     for count, dtype in parts:
         yield start, count, dtype
-        start += aligned(count * dtype.itemsize)
+        start += align_up(count * dtype.itemsize)
 
 
-def aligned(nbytes: int) -> int:
+def align_up(nbytes: int) -> int:
     """`nbytes` rounded up to a multiple of ALIGNMENT."""
     return -(-nbytes // ALIGNMENT) * ALIGNMENT
 
 
-class Flat:
+class FlatModel:
     """Turns the parameters and float buffers of a module into views of two flat vectors, which get their values.
 
     Args:
@@ -268,7 +268,7 @@ def _buffer_owner(module: nn.Module, name: str) -> tuple[nn.Module, str]:
     return module.get_submodule(path), leaf
 
 
-def finite(vector: Tensor) -> bool:
+def is_all_finite(vector: Tensor) -> bool:
     """Whether no element is inf or nan. A finite sum proves it; otherwise all are checked, as sums may overflow."""
     if not (vector.is_floating_point() and vector.numel()):
         return True

@@ -40,7 +40,7 @@ LOOPS: Mapping[str, tuple[Sequence[torch.dtype], Sequence[Any]]] = {
 }
 
 
-def suits() -> bool:
+def is_supported() -> bool:
     """Whether there are loops for this processor."""
     return platform.machine() == "x86_64" and torch.backends.cpu.get_cpu_capability() in ("AVX2", "AVX512")
 
@@ -48,7 +48,7 @@ def suits() -> bool:
 def _load_library() -> ctypes.CDLL | None:
     """The compiled loops, if there are any that can be used."""
     spec = find_spec(MODULE)
-    if spec is None or spec.origin is None or not suits():
+    if spec is None or spec.origin is None or not is_supported():
         return None
     try:
         library = ctypes.CDLL(spec.origin)
@@ -64,7 +64,7 @@ def _load_library() -> ctypes.CDLL | None:
 LIBRARY = _load_library()
 
 
-def fused(name: str, vectors: Sequence[Tensor], *numbers: Any) -> bool:
+def run_fused(name: str, vectors: Sequence[Tensor], *numbers: Any) -> bool:
     """Run a loop over contiguous `vectors` in main memory, the first of shape (n,).
 
     Returns False if the loops were not compiled, or if this one is not for vectors of these types.
@@ -76,7 +76,7 @@ def fused(name: str, vectors: Sequence[Tensor], *numbers: Any) -> bool:
     return True
 
 
-def pointers(vectors: Sequence[Tensor]) -> ctypes.Array[ctypes.c_void_p]:
+def pointer_array(vectors: Sequence[Tensor]) -> ctypes.Array[ctypes.c_void_p]:
     """The addresses of any number of vectors, for a loop that takes them as one argument."""
     return (ctypes.c_void_p * len(vectors))(*(vector.data_ptr() for vector in vectors))
 

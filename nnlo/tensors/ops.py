@@ -13,47 +13,47 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
-from nnlo.tensors.fused import float_array, fused, pointers
+from nnlo.tensors.fused import float_array, pointer_array, run_fused
 
 #: Elements per block: 256 KiB of float32.
 BLOCK = 1 << 16
 _FLOAT16_UNIT = 256
 
 
-def blocks(*vectors: Tensor) -> Iterator[tuple[Tensor, ...]]:
+def iter_blocks(*vectors: Tensor) -> Iterator[tuple[Tensor, ...]]:
     """Corresponding blocks of all `vectors`, which have the same shape (n,); the last block may be shorter."""
     if all(vector.numel() <= BLOCK for vector in vectors):
         return iter([vectors])
     return zip(*(torch.split(vector, BLOCK) for vector in vectors), strict=True)
 
 
-def weighted(vector: Tensor, samples: int) -> Tensor:
+def multiply_by_samples(vector: Tensor, samples: int) -> Tensor:
     """Multiply `vector` by its weight, in place; without samples, it becomes 0 even where it is not finite."""
-    return vector.mul_(samples / unit(vector)) if samples else vector.zero_()
+    return vector.mul_(samples / samples_per_unit(vector)) if samples else vector.zero_()
 
 
-def mean_of(summed: Tensor, samples: int) -> Tensor:
+def divide_by_samples(summed: Tensor, samples: int) -> Tensor:
     """Turn the sum of weighted vectors into their mean, in place; `samples`: those of all vectors."""
-    return summed.div_(samples / unit(summed))
+    return summed.div_(samples / samples_per_unit(summed))
 
 
-def average(vectors: Sequence[Tensor], samples: Sequence[int], out: Tensor, copy: Tensor) -> None:
+def write_weighted_mean(vectors: Sequence[Tensor], samples: Sequence[int], out: Tensor, copy: Tensor) -> None:
     """Write the weighted mean of `vectors`, each of shape (n,), to `out` and `copy`, which may be among them.
 
     Vectors without samples are left out; there must be one that has some.
     """
     vectors = [vector for vector, count in zip(vectors, samples, strict=True) if count]
-    weights = [count / unit(out) for count in samples if count]
-    total = sum(samples) / unit(out)
-    if fused("average", (out, copy), pointers(vectors), float_array(weights), len(weights), total):
+    weights = [count / samples_per_unit(out) for count in samples if count]
+    total = sum(samples) / samples_per_unit(out)
+    if run_fused("average", (out, copy), pointer_array(vectors), float_array(weights), len(weights), total):
         return
-    for out_block, copy_block, *parts in blocks(out, copy, *vectors):
+    for out_block, copy_block, *parts in iter_blocks(out, copy, *vectors):
         summed = parts[0] * weights[0]
         for part, weight in zip(parts[1:], weights[1:], strict=True):
             summed.add_(part * weight)
         copy_block.copy_(out_block.copy_(summed.div_(total)))
 
 
-def unit(vector: Tensor) -> int:
+def samples_per_unit(vector: Tensor) -> int:
     """The number of samples whose weight is 1."""
     return _FLOAT16_UNIT if vector.dtype is torch.float16 else 1

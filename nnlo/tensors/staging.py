@@ -17,7 +17,7 @@ from torch import Tensor
 PIECE = 1 << 20
 
 
-class Stream(Protocol):
+class CopyStream(Protocol):
     """A queue of asynchronous copies, which run one after another."""
 
     def locked(self, like: Tensor) -> Tensor:
@@ -48,24 +48,24 @@ class CudaStream:
         return event.synchronize
 
 
-class Staging:
+class StagingBuffer:
     """Copies host vectors to `device_vector`, on a GPU, and back; all have shape (n,)."""
 
-    def __init__(self, device_vector: Tensor, stream: Stream) -> None:
+    def __init__(self, device_vector: Tensor, stream: CopyStream) -> None:
         self._device_vector = device_vector
         self._stream = stream
         self._pinned = stream.locked(device_vector)
         self._wait_for_upload: Callable[[], None] = lambda: None
 
-    def put(self, host: Tensor) -> None:
+    def upload(self, host: Tensor) -> None:
         """Copy `host` to the GPU. It may change after the call; GPU work queued after the call sees the new values."""
-        self._wait_for_upload()  # the buffer may still be in use by an earlier `put`
+        self._wait_for_upload()  # the buffer may still be in use by an earlier `upload`
         for source, pinned, device in self._pieces(host):
             pinned.copy_(source)
             self._stream.copy(device, pinned)
         self._wait_for_upload = self._stream.mark()
 
-    def get(self, host: Tensor) -> None:
+    def download(self, host: Tensor) -> None:
         """Copy the GPU's vector to `host` after all GPU work queued before, and wait until that is done."""
         self._wait_for_upload()
         arrivals = []

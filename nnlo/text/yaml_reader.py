@@ -20,7 +20,7 @@ import yaml
 
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
-from nnlo.options import MAX_DEPTH, flag_of, join_paths, literal, parse_value, plain_type, unique_dict
+from nnlo.options import MAX_DEPTH, flag_of, join_paths, parse_literal, parse_value, unique_dict, unwrap_optional
 from nnlo.runtime.launcher import launched_rank
 from nnlo.text.decoding import MIB, TextError, read_text
 
@@ -211,7 +211,7 @@ def convert_option(name: str, value: Any, hint: Any, several: bool = False) -> A
     Raises:
         OptionsError: If a text does not spell a value of that type, or a path has an unset variable.
     """
-    kind, optional = plain_type(hint)
+    kind, optional = unwrap_optional(hint)
     if several and isinstance(value, list) and len(value) == 1:
         value = value[0]  # which may be "none"
     if is_null(value) and (optional or kind is not Path or value != "~"):
@@ -265,7 +265,7 @@ def convert_untyped(value: Any) -> Any:
         if word != meaning and launched_rank() == 0:
             LOG.warning("%s is read as %s in YAML: write %s, or '%s' for the text", value, meaning, meaning, value)
         return _BOOLEANS[word]
-    converted = _NOT_FINITE[word] if word in _NOT_FINITE else literal(str(value))
+    converted = _NOT_FINITE[word] if word in _NOT_FINITE else parse_literal(str(value))
     if isinstance(converted, int) and abs(converted) > sys.float_info.max:
         raise OptionsError(f"the number {value[:20]}... is too large: put it in quotes if it is a text")
     return converted
@@ -275,7 +275,7 @@ def _convert_key(key: Any) -> Any:
     """A key is a name, even `on` or `None`, unless it is a number."""
     if not isinstance(key, Unquoted):
         return key
-    number = literal(str(key))
+    number = parse_literal(str(key))
     return number if type(number) in (int, float) else str(key)
 
 
@@ -283,7 +283,9 @@ class _QuotingDumper(yaml.SafeDumper):
     """Puts every text in quotes that `read_yaml` or another YAML reader would take for something else."""
 
     def represent_text(self, text: str) -> yaml.ScalarNode:
-        needs_quotes = text.startswith(("[", "{", '"', ".")) or SPECIAL_WORDS.fullmatch(text) or literal(text) != text
+        needs_quotes = (
+            text.startswith(("[", "{", '"', ".")) or SPECIAL_WORDS.fullmatch(text) or parse_literal(text) != text
+        )
         return self.represent_scalar(_TAG + "str", text, style="'" if needs_quotes else None)
 
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from nnlo.errors import OptionsError
 
 _FLAG = "--block-size"
-LEAST = 2
+MIN_BLOCK_SIZE = 2
 """Ranks of the smallest block: a master and a worker."""
 
 
@@ -27,8 +27,8 @@ class Blocks:
     @classmethod
     def of(cls, ranks: int, size: int) -> Blocks:
         """The blocks of `size` among `ranks`. Raises OptionsError, with numbers of ranks that fit, if these do not."""
-        if size < LEAST:
-            raise OptionsError(f"{_FLAG} must be at least {LEAST}, a master and a worker, not {size}")
+        if size < MIN_BLOCK_SIZE:
+            raise OptionsError(f"{_FLAG} must be at least {MIN_BLOCK_SIZE}, a master and a worker, not {size}")
         count, remainder = divmod(ranks - 1, size)
         if remainder or not count:
             below = 1 + max(1, count) * size

@@ -23,12 +23,12 @@ GRAPHS = (
     "wheel",
 )
 #: The default graph.
-GRAPH = "cycle"
+DEFAULT_GRAPH = "cycle"
 DEFAULT_PROBABILITY = 0.3
 DEFAULT_ATTEMPTS = 100
 DEFAULT_SEED = 0
 #: {option: the only graph on which it has an effect}
-OF_GRAPH = {
+GRAPH_OF_OPTION = {
     **dict.fromkeys(("graph_p", "graph_attempts", "graph_seed", "graph_count"), "random"),
     "graph_file": "file",
 }
@@ -39,7 +39,9 @@ class GraphOptions(Options):
     """Graphs (--mode choco, dinno, dsgd, dsgt)."""
 
     graph: str = option(
-        GRAPH, help="the graph that connects the workers; each exchanges with its neighbours", choices=lambda: GRAPHS
+        DEFAULT_GRAPH,
+        help="the graph that connects the workers; each exchanges with its neighbours",
+        choices=lambda: GRAPHS,
     )
     graph_p: float | None = option(
         None,
@@ -75,7 +77,7 @@ class GraphOptions(Options):
 
     def check(self) -> None:
         super().check()
-        for name, graph in OF_GRAPH.items():
+        for name, graph in GRAPH_OF_OPTION.items():
             if getattr(self, name) is not None and self.graph != graph:
                 raise OptionsError(f"{flag_of(name)} has no effect with --graph {self.graph}: drop one of them")
         if self.graph == "file" and self.graph_file is None:

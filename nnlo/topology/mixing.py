@@ -28,11 +28,11 @@ class Mixing:
     def nodes(self) -> int:
         return len(self.rows)
 
-    def heard_by(self, node: int) -> list[int]:
+    def in_neighbours(self, node: int) -> list[int]:
         """The nodes whose values `node` receives."""
         return [other for other, _ in self.rows[node] if other != node]
 
-    def hearers(self, node: int) -> list[int]:
+    def out_neighbours(self, node: int) -> list[int]:
         """The nodes that receive the values of `node`."""
         return [
             other for other, row in enumerate(self.rows) if other != node and any(source == node for source, _ in row)
@@ -48,12 +48,12 @@ class Mixing:
         return matrix
 
     @property
-    def both_ways(self) -> bool:
+    def is_symmetric(self) -> bool:
         """Whether W is symmetric: nodes receive from each other, with the same weight."""
         return bool((self.matrix == self.matrix.T).all())
 
     @property
-    def gap(self) -> float:
+    def spectral_gap(self) -> float:
         """The spectral gap 1 - |lambda_2(W)|: the least fraction of the nodes' differences that a round removes.
 
         1 for a single node.

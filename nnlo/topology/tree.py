@@ -99,9 +99,14 @@ class Topology:
         return tuple(node.rank for node in self.nodes if node.role is Role.WORKER)
 
     @cached_property
-    def crew(self) -> Topology:
+    def exchange_group(self) -> Topology:
         """The tree of only those ranks that exchange updates, renumbered: all but the members of teams."""
         return Topology.of(self.masters + self.workers, self.masters)
+
+    @property
+    def crew(self) -> Topology:
+        """The name of `exchange_group` in release 0.1.0."""
+        return self.exchange_group
 
 
 def _assign_roles(size: int, masters: int, processes: int) -> list[Node]:

@@ -73,7 +73,7 @@ class Callback:
         """Called when a validation is done; `logs` is its entry in the history's validations."""
 
 
-class Callbacks:
+class CallbackList:
     """Calls the hooks of several callbacks; a hook that none of them overrides costs almost nothing.
 
     Raises OptionsError if one is not an instance of Callback.
@@ -81,7 +81,7 @@ class Callbacks:
 
     def __init__(self, callbacks: Iterable[Callback] = ()) -> None:
         self.callbacks = list(callbacks)
-        _check_callbacks(self.callbacks)
+        check_callbacks(self.callbacks)
         self._train_begin = self._find_overrides("on_train_begin")
         self._train_end = self._find_overrides("on_train_end")
         self._epoch_begin = self._find_overrides("on_epoch_begin")
@@ -100,7 +100,7 @@ class Callbacks:
         )
 
     @property
-    def wants_updates(self) -> bool:
+    def has_batch_hooks(self) -> bool:
         """Whether any callback overrides `on_train_batch_end`; if not, its logs need not be computed."""
         return bool(self._train_batch_end)
 
@@ -120,7 +120,7 @@ class Callbacks:
             for callback in reversed(self.callbacks):
                 stack.callback(_wrap_hook(callback, "close"))
 
-    def retell(self, history: Mapping[str, Any]) -> None:
+    def replay_history(self, history: Mapping[str, Any]) -> None:
         """Call on_test_end and on_epoch_end again for all entries of a history, in their original order."""
         events = [(entry["samples"], 0, entry) for entry in history["validations"]]
         events += [(entry["samples"], 1, entry) for entry in history["epochs"]]
@@ -181,7 +181,7 @@ def _wrap_hook(callback: Callback, hook: str) -> Callable[..., None]:
     return call
 
 
-def _check_callbacks(callbacks: Iterable[object]) -> None:
+def check_callbacks(callbacks: Iterable[object]) -> None:
     """Raises OptionsError for anything that is not an instance of Callback."""
     for callback in callbacks:
         if isinstance(callback, type) and issubclass(callback, Callback):

@@ -24,7 +24,7 @@ def format_metric(value: float) -> str:
     return f"{value:.2e}" if magnitude >= 1e5 or 0 < magnitude < 1e-3 else f"{value:#.4g}".rstrip(".")
 
 
-def figure(value: float) -> str:
+def format_metric_short(value: float) -> str:
     """A loss or metric in about six characters: 0.1234, 12.345, 1.2e-05, nan."""
     magnitude = abs(value)
     if magnitude >= 1000 or 0 < magnitude < 0.001:
@@ -51,7 +51,7 @@ def format_rate_short(rate: float) -> str:
     return f"{text:>5}/s"
 
 
-def seconds(value: float) -> str:
+def format_duration(value: float) -> str:
     """A duration in seconds, with units: 0.66 s, 12.3 s, 4 min 05 s, 2 h 03 min."""
     if not is_finite_number(value):
         return DASH
@@ -70,7 +70,7 @@ def format_duration_short(value: float) -> str:
     return f"{hours}:{minutes:02d}:{rest:02d}" if hours else f"{minutes}:{rest:02d}"
 
 
-def size(value: float) -> str:
+def format_size(value: float) -> str:
     """A number of bytes: 640 B, 2.42 MiB."""
     if not is_finite_number(value):
         return DASH
@@ -86,7 +86,7 @@ def size_unit(value: float) -> tuple[str, int]:
     return _SIZE_UNITS[power], 1024**power
 
 
-def percent(part: float, total: float) -> str:
+def format_percent(part: float, total: float) -> str:
     is_defined = is_finite_number(part) and is_finite_number(total) and total > 0
     return f"{100 * part / total:.0f} %" if is_defined else DASH
 
@@ -97,7 +97,7 @@ def format_occurrences(names: Iterable[object]) -> str:
     return ", ".join(f"{name} ({count} times)" if count > 1 else name for name, count in counts.items())
 
 
-def plural(count: int, noun: str) -> str:
+def pluralize(count: int, noun: str) -> str:
     """A count with its noun: 1 epoch, 1,200 batches."""
     ending = "es" if noun.endswith("tch") else "s"
     return f"{count:,} {noun}{ending * (count != 1)}"

@@ -26,7 +26,7 @@ def begin_history(resumed: Mapping[str, Any] | None = None, **details: Any) -> H
     """A new history with the `details` of this job, and with the epochs of the `resumed` run, if any."""
     return {
         "nnlo": __version__,
-        "versions": versions(),
+        "versions": package_versions(),
         "started": datetime.now(UTC).isoformat(timespec="seconds"),
         **details,
         "epochs": [],
@@ -37,7 +37,7 @@ def begin_history(resumed: Mapping[str, Any] | None = None, **details: Any) -> H
     }
 
 
-def versions() -> dict[str, str]:
+def package_versions() -> dict[str, str]:
     """The versions of Python, of the packages that results depend on, and of the MPI library if one is in use."""
     packages = {"python": platform.python_version(), "torch": torch.__version__, "numpy": np.__version__}
     mpi = sys.modules.get("mpi4py.MPI")
@@ -45,14 +45,14 @@ def versions() -> dict[str, str]:
     return {**packages, "h5py": h5py.__version__, **library}
 
 
-def named(files: FileList) -> str | list[str] | None:
+def describe_file_list(files: FileList) -> str | list[str] | None:
     """A file list as the history records it: the path of the list, or the paths themselves."""
     if files is None or isinstance(files, (str, Path)):
         return None if files is None else str(files)
     return [str(file) for file in files]
 
 
-def outcome(failure: NnloError | None, stopped: bool) -> str:
+def describe_outcome(failure: NnloError | None, stopped: bool) -> str:
     """How a run ended, as its history says it: done, stopped, preempted, or failed with the reason."""
     if isinstance(failure, Preempted):
         return PREEMPTED

@@ -18,15 +18,15 @@ from nnlo.data.fold import Fold
 from nnlo.data.partition import DataSplit
 from nnlo.model import Loss, Metric, ModelBuilder
 from nnlo.model.step import sum_names
-from nnlo.optim import Group, OptimizerSpec, Schedule
+from nnlo.optim import OptimizerSpec, ParameterGroup, Schedule
 from nnlo.tensors.flat import Layout
 from nnlo.topology import Topology
 from nnlo.training.algo import Algo
 from nnlo.training.config.checkpoint import CheckpointArguments
-from nnlo.training.config.faults import SurvivalArguments
+from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.run_config import RunConfig
 from nnlo.training.replay import ReplayArguments
-from nnlo.training.seeds import Purpose, derived
+from nnlo.training.seeds import SeedPurpose, derive_seed
 
 #: The default size of the shuffle buffer, in bytes of samples.
 BUFFER_BYTES = 32 << 20
@@ -74,11 +74,11 @@ class Job:
     team_backend: str
     max_bad_updates: int
     delay: Callable[[int], float] | None
-    survival: SurvivalArguments
+    fault_tolerance: FaultToleranceArguments
     checkpoints: CheckpointArguments
     replay: ReplayArguments
-    span: float | None = None
-    built: WeakSet[nn.Module] = field(default_factory=WeakSet, repr=False, compare=False)
+    rounds_in_epochs: float | None = None
+    built_modules: WeakSet[nn.Module] = field(default_factory=WeakSet, repr=False, compare=False)
 
     @classmethod
     def of(
@@ -113,20 +113,20 @@ class Job:
             team_backend=config.ranks.team_backend,
             max_bad_updates=training.max_bad_updates,
             delay=config.delay,
-            survival=config.fault_tolerance,
+            fault_tolerance=config.fault_tolerance,
             checkpoints=config.checkpoints,
             replay=config.replay,
         )
 
     @contextmanager
-    def reading(self) -> Iterator[None]:
+    def release_on_exit(self) -> Iterator[None]:
         """At the end, close the data files that were read, and forget the modules that were built."""
         try:
             yield
         finally:
             self.data.close_files()
             self.val_data.close_files()
-            self.built.clear()
+            self.built_modules.clear()
 
     @property
     def metric_names(self) -> tuple[str, ...]:
@@ -156,29 +156,33 @@ class Job:
         assert isinstance(self.algorithm, GossipAlgorithm)
         return self.algorithm
 
-    def place(
-        self, index: int, workers: int, layout: Layout, groups: tuple[Group, ...], neighbours: int = 0
+    def init_context(
+        self, index: int, workers: int, layout: Layout, groups: tuple[ParameterGroup, ...], neighbours: int = 0
     ) -> InitContext:
         """What an algorithm needs to create its state, on the master (`index` 0) or on one of its `workers`."""
-        seed = derived(self.seed, Purpose.ALGORITHM)
+        seed = derive_seed(self.seed, SeedPurpose.ALGORITHM)
         return InitContext(index, workers, layout, seed, self.optimizer, groups, neighbours)
 
-    def factor(self, clock: int, samples: int) -> float:
+    def schedule_factor(self, clock: int, samples: int) -> float:
         """The schedule's factor for learning rates when the master's clock is at `clock`, with `samples` per epoch."""
-        return self.schedule.factor(clock / samples, self.span or self.epochs)
+        return self.schedule.factor(clock / samples, self.rounds_in_epochs or self.epochs)
 
-    def scheduled(self, clock: int, steps: int, samples: int) -> int:
+    def schedule_clock(self, clock: int, steps: int, samples: int) -> int:
         """The clock by which schedules go, after this number of centre steps.
 
         With `rounds`, every step counts the same, also if others were refused or combined fewer updates.
         """
-        return clock if self.rounds is None or self.span is None else round(steps * self.span * samples / self.rounds)
+        return (
+            clock
+            if self.rounds is None or self.rounds_in_epochs is None
+            else round(steps * self.rounds_in_epochs * samples / self.rounds)
+        )
 
-    def ends(self, steps: int) -> bool:
+    def is_last_step(self, steps: int) -> bool:
         """Whether training ends after this number of centre steps."""
         return self.rounds is not None and steps >= self.rounds
 
-    def resolved(self, samples: int) -> Job:
+    def with_rounds_in_epochs(self, samples: int) -> Job:
         """The job with its `rounds`, if any, converted to epochs of `samples` samples. Raises OptionsError."""
         if self.rounds is None:
             return self
@@ -186,7 +190,7 @@ class Job:
         epochs = math.ceil(span)
         self.algorithm.check(self.topology.workers, epochs)
         self.schedule.checked(span)
-        return replace(self, epochs=epochs, span=span)
+        return replace(self, epochs=epochs, rounds_in_epochs=span)
 
     @property
     def round_batches(self) -> int:
@@ -199,7 +203,7 @@ class Job:
         """The optimizer that parameter groups are for: the workers' own, or that of `--optimizer`; None without one."""
         return self.algorithm.worker_optimizer or self.optimizer
 
-    def base_rate(self, layout: Layout, groups: tuple[Group, ...]) -> float:
+    def base_rate(self, layout: Layout, groups: tuple[ParameterGroup, ...]) -> float:
         """The learning rate that schedules scale: that of the workers if they have one, else that of `--optimizer`."""
         if not math.isnan(self.algorithm.rate) or self.optimizer is None:
             return self.algorithm.rate

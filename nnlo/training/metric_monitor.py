@@ -22,11 +22,11 @@ class MetricMonitor:
     mode: str
 
     @property
-    def validated(self) -> bool:
+    def is_validation_metric(self) -> bool:
         """Whether it is measured by validations, which also take place within epochs."""
         return self.name.startswith("val_")
 
-    def better(self, value: float, best: float) -> bool:
+    def is_better(self, value: float, best: float) -> bool:
         """Whether `value` is finite and better than `best`; any finite value is better than NaN."""
         is_ahead = value < best if self.mode == "min" else value > best
         return math.isfinite(value) and (is_ahead or math.isnan(best))
@@ -37,7 +37,7 @@ def check_mode(mode: str | None, flag: str) -> None:
         raise OptionsError(f"{flag}: unknown direction {mode!r}: choose one of {', '.join(_MODES)}")
 
 
-def monitor_of(name: str, mode: str | None, measured: Collection[str], flag: str) -> MetricMonitor:
+def make_monitor(name: str, mode: str | None, measured: Collection[str], flag: str) -> MetricMonitor:
     """Create the monitor of a loss or metric.
 
     Args:
@@ -49,20 +49,20 @@ def monitor_of(name: str, mode: str | None, measured: Collection[str], flag: str
     Raises:
         OptionsError: If it is not measured, or if its kind does not determine the mode.
     """
-    canonical_name = measured_figure(name, measured, flag)
-    return MetricMonitor(canonical_name, mode or direction(canonical_name, flag))
+    canonical_name = resolve_metric_name(name, measured, flag)
+    return MetricMonitor(canonical_name, mode or infer_mode(canonical_name, flag))
 
 
-def measured_figure(name: str, measured: Collection[str], flag: str) -> str:
+def resolve_metric_name(name: str, measured: Collection[str], flag: str) -> str:
     """The name of a loss or metric in histories. Raises OptionsError, naming `flag`, if it is not measured."""
-    canonical_name = canonical(name)
+    canonical_name = canonical_metric_name(name)
     if canonical_name not in measured:
         hint = "; val_ metrics need --val-data" if not any(key.startswith("val_") for key in measured) else ""
         raise OptionsError(f"{flag} {name}: not measured: choose one of {', '.join(measured)}{hint}")
     return canonical_name
 
 
-def direction(name: str, flag: str) -> str:
+def infer_mode(name: str, flag: str) -> str:
     """The mode, "min" or "max", of a built-in metric. Raises OptionsError, naming `flag`, for any other."""
     kind = name.removeprefix("val_")
     if kind in (*LESS_IS_BETTER, *MORE_IS_BETTER):
@@ -70,7 +70,7 @@ def direction(name: str, flag: str) -> str:
     raise OptionsError(f"{flag} {name}: is less of it better, or more? give {name},min or {name},max")
 
 
-def canonical(name: str) -> str:
+def canonical_metric_name(name: str) -> str:
     """The canonical name of a metric: `val_acc` for `val_accuracy`. Other names are unchanged."""
     prefix = "val_" if name.startswith("val_") else ""
     kind = name.removeprefix(prefix)

@@ -9,13 +9,13 @@ from pathlib import Path
 
 from nnlo.errors import OptionsError
 from nnlo.options import Options, option
-from nnlo.training.formatting import plural
-from nnlo.training.io.atomic import replacing
-from nnlo.training.io.history_reader import labels, read_history
-from nnlo.training.plots.curves import draw
+from nnlo.training.formatting import pluralize
+from nnlo.training.io.atomic import atomic_write
+from nnlo.training.io.history_reader import label_histories, read_history
+from nnlo.training.plots.curves import draw_curves
 from nnlo.training.plots.overlay import draw_overlay
 from nnlo.training.plots.series import X_QUANTITIES, History, metric_names
-from nnlo.training.plots.style import check_picture
+from nnlo.training.plots.style import check_plot_path
 from nnlo.training.report.page import write_report
 
 
@@ -45,9 +45,8 @@ class PlotHistoryArguments(Options):
         if not self.files:
             raise OptionsError("name the history of a run: PlotHistory FOLDER/..._history.json")
         if self.labels and len(self.labels) != len(self.files):
-            raise OptionsError(
-                f"--labels has {plural(len(self.labels), 'name')} for {plural(len(self.files), 'file')}: name each"
-            )
+            names = pluralize(len(self.labels), "name")
+            raise OptionsError(f"--labels has {names} for {pluralize(len(self.files), 'file')}: name each")
         if len(set(self.labels)) < len(self.labels):
             raise OptionsError("--labels has a name twice: give each run a name of its own")
         if self.report and len(self.files) > 1:
@@ -85,13 +84,13 @@ def _read_runs(options: PlotHistoryArguments) -> dict[str, History]:
         names = ["loss", *metric_names(history)]
         if options.metric and options.metric not in names:
             raise OptionsError(f"--metric {options.metric}: {path} has {', '.join(names)}: choose one of them")
-    return dict(zip(options.labels or labels(histories), histories.values(), strict=True))
+    return dict(zip(options.labels or label_histories(histories), histories.values(), strict=True))
 
 
 def _check_targets(options: PlotHistoryArguments) -> None:
     """Raises OptionsError if an existing file would be overwritten, or if no plot can be made."""
     if options.plot_path:
-        check_picture(options.plot_path)
+        check_plot_path(options.plot_path)
     if options.report and options.report == options.plot_path:
         raise OptionsError(f"--report {options.report} is the --output as well: give them names of their own")
     for flag, path in (("--output", options.plot_path), ("--report", options.report)):
@@ -102,9 +101,9 @@ def _check_targets(options: PlotHistoryArguments) -> None:
 
 
 def _write_plot(path: Path, runs: Mapping[str, History], options: PlotHistoryArguments) -> None:
-    with replacing(path) as temporary:
+    with atomic_write(path) as temporary:
         if len(runs) > 1:
             draw_overlay(runs, temporary, options.x, options.metric)
         else:
             (history,) = runs.values()
-            draw(history, temporary, options.x, options.metric, "".join(options.labels))
+            draw_curves(history, temporary, options.x, options.metric, "".join(options.labels))

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from nnlo.model.sums import has_weights, means_of, with_unit_weights
+from nnlo.model.metric_sums import compute_means, has_weights, with_unit_weights
 
 Entry = dict[str, Any]
 
@@ -44,7 +44,7 @@ class WeightedLogs(dict[str, Any]):
         self.sums = sums
 
 
-class Recorder:
+class EpochRecorder:
     """Totals of the current epoch, kept as plain Python numbers, since they change with every update.
 
     Args:
@@ -102,7 +102,7 @@ class Recorder:
             if self._is_weighted and len(tally.sums) <= len(self.metric_names) // 2:  # saved without weights
                 tally.sums = with_unit_weights(self.metric_names, tally.sums, tally.samples)
 
-    def update(self, worker: int, samples: int, sums: Sequence[float], delay: int, busy_seconds: float) -> None:
+    def record_update(self, worker: int, samples: int, sums: Sequence[float], delay: int, busy_seconds: float) -> None:
         """Count an update that was applied. Steps are counted separately, since one may combine several updates.
 
         Args:
@@ -126,19 +126,19 @@ class Recorder:
         """The logs of a step for callbacks: the entries of `position`, and the means of `sums` over its `samples`."""
         logs = WeightedLogs(self.metric_names, sums) if self._is_weighted else {}
         logs.update(position)
-        logs.update(means_of(self.metric_names, sums, samples))
+        logs.update(compute_means(self.metric_names, sums, samples))
         return logs
 
     @property
-    def begun(self) -> bool:
+    def has_steps(self) -> bool:
         """Whether there has been a step since the epoch began."""
         return self._steps > 0
 
-    def step(self) -> None:
+    def record_step(self) -> None:
         """Count a step of the centre weights, which combines one or more updates."""
         self._steps += 1
 
-    def refused(self, worker: int, samples: int) -> None:
+    def record_refused(self, worker: int, samples: int) -> None:
         """Count an update of `worker` that was not applied because it, or its sum with others, was not finite.
 
         Its loss and metrics are ignored.
@@ -146,27 +146,27 @@ class Recorder:
         self._totals_by_worker[worker].refused += 1
         self._refused_samples += samples
 
-    def skipped(self, worker: int, samples: int) -> None:
+    def record_skipped(self, worker: int, samples: int) -> None:
         """Count a batch of `worker` that could not be read; its samples still count towards the epoch."""
         self._totals_by_worker[worker].skipped += 1
         self._skipped_samples += samples
 
-    def late(self, worker: int, samples: int, busy_seconds: float) -> None:
+    def record_late(self, worker: int, samples: int, busy_seconds: float) -> None:
         """Count an update of `worker` that came too late to be applied; its loss and metrics are ignored."""
         tally = self._totals_by_worker[worker]
         tally.late += 1
         tally.busy_seconds += busy_seconds
         self._late_samples += samples
 
-    def received(self, worker: int, nbytes: int) -> None:
+    def record_received(self, worker: int, nbytes: int) -> None:
         """Count a message of `nbytes` bytes from `worker`, or from an aggregator on behalf of it and others."""
         self._totals_by_worker[worker].bytes_up += nbytes
 
-    def replied(self, worker: int, nbytes: int) -> None:
+    def record_sent(self, worker: int, nbytes: int) -> None:
         """Count a message of `nbytes` bytes to `worker`."""
         self._totals_by_worker[worker].bytes_down += nbytes
 
-    def so_far(self, worker: int) -> Entry:
+    def worker_totals(self, worker: int) -> Entry:
         """The totals of a worker since the epoch began, as in a history entry."""
         return self._worker_entry(self._totals_by_worker[worker], self.seconds() - self._start_time)
 
@@ -214,7 +214,7 @@ class Recorder:
     def _means(self, tallies: Sequence[WorkerTotals]) -> dict[str, float]:
         samples = sum(tally.samples for tally in tallies)
         sums = [sum(tally.sums[index] for tally in tallies) for index in self._indices]
-        return means_of(self.metric_names, sums, samples)
+        return compute_means(self.metric_names, sums, samples)
 
     def _worker_entry(self, tally: WorkerTotals, elapsed: float) -> Entry:
         return {

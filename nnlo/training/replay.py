@@ -17,14 +17,14 @@ from typing import Any, BinaryIO
 
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
-from nnlo.options import Options, option, plain
-from nnlo.training.io.atomic import writing
+from nnlo.options import Options, option, to_plain_value
+from nnlo.training.io.atomic import catch_write_errors
 
 _FORMAT_KEY = "nnlo record"
 #: The format that is written. Format 1, which is read too, does not name the order of the samples.
 FORMAT = 2
-NOW = 0
-LOST = 65535
+CHECKPOINT_CODE = 0
+LOST_WORKER_CODE = 65535
 _END_CODE = 65534
 #: The length of that SHA-256 digest, in codes of two bytes.
 _DIGEST_CODES = 16
@@ -48,13 +48,13 @@ class ReplayArguments(Options):
             raise OptionsError("--record and --replay are for two runs: drop one of them")
 
 
-class Record:
-    """Writes the file of a recorded run; `about` describes the job. Its methods raise DataError if they cannot."""
+class RecordedRunWriter:
+    """Writes the file of a recorded run; `job_info` describes the job. Its methods raise DataError if they cannot."""
 
     def __init__(self, path: Path, about: Mapping[str, Any]) -> None:
         self._path = path
         self._codes = array("H")
-        with writing(path):
+        with catch_write_errors(path):
             path.parent.mkdir(parents=True, exist_ok=True)
             _rotate_file(path)
             self._file: BinaryIO = path.open("wb")
@@ -74,11 +74,11 @@ class Record:
         """End the file of a completed run with the digest of its final weights."""
         self.add(_END_CODE)
         self._flush()
-        with writing(self._path):
+        with catch_write_errors(self._path):
             self._file.write(digest)
 
     def _flush(self) -> None:
-        with writing(self._path):
+        with catch_write_errors(self._path):
             self._file.write(self._codes.tobytes())
             self._file.flush()
         self._codes = array("H")
@@ -93,25 +93,25 @@ def _rotate_file(path: Path) -> None:
         LOG.info("%s: the earlier recorded run is now %s", path, path.rename(free))
 
 
-def side_by_side(settings: Mapping[str, Any]) -> dict[str, Any]:
+def flatten_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
     """A job's settings as plain values; those of the optimizer and the schedule by their own names, such as `lr`."""
     flat: dict[str, Any] = {}
     for name, value in settings.items():
         inner = value if isinstance(value, Mapping) and "name" in value else {"name": value}
-        flat |= {name if key == "name" else key: plain(item) for key, item in inner.items()}
+        flat |= {name if key == "name" else key: to_plain_value(item) for key, item in inner.items()}
     return flat
 
 
 @dataclass(frozen=True)
-class Recorded:
+class RecordedRun:
     """A recorded run: its job, its codes, and the digest of the final weights if it completed."""
 
-    about: dict[str, Any]
+    job_info: dict[str, Any]
     codes: array[int]
     digest: bytes | None
 
 
-def read_record(path: Path) -> Recorded:
+def read_recorded_run(path: Path) -> RecordedRun:
     """Read the file of a recorded run. Raises DataError if it cannot be read or is something else."""
     try:
         header, _, body = path.read_bytes().partition(b"\n")
@@ -124,5 +124,5 @@ def read_record(path: Path) -> Recorded:
         raise DataError(f"--replay {path}: not a recorded run: name what --record has written") from None
     codes = array("H", body[: len(body) // 2 * 2])
     if len(codes) > _DIGEST_CODES and codes[-_DIGEST_CODES - 1] == _END_CODE:
-        return Recorded(about, codes[: -_DIGEST_CODES - 1], body[-2 * _DIGEST_CODES :])
-    return Recorded(about, codes, None)
+        return RecordedRun(about, codes[: -_DIGEST_CODES - 1], body[-2 * _DIGEST_CODES :])
+    return RecordedRun(about, codes, None)

@@ -11,10 +11,10 @@ from typing import Any
 from nnlo.errors import DataError
 from nnlo.logs import LOG
 from nnlo.training.callbacks import Logs
-from nnlo.training.io.atomic import replacing, writing
+from nnlo.training.io.atomic import atomic_write, catch_write_errors
 from nnlo.training.io.weights import WeightFiles, write_weights
 from nnlo.training.loggers.base import OutputCallback
-from nnlo.training.metric_monitor import check_mode, monitor_of
+from nnlo.training.metric_monitor import check_mode, make_monitor
 
 _FLAG = "--save-best"
 
@@ -42,7 +42,7 @@ class SaveBest(OutputCallback):
         self._has_finite_value = False
 
     def check(self, measured: Collection[str]) -> None:
-        self._monitor = monitor_of(self._metric, self._mode, measured, _FLAG)
+        self._monitor = make_monitor(self._metric, self._mode, measured, _FLAG)
         self.weights = WeightFiles(self.reserve_output("best.safetensors"), self.reserve_output("best.pt"))
 
     def on_train_begin(self, logs: Logs) -> None:
@@ -52,7 +52,7 @@ class SaveBest(OutputCallback):
         if self.manager.restored:
             return
         for path in self.weights:
-            with writing(path):
+            with catch_write_errors(path):
                 path.unlink(missing_ok=True)
 
     def state_dict(self) -> dict[str, Any]:
@@ -65,18 +65,18 @@ class SaveBest(OutputCallback):
         """
         for path, earlier_path in zip(self.weights, state.get("files", ()), strict=False):
             if Path(earlier_path).exists() and not path.exists():
-                with replacing(path) as scratch:
+                with atomic_write(path) as scratch:
                     shutil.copyfile(earlier_path, scratch)
         if all(path.exists() for path in self.weights):
             self.best = state["best"]
             self.epoch = state["epoch"]
 
     def on_test_end(self, logs: Logs) -> None:
-        if self._monitor.validated:
+        if self._monitor.is_validation_metric:
             self._save_if_best(logs)
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
-        if not self._monitor.validated:
+        if not self._monitor.is_validation_metric:
             self._save_if_best(logs)
 
     def on_train_end(self, logs: Logs) -> None:
@@ -89,7 +89,7 @@ class SaveBest(OutputCallback):
         value = logs[self._monitor.name]
         self._has_value = True
         self._has_finite_value = self._has_finite_value or math.isfinite(value)
-        if self._monitor.better(value, self.best):
+        if self._monitor.is_better(value, self.best):
             self._save(value, logs["epoch"])
 
     def _save(self, value: float, epoch: float) -> None:

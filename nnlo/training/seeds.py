@@ -11,7 +11,7 @@ import numpy as np
 import torch
 
 
-class Purpose(IntEnum):
+class SeedPurpose(IntEnum):
     MODEL = 0  # initial weights: the same on every rank
     RANK = 1  # dropout and whatever user code draws: one stream per rank
     SHUFFLE = 2  # the order of the samples: the same on every rank
@@ -20,15 +20,19 @@ class Purpose(IntEnum):
     PARTS = 5  # which samples belong to which worker, if they are split: the same on every rank
 
 
-def derived(seed: int, purpose: Purpose, peer: int = 0) -> int:
+def derive_seed(seed: int, purpose: SeedPurpose, peer: int = 0) -> int:
     """A 63-bit seed for one purpose of one rank."""
     return int(np.random.SeedSequence([seed, purpose, peer]).generate_state(1, np.uint64)[0]) >> 1
 
 
-def streams(seed: int, peers: Sequence[int]) -> dict[str, Any]:
+def seeds_by_purpose(seed: int, peers: Sequence[int]) -> dict[str, Any]:
     """The seeds of a job by purpose, as its history records them."""
-    ranks = {str(peer): derived(seed, Purpose.RANK, peer) for peer in peers}
-    return {"model": derived(seed, Purpose.MODEL), "shuffle": derived(seed, Purpose.SHUFFLE), "ranks": ranks}
+    ranks = {str(peer): derive_seed(seed, SeedPurpose.RANK, peer) for peer in peers}
+    return {
+        "model": derive_seed(seed, SeedPurpose.MODEL),
+        "shuffle": derive_seed(seed, SeedPurpose.SHUFFLE),
+        "ranks": ranks,
+    }
 
 
 def seed_everything(seed: int, data_seed: int | None = None) -> None:
@@ -45,7 +49,7 @@ def seed_everything(seed: int, data_seed: int | None = None) -> None:
     random.seed(data_seed)
 
 
-def random_state() -> dict[str, Any]:
+def get_random_state() -> dict[str, Any]:
     """The states of torch's, numpy's and Python's global random generators, as plain numbers and tensors."""
     kind, keys, position, has_gauss, gauss = np.random.get_state()
     version, numbers, pending = random.getstate()
@@ -57,7 +61,7 @@ def random_state() -> dict[str, Any]:
 
 
 def set_random_state(state: dict[str, Any]) -> None:
-    """Restore the states that `random_state` returned."""
+    """Restore the states that `get_random_state` returned."""
     torch.set_rng_state(state["torch"])
     kind, keys, *rest = state["numpy"]
     np.random.set_state((kind, keys.numpy().astype(np.uint32), *rest))

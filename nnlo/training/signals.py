@@ -11,7 +11,7 @@ from typing import Any
 PREEMPTION_SIGNALS = (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT)
 
 
-class Signals:
+class SignalCatcher:
     """A context that catches the first such signal and keeps its name as `caught`; a second one has its default effect.
 
     Signals that the process ignores stay ignored. Outside the main thread, where Python cannot handle signals, none are
@@ -21,7 +21,7 @@ class Signals:
         parent: An enclosing context, which catches the signals for both.
     """
 
-    def __init__(self, parent: Signals | None = None) -> None:
+    def __init__(self, parent: SignalCatcher | None = None) -> None:
         self._caught: str | None = None
         self._parent = parent
         self._previous_handlers: dict[signal.Signals, Any] = {}
@@ -34,7 +34,7 @@ class Signals:
     def caught(self, name: str | None) -> None:
         self._caught = name
 
-    def __enter__(self) -> Signals:
+    def __enter__(self) -> SignalCatcher:
         self.caught = None
         if self._parent is None and threading.current_thread() is threading.main_thread():
             watched = [number for number in PREEMPTION_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]

@@ -18,7 +18,7 @@ from typing import Any, ClassVar
 
 from nnlo.errors import OptionsError
 from nnlo.training.callbacks import Callback, Logs
-from nnlo.training.metric_monitor import LESS_IS_BETTER, MORE_IS_BETTER, canonical, measured_figure
+from nnlo.training.metric_monitor import LESS_IS_BETTER, MORE_IS_BETTER, canonical_metric_name, resolve_metric_name
 
 Compare = Callable[[float, float], bool]
 _COMPARISONS: dict[str, Compare] = {"<": operator.lt, ">": operator.gt, "<=": operator.le, ">=": operator.ge}
@@ -35,18 +35,18 @@ class StoppingRule(Callback):
         """The name of the option that sets this rule."""
         return self.flag.lstrip("-").replace("-", "_")
 
-    def stops(self, value: float) -> str | None:
+    def observe_value(self, value: float) -> str | None:
         """Add the next value; returns the reason to stop, or None."""
         raise NotImplementedError
 
-    def begin(self) -> None:
+    def reset(self) -> None:
         """Forget all values seen so far."""
 
     def on_train_begin(self, logs: Logs) -> None:
-        self.begin()
+        self.reset()
 
     def check(self, measured: Collection[str]) -> None:
-        measured_figure(self.metric, measured, self.flag)
+        resolve_metric_name(self.metric, measured, self.flag)
 
     def on_test_end(self, logs: Logs) -> None:
         if self.metric.startswith("val_"):
@@ -58,7 +58,7 @@ class StoppingRule(Callback):
 
     def _observe(self, value: float, epoch: float) -> None:
         """Add the value measured after `epoch` epochs, which may be a fraction."""
-        reason = self.stops(value)
+        reason = self.observe_value(value)
         if reason is not None and not self.manager.stop_training:
             self.manager.stop(f"{self.flag} {self}: {reason}, after epoch {epoch:.4g}")
 
@@ -78,14 +78,14 @@ class EarlyStopping(StoppingRule):
     flag: ClassVar[str] = "--early-stopping"
 
     def __post_init__(self) -> None:
-        self.metric = canonical(self.metric)
+        self.metric = canonical_metric_name(self.metric)
         if self.comparison not in ("<", ">", "~<", "~>"):
             raise OptionsError(f"{self.flag}: comparison {self.comparison!r} is none of <, >, ~<, ~>")
         if isinstance(self.patience, bool) or not isinstance(self.patience, int) or self.patience < 1:
             raise OptionsError(f"{self.flag}: the patience must be a whole number, at least 1, not {self.patience!r}")
         self._is_better = _COMPARISONS[self.comparison.removeprefix("~")]
         self._check_direction()
-        self.begin()
+        self.reset()
 
     def _check_direction(self) -> None:
         """Raises OptionsError if the comparison has the wrong direction, such as > for a loss."""
@@ -97,7 +97,7 @@ class EarlyStopping(StoppingRule):
             corrected = f"{self.metric},{self.comparison.replace(sign, expected)},{self.patience}"
             raise OptionsError(f"{self.flag} {self}: {self.metric} is better when it is {size}: write '{corrected}'")
 
-    def begin(self) -> None:
+    def reset(self) -> None:
         self._values: list[float] = []
         self._best = math.nan
         self._since_best = 0
@@ -124,7 +124,7 @@ class EarlyStopping(StoppingRule):
                 f"{cls.flag}: the patience must be a whole number, at least 1, not {patience!r}"
             ) from None
 
-    def stops(self, value: float) -> str | None:
+    def observe_value(self, value: float) -> str | None:
         return self._compare_means(value) if self.comparison.startswith("~") else self._compare_with_best(value)
 
     def _compare_with_best(self, value: float) -> str | None:
@@ -156,7 +156,7 @@ class TargetMetric(StoppingRule):
     flag: ClassVar[str] = "--target-metric"
 
     def __post_init__(self) -> None:
-        self.metric = canonical(self.metric)
+        self.metric = canonical_metric_name(self.metric)
         if self.comparison not in _COMPARISONS:
             raise OptionsError(f"{self.flag}: comparison {self.comparison!r} is none of {', '.join(_COMPARISONS)}")
         if not isinstance(self.target, (int, float)) or not math.isfinite(self.target):
@@ -174,7 +174,7 @@ class TargetMetric(StoppingRule):
         except ValueError:
             raise OptionsError(f"{cls.flag}: the target must be a finite number, not {target!r}") from None
 
-    def stops(self, value: float) -> str | None:
+    def observe_value(self, value: float) -> str | None:
         return f"reached {value:g}" if _COMPARISONS[self.comparison](value, self.target) else None
 
 
@@ -185,7 +185,7 @@ def _split_rule(text: Any, flag: str, form: str, example: str) -> list[str]:
     return parts
 
 
-def stopping_rules(early_stopping: Any, target_metric: Any) -> list[StoppingRule]:
+def make_stopping_rules(early_stopping: Any, target_metric: Any) -> list[StoppingRule]:
     """The rules that are given, each as text, as a rule or as None for no rule. Raises OptionsError."""
     rules: list[StoppingRule] = []
     for rule_class, rule in ((EarlyStopping, early_stopping), (TargetMetric, target_metric)):

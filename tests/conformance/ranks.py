@@ -101,7 +101,7 @@ class Ranks:
     def place(self, index: int, workers: int) -> InitContext:
         neighbours = 0
         if isinstance(self.algorithm, GossipAlgorithm):
-            neighbours = len(self.algorithm.mixings(workers)[0].heard_by(index - 1))
+            neighbours = len(self.algorithm.mixings(workers)[0].in_neighbours(index - 1))
         return InitContext(index, workers, LAYOUT, 5, self.optimizer, neighbours=neighbours)
 
     def round(self, turn: int) -> None:

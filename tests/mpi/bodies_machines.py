@@ -16,7 +16,7 @@ from nnlo.comm.mpi import world as mpi_node
 from nnlo.comm.mpi.ft_allgather import FaultTolerantAllGather
 from nnlo.comm.mpi.trial_world import TrialWorld
 from nnlo.comm.mpi.world import MpiWorld
-from nnlo.comm.torch_group import meet
+from nnlo.comm.torch_group import create_torch_group
 from nnlo.errors import OptionsError, TrialFailed
 from tests.support import transport_bodies as bodies
 
@@ -70,7 +70,7 @@ def body_large_collectives(comm):
             mine = rows[transport.rank]
 
             total = mine.float()
-            await finish(transport, transport.allreduce(total))
+            await finish(transport, transport.all_reduce(total))
             assert torch.equal(total, rows.float().sum(0))
 
             copy = mine.float()
@@ -78,7 +78,7 @@ def body_large_collectives(comm):
             assert torch.equal(copy, rows[1].float())
 
             everyone = torch.zeros(rows.shape)
-            await finish(transport, transport.gather_all(mine.float(), everyone))
+            await finish(transport, transport.all_gather(mine.float(), everyone))
             assert torch.equal(everyone, rows.float())
 
             others = [rank for rank in ranks if rank != transport.rank]
@@ -87,7 +87,7 @@ def body_large_collectives(comm):
             assert torch.equal(torch.stack(exchange.values()), rows[others])
 
             texts = [rows[rank].numpy().tobytes() * rank for rank in ranks]
-            assert await transport.allgather(texts[transport.rank]) == texts
+            assert await transport.all_gather_bytes(texts[transport.rank]) == texts
             assert FaultTolerantAllGather(transport).of(texts[transport.rank]) == texts
 
     run_with_small_counts(comm, main)
@@ -98,7 +98,7 @@ def body_a_failed_trial_discards_large_messages(comm):
         if transport.rank == 0:
             raise ArithmeticError("on purpose")
         transport.channel(0, 3, bodies.LARGE).send(bodies.header(bodies.LARGE))
-        await finish(transport, transport.allreduce(torch.ones(LIMIT)))
+        await finish(transport, transport.all_reduce(torch.ones(LIMIT)))
 
     world = TrialWorld(SmallCounts(comm))
     world.transport = "mpi"
@@ -137,11 +137,11 @@ def body_a_gloo_group_on_one_host_listens_on_loopback(comm):
 
     async def main(transport):
         before = listening()
-        group = await meet(transport, transport, "gloo")
+        group = await create_torch_group(transport, transport, "gloo")
         total = torch.ones(3)
-        await finish(transport, group.allreduce(total))
+        await finish(transport, group.all_reduce(total))
         addresses = {address.ip for address in listening() - before}
-        await transport.allgather(b"")
+        await transport.all_gather_bytes(b"")
         group.close()
         assert addresses == {"127.0.0.1"}
         assert total.tolist() == [transport.size] * 3

@@ -29,7 +29,7 @@ def body_what_one_writes_into_common_memory_all_read(comm: MPI.Intracomm) -> Non
 
 
 async def shares(transport: Transport) -> None:
-    assert transport.shares
+    assert transport.has_shared_memory
 
 
 def body_slots_carry_messages(comm: MPI.Intracomm) -> None:

@@ -112,7 +112,7 @@ def become(told: dict[str, Any], files: list[int]) -> None:
     import numpy as np
 
     from nnlo.comm import excepthook
-    from nnlo.comm.shutdown import note_exit_codes
+    from nnlo.comm.shutdown import record_exit_codes
 
     getenv = ctypes.CDLL(None).getenv
     getenv.restype = ctypes.c_void_p
@@ -130,7 +130,7 @@ def become(told: dict[str, Any], files: list[int]) -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored in whatever a shell starts in the background
     np.random.seed()
     excepthook.install()  # both as the import of nnlo does in a job of several ranks
-    note_exit_codes()
+    record_exit_codes()
     atexit.unregister(gc.unfreeze)  # to look for garbage at the end would copy all memory that forks have in common
     sys.argv = told["arguments"]
 

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from nnlo.data.prepare import prepare
-from nnlo.optimize.journal import read_record
+from nnlo.optimize.journal import read_trial_journal
 from nnlo.optimize.trial import Status, Trial
-from nnlo.training.checkpoint.contents import RECORD
-from nnlo.training.checkpoint.store import newest
+from nnlo.training.checkpoint.contents import RECORD_FILE
+from nnlo.training.checkpoint.store import find_latest_checkpoint
 from tests.mpi.launch import Job, Result, available, launch
 
 DRIVER = "OptimizationDriver"
@@ -88,7 +88,7 @@ def survived(np: int, folder: Path, home: Path, *flags: str, count: int = 1) -> 
 
 
 def trials(folder: Path) -> dict[int, Trial]:
-    found = read_record(folder / "base")
+    found = read_trial_journal(folder / "base")
     return {} if found is None else {trial.number: trial for trial in found.trials}
 
 
@@ -154,8 +154,8 @@ def in_the_midst(folder: Path) -> bool:
 
 def figures_kept(folder: Path) -> list[float]:
     """Those of the epochs that the last checkpoint of a trial has behind it."""
-    saved = newest(folder)
-    return [entry["val_loss"] for entry in saved.tree(RECORD)["history"]["epochs"]] if saved else []
+    saved = find_latest_checkpoint(folder)
+    return [entry["val_loss"] for entry in saved.read_tree(RECORD_FILE)["history"]["epochs"]] if saved else []
 
 
 def test_trials_fail_alone(home: Path, folder: Path) -> None:

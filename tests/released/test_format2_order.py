@@ -8,7 +8,7 @@ from pathlib import Path
 import h5py
 import pytest
 
-from nnlo.training.checkpoint.store import newest
+from nnlo.training.checkpoint.store import find_latest_checkpoint
 from tests.released.make_format2_order import CHECKPOINTED, FORMAT2, RECORDED
 from tests.released.trainings import TRAIN_FILES, assert_close, read_expected, train
 
@@ -26,7 +26,7 @@ def unpack_checkpoint():
 
 def test_checkpoint_resumes_in_the_stratified_order(caplog):
     unpack_checkpoint()
-    about = newest(Path("checkpoint")).about
+    about = find_latest_checkpoint(Path("checkpoint")).manifest
     assert about["format"] == 2
     assert about["job"]["order"].startswith("stratified")
     result = train(CHECKPOINTED, checkpoint="checkpoint", restore="auto")

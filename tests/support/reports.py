@@ -6,7 +6,7 @@ import re
 from html.parser import HTMLParser
 from typing import Any
 
-from nnlo.training.report.page import page
+from nnlo.training.report.page import render_page
 from tests.support.histories import history
 
 VOID = {"meta", "link", "br", "img"}
@@ -61,10 +61,10 @@ def full(epochs: int = 3, **changes: Any) -> dict[str, Any]:
 
 
 def read(run: dict[str, Any]) -> Reader:
-    return Reader(page(run))
+    return Reader(render_page(run))
 
 
 def rows(run: dict[str, Any]) -> list[str]:
     """The cells of each table row, without the marks between them."""
-    found = re.findall(r"<tr>(.*?)</tr>", page(run), re.DOTALL)
+    found = re.findall(r"<tr>(.*?)</tr>", render_page(run), re.DOTALL)
     return [" ".join(Reader(row).texts) for row in found]

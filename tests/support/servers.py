@@ -10,7 +10,7 @@ from torch import Tensor
 
 from nnlo import Algo
 from nnlo.algos import InitContext, ServerAlgorithm, Update, UpdateInfo
-from nnlo.tensors.flat import Layout, Slot
+from nnlo.tensors.flat import Layout, TensorSlot
 
 Gradient = Callable[[Tensor], Tensor]
 
@@ -21,7 +21,7 @@ class Server:
     def __init__(self, algo: Algo, w: Tensor, workers: int) -> None:
         assert isinstance(algo.algorithm, ServerAlgorithm)
         self.algorithm, self.w = algo.algorithm, w.clone()
-        self.layout = Layout(w.dtype, (Slot("w", (len(w),), 0),), (), (), "")
+        self.layout = Layout(w.dtype, (TensorSlot("w", (len(w),), 0),), (), (), "")
         self.codec = self.algorithm.wire(self.layout)
         self.x = [torch.zeros_like(w) for _ in range(workers)]
         self.memory = [torch.zeros_like(w) for _ in range(workers)]

@@ -39,7 +39,7 @@ def header(nbytes: int = HEADER_BYTES, version: int = 0) -> Header:
 
 async def receive(transport: Transport, channel: Channel) -> Header:
     await transport.wait([channel])
-    return channel.take()
+    return channel.recv_header()
 
 
 def others(transport: Transport) -> list[int]:
@@ -47,28 +47,28 @@ def others(transport: Transport) -> list[int]:
 
 
 async def meet(transport: Transport) -> None:
-    await transport.allgather(b"here")
+    await transport.all_gather_bytes(b"here")
 
 
 async def allgather_gives_everyones_bytes_in_order(transport: Transport) -> None:
     for turn in range(3):
         mine = bytes([transport.rank]) * (transport.rank * 1000 + turn)
-        told = await transport.allgather(mine)
+        told = await transport.all_gather_bytes(mine)
         assert told == [bytes([rank]) * (rank * 1000 + turn) for rank in range(transport.size)]
-    assert await transport.allgather(b"") == [b""] * transport.size
+    assert await transport.all_gather_bytes(b"") == [b""] * transport.size
 
 
 async def ranks_know_where_they_are(transport: Transport) -> None:
     assert transport.peers == tuple(range(transport.size))
     assert transport.id == transport.peers[transport.rank] == transport.rank
-    told = await transport.allgather(str(transport.id).encode())
+    told = await transport.all_gather_bytes(str(transport.id).encode())
     assert told == [str(peer).encode() for peer in transport.peers]
 
 
 async def storage_is_zeroed_bytes(transport: Transport) -> None:
-    memory = transport.storage(1000)
+    memory = transport.alloc(1000)
     assert memory.dtype == torch.uint8 and memory.shape == (1000,) and not memory.any()
-    assert transport.storage(1000).data_ptr() != memory.data_ptr()
+    assert transport.alloc(1000).data_ptr() != memory.data_ptr()
 
 
 async def messages_arrive_whole_and_in_order(transport: Transport, nbytes: int = 4096, turns: int = 4) -> None:
@@ -76,7 +76,7 @@ async def messages_arrive_whole_and_in_order(transport: Transport, nbytes: int =
     channels = {peer: transport.channel(peer, 3, nbytes) for peer in others(transport)}
     for turn in range(turns):
         for channel in channels.values():
-            channel.post()
+            channel.post_recv()
         sends = []
         for peer, channel in channels.items():
             payload(channel.outgoing, nbytes).fill_(stamp(transport.id, peer, turn))
@@ -97,12 +97,12 @@ async def large_messages_cross(transport: Transport) -> None:
 
 async def messages_may_change_their_memory_and_size(transport: Transport) -> None:
     channels = [transport.channel(peer, 34, 8192) for peer in others(transport)]
-    a, b = transport.storage(8192), transport.storage(8192)
+    a, b = transport.alloc(8192), transport.alloc(8192)
     for turn, (memory, nbytes) in enumerate([(a, 4096), (a, 4096), (a, 8192), (b, 8192), (b, 64), (b, 8192)], 1):
         header(nbytes).write(memory.fill_(turn).numpy().data)
-        sends = [channel.send_written(memory, nbytes) for channel in channels]
+        sends = [channel.isend(memory, nbytes) for channel in channels]
         for channel in channels:
-            channel.post()
+            channel.post_recv()
             assert await receive(transport, channel) == header(nbytes)
             assert (payload(channel.incoming, nbytes) == turn).all()
         while pending := [send for send in sends if not send.ready]:
@@ -114,14 +114,14 @@ async def messages_sent_ahead_wait_for_room(transport: Transport) -> None:
     first, *rest = transport.peers
     if transport.id != first:
         channel = transport.channel(first, 4, 256)
-        memory = [transport.storage(256) for _ in range(5)]
+        memory = [transport.alloc(256) for _ in range(5)]
         for turn, one in enumerate(memory):
             channel.send(header(128 + turn, version=turn), one)
     await meet(transport)
     for peer in rest if transport.id == first else ():
         channel = transport.channel(peer, 4, 256)
         for turn in range(5):
-            channel.post()
+            channel.post_recv()
             assert await receive(transport, channel) == header(128 + turn, version=turn)
     await meet(transport)
 
@@ -131,14 +131,14 @@ async def a_message_that_is_to_be_taken_waits_for_room(transport: Transport) -> 
     for tag, nbytes in ((31, HEADER_BYTES), (32, 256), (33, 4096)):
         channels = [transport.channel(peer, tag, nbytes) for peer in others(transport)]
         await meet(transport)
-        memories = [transport.storage(nbytes) for _ in channels]
+        memories = [transport.alloc(nbytes) for _ in channels]
         for memory in memories:
             header(nbytes).write(memory.numpy().data)
-        sends = [c.send_written(m, nbytes, until_taken=True) for c, m in zip(channels, memories, strict=True)]
+        sends = [c.isend(m, nbytes, until_taken=True) for c, m in zip(channels, memories, strict=True)]
         assert await transport.wait(sends, transport.clock() + 0.05) == []
         await meet(transport)
         for channel in channels:
-            channel.post()
+            channel.post_recv()
         for channel in channels:
             assert (await receive(transport, channel)).nbytes == nbytes
         while pending := [send for send in sends if not send.ready]:
@@ -149,7 +149,7 @@ async def a_message_touches_its_own_bytes_alone(transport: Transport) -> None:
     channels = {peer: transport.channel(peer, 5, 512) for peer in others(transport)}
     for channel in channels.values():
         channel.incoming.fill_(9)
-        channel.post()
+        channel.post_recv()
         channel.outgoing.fill_(1)
         channel.send(header(200))
     for channel in channels.values():
@@ -160,10 +160,10 @@ async def a_message_touches_its_own_bytes_alone(transport: Transport) -> None:
 
 async def tags_keep_messages_apart(transport: Transport) -> None:
     pairs = [(transport.channel(peer, 6, 128), transport.channel(peer, 7, 128)) for peer in others(transport)]
-    memory = [(transport.storage(128), transport.storage(128)) for _ in pairs]
+    memory = [(transport.alloc(128), transport.alloc(128)) for _ in pairs]
     for (six, seven), (first, second) in zip(pairs, memory, strict=True):
-        six.post()
-        seven.post()
+        six.post_recv()
+        seven.post_recv()
         seven.send(header(version=7), first)
         six.send(header(version=6), second)
     for six, seven in pairs:
@@ -178,7 +178,7 @@ async def a_star_asks_and_answers(transport: Transport) -> None:
     if transport.id != first:
         channel = transport.channel(first, 8, nbytes)
         for turn in range(turns):
-            channel.post()
+            channel.post_recv()
             channel.send(header(nbytes, version=turn))
             assert (await receive(transport, channel)).version == 1000 + turn
             assert payload(channel.incoming, nbytes).eq(turn).all()
@@ -186,16 +186,16 @@ async def a_star_asks_and_answers(transport: Transport) -> None:
     channels = {transport.channel(peer, 8, nbytes): peer for peer in others(transport)}
     counts = dict.fromkeys(channels, 0)
     for channel in channels:
-        channel.post()
+        channel.post_recv()
     while any(count < turns for count in counts.values()):
         for source in await transport.wait(list(channels)):
             assert isinstance(source, Channel)
-            assert source.take().version == counts[source]
+            assert source.recv_header().version == counts[source]
             payload(source.outgoing, nbytes).fill_(counts[source])
             source.send(header(nbytes, version=1000 + counts[source]))
             counts[source] += 1
             if counts[source] < turns:
-                source.post()
+                source.post_recv()
 
 
 async def messages_outlive_their_memory(transport: Transport, nbytes: int = 4096) -> None:
@@ -204,15 +204,15 @@ async def messages_outlive_their_memory(transport: Transport, nbytes: int = 4096
     sends = []
     if transport.id == first:
         for peer in rest:
-            memory = transport.storage(nbytes)
+            memory = transport.alloc(nbytes)
             payload(memory, nbytes).fill_(stamp(first, peer, 0))
             sends.append(transport.channel(peer, 20, nbytes).send(header(nbytes), memory))
             del memory
-            transport.storage(nbytes).fill_(255)
+            transport.alloc(nbytes).fill_(255)
     await meet(transport)
     if transport.id != first:
         channel = transport.channel(first, 20, nbytes)
-        channel.post()
+        channel.post_recv()
         await receive(transport, channel)
         got = payload(channel.incoming, nbytes)
         assert torch.equal(got, torch.full_like(got, stamp(first, transport.id, 0)))
@@ -226,7 +226,7 @@ async def slots_carry_messages(transport: Transport) -> None:
     turns, nbytes, first = 20, LARGE // 4, transport.peers[0]
     if transport.id != first:
         channel = transport.channel(first, 18, nbytes)
-        memory = channel.slot(nbytes)
+        memory = channel.send_buffer(nbytes)
         for turn in range(turns):
             payload(memory, nbytes).fill_(stamp(transport.id, first, turn))
             send = channel.send(header(nbytes, version=turn), memory)
@@ -237,17 +237,17 @@ async def slots_carry_messages(transport: Transport) -> None:
     channels = {transport.channel(peer, 18, nbytes): peer for peer in others(transport)}
     counts = dict.fromkeys(channels, 0)
     for channel in channels:
-        channel.post()
+        channel.post_recv()
     while any(count <= turns for count in counts.values()):
         for source in await transport.wait([channel for channel in channels if counts[channel] <= turns]):
             assert isinstance(source, Channel)
             turn = counts[source]
             counts[source] += 1
-            assert source.take().version == turn
+            assert source.recv_header().version == turn
             got = payload(source.incoming, nbytes)
             if turn < turns:
                 assert torch.equal(got, torch.full_like(got, stamp(channels[source], first, turn)))
-                source.post()
+                source.post_recv()
 
 
 async def channel_empty(transport: Transport, channel: Channel, memory: Tensor) -> None:
@@ -260,7 +260,7 @@ async def channel_empty(transport: Transport, channel: Channel, memory: Tensor) 
 async def a_slot_is_where_the_peer_reads(transport: Transport) -> None:
     channels = [transport.channel(peer, 19, 8192) for peer in others(transport)]
     for channel in channels:
-        channel.slot(8192)[HEADER_BYTES:].fill_(1 + transport.id)
+        channel.send_buffer(8192)[HEADER_BYTES:].fill_(1 + transport.id)
     await meet(transport)
     for channel in channels:
         assert channel.incoming[HEADER_BYTES:].eq(1 + channel.peer).all()
@@ -269,14 +269,14 @@ async def a_slot_is_where_the_peer_reads(transport: Transport) -> None:
 
 async def what_one_writes_into_common_memory_all_read(transport: Transport, nbytes: int = 5000) -> None:
     """Where ranks share memory at all; a second piece is another one."""
-    if not transport.shares:
+    if not transport.has_shared_memory:
         return
-    first, second = await transport.common(nbytes), await transport.common(nbytes)
+    first, second = await transport.alloc_shared(nbytes), await transport.alloc_shared(nbytes)
     assert first.shape == (nbytes,) and first.dtype == torch.uint8 and not first.any() and not second.any()
-    await transport.allgather(b"")
+    await transport.all_gather_bytes(b"")
     first[transport.rank] = 1 + transport.rank
     second[transport.rank] = 101 + transport.rank
-    await transport.allgather(b"")
+    await transport.all_gather_bytes(b"")
     for memory, start in ((first, 1), (second, 101)):
         assert memory[: transport.size].tolist() == list(range(start, start + transport.size))
         assert not memory[transport.size :].any()
@@ -285,7 +285,7 @@ async def what_one_writes_into_common_memory_all_read(transport: Transport, nbyt
 async def wait_gives_up_at_its_deadline(transport: Transport) -> None:
     silent = [transport.channel(peer, 9, 128) for peer in others(transport)]
     for channel in silent:
-        channel.post()
+        channel.post_recv()
     for seconds in (0.05, 0.0):
         deadline = transport.clock() + seconds
         assert await transport.wait(silent, deadline) == []
@@ -303,7 +303,7 @@ async def wait_gives_all_that_are_ready_and_no_other(transport: Transport) -> No
     speaking = [transport.channel(peer, 10, 128) for peer in others(transport)]
     silent = [transport.channel(peer, 11, 128) for peer in others(transport)]
     for channel in [*speaking, *silent]:
-        channel.post()
+        channel.post_recv()
     for channel in speaking:
         channel.send(header())
     heard: set[Waitable] = set()
@@ -313,7 +313,7 @@ async def wait_gives_all_that_are_ready_and_no_other(transport: Transport) -> No
         heard |= set(ready)
     for channel in speaking:
         assert channel.ready
-        channel.take()
+        channel.recv_header()
         assert not channel.ready
     await meet(transport)
 
@@ -323,12 +323,12 @@ async def taking_what_is_not_there_is_refused(transport: Transport) -> None:
         channel = transport.channel(peer, 12, 128)
         for _ in range(2):
             try:
-                channel.take()
+                channel.recv_header()
             except ProtocolError as error:
                 assert f"rank {peer}" in str(error)
             else:
                 raise AssertionError("a message out of nothing")
-            channel.post()
+            channel.post_recv()
             channel.send(header())
             await receive(transport, channel)
     await meet(transport)
@@ -342,13 +342,13 @@ async def split_keeps_ids_and_messages_apart(transport: Transport) -> None:
     if group is not None:
         assert group.peers == tuple(peer for peer in transport.peers if peer and peer % 2 == color)
         assert group.id == transport.id and group.peers[group.rank] == group.id
-        told = await group.allgather(str(group.id).encode())
+        told = await group.all_gather_bytes(str(group.id).encode())
         assert told == [str(peer).encode() for peer in group.peers]
     inner = [group.channel(peer, 13, 256) for peer in others(group)] if group else []
     outer = [transport.channel(peer, 13, 256) for peer in others(transport)]
     for version, channels in ((13, outer), (14, inner)):
         for channel in channels:
-            channel.post()
+            channel.post_recv()
             channel.send(header(version=version))
     for version, channels in ((14, inner), (13, outer)):
         for channel in channels:
@@ -362,7 +362,7 @@ async def one_wait_covers_a_group_and_the_whole(transport: Transport) -> None:
     tasks = [transport.offload(lambda: 1, "whole"), group.offload(lambda: 2, "group")]
     channels = [one.channel(peer, 14, 256) for one in (transport, group) for peer in others(one)]
     for channel in channels:
-        channel.post()
+        channel.post_recv()
         channel.send(header())
     for one in (transport, group):
         waiting: list[Waitable] = [*channels, *tasks]
@@ -384,12 +384,12 @@ async def split_twice_and_within(transport: Transport) -> None:
     groups = (transport, halves, again, quarter)
     channels = [(k, group.channel(peer, 15, 128)) for k, group in enumerate(groups) for peer in others(group)]
     for k, channel in channels:
-        channel.post()
+        channel.post_recv()
         channel.send(header(version=k))
     for k, channel in reversed(channels):
         assert (await receive(transport, channel)).version == k
     for group in groups:
-        assert await group.allgather(bytes([group.id])) == [bytes([peer]) for peer in group.peers]
+        assert await group.all_gather_bytes(bytes([group.id])) == [bytes([peer]) for peer in group.peers]
 
 
 async def background_work_comes_back(transport: Transport) -> None:
@@ -443,7 +443,7 @@ def memory_of(transport: Transport, values: torch.Tensor, shared: bool) -> torch
     """The same values in memory of the transport's, behind other bytes there, or in torch's."""
     if not shared:
         return values.clone()
-    room = transport.storage(64 + values.nbytes)
+    room = transport.alloc(64 + values.nbytes)
     return room[64 : 64 + values.nbytes].view(values.dtype).view(values.shape).copy_(values)
 
 
@@ -454,7 +454,7 @@ async def sums_are_the_same_bits_everywhere(transport: Transport) -> None:
     for _ in range(2):
         vectors = [torch.arange(n, dtype=kind) * 2.0**transport.rank for n, kind, _ in parts]
         memories = [memory_of(transport, v, shared) for v, (_, _, shared) in zip(vectors, parts, strict=True)]
-        pending = [transport.allreduce(memory) for memory in memories]
+        pending = [transport.all_reduce(memory) for memory in memories]
         for source in reversed(pending):
             while not source.ready:
                 await transport.wait([source])
@@ -467,7 +467,7 @@ async def memory_that_was_summed_may_change_at_once(transport: Transport) -> Non
     memory = memory_of(transport, torch.zeros(4096), True)
     for turn in range(20):
         memory.fill_(float(turn + transport.rank))
-        source = transport.allreduce(memory)
+        source = transport.all_reduce(memory)
         while not source.ready:
             await transport.wait([source])
         wanted = turn * transport.size + sum(range(transport.size))
@@ -480,7 +480,7 @@ async def all_get_every_row_and_what_one_has(transport: Transport) -> None:
         everyone = torch.zeros(transport.size, 3, dtype=torch.float64)
         word = torch.full((2,), float(transport.rank + turn))
         root = turn % transport.size
-        pending = [transport.gather_all(mine, everyone), transport.broadcast(word, root)]
+        pending = [transport.all_gather(mine, everyone), transport.broadcast(word, root)]
         for source in pending:
             while not source.ready:
                 await transport.wait([source])
@@ -492,7 +492,7 @@ async def groups_sum_among_themselves(transport: Transport) -> None:
     group = await transport.split(transport.rank % 2)
     assert group is not None
     memories = [torch.ones(5) for _ in range(2)]
-    pending = [group.allreduce(memories[0]), transport.allreduce(memories[1])]
+    pending = [group.all_reduce(memories[0]), transport.all_reduce(memories[1])]
     for source in pending:
         while not source.ready:
             await transport.wait([source])
@@ -539,7 +539,7 @@ async def background_work_runs_on_another_thread_while_messages_come(transport: 
     task = transport.offload(lambda: (go.wait(20.0), threading.get_ident()), "slow")
     channels = [transport.channel(peer, 16, 128) for peer in others(transport)]
     for channel in channels:
-        channel.post()
+        channel.post_recv()
         channel.send(header())
     for channel in channels:
         await receive(transport, channel)
@@ -552,7 +552,7 @@ async def background_work_runs_on_another_thread_while_messages_come(transport: 
 async def a_waiting_rank_gives_its_core_away(transport: Transport) -> None:
     silent = [transport.channel(peer, 17, 128) for peer in others(transport)]
     for channel in silent:
-        channel.post()
+        channel.post_recv()
     began = time.thread_time()
     await transport.wait(silent, transport.clock() + 0.5)
     assert time.thread_time() - began < 0.2

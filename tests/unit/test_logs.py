@@ -19,9 +19,9 @@ from nnlo.cli.command import run
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError, TrainingError
-from nnlo.logs import DETAIL, LOG, OFF_SCREEN, note_error, set_up
+from nnlo.logs import DETAIL, LOG, OFF_SCREEN, configure_logging, log_fatal_error
 from nnlo.training.config.core import OutputArguments
-from nnlo.training.loggers.progress import Bar
+from nnlo.training.loggers.progress import ProgressBar
 from tests.support.jobs import Rows, labelled, train_here
 
 LINE = re.compile(r" *\d+\.\d{3} s  (master 0|worker [1-9]\d*)  \S")
@@ -53,8 +53,8 @@ def told(path: Path) -> list[str]:
 
 
 def test_a_line_does_not_run_into_the_bar(capsys: pytest.CaptureFixture[str]) -> None:
-    set_up("info", None, 0)
-    bar = Bar(10, sys.stderr)
+    configure_logging("info", None, 0)
+    bar = ProgressBar(10, sys.stderr)
     bar.show("epoch 1/2", "loss 0.5", 4)
     LOG.info("a line")
     bar.close()
@@ -64,7 +64,7 @@ def test_a_line_does_not_run_into_the_bar(capsys: pytest.CaptureFixture[str]) ->
 
 
 def test_the_file_logs_the_run_and_the_screen_its_beginning(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    set_up("info", tmp_path / "log", 0)
+    configure_logging("info", tmp_path / "log", 0)
     trained(VirtualWorld(3), verbose=True)
     lines = told(tmp_path / "log")
     assert "master 0  training data: 1 file, 96 samples" in lines
@@ -83,7 +83,7 @@ def test_the_file_logs_the_run_and_the_screen_its_beginning(tmp_path: Path, caps
 
 
 def test_debug_level_logs_batches_and_validations(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    set_up("debug", tmp_path / "log", 0)
+    configure_logging("debug", tmp_path / "log", 0)
     trained(VirtualWorld(3))
     lines = told(tmp_path / "log")
     dealt = [re.match(r"master 0  worker (\d): epoch (\d), batches (\d+) to (\d+)", line) for line in lines]
@@ -97,20 +97,20 @@ def test_debug_level_logs_batches_and_validations(tmp_path: Path, capsys: pytest
 
 
 def test_warnings_alone_where_asked(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    set_up("warning", tmp_path / "log", 0)
+    configure_logging("warning", tmp_path / "log", 0)
     trained(VirtualWorld(3))
     assert (tmp_path / "log").read_text() == "" and capsys.readouterr().err == ""
 
 
 def test_a_lost_worker_is_logged(tmp_path: Path) -> None:
-    set_up("warning", tmp_path / "log", 0)
+    configure_logging("warning", tmp_path / "log", 0)
     trained(VirtualWorld(4, costs=Costs(notice=0.001), faults=[Fault(2, 2, FaultKind.DIE)]))
     (line,) = told(tmp_path / "log")
     assert re.fullmatch(r"master 0  warning: rank 2 is lost: it no longer answers \(on .+\); workers left: 2", line)
 
 
 def test_refused_updates_are_logged_less_and_less_often(tmp_path: Path) -> None:
-    set_up("warning", tmp_path / "log", 0)
+    configure_logging("warning", tmp_path / "log", 0)
     bad = np.full_like(X, np.inf)
     with pytest.raises(TrainingError):
         trained(VirtualWorld(3), data=Rows(bad, Y, 8), val=None)
@@ -120,7 +120,7 @@ def test_refused_updates_are_logged_less_and_less_often(tmp_path: Path) -> None:
 
 
 def test_the_screen_of_another_rank_shows_warnings_alone(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    set_up("debug", tmp_path / "log", 2)
+    configure_logging("debug", tmp_path / "log", 2)
     LOG.info("hidden")
     LOG.warning("shown")
     LOG.warning("elsewhere", extra=OFF_SCREEN)
@@ -131,22 +131,22 @@ def test_the_screen_of_another_rank_shows_warnings_alone(capsys: pytest.CaptureF
 
 @pytest.mark.parametrize(("level", "shown"), [("info", False), ("debug", True)])
 def test_details_are_on_the_screen_when_debugging(level: str, shown: bool, capsys: pytest.CaptureFixture[str]) -> None:
-    set_up(level, None, 0)
+    configure_logging(level, None, 0)
     LOG.info("more", extra=DETAIL)
     assert ("more" in capsys.readouterr().err) is shown
 
 
 def test_an_error_is_in_the_file_and_printed_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    note_error("nobody hears it")
-    set_up("error", tmp_path / "log", 0)
-    note_error("rank 1 failed:\nTraceback")
+    log_fatal_error("nobody hears it")
+    configure_logging("error", tmp_path / "log", 0)
+    log_fatal_error("rank 1 failed:\nTraceback")
     assert (tmp_path / "log").read_text().endswith("master 0  error: rank 1 failed:\nTraceback\n")
     assert capsys.readouterr().err == ""
 
 
 def test_each_line_is_one_write_behind_what_is_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "log").write_text("   9.876 s  worker 12  before\n")
-    set_up("info", tmp_path / "log", 0)
+    configure_logging("info", tmp_path / "log", 0)
     written: list[bytes] = []
     write = os.write
     monkeypatch.setattr(os, "write", lambda fd, data: (written.append(data), write(fd, data))[1])
@@ -162,10 +162,10 @@ def test_a_file_of_something_else_is_refused_and_stays(tmp_path: Path) -> None:
     path = tmp_path / "train.list"
     path.write_text("part0.h5\n")
     with pytest.raises(OptionsError, match=r"--log-file .*train\.list is there and is no log of nnlo: name another"):
-        set_up("info", path, 0)
+        configure_logging("info", path, 0)
     assert path.read_text() == "part0.h5\n"
     path.write_text("")
-    set_up("info", path, 0)
+    configure_logging("info", path, 0)
 
 
 def test_a_folder_is_refused_without_a_word_at_the_end(tmp_path: Path) -> None:
@@ -177,9 +177,9 @@ def test_a_folder_is_refused_without_a_word_at_the_end(tmp_path: Path) -> None:
 
 
 def test_a_disk_that_is_full_is_reported_once(capsys: pytest.CaptureFixture[str]) -> None:
-    set_up("warning", Path("/dev/full"), 0)
+    configure_logging("warning", Path("/dev/full"), 0)
     for _ in range(3):
-        note_error("lost")
+        log_fatal_error("lost")
     (line,) = capsys.readouterr().err.splitlines()
     assert line.endswith(
         "warning: --log-file /dev/full: cannot write (No space left on device): lines are missing there"
@@ -198,7 +198,7 @@ def test_an_error_of_all_ranks_is_in_the_file_once(
     rank: str, lines: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fails() -> None:
-        set_up("info", tmp_path / "log", int(rank))
+        configure_logging("info", tmp_path / "log", int(rank))
         raise OptionsError("--batch is wrong")
 
     monkeypatch.setenv("PMI_RANK", rank)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from nnlo.errors import OptionsError
-from nnlo.options import Options, literal, option, parse_params, parse_value
+from nnlo.options import Options, option, parse_literal, parse_params, parse_value
 from nnlo.registry import Registry
 
 COLOURS: Registry[int] = Registry("colour")
@@ -126,7 +126,7 @@ def test_params_that_make_no_sense(text: str) -> None:
     ],
 )
 def test_literals(text: str, value: object) -> None:
-    found = literal(text)
+    found = parse_literal(text)
     assert found == value and type(found) is type(value)
 
 

@@ -40,7 +40,7 @@ def start_send(
 
 
 class MpiChannel(Channel):
-    """One end of a channel. The peer's messages arrive in `incoming` in their order, one for each `post`."""
+    """One end of a channel. The peer's messages arrive in `incoming` in their order, one for each `post_recv`."""
 
     def __init__(
         self, transport: Transport, comm: Any, engine: ProgressEngine, peer: int, tag: int, nbytes: int
@@ -57,14 +57,14 @@ class MpiChannel(Channel):
         self.request = call_mpi(comm.Recv_init, self._received, self._rank, tag)
         self._persistent: _PersistentSend | None = None
         self._max_persistent = (
-            0 if transport.survives else MAX_PERSISTENT_BYTES
+            0 if transport.is_fault_tolerant else MAX_PERSISTENT_BYTES
         )  # a request that has failed is never started again
 
     @property
     def ready(self) -> bool:
         return self._arrived or self.is_lost
 
-    def post(self) -> None:
+    def post_recv(self) -> None:
         if not self.is_lost:
             self.request.Start()
             self.is_posted = True
@@ -78,13 +78,13 @@ class MpiChannel(Channel):
         self.is_lost = True
         self.is_posted = False
 
-    def take(self) -> Header:
+    def recv_header(self) -> Header:
         if not self._arrived:
             raise PeerLost(self.peer) if self.is_lost else ProtocolError(f"no message from rank {self.peer} to take")
         self._arrived = False
         return Header.read(self._received)
 
-    def send_written(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> SendRequest:
+    def isend(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> SendRequest:
         persistent = self._persistent
         if (
             until_taken

@@ -99,11 +99,11 @@ class MpiGroup:
         self.log = CollectiveLog(comm, frozenset(peers), engine, in_place)
         self._in_place = in_place
 
-    def allreduce(self, memory: Tensor) -> Waitable:
+    def all_reduce(self, memory: Tensor) -> Waitable:
         pieces = split_for_reduction(memory)
         return _AllOf([self.log.add("Iallreduce", self._in_place, piece.numpy()) for piece in pieces])
 
-    def gather_all(self, local: Tensor, table: Tensor) -> Waitable:
+    def all_gather(self, local: Tensor, table: Tensor) -> Waitable:
         return self.log.add("Iallgather", local.numpy(), table.numpy())
 
     def broadcast(self, memory: Tensor, root: int) -> Waitable:

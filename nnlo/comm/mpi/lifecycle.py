@@ -13,10 +13,16 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NoReturn
 
-from nnlo.comm.shutdown import SURVIVES
+from nnlo.comm.shutdown import ULFM_VARIABLE
 from nnlo.errors import MpiFault
 from nnlo.runtime.launcher import detach_from_srun_shell
-from nnlo.runtime.mpi_library import Library, check_alone, check_before_init, describe_missing_library, thread_level
+from nnlo.runtime.mpi_library import (
+    MpiLibrary,
+    check_before_init,
+    check_launched_alone,
+    describe_missing_library,
+    thread_level,
+)
 
 try:
     import mpi4py
@@ -39,14 +45,14 @@ OUTPUT_DELAY = 0.2
 KILL_DELAY = 1.0
 
 
-def loaded() -> Library:
+def loaded_library() -> MpiLibrary:
     """The MPI library that mpi4py has loaded."""
-    return Library.loaded(MPI.Get_library_version())
+    return MpiLibrary.loaded(MPI.Get_library_version())
 
 
-def survives() -> bool:
+def has_ulfm() -> bool:
     """Whether the ranks of this job can survive the loss of others, by ULFM."""
-    return os.environ.get(SURVIVES) == "1"
+    return os.environ.get(ULFM_VARIABLE) == "1"
 
 
 @contextmanager
@@ -70,25 +76,25 @@ def _init_mpi() -> None:
     """Initialise MPI. With ULFM, faulthandler ends this process if that takes too long, since nothing else would."""
     level = getattr(MPI, f"THREAD_{_THREAD_LEVEL.upper()}")
     detach_from_srun_shell()
-    if survives():
+    if has_ulfm():
         faulthandler.dump_traceback_later(START_TIMEOUT, exit=True, file=STDERR)
     with _default_sigint():
         MPI.Init_thread(level)
-    if survives():
+    if has_ulfm():
         faulthandler.cancel_dump_traceback_later()
 
 
 if not MPI.Is_initialized():
-    check_before_init(loaded())
+    check_before_init(loaded_library())
     with warnings.catch_warnings():  # check_company() detects the launcher of another MPI more reliably
         warnings.simplefilter("ignore", RuntimeWarning)
         _init_mpi()
 
 
-def check_company() -> None:
+def check_world_size() -> None:
     """Raises OptionsError if several processes were started, but MPI sees only this one."""
     if MPI.COMM_WORLD.size == 1:
-        check_alone(loaded())
+        check_launched_alone(loaded_library())
 
 
 def abort() -> NoReturn:
@@ -99,7 +105,7 @@ def abort() -> NoReturn:
     """
     sys.stdout.flush()
     sys.stderr.flush()
-    if survives():
+    if has_ulfm():
         for _ in range(PROBES):
             MPI.COMM_SELF.Iprobe()
         if MPI.COMM_WORLD.Is_revoked():

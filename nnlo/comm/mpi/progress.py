@@ -96,7 +96,7 @@ class ProgressEngine:
         self, host: HostEndpoint | None, comm: Any, failures: FailureSource | None = None, direct: bool = False
     ) -> None:
         self.began = time.perf_counter()
-        self.node = host
+        self.host = host
         self._comm = comm
         self.uses_mpi = host is None or len(host.peers) < comm.size
         self._max_sleep = MAX_SLEEP_WITH_MPI if self.uses_mpi else MAX_SLEEP
@@ -104,7 +104,7 @@ class ProgressEngine:
         self.has_stray_rank = False
         self.has_own_core = False
         self._tasks: set[Future[Any]] = set()
-        self.direct = direct
+        self.prefers_shared_store = direct
         self.channels: list[PendingRecv] = []
         self.requests: list[MpiRequest] = []
         self._unread: list[MpiRequest] = []  # MPI may still read their memory
@@ -139,8 +139,8 @@ class ProgressEngine:
 
     def progress(self) -> None:
         """Advance pending communication without waiting."""
-        if self.node is not None:
-            self.node.wait(0)
+        if self.host is not None:
+            self.host.wait(0)
         self._test()
 
     def _test(self, tries: int = 1) -> None:
@@ -196,8 +196,8 @@ class ProgressEngine:
             if request.peer == peer and request.is_posted:
                 request.complete()
                 self._unread.append(request)
-        if self.node is not None:
-            self.node.lose(peer)
+        if self.host is not None:
+            self.host.lose(peer)
 
     # Waiting.
 
@@ -205,7 +205,7 @@ class ProgressEngine:
         """Wait until a source is ready or the clock has passed `deadline`; sleeps meanwhile, unless `spin`."""
         # A rank that can be woken does not spin first: the kernel tends to wake the receiver on the sender's core,
         # where a spinning rank would hold up the other.
-        wakes = self.node is not None and not spin and all(source.wakes for source in sources)
+        wakes = self.host is not None and not spin and all(source.wakes for source in sources)
         backoff = None if wakes and self.can_block else Backoff(spin, alert=self.has_own_core and not self._tasks)
         self.progress()  # even if a source is ready: delivered messages must not starve those on the sockets
         self._is_waiting = True  # from now on `_wake` works; sources are checked again before the first sleep
@@ -229,8 +229,8 @@ class ProgressEngine:
         seconds = limit if backoff is None or (wakes and not self.active) else backoff.seconds()
         if backoff and backoff.alert and not seconds:
             os.sched_yield()  # other programs may have pushed the rank that is waited for onto this core
-        if self.node is not None:
-            self.node.wait(seconds)
+        if self.host is not None:
+            self.host.wait(seconds)
         elif seconds:
             time.sleep(seconds)
         if backoff:
@@ -255,10 +255,10 @@ class ProgressEngine:
 
     def _wake(self, task: Future[Any]) -> None:
         self._tasks.discard(task)
-        if self._is_waiting and self.node is not None:
-            self.node.wake()
+        if self._is_waiting and self.host is not None:
+            self.host.wake()
 
     def close(self) -> None:
         self.liveness.close()
-        if self.node is not None:
-            self.node.close()
+        if self.host is not None:
+            self.host.close()

@@ -23,9 +23,9 @@ from nnlo.comm.shm.channel import SharedChannel
 from nnlo.comm.shm.group import SharedGroup, SharedNeighbourhood
 from nnlo.comm.shm.host import MAX_INLINE_BYTES, SharedDoorbell, channel_name
 from nnlo.comm.shm.mutex import Mutex
-from nnlo.comm.shutdown import end_without_mpi
+from nnlo.comm.shutdown import exit_without_finalize
 from nnlo.errors import PeerLost
-from nnlo.logs import note_error
+from nnlo.logs import log_fatal_error
 from nnlo.runtime.memory import zeros
 
 T = TypeVar("T")
@@ -49,10 +49,10 @@ class MpiTransport(Transport):
         self.peers = peers
         self.spin = spin
         self.id = peers[comm.rank]
-        self.motion = engine
+        self.engine = engine
         self.name = name
-        self.direct = engine.direct
-        self.survives = engine.liveness.failures is not None
+        self.prefers_shared_store = engine.prefers_shared_store
+        self.is_fault_tolerant = engine.liveness.failures is not None
         self._background = BackgroundExecutor()
         self._tolerant_gather = FaultTolerantAllGather(comm, peers, engine, spin)
         self._channels: list[MpiChannel] = []
@@ -66,79 +66,79 @@ class MpiTransport(Transport):
         return int(own.Translate_ranks([self.peers.index(peer)], job)[0])
 
     def clock(self) -> float:
-        return self.motion.clock()
+        return self.engine.clock()
 
-    def storage(self, nbytes: int) -> Tensor:
-        host = self.motion.node
-        return zeros(nbytes) if host is None or nbytes <= MAX_INLINE_BYTES else host.storage(nbytes)
+    def alloc(self, nbytes: int) -> Tensor:
+        host = self.engine.host
+        return zeros(nbytes) if host is None or nbytes <= MAX_INLINE_BYTES else host.alloc(nbytes)
 
     @property
-    def shares(self) -> bool:
+    def has_shared_memory(self) -> bool:
         return isinstance(self._collectives, SharedGroup)
 
-    async def common(self, nbytes: int) -> Tensor:
+    async def alloc_shared(self, nbytes: int) -> Tensor:
         assert isinstance(self._collectives, SharedGroup)
-        common = self._collectives.common(nbytes)
+        common = self._collectives.alloc_shared(nbytes)
         await self.wait([common])
         return common.memory
 
     def mutex(self, memory: Tensor) -> Mutex:
         return Mutex(memory, creates=self.rank == 0)
 
-    def bell(self, condition: Callable[[], bool]) -> SharedDoorbell:
-        assert self.motion.node is not None
-        return SharedDoorbell(self.motion.node, self.peers, condition)
+    def doorbell(self, condition: Callable[[], bool]) -> SharedDoorbell:
+        assert self.engine.host is not None
+        return SharedDoorbell(self.engine.host, self.peers, condition)
 
     def channel(self, peer: int, tag: int, nbytes: int) -> Channel:
-        host = self.motion.node
+        host = self.engine.host
         if host is not None and peer in host.peers:
             name = channel_name(self.name, min(self.id, peer), max(self.id, peer), tag)
             return SharedChannel(host, self, peer, name, nbytes)
-        channel = MpiChannel(self, self.comm, self.motion, peer, tag, nbytes)
+        channel = MpiChannel(self, self.comm, self.engine, peer, tag, nbytes)
         self._channels.append(channel)
-        self.motion.channels.append(channel)
+        self.engine.channels.append(channel)
         return channel
 
     async def compute(self, work: Callable[[], T], samples: int) -> T:
         return work()
 
     def offload(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
-        future = self._background.submit(self.trace.timed(work, name, samples), name)
-        self.motion.expect(future)
-        return ThreadTask(future, wakes=self.motion.node is not None)
+        future = self._background.submit(self.trace.wrap(work, name, samples), name)
+        self.engine.expect(future)
+        return ThreadTask(future, wakes=self.engine.host is not None)
 
     async def wait(self, sources: Sequence[Waitable], deadline: float | None = None) -> list[Waitable]:
-        return self.motion.wait(sources, deadline, self.spin)
+        return self.engine.wait(sources, deadline, self.spin)
 
     def progress(self) -> None:
-        self.motion.progress()
+        self.engine.progress()
 
-    def stay_alert(self) -> None:
-        self.motion.has_own_core = self.size == MPI.COMM_WORLD.size  # nothing is known of ranks outside this group
+    def enable_busy_poll(self) -> None:
+        self.engine.has_own_core = self.size == MPI.COMM_WORLD.size  # nothing is known of ranks outside this group
 
-    def look(self) -> None:
-        self.motion.liveness.check()
+    def check_liveness(self) -> None:
+        self.engine.liveness.check()
 
     @property
     def _is_on_one_host(self) -> bool:
-        return self.motion.node is not None and self.motion.node.peers.issuperset(self.peers)
+        return self.engine.host is not None and self.engine.host.peers.issuperset(self.peers)
 
     @cached_property
     def _collectives(self) -> SharedGroup | MpiGroup:
         """Collectives through shared memory if the whole group is on this host, otherwise through MPI."""
-        if self.motion.node is not None and self._is_on_one_host:
-            return SharedGroup(self.motion.node, self.peers, self.name)
-        return MpiGroup(self.comm, self.peers, self.motion, MPI.IN_PLACE)
+        if self.engine.host is not None and self._is_on_one_host:
+            return SharedGroup(self.engine.host, self.peers, self.name)
+        return MpiGroup(self.comm, self.peers, self.engine, MPI.IN_PLACE)
 
-    def allreduce(self, memory: Tensor) -> Waitable:
-        return self._collectives.allreduce(memory)
+    def all_reduce(self, memory: Tensor) -> Waitable:
+        return self._collectives.all_reduce(memory)
 
     @property
     def averaging(self) -> Averaging | None:
         return self._collectives if isinstance(self._collectives, Averaging) else None
 
-    def gather_all(self, local: Tensor, table: Tensor) -> Waitable:
-        return self._collectives.gather_all(local, table)
+    def all_gather(self, local: Tensor, table: Tensor) -> Waitable:
+        return self._collectives.all_gather(local, table)
 
     def broadcast(self, memory: Tensor, root: int) -> Waitable:
         return self._collectives.broadcast(memory, root)
@@ -148,43 +148,43 @@ class MpiTransport(Transport):
         if isinstance(collectives, SharedGroup):
             return SharedNeighbourhood(collectives, sources)
         graph: Any = self.comm.Create_dist_graph_adjacent(list(sources), list(destinations))
-        self._neighbourhoods.append(MpiNeighbourhood(graph, frozenset(self.peers), self.motion, len(sources), nbytes))
+        self._neighbourhoods.append(MpiNeighbourhood(graph, frozenset(self.peers), self.engine, len(sources), nbytes))
         return self._neighbourhoods[-1]
 
-    async def allgather(self, data: bytes) -> list[bytes]:
-        if self.motion.liveness.failures:
+    async def all_gather_bytes(self, data: bytes) -> list[bytes]:
+        if self.engine.liveness.failures:
             return self._tolerant_gather.gather(data)
-        return all_gather_variable(self.comm, data, self.motion.liveness.check)
+        return all_gather_variable(self.comm, data, self.engine.liveness.check)
 
     async def split(self, color: int | None) -> Transport | None:
         self._splits += 1
-        colors = await self.everyone(str(color).encode())
+        colors = await self.all_gather_bytes_strict(str(color).encode())
         group: Any = self.comm.Split(MPI.UNDEFINED if color is None else color, self.comm.rank)
         if color is None:
             return None
         local = str(color).encode()
         peers = tuple(peer for peer, other in zip(self.peers, colors, strict=True) if other == local)
         name = (*self.name, self._splits, color)
-        self._groups.append(MpiTransport(group, peers, self.spin, self.motion, name))
+        self._groups.append(MpiTransport(group, peers, self.spin, self.engine, name))
         return self._groups[-1]
 
-    def outlive(self, peer: int) -> bool:
-        engine = self.motion
+    def evict(self, peer: int) -> bool:
+        engine = self.engine
         if not engine.liveness.failures:
             return False
         if peer not in engine.liveness.lost:
-            engine.has_stray_rank |= engine.node is None or not engine.node.kill(peer)
+            engine.has_stray_rank |= engine.host is None or not engine.host.kill(peer)
             engine.liveness.lose(peer)
         return True
 
-    async def perish(self, reason: str) -> NoReturn:
+    async def kill_self(self, reason: str) -> NoReturn:
         text = f"nnlo: rank {self.id} on {MPI.Get_processor_name()} ends: {reason}"
-        note_error(text)
+        log_fatal_error(text)
         print(text, file=sys.stderr, flush=True)
         os.kill(os.getpid(), signal.SIGKILL)
         raise AssertionError("SIGKILL did not end this process")
 
-    async def regroup(self, peers: tuple[int, ...]) -> Transport:
+    async def shrink(self, peers: tuple[int, ...]) -> Transport:
         self._collectives.abandon()
         for neighbourhood in self._neighbourhoods:
             neighbourhood.abandon()
@@ -193,7 +193,7 @@ class MpiTransport(Transport):
         remaining = tuple(self.peers[rank] for rank in ranks)
         if missing := set(peers).difference(remaining):
             raise PeerLost(min(missing))
-        self._groups.append(MpiTransport(comm, remaining, self.spin, self.motion, (*self.name, "left", *remaining)))
+        self._groups.append(MpiTransport(comm, remaining, self.spin, self.engine, (*self.name, "left", *remaining)))
         return self._groups[-1]
 
     def comms(self) -> list[MPI.Intracomm]:
@@ -222,7 +222,7 @@ class MpiTransport(Transport):
                 channel.request.Cancel()
                 channel.request.Wait()
             channel.free()
-        if not self.motion.liveness.lost:
+        if not self.engine.liveness.lost:
             for neighbourhood in self._neighbourhoods:
                 neighbourhood.graph.Free()
             self.comm.Free()
@@ -232,12 +232,12 @@ class MpiTransport(Transport):
         self._background.close()
         for group in self._groups:
             group.close()
-        self.motion.flush(self.spin)
-        if self.motion.liveness.failures:
+        self.engine.flush(self.spin)
+        if self.engine.liveness.failures:
             if not self.name:
                 self._tolerant_gather.leave()
                 is_whole_job = self.size == MPI.COMM_WORLD.size
-                end_without_mpi(abort_with_code if self.motion.has_stray_rank and is_whole_job else None)
+                exit_without_finalize(abort_with_code if self.engine.has_stray_rank and is_whole_job else None)
             return
         wait_for_request(self.comm.Ibarrier())
         for channel in self._channels:

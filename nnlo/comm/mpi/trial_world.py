@@ -14,19 +14,19 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
-from nnlo.comm.agreement import all_gather_object, attempt
+from nnlo.comm.agreement import all_gather_object, try_call
 from nnlo.comm.backoff import Backoff
 from nnlo.comm.base import Main
 from nnlo.comm.liveness import LivenessMonitor
 from nnlo.comm.mpi.blocking import all_gather_variable
 from nnlo.comm.mpi.collectives import CollectiveLog
 from nnlo.comm.mpi.large_messages import call_mpi
-from nnlo.comm.mpi.lifecycle import MPI, survives
+from nnlo.comm.mpi.lifecycle import MPI, has_ulfm
 from nnlo.comm.mpi.progress import MpiCollective, ProgressEngine
 from nnlo.comm.mpi.transport import MpiTransport
-from nnlo.comm.mpi.world import MpiFailures, MpiWorld, drive
-from nnlo.errors import LauncherLost, NnloError, PeerLost, StrandedError, TrialFailed, located
-from nnlo.logs import note_error
+from nnlo.comm.mpi.world import MpiFailures, MpiWorld, run_coroutine
+from nnlo.errors import LauncherLost, NnloError, PeerLost, StrandedError, TrialFailed, describe_with_location
+from nnlo.logs import log_fatal_error
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -45,7 +45,7 @@ class TrialWorld(MpiWorld):
     """The ranks of `comm`, on which `run` can be called many times.
 
     The only point-to-point messages on `_control` are alarms; their tag is the number of the run that has failed.
-    `lost`: whether ranks have died that the others survived; these must then create a new world.
+    `has_lost_ranks`: whether ranks have died that the others survived; these must then create a new world.
     """
 
     def __init__(self, comm: MPI.Intracomm) -> None:
@@ -53,11 +53,11 @@ class TrialWorld(MpiWorld):
         self._control = comm.Dup()
         self._number = 0
         setup_comm = comm.Dup()
-        failures = MpiFailures(setup_comm) if survives() else None
+        failures = MpiFailures(setup_comm) if has_ulfm() else None
         self._setup_transport = MpiTransport(
             setup_comm, tuple(range(self.size)), False, ProgressEngine(None, setup_comm, failures)
         )
-        self.lost = False
+        self.has_lost_ranks = False
 
     def run(self, main: Main[T]) -> T | None:
         """Like `MpiWorld.run`, but raises TrialFailed on every rank if one raises an error that is not `agreed`.
@@ -68,38 +68,42 @@ class TrialWorld(MpiWorld):
         result = None
         error = None
         self._number = self._number % MAX_RUN_NUMBER + 1
-        transport.motion.liveness.alarm = partial(self._raise_if_alarmed, transport.motion.liveness)
+        transport.engine.liveness.alarm = partial(self._raise_if_alarmed, transport.engine.liveness)
         try:
-            result = drive(main(transport))
+            result = run_coroutine(main(transport))
         except FATAL as fault:
-            if transport.motion.liveness.failures and isinstance(fault, PeerLost):
-                transport.motion.close()
+            if transport.engine.liveness.failures and isinstance(fault, PeerLost):
+                transport.engine.close()
                 raise
             self.abort(fault)
         except (Exception, SystemExit) as caught:
             error = caught
-        transport.motion.liveness.alarm = lambda: None
+        transport.engine.liveness.alarm = lambda: None
         failed = self._synchronise(transport, error)
-        self.lost |= bool(transport.motion.liveness.lost)
+        self.has_lost_ranks |= bool(transport.engine.liveness.lost)
         if failed:
-            self._discard_alarms(transport.motion.liveness)
+            self._discard_alarms(transport.engine.liveness)
             transport.discard()
-            transport.motion.close()
+            transport.engine.close()
             raise TrialFailed(failed) from error
         self.close(transport)
         if error is not None:
             raise error
         return result if self.comm.rank == 0 else None
 
-    def everywhere(self, work: Callable[[], R], undo: Callable[[R], None]) -> R:
+    def run_on_all(self, work: Callable[[], R], undo: Callable[[R], None]) -> R:
         """Run `work` on every rank and return this rank's result. Raises TrialFailed on all ranks if it fails on one.
 
         The same if one has died; PeerLost if that is the first. Then `undo` is called with this rank's result.
         """
-        results, error = attempt(work)
+        results, error = try_call(work)
         text = None
         if error is not None:
-            text = str(error) if isinstance(error, NnloError) else f"rank {self.comm.rank} failed: {located(error)}"
+            text = (
+                str(error)
+                if isinstance(error, NnloError)
+                else f"rank {self.comm.rank} failed: {describe_with_location(error)}"
+            )
         try:
             self._raise_if_any_failed(text)
         except NnloError as fault:
@@ -111,11 +115,11 @@ class TrialWorld(MpiWorld):
     def _raise_if_any_failed(self, failure: str | None) -> None:
         """Raise TrialFailed on all ranks if one of them reports a failure or has died."""
         try:
-            reports = drive(all_gather_object(self._setup_transport, failure))
+            reports = run_coroutine(all_gather_object(self._setup_transport, failure))
         except LauncherLost as fault:
             self.abort(fault)
         if len(reports) < self.size:
-            self.lost = True
+            self.has_lost_ranks = True
             reports.append("a rank has died")
         if failed := list(dict.fromkeys(filter(None, reports))):
             raise TrialFailed("; ".join(failed))
@@ -137,16 +141,18 @@ class TrialWorld(MpiWorld):
         """Wait until all ranks have left the run; returns the messages of those that failed, or None if none has."""
         failed = error is not None and not isinstance(error, TrialAborted) and not getattr(error, "agreed", False)
         if error is not None and failed:
-            if transport.motion.liveness.failures and transport.motion.uses_mpi:
+            if transport.engine.liveness.failures and transport.engine.uses_mpi:
                 self.abort(error)
-            note_error("".join(traceback.format_exception(error)).rstrip())
+            log_fatal_error("".join(traceback.format_exception(error)).rstrip())
             self._send_alarm(transport)
-        text = f"rank {self.comm.rank} failed: {located(error)}" if error is not None and failed else None
+        text = (
+            f"rank {self.comm.rank} failed: {describe_with_location(error)}" if error is not None and failed else None
+        )
         logs = transport.collective_logs()
         status = json.dumps([text, {name: log.count for name, log in logs.items()}]).encode()
         reports = self._all_gather(transport, status, failed)
         texts, counts = zip(*map(json.loads, reports), strict=True)
-        if any(texts) and not transport.motion.liveness.failures:
+        if any(texts) and not transport.engine.liveness.failures:
             self._complete_collectives(transport, logs, counts)
         return "; ".join(filter(None, texts)) or None
 
@@ -167,23 +173,23 @@ class TrialWorld(MpiWorld):
             most = max((signatures.get(name, []) for signatures in others), key=len)
             log.join(most[log.count - fewest[name] :])
         backoff = Backoff(spin=False)
-        while any(isinstance(item, MpiCollective) for item in transport.motion.pending):
+        while any(isinstance(item, MpiCollective) for item in transport.engine.pending):
             backoff.pause()
             self._drain(transport, True)
-            transport.motion.progress()
+            transport.engine.progress()
 
     def _all_gather(self, transport: MpiTransport, own: bytes, failed: bool) -> list[bytes]:
         """An allgather of `own` among the remaining ranks. Raises PeerLost if the first one is lost."""
-        if transport.motion.liveness.failures:
-            parts: list[bytes] = drive(transport.allgather(own))
+        if transport.engine.liveness.failures:
+            parts: list[bytes] = run_coroutine(transport.all_gather_bytes(own))
             return parts
         return all_gather_variable(self._control, own, lambda: self._drain(transport, failed))
 
     def _send_alarm(self, transport: MpiTransport) -> None:
         """Send an alarm to the other ranks, and wait until it and all earlier messages have been sent."""
-        others = self._others(transport.motion.liveness)
+        others = self._others(transport.engine.liveness)
         alarms = [self._control.Isend([b"", MPI.BYTE], rank, self._number) for rank in others]
-        sends = [item.request for item in transport.motion.pending if not isinstance(item, MpiCollective)]
+        sends = [item.request for item in transport.engine.pending if not isinstance(item, MpiCollective)]
         backoff = Backoff(spin=False)
         while not all(request.Test() for request in [*alarms, *sends]):
             backoff.pause()
@@ -201,9 +207,9 @@ class TrialWorld(MpiWorld):
 
         Not if ranks can survive the loss of others: then `_all_gather` sends its messages on these communicators.
         """
-        if transport.motion.node is not None:
-            transport.motion.node.wait(0)
-        if transport.motion.liveness.failures or not (failed or self._has_alarm(transport.motion.liveness)):
+        if transport.engine.host is not None:
+            transport.engine.host.wait(0)
+        if transport.engine.liveness.failures or not (failed or self._has_alarm(transport.engine.liveness)):
             return
         status = MPI.Status()
         for comm in transport.comms():

@@ -13,12 +13,12 @@ from nnlo.comm import excepthook
 from nnlo.comm.backoff import reduce_timer_slack
 from nnlo.comm.base import Main, World
 from nnlo.comm.mpi.blocking import wait_for_request
-from nnlo.comm.mpi.lifecycle import MPI, PROBES, abort, survives
+from nnlo.comm.mpi.lifecycle import MPI, PROBES, abort, has_ulfm
 from nnlo.comm.mpi.progress import ProgressEngine
 from nnlo.comm.mpi.transport import MpiTransport
 from nnlo.comm.shm.host import HostEndpoint
 from nnlo.errors import LauncherLost, NnloError, OptionsError
-from nnlo.logs import LOG, note_error
+from nnlo.logs import LOG, log_fatal_error
 
 T = TypeVar("T")
 
@@ -80,7 +80,7 @@ def _report_no_shared_memory(obstacle: str, rank: int, transport: str) -> None:
     _reported.add(obstacle)
 
 
-def drive(coroutine: Any) -> Any:
+def run_coroutine(coroutine: Any) -> Any:
     """Run a role to its end and return its result. A rank has only one, so it waits in place and is never suspended."""
     try:
         awaited = coroutine.send(None)
@@ -111,7 +111,7 @@ class MpiWorld(World):
         reduce_timer_slack()
         wait_for_request(self.comm.Ibarrier(), _StartReminder(self.comm.rank))
         comm = self.comm.Dup()
-        failures = MpiFailures(comm) if survives() else None
+        failures = MpiFailures(comm) if has_ulfm() else None
         engine = ProgressEngine(
             _connect_host(self.comm, self.transport), comm, failures, direct=self.transport == "auto"
         )
@@ -123,7 +123,7 @@ class MpiWorld(World):
         except MPI.Exception as error:
             self.abort(error)
         try:
-            result: T = drive(main(transport))
+            result: T = run_coroutine(main(transport))
         except BaseException as error:
             if not getattr(error, "agreed", False):
                 self.abort(error)
@@ -135,7 +135,7 @@ class MpiWorld(World):
     def close(self, transport: MpiTransport) -> None:
         """Free what `open` has created; every rank calls this."""
         transport.close()
-        transport.motion.close()
+        transport.engine.close()
 
     def abandon(self, reason: str) -> None:
         print(f"nnlo: rank {self.comm.rank}: {reason}", file=sys.stderr, flush=True)
@@ -144,11 +144,11 @@ class MpiWorld(World):
     def abort(self, error: BaseException) -> NoReturn:
         """Print the error and abort the job: the other ranks may be doing anything, so they cannot be asked to exit."""
         if isinstance(error, LauncherLost):  # MPI cannot abort without it, but every rank notices by itself
-            note_error(str(error))
+            log_fatal_error(str(error))
             os._exit(1)
         time.sleep(min(self.comm.rank * REPORT_DELAY, MAX_REPORT_DELAY))
         text = _describe_error(error, f"nnlo: rank {self.comm.rank} on {MPI.Get_processor_name()}")
-        note_error(text)
+        log_fatal_error(text)
         print(text, file=sys.stderr, flush=True)
         abort()
 

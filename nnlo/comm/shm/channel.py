@@ -28,7 +28,7 @@ from nnlo.comm.shm.host import MAX_INLINE_BYTES, MAX_SLEEP_WITH_MPI, HostEndpoin
 from nnlo.comm.shm.segments import Bytes, Payload
 from nnlo.comm.shm.socket_link import ELSEWHERE, IN_PLACE, INLINE, NOTICE
 from nnlo.errors import PeerLost, ProtocolError
-from nnlo.tensors.flat import ALIGNMENT, HEADER_BYTES, aligned
+from nnlo.tensors.flat import ALIGNMENT, HEADER_BYTES, align_up
 
 #: Behind an inbox lie three cache lines: its owner's counters, and the number and header of the last delivered message.
 COUNTER_BYTES = 2 * ALIGNMENT + HEADER_BYTES
@@ -85,9 +85,9 @@ class SharedChannel(Channel):
         self._name = name
         self._link = host.link(peer)
         self._progress = transport.progress
-        self._check_liveness = transport.look
-        self._end = aligned(nbytes)
-        inbox = host.storage(self._end + COUNTER_BYTES)
+        self._check_liveness = transport.check_liveness
+        self._end = align_up(nbytes)
+        inbox = host.alloc(self._end + COUNTER_BYTES)
         self._counters = _counters_of(inbox.numpy())
         self._header_slot = _header_slot_of(inbox.numpy())
         self._peer_inbox: Tensor | None = None
@@ -133,7 +133,7 @@ class SharedChannel(Channel):
     def ready(self) -> bool:
         return self._counters[DELIVERED] > self._copied or self._arrived or self.is_lost
 
-    def post(self) -> None:
+    def post_recv(self) -> None:
         self.is_posted = True
         self._counters[POSTED] = self._copied + 1
         self._receive()
@@ -157,7 +157,7 @@ class SharedChannel(Channel):
         self.is_posted = False
         self._arrived = True
 
-    def take(self) -> Header:
+    def recv_header(self) -> Header:
         if self._counters[DELIVERED] > self._copied:
             self._accept(self._header_slot)
         if not self._arrived:
@@ -167,17 +167,17 @@ class SharedChannel(Channel):
 
     # Sending.
 
-    def slot(self, nbytes: int) -> Tensor:
+    def send_buffer(self, nbytes: int) -> Tensor:
         self._in_place = True
         while self._peer_inbox is None and not self.is_lost:
             self._host.wait(MAX_SLEEP_WITH_MPI)
             self._progress()
             self._check_liveness()
-        return self._host.storage(nbytes) if self._peer_inbox is None else self._peer_inbox[:nbytes]
+        return self._host.alloc(nbytes) if self._peer_inbox is None else self._peer_inbox[:nbytes]
 
-    def tell(self, opening: Opening) -> SendRequest:
+    def send_header(self, opening: Opening) -> SendRequest:
         if opening.nbytes > HEADER_BYTES or not isinstance(opening, Header):
-            return super().tell(opening)
+            return super().send_header(opening)
         self._sent += 1
         if ORDERED and self._peer_counters[POSTED] == self._sent:
             opening.write(self._peer_header_slot)
@@ -189,7 +189,7 @@ class SharedChannel(Channel):
         self._link.send_notice(NOTICE.pack(INLINE, self._name, 0, 0, HEADER_BYTES) + data)
         return SENT
 
-    def send_written(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> SendRequest:
+    def isend(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> SendRequest:
         self._sent += 1
         while self._in_flight and self._in_flight[0][0] <= self.peer_counter(COPIED):
             self._in_flight.popleft()

@@ -23,7 +23,7 @@ from nnlo.comm.shm.segments import Bytes
 from nnlo.comm.shm.socket_link import PUBLISHED, SUMMED
 from nnlo.errors import PeerLost
 from nnlo.tensors.flat import ALIGNMENT
-from nnlo.tensors.ops import average
+from nnlo.tensors.ops import write_weighted_mean
 
 
 class GroupMemory(Protocol):
@@ -125,7 +125,7 @@ class ShmMean(ShmSum):
         self._samples = samples
 
     def combine(self, parts: Sequence[Tensor], local: Tensor, copy: Tensor) -> None:
-        average(parts, self._samples, local, copy)
+        write_weighted_mean(parts, self._samples, local, copy)
 
 
 class ShmShortSum(ShmCollective):
@@ -171,7 +171,7 @@ class ShmShortMean(ShmCollective):
         self._table.numpy().data.cast("B")[:] = b"".join(records)
         if any(samples := [int(record.cast("d")[0]) for record in records]):
             vectors = [self._vector if part is self._own else _view_like(part[head:], self._memory) for part in parts]
-            average(vectors, samples, self._memory, self._memory)
+            write_weighted_mean(vectors, samples, self._memory, self._memory)
         self.done = True
 
 
@@ -248,7 +248,7 @@ class ShmAllocation(ShmCollective):
 
     def start(self) -> None:
         if self.group.rank == 0:
-            self.memory = self.group.host.storage(self._nbytes)
+            self.memory = self.group.host.alloc(self._nbytes)
             self.group.publish(PUBLISHED, self.number, self.memory)
         else:
             self.publish_copy(self.memory)

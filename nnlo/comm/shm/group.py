@@ -80,11 +80,11 @@ class SharedGroup(Averaging):
             if rank != self.rank:
                 host.listen(collective_name(name, peer), _GroupInbox(self, rank), peer)
 
-    def allreduce(self, memory: Tensor) -> Waitable:
-        kind = ShmSum if self.slices(memory.nbytes) else ShmShortSum
+    def all_reduce(self, memory: Tensor) -> Waitable:
+        kind = ShmSum if self.uses_slices(memory.nbytes) else ShmShortSum
         return self._begin(kind(self, self._started, memory))
 
-    def slices(self, nbytes: int) -> bool:
+    def uses_slices(self, nbytes: int) -> bool:
         return nbytes * (self.size - 1) > SHORT
 
     def average(self, memory: Tensor, samples: Sequence[int]) -> Waitable:
@@ -93,7 +93,7 @@ class SharedGroup(Averaging):
     def gather_and_average(self, record: Sequence[float], table: Tensor, memory: Tensor) -> Waitable:
         return self._begin(ShmShortMean(self, self._started, record, table, memory))
 
-    def gather_all(self, local: Tensor, table: Tensor) -> Waitable:
+    def all_gather(self, local: Tensor, table: Tensor) -> Waitable:
         return self._begin(ShmAllGather(self, self._started, local, table))
 
     def broadcast(self, memory: Tensor, root: int) -> Waitable:
@@ -103,7 +103,7 @@ class SharedGroup(Averaging):
         """Start an exchange with neighbours: this rank gets the `local` of those in `sources` (ranks in the group)."""
         return self._begin(ShmNeighbourExchange(self, self._started, local, sources))
 
-    def common(self, nbytes: int) -> ShmAllocation:
+    def alloc_shared(self, nbytes: int) -> ShmAllocation:
         """Allocate memory on the first rank for all to use: it is the result's `memory` once that is ready."""
         return self._begin(ShmAllocation(self, self._started, nbytes))
 
@@ -160,7 +160,7 @@ class SharedGroup(Averaging):
             memory = free.pop()
         else:
             nbytes = math.prod(shape) * dtype.itemsize
-            memory = self.host.storage(max(ALIGNMENT, nbytes))[:nbytes].view(dtype).view(shape)
+            memory = self.host.alloc(max(ALIGNMENT, nbytes))[:nbytes].view(dtype).view(shape)
         self._borrowed.append((number, memory))
         return memory
 

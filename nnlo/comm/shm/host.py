@@ -47,19 +47,19 @@ PRECISE_SLEEP = 0.01
 SELECTABLE = 1024
 
 
-def check_system() -> None:
+def check_shared_memory_support() -> None:
     """Raises OSError if this system lacks or forbids what ranks need to share memory."""
     for module, name in ((os, "eventfd"), (select, "epoll"), (socket, "SO_PEERCRED")):
         if not hasattr(module, name):
             raise OSError(f"this system has no {name}")
-    Segments().storage(1)
+    Segments().alloc(1)
 
 
 class HostEndpoint:
     """This rank's connections to others on its host. `token` names the job; `peers` are all its ranks on this host."""
 
     def __init__(self, token: str, rank: int, peers: frozenset[int]) -> None:
-        check_system()
+        check_shared_memory_support()
         self.rank = rank
         self.peers = peers
         self._token = token
@@ -98,9 +98,9 @@ class HostEndpoint:
             if not self._poll.closed:
                 os.eventfd_write(self._bell, 1)
 
-    def storage(self, nbytes: int) -> Tensor:
+    def alloc(self, nbytes: int) -> Tensor:
         """Allocate shared memory, from which messages are sent without a copy."""
-        return self.segments.storage(nbytes)
+        return self.segments.alloc(nbytes)
 
     # Links.
 

@@ -69,7 +69,7 @@ class Segments:
         self._free: dict[int, deque[Segment]] = {}
         self._by_address: dict[int, Segment] = {}
 
-    def storage(self, nbytes: int) -> Tensor:
+    def alloc(self, nbytes: int) -> Tensor:
         """Zeroed uint8 memory of shape (nbytes,), with at least one byte, at the start of a segment."""
         whole = -(-nbytes // PAGE) * PAGE
         free = self._free.setdefault(whole, deque())

@@ -17,7 +17,7 @@ from nnlo.errors import PeerLost, ProtocolError
 Memories = Sequence[Sequence[Tensor]]
 
 
-class Done(SendRequest):
+class VirtualRequest(SendRequest):
     """An operation of a rank that takes virtual time, such as a send; ready once `finish` is called."""
 
     def __init__(self) -> None:
@@ -32,7 +32,7 @@ class Done(SendRequest):
         world.notify(process, self)
 
 
-class CollectivePart(Done):
+class CollectivePart(VirtualRequest):
     """A rank's part in a collective, for which it waits."""
 
     def __init__(self) -> None:

@@ -30,13 +30,13 @@ class LocalWorld(VirtualWorld):
     def __init__(self, size: int) -> None:
         super().__init__(size, hosts=[Host(tuple(range(size)), os.cpu_count() or 1)], costs=NO_COSTS, direct=True)
 
-    def _begin(self) -> None:
+    def _reset(self) -> None:
         self._since = time.perf_counter()
         self._task_ended = threading.Condition()
         self._ended: deque[Callable[[], None]] = deque()
         self._running_tasks = 0
         self._executors: dict[int, BackgroundExecutor] = {}
-        super()._begin()
+        super()._reset()
 
     def now(self) -> float:
         return time.perf_counter() - self._since
@@ -93,9 +93,9 @@ class LocalTransport(VirtualTransport):
     world: LocalWorld
 
     def offload(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
-        return self.world.start(self.trace.timed(work, name, samples), name, self.process)
+        return self.world.start(self.trace.wrap(work, name, samples), name, self.process)
 
 
-def on_virtual_clock(world: World) -> bool:
+def has_virtual_clock(world: World) -> bool:
     """Whether time is simulated in that world."""
     return isinstance(world, VirtualWorld) and not isinstance(world, LocalWorld)

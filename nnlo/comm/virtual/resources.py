@@ -98,7 +98,7 @@ class CpuBacklog:
             self._begin()
 
 
-class Links:
+class NetworkLinks:
     """Each host has one full-duplex link, on which messages queue; messages within a host do not use it."""
 
     def __init__(self, costs: Costs) -> None:

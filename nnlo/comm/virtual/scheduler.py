@@ -20,7 +20,7 @@ from torch import Tensor
 
 from nnlo.comm.base import Doorbell, Effect, Waitable
 from nnlo.comm.costs import Costs, Fault, FaultInjected, FaultKind, Host
-from nnlo.comm.virtual.resources import Cpu, CpuBacklog, Links
+from nnlo.comm.virtual.resources import Cpu, CpuBacklog, NetworkLinks
 from nnlo.comm.virtual.rng import RandomStates
 from nnlo.errors import PeerLost, ProtocolError
 
@@ -138,9 +138,9 @@ class Scheduler:
         if sorted(peer for host in self.hosts for peer in host.ranks) != list(range(size)):
             raise ValueError(f"the hosts must hold the ranks 0 to {size - 1}, each once")
         self.faults = {(fault.peer, fault.step): fault for fault in faults}
-        self._begin()
+        self._reset()
 
-    def _begin(self) -> None:
+    def _reset(self) -> None:
         """Reset everything for a new run."""
         self.time = 0.0
         self._events: list[tuple[float, int, Action]] = []
@@ -151,7 +151,7 @@ class Scheduler:
         self.collectives: dict[tuple[Any, ...], PendingCollective] = {}
         self.neighbourhoods: list[LossListener] = []
         self.lost: set[int] = set()
-        self._links = Links(self.costs)
+        self._links = NetworkLinks(self.costs)
         cpus = [Cpu(host.cores, self.now, self.at) for host in self.hosts]
         streams = np.random.SeedSequence(self.seed).spawn(self.size)
         self.processes = [

@@ -15,10 +15,10 @@ from nnlo.comm.base import Channel, Doorbell, Neighbourhood, SendRequest, Task, 
 from nnlo.comm.messages import Header
 from nnlo.comm.virtual.collectives import (
     CollectivePart,
-    Done,
     Memories,
     VirtualCollective,
     VirtualNeighbourhood,
+    VirtualRequest,
     broadcast_from,
     do_nothing,
     gather_into_all,
@@ -42,7 +42,7 @@ class VirtualTransport(Transport):
         self.group = group
         self.id = process.id
         self.peers = group.peers
-        self.direct = world.direct
+        self.prefers_shared_store = world.direct
         self._queues: dict[str, deque[VirtualTask[Any]]] = {}
         self._collectives = 0
         self._neighbourhoods = 0
@@ -50,25 +50,25 @@ class VirtualTransport(Transport):
     def clock(self) -> float:
         return self.world.now()
 
-    def storage(self, nbytes: int) -> Tensor:
+    def alloc(self, nbytes: int) -> Tensor:
         return torch.zeros(nbytes, dtype=torch.uint8)
 
     @property
-    def shares(self) -> bool:
+    def has_shared_memory(self) -> bool:
         return len({self.world.host_of[peer] for peer in self.peers}) == 1
 
-    async def common(self, nbytes: int) -> Tensor:
+    async def alloc_shared(self, nbytes: int) -> Tensor:
         turn = self.group.rounds
         common = self.group.common
         if turn not in common:
-            common[turn] = self.storage(nbytes)
-        await self.allgather(b"")
+            common[turn] = self.alloc(nbytes)
+        await self.all_gather_bytes(b"")
         return common[turn]
 
     def mutex(self, memory: Tensor) -> AbstractContextManager[None]:
         return nullcontext()  # ranks take turns only where they await something
 
-    def bell(self, condition: Callable[[], bool]) -> Doorbell:
+    def doorbell(self, condition: Callable[[], bool]) -> Doorbell:
         return VirtualDoorbell(self, condition)
 
     def channel(self, peer: int, tag: int, nbytes: int) -> Channel:
@@ -91,10 +91,10 @@ class VirtualTransport(Transport):
     async def wait(self, sources: Sequence[Waitable], deadline: float | None = None) -> list[Waitable]:
         return await Wait(sources, deadline)
 
-    def allreduce(self, memory: Tensor) -> Waitable:
+    def all_reduce(self, memory: Tensor) -> Waitable:
         return self._collective("an allreduce", [memory], sum_all, ring_allreduce(self.size, memory.nbytes))
 
-    def gather_all(self, local: Tensor, table: Tensor) -> Waitable:
+    def all_gather(self, local: Tensor, table: Tensor) -> Waitable:
         return self._collective("a gathering", [local, table], gather_into_all, ring_gather(self.size, local.nbytes))
 
     def broadcast(self, memory: Tensor, root: int) -> Waitable:
@@ -121,28 +121,28 @@ class VirtualTransport(Transport):
             self.world, self.process, self.group, sources, destinations, nbytes, self._neighbourhoods
         )
 
-    async def allgather(self, data: bytes) -> list[bytes]:
+    async def all_gather_bytes(self, data: bytes) -> list[bytes]:
         return await Rendezvous(self.group, data)
 
     async def split(self, color: int | None) -> Transport | None:
         turn = self.group.rounds
-        colors = await self.everyone(str(color).encode())
+        colors = await self.all_gather_bytes_strict(str(color).encode())
         if color is None:
             return None
         peers = tuple(peer for peer, other in zip(self.peers, colors, strict=True) if other == str(color).encode())
         group = self.world.group((*self.group.key, turn, color), peers)
         return type(self)(self.world, self.process, group)
 
-    def outlive(self, peer: int) -> bool:
+    def evict(self, peer: int) -> bool:
         self.world.die(self.world.processes[peer])
         return True
 
-    async def perish(self, reason: str) -> NoReturn:
+    async def kill_self(self, reason: str) -> NoReturn:
         self.world.die(self.process)
         await Wait([], None)
         raise AssertionError("a dead rank was resumed")
 
-    async def regroup(self, peers: tuple[int, ...]) -> Transport:
+    async def shrink(self, peers: tuple[int, ...]) -> Transport:
         return type(self)(self.world, self.process, self.world.group((*self.group.key, "left", *peers), peers))
 
 
@@ -225,14 +225,14 @@ class VirtualChannel(Channel):
     def ready(self) -> bool:
         return self._arrived or self._lost
 
-    def post(self) -> None:
+    def post_recv(self) -> None:
         if (self._posted or self._arrived) and not self._lost:
             raise ProtocolError(f"rank {self._transport.id} posts twice for one message from rank {self.peer}")
         self._posted = True
         self.collect()
 
     def collect(self) -> None:
-        """Receive the oldest message that has arrived, if `post` has made room for it."""
+        """Receive the oldest message that has arrived, if `post_recv` has made room for it."""
         waiting = self._transport.world.undelivered.get(self._here)
         if self._posted and waiting:
             message, taken = waiting.popleft()
@@ -246,7 +246,7 @@ class VirtualChannel(Channel):
         self._lost = True
         self._transport.world.notify(self._transport.process, self)
 
-    def take(self) -> Header:
+    def recv_header(self) -> Header:
         if not self._arrived and self._lost:
             raise PeerLost(self.peer)
         if not self._arrived:
@@ -256,9 +256,9 @@ class VirtualChannel(Channel):
         self._transport.world.charge(self._transport.process, self.incoming[: header.nbytes])
         return header
 
-    def send_written(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> SendRequest:
+    def isend(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> SendRequest:
         """Copy the message now, and send it once the core time that the rank owes has passed."""
-        send = Done()
+        send = VirtualRequest()
         message = memory[:nbytes].clone()
         world = self._transport.world
         process = self._transport.process

@@ -48,7 +48,7 @@ class VirtualWorld(Scheduler, World):
         super().__init__(size, hosts or [Host((rank,)) for rank in range(size)], costs or Costs(), faults, seed, direct)
 
     def run(self, main: Main[T]) -> T | None:
-        self._begin()
+        self._reset()
         table = self.group((), tuple(range(self.size)))
         with self._random_states() as self._random, self._threads():
             try:

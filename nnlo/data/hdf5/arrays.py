@@ -13,7 +13,7 @@ import h5py
 import numpy as np
 
 from nnlo.data.base import Array, Span
-from nnlo.data.hdf5.files import filters_of
+from nnlo.data.hdf5.files import list_filters
 from nnlo.data.hdf5.netcdf import Packing
 
 #: HDF5 keeps decompressed chunks of a dataset up to this size in all, in bytes.
@@ -58,7 +58,7 @@ class StoredArray:
     @cached_property
     def rows_at_once(self) -> int:
         """The rows of a chunk, if each read decompresses it anew since it is too large for HDF5 to keep; else 1."""
-        if not self.dataset.chunks or not filters_of(self.dataset):
+        if not self.dataset.chunks or not list_filters(self.dataset):
             return 1
         return self.chunk_rows if math.prod(self.dataset.chunks) * self.dataset.dtype.itemsize > CACHED_CHUNK else 1
 

@@ -24,13 +24,13 @@ _NOT_FOUND = "is not there or cannot be read (--cache-data copies only the files
 
 def check_filters(file: str, dataset: h5py.Dataset) -> None:
     """Raises DataError if a filter that the dataset needs, such as a compression, is not installed."""
-    if missing := missing_filter(dataset):
+    if missing := find_missing_filter(dataset):
         raise DataError(f"{file}: {': '.join(missing)}")
 
 
-def missing_filter(dataset: h5py.Dataset) -> tuple[str, str] | None:
+def find_missing_filter(dataset: h5py.Dataset) -> tuple[str, str] | None:
     """The first missing filter of a dataset, and the fix; None if all are there. Loads hdf5plugin only if needed."""
-    for code, _, _, name in filters_of(dataset):
+    for code, _, _, name in list_filters(dataset):
         if h5py.h5z.filter_avail(code):
             continue
         loaded = _load_plugins()
@@ -117,7 +117,7 @@ def open_member(file: str, group: h5py.Group, name: str) -> h5py.HLObject:
         raise
 
 
-def filters_of(dataset: h5py.Dataset) -> list[Filter]:
+def list_filters(dataset: h5py.Dataset) -> list[Filter]:
     """The filters of a dataset, such as its compression."""
     properties = dataset.id.get_create_plist()
     return [properties.get_filter(i) for i in range(properties.get_nfilters())]

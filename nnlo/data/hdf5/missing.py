@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from nnlo.errors import DataError
 
 
-class NoDataset(DataError):
+class MissingDatasetError(DataError):
     """A file lacks the dataset `name`, or that column of `table`.
 
     Attributes:
@@ -23,12 +23,12 @@ class NoDataset(DataError):
         super().__init__(f"{file}: has no {self.what}: it has {there} ({flag})")
 
 
-def wrong_name(files: Sequence[str], absent: Sequence[Sequence[str]], flag: str) -> DataError | None:
+def common_missing_error(files: Sequence[str], absent: Sequence[Sequence[str]], flag: str) -> DataError | None:
     """One error for a dataset name that no file of the list has.
 
     Args:
         files: The list.
-        absent: For each file, the `what`, `contents` and `flag` of its `NoDataset`; empty if it lacks no dataset.
+        absent: For each file, the `what`, `contents` and `flag` of its `MissingDatasetError`; empty if it has none.
         flag: The flag that gave the list.
 
     Returns:

@@ -16,7 +16,7 @@ from numpy.lib.recfunctions import repack_fields
 from nnlo.data.base import Array, Arrays, Span
 from nnlo.data.hdf5.arrays import StoredArray
 from nnlo.data.hdf5.files import check_filters, check_sources, describe_names, find_sources, open_member
-from nnlo.data.hdf5.missing import NoDataset
+from nnlo.data.hdf5.missing import MissingDatasetError
 from nnlo.data.hdf5.netcdf import read_packing, read_text
 from nnlo.data.hdf5.tables import block_columns, is_data_frame, open_table
 from nnlo.data.hdf5.unwritten import find_unwritten
@@ -36,7 +36,7 @@ _COLUMNS_FLAGS = {FEATURES_FLAG: "--feature-columns", LABELS_FLAG: "--label-colu
 
 
 @dataclass(frozen=True)
-class Column:
+class ArraySpec:
     """Where to find the features, the labels or the weights in any file.
 
     Attributes:
@@ -52,7 +52,7 @@ class Column:
     columns: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, name: DatasetName, flag: str, columns: str | Sequence[str] | None = None) -> Column:
+    def of(cls, name: DatasetName, flag: str, columns: str | Sequence[str] | None = None) -> ArraySpec:
         """From a name or ("name", function), and columns as a list or "a,b". Raises OptionsError for anything else."""
         picked = split_words(columns) if isinstance(columns, str) else [] if columns is None else columns
         if not np.iterable(picked) or not all(isinstance(column, str) for column in picked):
@@ -66,7 +66,7 @@ class Column:
 
 @dataclass(frozen=True)
 class ArraySelection:
-    """The arrays of one open file that a `Column` stands for.
+    """The arrays of one open file that a `ArraySpec` stands for.
 
     Attributes:
         spec: What was asked for, with the name that it has in this file.
@@ -74,7 +74,7 @@ class ArraySelection:
         members: The names of the group's members, if the arrays are those.
     """
 
-    spec: Column
+    spec: ArraySpec
     arrays: list[StoredArray]
     members: tuple[str, ...] = ()
 
@@ -128,7 +128,7 @@ class ArraySelection:
 
 
 def select_arrays(
-    file: str, handle: h5py.File, specs: Sequence[Column], samples_last: bool, ignore_label: int | None
+    file: str, handle: h5py.File, specs: Sequence[ArraySpec], samples_last: bool, ignore_label: int | None
 ) -> list[ArraySelection]:
     """Find the arrays of a file, without reading samples.
 
@@ -161,7 +161,7 @@ class _ArrayFinder:
     handle: h5py.File
     samples_last: bool
 
-    def locate_table(self, spec: Column, other: Column) -> Column:
+    def locate_table(self, spec: ArraySpec, other: ArraySpec) -> ArraySpec:
         """If columns are picked from an unnamed table: the table of `other`, or the only one that has them."""
         if not spec.columns or spec.name != _DEFAULT_NAMES[spec.flag] or spec.name in self.handle:
             return spec
@@ -175,9 +175,9 @@ class _ArrayFinder:
         )
         return replace(spec, name=candidates[0]) if len(candidates) == 1 else spec
 
-    def select(self, spec: Column, not_missing: int | None = None) -> ArraySelection:
+    def select(self, spec: ArraySpec, not_missing: int | None = None) -> ArraySelection:
         if not spec.name or spec.name not in self.handle:
-            raise NoDataset(self.file, spec.name, self._describe_contents(spec), spec.flag)
+            raise MissingDatasetError(self.file, spec.name, self._describe_contents(spec), spec.flag)
         selection = self._pick_columns(spec) if spec.columns else self._take_whole(spec)
         if spec.adaptor is None:
             for name, array in zip(selection.members or spec.columns or [""], selection.arrays, strict=True):
@@ -192,14 +192,14 @@ class _ArrayFinder:
         ]
         return replace(selection, arrays=arrays)
 
-    def select_weights(self, weights: Column, tables: Sequence[Column]) -> ArraySelection:
+    def select_weights(self, weights: ArraySpec, tables: Sequence[ArraySpec]) -> ArraySelection:
         if not weights.name or weights.name not in self.handle:
             owner = next((table.name for table in tables if weights.name in self._table(table.name)), None)
             if owner is None:
                 columns = dict.fromkeys(name for table in tables for name in self._table(table.name))
                 contents = describe_names(self.handle) + (f", and the columns {', '.join(columns)}" if columns else "")
-                raise NoDataset(self.file, weights.name, contents, weights.flag)
-            weights = Column(owner, None, weights.flag, (weights.name,))
+                raise MissingDatasetError(self.file, weights.name, contents, weights.flag)
+            weights = ArraySpec(owner, None, weights.flag, (weights.name,))
         selection = self.select(weights)
         if selection.members or math.prod(selection.arrays[0].shape[1:]) != 1 or selection.arrays[0].dtype.kind == "c":
             raise DataError(
@@ -221,7 +221,7 @@ class _ArrayFinder:
                     tables[name] = self._table(name)
         return tables
 
-    def _describe_contents(self, spec: Column) -> str:
+    def _describe_contents(self, spec: ArraySpec) -> str:
         """The names in the file, and the columns of those tables whose columns are not among them."""
         texts = [describe_names(self.handle)]
         for name, table in self._top_tables().items():
@@ -229,7 +229,7 @@ class _ArrayFinder:
                 texts.append(f"'{name}' has the columns {', '.join(table)}, for {_COLUMNS_FLAGS[spec.flag]}")
         return "; ".join(texts)
 
-    def _pick_columns(self, spec: Column) -> ArraySelection:
+    def _pick_columns(self, spec: ArraySpec) -> ArraySelection:
         table = self._table(spec.name)
         arrays = [array for name in spec.columns if (array := table.get(name)) is not None]
         flag = _COLUMNS_FLAGS[spec.flag]
@@ -238,7 +238,7 @@ class _ArrayFinder:
                 fix = f"drop {flag}, or name a table ({spec.flag})"
                 raise DataError(f"{self.file}: '{spec.name}' has no named columns: {fix}")
             absent = next(name for name in spec.columns if name not in table)
-            raise NoDataset(self.file, absent, ", ".join(table), flag, table=spec.name)
+            raise MissingDatasetError(self.file, absent, ", ".join(table), flag, table=spec.name)
         for name, array in zip(spec.columns, arrays, strict=True):
             if isinstance(array.key, int) and array.dtype.hasobject:  # pickled, so no function can get it either
                 fix = f"pick another ({flag}), or convert it with pandas"
@@ -249,7 +249,7 @@ class _ArrayFinder:
             raise DataError(f"{self.file}: columns of different lengths: {selection.describe_shapes()}: {fix}")
         return selection
 
-    def _take_whole(self, spec: Column) -> ArraySelection:
+    def _take_whole(self, spec: ArraySpec) -> ArraySelection:
         node = open_member(self.file, self.handle, spec.name)
         if is_data_frame(node):
             raise self._table_error(spec, spec.name)
@@ -265,7 +265,7 @@ class _ArrayFinder:
             )
         return ArraySelection(spec, [StoredArray.of(dataset, self.samples_last) for dataset in datasets], members)
 
-    def _check_numbers(self, spec: Column, member: str, array: StoredArray) -> None:
+    def _check_numbers(self, spec: ArraySpec, member: str, array: StoredArray) -> None:
         if array.dtype.kind in "biufc":
             return
         if array.dtype.names and not spec.columns:
@@ -277,7 +277,7 @@ class _ArrayFinder:
             "file's get_features() or get_labels()"
         )
 
-    def _table_error(self, spec: Column, name: str) -> DataError:
+    def _table_error(self, spec: ArraySpec, name: str) -> DataError:
         return DataError(
             f"{self.file}: '{name}' is a table with the columns {', '.join(self._table(name))}: "
             f"pick from them with {_COLUMNS_FLAGS[spec.flag]}"

@@ -16,7 +16,7 @@ from nnlo.data.prepare.base import Prepared, Preparer
 from nnlo.data.prepare.home import data_home, listed_files, prepared
 from nnlo.data.prepare.writer import Images, Samples, Split, write_data_set
 from nnlo.errors import DataError, OptionsError
-from nnlo.options import expanded
+from nnlo.options import expand_user
 from nnlo.registry import Registry
 
 __all__ = [
@@ -73,11 +73,11 @@ def prepare(
         DataError: If source files cannot be used, or the folder cannot be written.
     """
     name = preparers.canonical(name)
-    folder = data_home() if dest is None else expanded(dest).absolute()
+    folder = data_home() if dest is None else expand_user(dest).absolute()
     if not overwrite and prepared(name, folder) is not None:
         return _check_piece_counts(_describe_data_set(name, folder), train_pieces, test_pieces)
     preparer = preparers[name]
-    split = preparer.load(None if source is None else expanded(source))
+    split = preparer.load(None if source is None else expand_user(source))
     counts = zip((train_pieces, test_pieces), preparer.pieces, strict=True)
     train, test = (default if count is None else count for count, default in counts)
     write_data_set(name, folder, split, (train, test), overwrite=overwrite)

@@ -12,10 +12,10 @@ from nnlo.experiments.plots.grouping import group_runs
 from nnlo.experiments.plots.lines import RunLine, assign_dashes, has_metric, is_logarithmic
 from nnlo.experiments.results import GRAPH_METRICS, RunResult, metric_value, node_ranges
 from nnlo.experiments.runs import format_value
-from nnlo.training.io.atomic import replacing
-from nnlo.training.plots.curves import head_lines
-from nnlo.training.plots.overlay import LOOKS
-from nnlo.training.plots.style import measure_width, sheet, wrap_label
+from nnlo.training.io.atomic import atomic_write
+from nnlo.training.plots.curves import add_heading
+from nnlo.training.plots.overlay import LINE_STYLES
+from nnlo.training.plots.style import measure_width, open_figure, wrap_label
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -51,7 +51,7 @@ def draw_metric(path: Path, title: str, results: Sequence[RunResult], metric: st
     fixed = {name: format_options(result.options) for name, result in shown.items()}
     groups = group_runs(list(shown), fixed=fixed)
     labels = dict.fromkeys(label for group in groups for label in group.members)
-    styles = dict(zip(labels, itertools.cycle(LOOKS), strict=False))
+    styles = dict(zip(labels, itertools.cycle(LINE_STYLES), strict=False))
     rows = [
         assign_dashes(
             [RunLine(label, shown[name], *styles[label]) for label, name in group.members.items()], metric, axes
@@ -59,7 +59,7 @@ def draw_metric(path: Path, title: str, results: Sequence[RunResult], metric: st
         for group in groups
     ]
     heights = [_row_height(lines) for lines in rows]
-    with replacing(path) as scratch, sheet(scratch, (WIDTH * len(axes), 0.8 + sum(heights))) as figure:
+    with atomic_write(path) as scratch, open_figure(scratch, (WIDTH * len(axes), 0.8 + sum(heights))) as figure:
         grid = figure.subplots(len(rows), len(axes) + 1, squeeze=False, height_ratios=heights)
         for panels, group, lines in zip(grid, groups, rows, strict=True):
             for column, axis in enumerate(axes):
@@ -73,7 +73,7 @@ def draw_metric(path: Path, title: str, results: Sequence[RunResult], metric: st
         _share_y_axis([panel for row in grid for panel in row[:-1]], is_logarithmic(list(shown.values()), metric))
         for panel, axis in zip(grid[-1], axes, strict=False):
             panel.set_xlabel(_axis_label(axis, list(shown.values())))
-        head_lines(figure, f"{title}: {METRIC_TITLES.get(metric, metric)}", _subtitle(list(shown.values()), metric))
+        add_heading(figure, f"{title}: {METRIC_TITLES.get(metric, metric)}", _subtitle(list(shown.values()), metric))
 
 
 def format_options(options: Mapping[str, Any]) -> dict[str, str]:

@@ -15,9 +15,9 @@ from nnlo.experiments.file_names import METRIC_CHARACTERS, file_stems
 from nnlo.experiments.plots.comparison import draw_metric
 from nnlo.experiments.plots.lines import has_metric
 from nnlo.experiments.results import AXES, RunResult
-from nnlo.training.io.atomic import replacing
-from nnlo.training.plots.curves import head_lines
-from nnlo.training.plots.style import COLORS, sheet, try_drawing
+from nnlo.training.io.atomic import atomic_write
+from nnlo.training.plots.curves import add_heading
+from nnlo.training.plots.style import COLORS, open_figure, try_drawing
 
 Counts = Mapping[int, int]
 
@@ -41,7 +41,7 @@ def _draw_shares(path: Path, title: str, subtitle: str, bars: Sequence[tuple[str
     bars = _merge_equal_counts(bars)
     columns = min(3, len(bars))
     rows = -(-len(bars) // columns)
-    with replacing(path) as scratch, sheet(scratch, (3.3 * columns, 0.9 + 2.1 * rows)) as figure:
+    with atomic_write(path) as scratch, open_figure(scratch, (3.3 * columns, 0.9 + 2.1 * rows)) as figure:
         panels = list(figure.subplots(rows, columns, squeeze=False).flat)
         for panel, (name, counts) in zip(panels, bars, strict=False):
             total = sum(counts.values())
@@ -54,7 +54,7 @@ def _draw_shares(path: Path, title: str, subtitle: str, bars: Sequence[tuple[str
             panel.xaxis.get_major_locator().set_params(integer=True)
         for panel in panels[len(bars) :]:
             panel.set_axis_off()
-        head_lines(figure, title, subtitle)
+        add_heading(figure, title, subtitle)
 
 
 def _merge_equal_counts(bars: Sequence[tuple[str, Counts]]) -> list[tuple[str, Counts]]:
@@ -104,7 +104,7 @@ def _level_counts(result: RunResult) -> Counts:
 
 def draw_graph(path: Path, title: str, graph: nx.Graph, gap: float) -> None:
     """Plot a graph on a circle, with the node numbers of its file. gap: the spectral gap of the mixing weights."""
-    with replacing(path) as scratch, sheet(scratch, (4.6, 4.6)) as figure:
+    with atomic_write(path) as scratch, open_figure(scratch, (4.6, 4.6)) as figure:
         panel = figure.subplots()
         positions = nx.circular_layout(graph)
         nx.draw_networkx(
@@ -112,7 +112,7 @@ def draw_graph(path: Path, title: str, graph: nx.Graph, gap: float) -> None:
         )
         panel.set_axis_off()
         size = f"{len(graph)} nodes, {graph.number_of_edges()} edges, spectral gap {gap:.3g}"
-        head_lines(figure, title, f"{size}; node 0 is worker 1")
+        add_heading(figure, title, f"{size}; node 0 is worker 1")
 
 
 def draw_all(

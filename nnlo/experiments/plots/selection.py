@@ -12,7 +12,7 @@ from nnlo.experiments.file_names import METRIC_CHARACTERS, file_stems, slug
 from nnlo.experiments.plots.comparison import draw_metric
 from nnlo.experiments.results import AXES, RunResult, read_result
 from nnlo.options import Options, option
-from nnlo.training.plots.style import check_picture
+from nnlo.training.plots.style import check_plot_path
 
 PROG = "PlotResults"
 
@@ -94,7 +94,7 @@ def list_result_files(folder: Path) -> list[Path]:
 
 def plot_selection(options: PlotResultsOptions) -> None:
     """Draw the plot and print its path. Raises OptionsError or DataError."""
-    check_picture(options.plot_path)
+    check_plot_path(options.plot_path)
     if options.plot_path.exists() and not options.overwrite:
         raise OptionsError(f"--output {options.plot_path}: already there: name another, or add --overwrite")
     title = ", ".join(options.folder_names())

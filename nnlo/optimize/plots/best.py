@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from nnlo.optimize.plots.style import INK, add_legend, draw_dots, draw_ring
 from nnlo.optimize.plots.view import View
-from nnlo.training.plots.marks import note
+from nnlo.training.plots.marks import add_note
 from nnlo.training.plots.style import wrap_label
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ def draw(figure: Figure, view: View) -> None:
         best = next(iter(view.scored))
         draw_ring(panel, view.end_times[best] / unit, view.scored[best], view.best_label)
     else:
-        note(panel, view.best_label)
+        add_note(panel, view.best_label)
         panel.set_yticks([])
     longest = view.seconds / unit or 1.0
     panel.set_xlim(-0.01 * longest, 1.03 * longest)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from nnlo.optimize.plots.style import INK, STATUS_STYLES, add_legend
 from nnlo.optimize.plots.view import View
 from nnlo.optimize.trial import Status
-from nnlo.training.formatting import percent, plural
+from nnlo.training.formatting import format_percent, pluralize
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -25,8 +25,10 @@ def title(view: View) -> str:
     """The title, with the share of time in which blocks had a trial, from the first known interval on."""
     count = len(_block_rows(view))
     began = min(interval.began for interval in view.stretches)
-    busy = percent(sum(interval.ended - interval.began for interval in view.stretches), count * (view.seconds - began))
-    return f"trials, by number, on {plural(count, 'block')} ({busy} busy)"
+    busy = format_percent(
+        sum(interval.ended - interval.began for interval in view.stretches), count * (view.seconds - began)
+    )
+    return f"trials, by number, on {pluralize(count, 'block')} ({busy} busy)"
 
 
 def inches(view: View) -> tuple[float, float]:

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from nnlo.optimize.plots import best, blocks, dependence, parallel
 from nnlo.optimize.plots.view import View
-from nnlo.training.io.atomic import replacing
-from nnlo.training.plots.curves import head_lines
-from nnlo.training.plots.style import sheet, try_drawing
+from nnlo.training.io.atomic import atomic_write
+from nnlo.training.plots.curves import add_heading
+from nnlo.training.plots.style import open_figure, try_drawing
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -46,7 +46,7 @@ def _write_plot(name: str, view: View, path: Path) -> bool:
     if not view.tried or (name == "blocks.png" and not view.stretches):
         return False
     plot = PLOTS[name]
-    with replacing(path) as scratch, sheet(scratch, plot.inches(view)) as figure:
+    with atomic_write(path) as scratch, open_figure(scratch, plot.inches(view)) as figure:
         plot.draw(figure, view)
-        head_lines(figure, f"{view.name}: {plot.title(view)}", view.summary())
+        add_heading(figure, f"{view.name}: {plot.title(view)}", view.summary())
     return True

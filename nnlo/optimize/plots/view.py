@@ -14,7 +14,7 @@ from nnlo.optimize.results import cost_of, rank_trials
 from nnlo.optimize.space import Dimension
 from nnlo.optimize.space_file import parse_dimension
 from nnlo.optimize.trial import BusyInterval, Status, Trial
-from nnlo.training.formatting import figure, plural, seconds
+from nnlo.training.formatting import format_duration, format_metric_short, pluralize
 from nnlo.training.plots.series import time_unit
 
 
@@ -86,11 +86,13 @@ class View:
     def best_label(self) -> str:
         """The best result, in words."""
         number, value = next(iter(self.scored.items()), (None, math.nan))
-        return "no trial has a finite value" if number is None else f"best {figure(value)} (trial {number})"
+        return (
+            "no trial has a finite value" if number is None else f"best {format_metric_short(value)} (trial {number})"
+        )
 
     def summary(self) -> str:
         """One line with the number of trials by status, the best result and the duration."""
         counts = {status: sum(trial.status is status for trial in self.trials) for status in Status}
         by_status = ", ".join(f"{count} {status}" for status, count in counts.items() if count)
-        parts = [f"{plural(len(self.trials), 'trial')}: {by_status}", f"{self.merit.name}: {self.best_label}"]
-        return "   ·   ".join([*parts, seconds(self.seconds)])
+        parts = [f"{pluralize(len(self.trials), 'trial')}: {by_status}", f"{self.merit.name}: {self.best_label}"]
+        return "   ·   ".join([*parts, format_duration(self.seconds)])

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
-from nnlo.compress.base import checked_settings
+from nnlo.compress.base import parse_settings
 from nnlo.errors import OptionsError
 from nnlo.options import Options, parse_params
 from nnlo.registry import Registry
@@ -142,7 +142,7 @@ def pruner_of(text: str, epochs: int, trials: int) -> Pruner[Any]:
     name, _, params = text.partition(":")
     pruner_class = PRUNERS[name]
     try:
-        return pruner_class(epochs, trials, checked_settings(pruner_class.Settings, parse_params(params)))
+        return pruner_class(epochs, trials, parse_settings(pruner_class.Settings, parse_params(params)))
     except OptionsError as error:
         raise OptionsError(f"--pruner {text}: {error}") from None
 

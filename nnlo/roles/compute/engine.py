@@ -12,12 +12,12 @@ from torch import Tensor
 from nnlo.comm.base import Transport
 from nnlo.data.loader import Batch
 from nnlo.data.scheduler import BatchSpan
-from nnlo.model import BatchGradient, RemoteGradient
+from nnlo.model import BatchGradient, DeviceGradient
 from nnlo.roles.compute.prefetch import Prefetcher
 from nnlo.roles.context import RankContext
-from nnlo.tensors.flat import Arena, Flat
+from nnlo.tensors.flat import Arena, FlatModel
 from nnlo.training.job import Job
-from nnlo.training.seeds import random_state, set_random_state
+from nnlo.training.seeds import get_random_state, set_random_state
 
 #: Called before or after the gradient of a batch is computed, with its number of samples.
 BatchHook: TypeAlias = Callable[[int], None]
@@ -75,16 +75,18 @@ class GradientEngine:
         self._replica = context.replica
         self._watchdog = context.watchdog
         self._delay = job.delay
-        self._skips_bad_batches = job.survival.on_bad_file == "skip"
+        self._skips_bad_batches = job.fault_tolerance.on_bad_file == "skip"
         self._team_wait_seconds = 0.0
-        self.flat = Flat(context.module, context.layout, x, arena.buffers, adopts=context.shared is not None)
+        self.flat = FlatModel(context.module, context.layout, x, arena.buffers, adopts=context.shared is not None)
         self._step = (
-            RemoteGradient(context.replica, self.flat, gradient, job.loss, job.metrics, job.amp)
+            DeviceGradient(context.replica, self.flat, gradient, job.loss, job.metrics, job.amp)
             if context.replica
             else BatchGradient(context.module, context.layout, gradient, job.loss, job.metrics, job.amp)
         )
         self.saved_buffers = arena.buffers.clone()
-        self.prefetcher = Prefetcher(transport, context.train_data.feed(context.layout.dtype), self._skips_bad_batches)
+        self.prefetcher = Prefetcher(
+            transport, context.train_data.make_loader(context.layout.dtype), self._skips_bad_batches
+        )
 
     @property
     def has_batches(self) -> bool:
@@ -168,7 +170,7 @@ class GradientEngine:
     async def state_dict(self) -> dict[str, Any]:
         """The state of the random generators, here and on a GPU, and the loss scale of fp16."""
         device_state = self._replica.random_state() if self._replica else None
-        return {"random": random_state(), "step": self._step.state_dict(), "device": device_state}
+        return {"random": get_random_state(), "step": self._step.state_dict(), "device": device_state}
 
     async def load_state_dict(self, state: dict[str, Any]) -> None:
         set_random_state(state["random"])

@@ -45,7 +45,7 @@ class Prefetcher:
     def restart(self, spans: Iterable[BatchSpan]) -> None:
         """Replace all spans by these."""
         self._pending.clear()
-        self._loader.forget()
+        self._loader.cancel_read_ahead()
         self.spans = sorted(spans)
         self._fill()
 
@@ -93,7 +93,7 @@ class Prefetcher:
                     if depth:
                         return
                     self._pending.clear()
-                    self._loader.forget()
+                    self._loader.cancel_read_ahead()
                     self._start_read(epoch, index)
                 depth += 1
                 if depth == DEPTH:
@@ -106,7 +106,7 @@ class Prefetcher:
             for span in self.spans
             if (span.epoch, span.stop) > (epoch, index + 1)
         ]
-        pending = self._loader.ahead(epoch, index, following, self._offload)
+        pending = self._loader.read_ahead(epoch, index, following, self._offload)
         if pending is not None:
             self._pending[epoch, index] = pending
         return pending is not None
@@ -116,7 +116,7 @@ class Prefetcher:
         try:
             return pending.batch
         except (DataError, OSError) as error:
-            placeholder = self._loader.unread(epoch, index, str(error)) if self._skips_bad_batches else None
+            placeholder = self._loader.make_placeholder(epoch, index, str(error)) if self._skips_bad_batches else None
             if placeholder is None:
                 raise
             self._skipped += 1

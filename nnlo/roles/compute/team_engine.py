@@ -17,7 +17,7 @@ from torch import Tensor
 
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Flag, Header, Kind
-from nnlo.data.buffer import each
+from nnlo.data.buffer import map_arrays
 from nnlo.data.loader import Batch
 from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import DataError, PeerLost
@@ -66,7 +66,7 @@ class TeamEngine(GradientEngine):
         count = rows.stop - rows.start
         self._totals.zero_()
         if count:
-            x, y = (each(value, lambda tensor: tensor[rows]) for value in (batch.x, batch.y))
+            x, y = (map_arrays(value, lambda tensor: tensor[rows]) for value in (batch.x, batch.y))
             self._step(x, y, self._totals[1:-1])
         else:
             self._gradient.zero_()
@@ -121,7 +121,7 @@ class TeamLeader(TeamEngine):
     async def state_dict(self) -> dict[str, Any]:
         """The state of `GradientEngine`, with those of the members."""
         await self._send_command(Kind.TEAM_SAVE)
-        gathered = await self._team.transport.allgather(b"")
+        gathered = await self._team.transport.all_gather_bytes(b"")
         members = [deserialize(data, "a rank of the team") for data in gathered[1:]]
         return {**await super().state_dict(), "team": members}
 
@@ -130,7 +130,7 @@ class TeamLeader(TeamEngine):
         members = state.get("team", [])
         if len(members) == self._team.transport.size - 1:
             await self._send_command(Kind.TEAM_LOAD)
-            await self._team.transport.allgather(serialize(members))
+            await self._team.transport.all_gather_bytes(serialize(members))
 
     async def close(self) -> None:
         await self._send_command(Kind.STOP)
@@ -157,7 +157,7 @@ class TeamMember(TeamEngine):
 
     def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
         sums = len(job.sum_names)
-        arena = Arena(context.layout, sums, transport.storage(Arena.nbytes(context.layout, sums)))
+        arena = Arena(context.layout, sums, transport.alloc(Arena.nbytes(context.layout, sums)))
         gradient = torch.zeros_like(arena.vector)
         super().__init__(transport, job, context, arena.vector, gradient, arena, torch.zeros_like(arena.sums))
 
@@ -186,9 +186,9 @@ class TeamMember(TeamEngine):
         elif header.kind is Kind.TEAM_RESET:
             await self.reassign([])
         elif header.kind is Kind.TEAM_SAVE:
-            await group.allgather(serialize(await self.state_dict()))
+            await group.all_gather_bytes(serialize(await self.state_dict()))
         elif header.kind is Kind.TEAM_LOAD:
-            members = deserialize((await group.allgather(b""))[LEADER], "the checkpoint")
+            members = deserialize((await group.all_gather_bytes(b""))[LEADER], "the checkpoint")
             await self.load_state_dict(members[group.rank - 1])
 
     async def _compute_next_batch(self, header: Header) -> None:

@@ -9,8 +9,8 @@ from nnlo.algos import UpdateInfo
 from nnlo.comm.messages import Flag, Header
 from nnlo.logs import LOG
 from nnlo.tensors.flat import Arena
-from nnlo.training.callbacks import Callbacks
-from nnlo.training.recorder import Recorder
+from nnlo.training.callbacks import CallbackList
+from nnlo.training.recorder import EpochRecorder
 
 
 class ReceivedUpdate(NamedTuple):
@@ -32,7 +32,7 @@ class ReceivedUpdate(NamedTuple):
 class StepRecorder:
     """Adds steps to the statistics of their epoch, and reports them to callbacks."""
 
-    def __init__(self, recorder: Recorder, callbacks: Callbacks, epoch_samples: int) -> None:
+    def __init__(self, recorder: EpochRecorder, callbacks: CallbackList, epoch_samples: int) -> None:
         self._recorder = recorder
         self._callbacks = callbacks
         self._epoch_samples = epoch_samples
@@ -41,9 +41,9 @@ class StepRecorder:
         """Record step number `step`, from 0, which has applied these updates and brought the run to `samples_done`."""
         for update in updates:
             peer, _, staleness, samples = update.info
-            self._recorder.update(peer, samples, update.sums, staleness, update.header.busy_us * 1e-6)
-        self._recorder.step()
-        if self._callbacks.wants_updates:
+            self._recorder.record_update(peer, samples, update.sums, staleness, update.header.busy_us * 1e-6)
+        self._recorder.record_step()
+        if self._callbacks.has_batch_hooks:
             self._callbacks.on_train_batch_end(step, self._logs(updates, samples_done))
 
     def _logs(self, updates: Sequence[ReceivedUpdate], samples_done: int) -> dict[str, Any]:
@@ -69,7 +69,7 @@ class UpdateFilter:
         failure: The reason to end the job, once there is one.
     """
 
-    def __init__(self, recorder: Recorder, max_in_a_row: int, rate_flag: str) -> None:
+    def __init__(self, recorder: EpochRecorder, max_in_a_row: int, rate_flag: str) -> None:
         self._recorder = recorder
         self._max_in_a_row = max_in_a_row
         self._rate_flag = rate_flag
@@ -81,7 +81,7 @@ class UpdateFilter:
         """Decide whether an update is applied, and record why if it is not."""
         info, header, _, _ = update
         if header.flags & Flag.UNREAD:
-            self._recorder.skipped(info.sender, header.samples)
+            self._recorder.record_skipped(info.sender, header.samples)
             return False
         if header.flags & Flag.NON_FINITE:
             self.record_non_finite(info.sender, header.samples)
@@ -91,7 +91,7 @@ class UpdateFilter:
         self._in_a_row = 0
         if is_fresh(info):
             return True
-        self._recorder.late(info.sender, header.samples, header.busy_us * 1e-6)
+        self._recorder.record_late(info.sender, header.samples, header.busy_us * 1e-6)
         return False
 
     def record_finite(self) -> None:
@@ -99,7 +99,7 @@ class UpdateFilter:
         self._in_a_row = 0
 
     def record_non_finite(self, peer: int, samples: int) -> None:
-        self._recorder.refused(peer, samples)
+        self._recorder.record_refused(peer, samples)
         self._count_non_finite(peer)
 
     def record_non_finite_sum(self, samples: Mapping[int, int], counts: bool) -> None:
@@ -110,7 +110,7 @@ class UpdateFilter:
             counts: Whether that counts as a non-finite update, since no other of its round has.
         """
         for peer, count in samples.items():
-            self._recorder.refused(peer, count)
+            self._recorder.record_refused(peer, count)
         if counts:
             self._count_non_finite(max(samples))
 

@@ -13,13 +13,13 @@ from nnlo.roles.coordinator.checkpointer import Checkpointer, preemption_error
 from nnlo.roles.coordinator.failures import FailureDetector
 from nnlo.roles.coordinator.validation import StopRequest, ValidationScheduler
 from nnlo.tensors.flat import Arena
-from nnlo.training.callbacks import Callbacks
-from nnlo.training.checkpoint.contents import Restored, understood
+from nnlo.training.callbacks import CallbackList
+from nnlo.training.checkpoint.contents import RestoredCheckpoint, catch_malformed_checkpoint
 from nnlo.training.checkpoint.serialize import Tree
 from nnlo.training.history import History
 from nnlo.training.job import Job
-from nnlo.training.recorder import Recorder
-from nnlo.training.seeds import random_state, set_random_state
+from nnlo.training.recorder import EpochRecorder
+from nnlo.training.seeds import get_random_state, set_random_state
 
 
 class Stopwatch:
@@ -61,7 +61,7 @@ class Coordinator(ABC):
         transport: Transport,
         job: Job,
         context: RankContext,
-        callbacks: Callbacks,
+        callbacks: CallbackList,
         stop_request: StopRequest,
         history: History,
     ) -> None:
@@ -79,9 +79,9 @@ class Coordinator(ABC):
 
         self._stopwatch = Stopwatch(transport)
         seconds = self._stopwatch.seconds
-        self.recorder = Recorder(job.sum_names, seconds)
+        self.recorder = EpochRecorder(job.sum_names, seconds)
         self._step_recorder = StepRecorder(self.recorder, callbacks, self._epoch_samples)
-        self._failure_detector = FailureDetector(transport, job.survival, self.plan.sync_every, history, seconds)
+        self._failure_detector = FailureDetector(transport, job.fault_tolerance, self.plan.sync_every, history, seconds)
         self._update_filter = UpdateFilter(self.recorder, job.max_bad_updates, job.algorithm.rate_flag)
         self.validation = ValidationScheduler(transport, job, context, self.recorder, callbacks, stop_request, history)
         self._sync_points = self.validation.sync_points
@@ -112,7 +112,7 @@ class Coordinator(ABC):
         """Process the workers' messages until all of them have left."""
 
     @abstractmethod
-    def _load_pattern_state(self, restored: Restored) -> bool:
+    def _load_pattern_state(self, restored: RestoredCheckpoint) -> bool:
         """Restore what a subclass adds to `state_dict`; returns False if the current epoch has to start over."""
 
     def seconds(self) -> float:
@@ -142,7 +142,7 @@ class Coordinator(ABC):
             "recorder": self.recorder.state_dict(),
             "judge": self._update_filter.state_dict(),
             "seconds": self.seconds(),
-            "random": random_state(),
+            "random": get_random_state(),
         }
 
     def _restore(self) -> None:
@@ -150,7 +150,7 @@ class Coordinator(ABC):
         if self._restored is None:
             return
         state = self._restored.master
-        with understood(self._restored.saved.folder):
+        with catch_malformed_checkpoint(self._restored.checkpoint.folder):
             self._stopwatch.add(state["seconds"])
             self.samples_done = state["clock"]
             self.batches_done = state["batches"]

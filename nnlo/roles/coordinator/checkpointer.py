@@ -12,24 +12,24 @@ from functools import partial
 from typing import Any
 
 from nnlo.comm.base import Task, Transport
-from nnlo.errors import DataError, PeerLost, Preempted, PreemptedWithoutCheckpoint, TrainingError, describe
+from nnlo.errors import DataError, PeerLost, Preempted, PreemptedWithoutCheckpoint, TrainingError, describe_error
 from nnlo.logs import LOG
 from nnlo.roles.blob_channel import BlobChannel
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.validation import ValidationScheduler
 from nnlo.training.callbacks import Callback
-from nnlo.training.checkpoint.contents import MASTER, RECORD, worker_file
+from nnlo.training.checkpoint.contents import MASTER_FILE, RECORD_FILE, worker_file
 from nnlo.training.checkpoint.history_log import HistoryLog
 from nnlo.training.checkpoint.serialize import Tree, serialize
-from nnlo.training.checkpoint.store import Draft, Store
+from nnlo.training.checkpoint.store import CheckpointDraft, CheckpointStore
 from nnlo.training.history import History
 from nnlo.training.job import Job
-from nnlo.training.metric_monitor import MetricMonitor, monitor_of
+from nnlo.training.metric_monitor import MetricMonitor, make_monitor
 from nnlo.version import __version__
 
 
 class Checkpointer:
-    """Saves a checkpoint in three calls: `begin`, `collect` and `commit`.
+    """Saves a checkpoint in three calls: `open_file`, `collect` and `commit`.
 
     Args:
         transport: Runs the writing in the background.
@@ -67,7 +67,7 @@ class Checkpointer:
         self._owner = owner
         self._history = history
         self._seconds = seconds
-        self._store = Store(options.checkpoint, options.keep) if options.checkpoint else None
+        self._store = CheckpointStore(options.checkpoint, options.keep) if options.checkpoint else None
         self.is_enabled = self._store is not None
         self._interval_epochs = options.checkpoint_interval
         self._interval_seconds = options.seconds
@@ -77,13 +77,13 @@ class Checkpointer:
         if context.restored:
             self._saved_epochs = context.restored.master["marks"]["epochs_closed"]
             self._saved_seconds = context.restored.master["seconds"]
-        self._draft: Draft | None = None
-        self._log = HistoryLog(RECORD, options.keep)
+        self._draft: CheckpointDraft | None = None
+        self._log = HistoryLog(RECORD_FILE, options.keep)
         self._about: dict[str, Any] = {}
         self._at_end = False  # whether the checkpoint under way is written at the end of an epoch
         self._task: Task[None] | None = None
         self.best = math.nan
-        self.last = next(reversed(self._store.names()), None) if self._store else None
+        self.last = next(reversed(self._store.list_names()), None) if self._store else None
         self._monitor = keep_best_monitor(job, context)
         if self._monitor and context.restored and context.restored.record["keep_best"] == self._monitor.name:
             self.best = context.restored.record["best"]
@@ -131,7 +131,7 @@ class Checkpointer:
         self._at_end = self._is_due_by_epoch or (over and closed > self._saved_epochs)
         self._saved_epochs = closed
         self._saved_seconds = self._seconds()
-        self._draft = self._store.draft()
+        self._draft = self._store.create_draft()
         self._about = {
             "nnlo": __version__,
             "model": self._job.builder.name,
@@ -150,14 +150,14 @@ class Checkpointer:
         assert self._draft is not None
         complete = True
         for number, channel in numbered:
-            self._draft.begin(worker_file(number))
+            self._draft.open_file(worker_file(number))
             try:
-                await channel.receive(self._draft.add)
+                await channel.receive(self._draft.write)
             except PeerLost:
-                self._draft.drop(worker_file(number))
+                self._draft.drop_file(worker_file(number))
                 complete = False
             else:
-                self._draft.end()
+                self._draft.close_file()
         if require_all and not complete:
             self._discard()
             self._saved_epochs, self._saved_seconds = self._saved_before
@@ -175,7 +175,7 @@ class Checkpointer:
         """
         deferred = self._validation.defer() if preempting else None
         self._at_end &= deferred is None
-        self._add(MASTER, {**tree, "validation": deferred})
+        self._add(MASTER_FILE, {**tree, "validation": deferred})
         if self._validation.is_running:
             self._validation.on_finished = self._finish
         else:
@@ -183,9 +183,9 @@ class Checkpointer:
 
     def _add(self, name: str, tree: Tree) -> None:
         assert self._draft is not None
-        self._draft.begin(name)
-        self._draft.add(serialize(tree))
-        self._draft.end()
+        self._draft.open_file(name)
+        self._draft.write(serialize(tree))
+        self._draft.close_file()
 
     def _finish(self) -> None:
         """Add the record, now that no validation is under way, and complete the checkpoint in the background."""
@@ -194,7 +194,7 @@ class Checkpointer:
         best = self._is_best()
         # Only a user's callbacks can change earlier entries of the history.
         append_only = all(type(callback).__module__.startswith("nnlo.") for callback in self._owner.callbacks)
-        self._add(RECORD, self._record(self._log.write(self._draft, self._history, append_only)))
+        self._add(RECORD_FILE, self._record(self._log.write(self._draft, self._history, append_only)))
         write = partial(self._write, self._draft, {**self._about, "is_best": best}, best)
         self._draft = None
         self._task = self._transport.offload(write, "checkpoint")
@@ -219,21 +219,21 @@ class Checkpointer:
         if self._monitor is None or not self._at_end:
             return False
         value = self._history["epochs"][-1].get(self._monitor.name, math.nan)
-        better = self._monitor.better(value, self.best)
+        better = self._monitor.is_better(value, self.best)
         self.best = value if better else self.best
         return better
 
-    def _write(self, draft: Draft, about: dict[str, Any], best: bool) -> None:
+    def _write(self, draft: CheckpointDraft, about: dict[str, Any], best: bool) -> None:
         """Complete the checkpoint, on a background thread. If that fails, as on a full disk, training goes on."""
         assert self._store is not None
         try:
-            name = self._store.following()
+            name = self._store.next_name()
             path = draft.finish(about, name)
             if best:
                 self._store.mark_best(name)
             self.last = name
             self.write_status("running")
-            self._store.clean()
+            self._store.prune()
         except DataError as error:
             draft.discard()
             self.fault = error
@@ -258,7 +258,7 @@ class Checkpointer:
         if self._store is None:
             return
         try:
-            self._store.status(state=state, checkpoint=self.last, exit_code=exit_code, **self._output())
+            self._store.write_status(state=state, checkpoint=self.last, exit_code=exit_code, **self._output())
         except DataError as error:
             LOG.error("%s", error)
 
@@ -275,7 +275,7 @@ def _callback_states(callbacks: Sequence[Callback]) -> list[list[Any]]:
         try:
             serialize(state := callback.state_dict())
         except Exception as error:
-            raise TrainingError(f"callback {name}, state_dict: {describe(error)}") from error
+            raise TrainingError(f"callback {name}, state_dict: {describe_error(error)}") from error
         states.append([name, state])
     return states
 
@@ -302,7 +302,7 @@ def keep_best_monitor(job: Job, context: RankContext) -> MetricMonitor | None:
     if not job.checkpoints.keep_best:
         return None
     name, *direction = job.checkpoints.keep_best
-    return monitor_of(name, direction[0] if direction else None, measured_names(job, context), "--keep-best")
+    return make_monitor(name, direction[0] if direction else None, measured_names(job, context), "--keep-best")
 
 
 def measured_names(job: Job, context: RankContext) -> list[str]:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from nnlo.comm.base import Transport
 from nnlo.errors import PeerLost, TrainingError
 from nnlo.logs import LOG
-from nnlo.training.config.faults import SurvivalArguments
+from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.history import History
 
 #: A worker that hangs ends itself after --stall-timeout. In case it cannot, rank 0 waits this many times as long.
@@ -34,7 +34,7 @@ class FailureDetector:
     def __init__(
         self,
         transport: Transport,
-        options: SurvivalArguments,
+        options: FaultToleranceArguments,
         sync_every: int,
         history: History,
         seconds: Callable[[], float],
@@ -65,7 +65,7 @@ class FailureDetector:
 
     def evict(self, peers: Sequence[int]) -> None:
         """Treat these silent ranks as lost. Raises TrainingError if the transport cannot go on without them."""
-        if not all(self._transport.outlive(peer) for peer in peers):
+        if not all(self._transport.evict(peer) for peer in peers):
             raise self.timeout_error(peers)
         LOG.warning("%s: given up", self.timeout_error(peers))
 

@@ -18,12 +18,12 @@ from nnlo.logs import LOG
 from nnlo.model import Loss, Metric, Replica, evaluate
 from nnlo.roles.context import RankContext
 from nnlo.roles.sync_points import SyncPointSchedule
-from nnlo.tensors.flat import Arena, Flat, Layout
-from nnlo.training.callbacks import Callbacks
+from nnlo.tensors.flat import Arena, FlatModel, Layout
+from nnlo.training.callbacks import CallbackList
 from nnlo.training.checkpoint.serialize import Tree
 from nnlo.training.history import History
 from nnlo.training.job import Job
-from nnlo.training.recorder import Recorder
+from nnlo.training.recorder import EpochRecorder
 
 #: Computes the loss and metrics of a module on the validation data.
 Evaluate: TypeAlias = Callable[[nn.Module], "dict[str, float]"]
@@ -92,7 +92,7 @@ class Validator:
 
     def _run_pass(self, module: nn.Module, loader: BatchLoader) -> dict[str, float]:
         self._passes += 1  # a new epoch, so that a user's generator starts over
-        wanted = takewhile(lambda _: not self.cancelled, loader.in_order(self._passes))
+        wanted = takewhile(lambda _: not self.cancelled, loader.iter_batches(self._passes))
         batches = ((batch.x, batch.y) for batch in wanted)
         return self._evaluate(module, batches, self._loss, self._metrics)
 
@@ -105,7 +105,7 @@ class Snapshot:
         buffers = torch.zeros(sum(slot.size for slot in layout.buffers), dtype=layout.dtype)
         self.module = module
         self._num_counters = sum(slot.size for slot in layout.counters)
-        self._flat = Flat(module, layout, vector, buffers)
+        self._flat = FlatModel(module, layout, vector, buffers)
 
     def copy_to(self, arena: Arena) -> None:
         """Copy the module's weights and buffers into an arena."""
@@ -175,8 +175,8 @@ class ValidationScheduler:
         transport: Transport,
         job: Job,
         context: RankContext,
-        recorder: Recorder,
-        callbacks: Callbacks,
+        recorder: EpochRecorder,
+        callbacks: CallbackList,
         stop_request: StopRequest,
         history: History,
     ) -> None:
@@ -190,8 +190,8 @@ class ValidationScheduler:
         self.sync_points = SyncPointSchedule(self.epoch_samples, job.epochs, job.validate_every, job.rounds is not None)
         self.snapshot = Snapshot(context.module, context.layout)
         dtype = context.layout.dtype
-        val_loader = context.val_data.feed(dtype) if context.val_data else None
-        train_loader = context.train_data.measured.feed(dtype) if job.model_accuracy else None
+        val_loader = context.val_data.make_loader(dtype) if context.val_data else None
+        train_loader = context.train_data.accuracy_batches.make_loader(dtype) if job.model_accuracy else None
         self.validator = Validator(context.module, job.loss, job.metrics, val_loader, train_loader, context.replica)
         self.on_finished: Callable[[], None] | None = None
         self._has_val_data = val_loader is not None
@@ -199,7 +199,7 @@ class ValidationScheduler:
         self._pending: PendingValidation | None = None
         self._latest = _latest_validation(context.restored.history["validations"] if context.restored else [])
         self._warned = False
-        self._announced_epoch = context.restored.epochs if context.restored else 0
+        self._announced_epoch = context.restored.num_epochs if context.restored else 0
 
     @property
     def is_running(self) -> bool:
@@ -253,7 +253,7 @@ class ValidationScheduler:
 
         Called at the very end: a checkpoint keeps the epoch open, for a run that resumes from there.
         """
-        if not self._recorder.begun:
+        if not self._recorder.has_steps:
             return
         entry = self._close_epoch(self.sync_points.epochs_closed + 1, progress)
         validated_at, results = self._latest

@@ -15,8 +15,8 @@ from torch import Tensor, nn
 
 from nnlo.comm.base import Waitable
 from nnlo.errors import TrainingError
-from nnlo.tensors.flat import Layout, finite
-from nnlo.tensors.ops import weighted
+from nnlo.tensors.flat import Layout, is_all_finite
+from nnlo.tensors.ops import multiply_by_samples
 
 
 class Buckets:
@@ -86,7 +86,7 @@ class Buckets:
         self._has_seen_backward |= self._samples > 0
         checked = not self._started
         if checked:
-            self.is_finite = self.is_finite and finite(self._gradient) and finite(self._buffers)
+            self.is_finite = self.is_finite and is_all_finite(self._gradient) and is_all_finite(self._buffers)
             if not self.is_finite:
                 self._gradient.zero_()
         while len(self._started) < len(self._buckets):
@@ -119,7 +119,7 @@ class Buckets:
         number = len(self._started)
         if number == len(self._buckets) or self._missing[number]:
             return False
-        return number > 0 or (finite(self._next_gradient()) and finite(self._buffers))
+        return number > 0 or (is_all_finite(self._next_gradient()) and is_all_finite(self._buffers))
 
     def _next_gradient(self) -> Tensor:
         """The gradient of the bucket that starts next."""
@@ -131,10 +131,10 @@ class Buckets:
     def _start_next(self, checked: bool) -> None:
         """Start the next bucket; `checked` says that it need not be searched for inf and nan."""
         gradient = self._next_gradient()
-        if self.is_finite and not checked and not finite(gradient):
+        if self.is_finite and not checked and not is_all_finite(gradient):
             self.is_finite = False
             self.poisoned_sum = True
-        self._started.append(self._reduce(weighted(gradient, self._samples)))
+        self._started.append(self._reduce(multiply_by_samples(gradient, self._samples)))
 
 
 def assign_buckets(layout: Layout, nbytes: int) -> list[range]:

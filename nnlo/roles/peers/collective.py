@@ -22,8 +22,8 @@ from nnlo.roles.peers.reducers import (
 )
 from nnlo.roles.peers.stats import RoundStats
 from nnlo.roles.peers.worker import PeerWorker
-from nnlo.tensors.flat import finite
-from nnlo.tensors.ops import mean_of, weighted
+from nnlo.tensors.flat import is_all_finite
+from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
 
 
 class CollectiveWorker(PeerWorker):
@@ -40,7 +40,7 @@ class CollectiveWorker(PeerWorker):
                 layout,
                 model.gradient,
                 model.arena.buffers,
-                workers.allreduce,
+                workers.all_reduce,
                 workers.progress,
                 self._plan.bucket_bytes,
             )
@@ -55,7 +55,7 @@ class CollectiveWorker(PeerWorker):
             )
         if (averaging := workers.averaging) is None:
             return AllReduceMean(workers, layout)
-        is_long = averaging.slices(layout.numel * layout.dtype.itemsize)
+        is_long = averaging.uses_slices(layout.numel * layout.dtype.itemsize)
         return (SharedMemoryMean if is_long else FusedStatsMean)(workers, layout, averaging)
 
     def _uses_buckets(self) -> bool:
@@ -66,7 +66,7 @@ class CollectiveWorker(PeerWorker):
         """
         if not self._plan.bucket_bytes or self._workers.size == 1:
             return False
-        if self._workers.shares and not self._plan.forces_buckets:
+        if self._workers.has_shared_memory and not self._plan.forces_buckets:
             return False
         return not (self._job.amp is torch.float16 or self._context.team or self._context.replica)
 
@@ -127,14 +127,16 @@ class CollectiveWorker(PeerWorker):
             return None
         buffers = self.model.arena.buffers
         if buffers.numel():  # they become their mean, weighted by samples
-            await wait_for(self._workers, self._workers.allreduce(weighted(buffers, samples[self._workers.rank])))
-            mean_of(buffers, sum(samples))
+            await wait_for(
+                self._workers, self._workers.all_reduce(multiply_by_samples(buffers, samples[self._workers.rank]))
+            )
+            divide_by_samples(buffers, sum(samples))
         return await self._reducer.reduce(self.model.update, samples, self.progress.version)
 
     def _apply(self, stats: list[RoundStats], merged: Tensor | None, bad_updates: int) -> None:
         if not any(worker.samples for worker in stats):
             self._roll_back()
-        elif merged is None or not finite(merged):
+        elif merged is None or not is_all_finite(merged):
             self.progress.flags = Flag.NON_FINITE
             self._count_bad_updates(0 if bad_updates else 1)
             self._reducer.on_dropped()

@@ -25,8 +25,8 @@ from nnlo.roles.peers.state import MODEL_PARTS, REPORT_BYTES, snapshot_bytes
 from nnlo.roles.peers.stats import SIGNALLED, RoundStats, row_size
 from nnlo.roles.sync_points import RUNAWAY_MESSAGE
 from nnlo.tensors.flat import Arena
-from nnlo.training.callbacks import Callbacks
-from nnlo.training.checkpoint.contents import Restored, worker_file
+from nnlo.training.callbacks import CallbackList
+from nnlo.training.checkpoint.contents import RestoredCheckpoint, worker_file
 from nnlo.training.checkpoint.serialize import Tree, serialize
 from nnlo.training.history import History
 from nnlo.training.job import Job
@@ -43,13 +43,13 @@ class PeerCoordinator(Coordinator):
         transport: Transport,
         job: Job,
         context: RankContext,
-        callbacks: Callbacks,
+        callbacks: CallbackList,
         stop_request: StopRequest,
         history: History,
     ) -> None:
         self._workers = list(transport.peers[1:])  # those of the current rounds, some of them perhaps lost
         self._layout = context.layout
-        self._pools = context.train_data.pools
+        self._pools = context.train_data.epoch_batches
         self._row_size = row_size(len(job.sum_names))
         self._table_size = len(self._workers) * self._row_size
         self._snapshot_bytes = snapshot_bytes(job, context, len(self._workers))
@@ -102,7 +102,7 @@ class PeerCoordinator(Coordinator):
             channels = [membership.channels[peer] for peer in self._workers]
             await send_states(self._restored, channels, self._pools, self.samples_done)
             self.validation.resume(self._restored.master.get("validation"))
-        self._reports.post()
+        self._reports.post_recv()
         while membership.present:
             await self._wait()
             await self._receive_report()
@@ -128,7 +128,7 @@ class PeerCoordinator(Coordinator):
         if not (self._expects_reports and self._reports.ready):
             return
         try:
-            header = self._reports.take()
+            header = self._reports.recv_header()
         except PeerLost:  # `_receive_status` deals with that
             self._expects_reports = False
             return
@@ -146,7 +146,7 @@ class PeerCoordinator(Coordinator):
                 self._snapshot_requester.request()
         self._expects_reports = not self._done
         if self._expects_reports:
-            self._reports.post()
+            self._reports.post_recv()
 
     async def _receive_status(self, peer: int) -> bool:
         """Like `Membership.receive_status`, but also True if the worker is lost or has sent its notice before."""
@@ -167,8 +167,8 @@ class PeerCoordinator(Coordinator):
 
     def _record_round(self, stats: list[RoundStats], flags: int) -> None:
         by_peer = dict(zip(self._workers, stats, strict=True))
-        lr_samples = self.job.scheduled(self.samples_done, self._steps, self._epoch_samples)
-        self._learning_rate = self._base_lr * self.job.factor(lr_samples, self._epoch_samples)
+        lr_samples = self.job.schedule_clock(self.samples_done, self._steps, self._epoch_samples)
+        self._learning_rate = self._base_lr * self.job.schedule_factor(lr_samples, self._epoch_samples)
         self._rounds += 1
         self.samples_done += sum(worker.samples + worker.non_finite + worker.unread for worker in stats)
         self.batches_done += sum(worker.batches for worker in stats)
@@ -178,15 +178,15 @@ class PeerCoordinator(Coordinator):
                 self._update_filter.record_non_finite(peer, worker.non_finite)
         for peer, worker in by_peer.items():
             if worker.unread:
-                self.recorder.skipped(peer, worker.unread)
+                self.recorder.record_skipped(peer, worker.unread)
         samples = {peer: worker.samples for peer, worker in by_peer.items() if worker.samples}
         dropped = bool(flags & Flag.NON_FINITE)
         if dropped:
             self._update_filter.record_non_finite_sum(samples, counts=not any(worker.non_finite for worker in stats))
         if samples:
             for peer, worker in by_peer.items():
-                self.recorder.received(peer, worker.bytes_up)
-                self.recorder.replied(peer, worker.bytes_down)
+                self.recorder.record_received(peer, worker.bytes_up)
+                self.recorder.record_sent(peer, worker.bytes_down)
         if samples and not dropped:
             self._update_filter.record_finite()
             updates = [self._as_update(peer, by_peer[peer]) for peer in samples]
@@ -215,7 +215,7 @@ class PeerCoordinator(Coordinator):
         preempting = save and signalled and not training_over
         self._done = training_over or preempting
         kind = Kind.STOP if stop_requested or preempting else Kind.CONTINUE
-        self._reports.tell(Header(kind, Flag.SAVE if save else Flag.NONE))
+        self._reports.send_header(Header(kind, Flag.SAVE if save else Flag.NONE))
         if save:
             await self._save_checkpoint(preempting)
         if preempting:
@@ -247,11 +247,11 @@ class PeerCoordinator(Coordinator):
     def state_dict(self) -> Tree:
         return {**super().state_dict(), **self._model_parts(), "workers": len(self._workers), "steps": self._steps}
 
-    def _load_pattern_state(self, restored: Restored) -> bool:
+    def _load_pattern_state(self, restored: RestoredCheckpoint) -> bool:
         """The epoch starts over if the workers of a collective have data of their own, and their number has changed."""
         state = restored.master
         for number in range(1, state["workers"] + 1):
-            if worker_file(number) not in restored.saved.about["files"]:
+            if worker_file(number) not in restored.checkpoint.manifest["files"]:
                 raise KeyError(worker_file(number))
         for name, memory in self._model_parts().items():
             memory.copy_(state[name])
@@ -336,7 +336,7 @@ class PeerCoordinator(Coordinator):
         self.samples_done = counters["clock"]
         self.batches_done = counters["batches"]
         self._algorithm_report = state["summary"]
-        finished = position.epoch == self.job.epochs or self.job.ends(counters["version"])
+        finished = position.epoch == self.job.epochs or self.job.is_last_step(counters["version"])
         self._done = await self._run_sync_point(finished) or finished
 
     def _set_workers(self, workers: list[int]) -> None:
@@ -347,5 +347,5 @@ class PeerCoordinator(Coordinator):
             before = self._arena
             self._open_reports(self.transport)
             self._arena.copy_body(before)
-            self._reports.post()
+            self._reports.post_recv()
         self._snapshot_requester.redirect(workers[0])

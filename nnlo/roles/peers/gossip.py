@@ -26,7 +26,7 @@ from nnlo.roles.peers.reducers import Reducer, wait_for
 from nnlo.roles.peers.state import NOT_BEGUN
 from nnlo.roles.peers.stats import RoundStats
 from nnlo.roles.peers.worker import PeerWorker
-from nnlo.tensors.flat import Arena, aligned, finite
+from nnlo.tensors.flat import Arena, align_up, is_all_finite
 from nnlo.training.job import Job
 
 #: The number of its own epochs that a node has batches of, for reading ahead.
@@ -55,16 +55,17 @@ class NeighbourExchange(Reducer):
         self._node = node
         self._mixings = algorithm.mixings(transport.size)
         self._compressor = Compressor(codec, False, init.stream, tells=True) if codec else None
-        self._outgoing = transport.storage(aligned(nbytes)) if codec else update.view(torch.uint8)
+        self._outgoing = transport.alloc(align_up(nbytes)) if codec else update.view(torch.uint8)
         self._encoded = self._outgoing[:nbytes]
         self._neighbourhoods = [
-            transport.neighbourhood(mixing.heard_by(node), mixing.hearers(node), self._outgoing.numel())
+            transport.neighbourhood(mixing.in_neighbours(node), mixing.out_neighbours(node), self._outgoing.numel())
             for mixing in self._mixings
         ]
         most_values = max(len(mixing.rows[node]) for mixing in self._mixings)
         self._decoded = [torch.zeros_like(update) for _ in range(most_values if codec else 0)]
         self._traffic = [
-            (nbytes * len(mixing.hearers(node)), nbytes * len(mixing.heard_by(node))) for mixing in self._mixings
+            (nbytes * len(mixing.out_neighbours(node)), nbytes * len(mixing.in_neighbours(node)))
+            for mixing in self._mixings
         ]
         self._dtype = init.layout.dtype
         self._shape = (update.numel() // init.layout.numel, init.layout.numel)
@@ -123,7 +124,7 @@ class GossipWorker(PeerWorker):
         nbytes = Arena.nbytes(context.layout, 0)
         self._next_own_epoch = 0
         self._has_bad_gradient = False
-        self._weights_message = Arena(context.layout, 0, transport.storage(nbytes))
+        self._weights_message = Arena(context.layout, 0, transport.alloc(nbytes))
         self._weights_channel = transport.channel(transport.peers[tags.MASTER], tags.NODE_WEIGHTS, nbytes)
 
     def _make_reducer(self) -> NeighbourExchange:
@@ -132,8 +133,8 @@ class GossipWorker(PeerWorker):
     def _init_context(self) -> InitContext:
         node = self._workers.rank
         nodes = self._workers.size
-        neighbours = len(self._job.gossip.mixings(nodes)[0].heard_by(node))
-        return self._job.place(node + 1, nodes, self._context.layout, self._context.groups, neighbours)
+        neighbours = len(self._job.gossip.mixings(nodes)[0].in_neighbours(node))
+        return self._job.init_context(node + 1, nodes, self._context.layout, self._context.groups, neighbours)
 
     # Batches.
 
@@ -165,7 +166,7 @@ class GossipWorker(PeerWorker):
         return await self._engine.compute(batches, self._before_batch, self._after_batch, refill)
 
     def _after_batch(self, samples: int) -> None:
-        if finite(self.model.gradient):
+        if is_all_finite(self.model.gradient):
             super()._after_batch(samples)
         else:
             self._has_bad_gradient = True

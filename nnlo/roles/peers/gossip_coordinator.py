@@ -23,7 +23,7 @@ from nnlo.roles.peers.partition import StaticPartition
 from nnlo.roles.peers.recovery import Position, ReplicaState
 from nnlo.roles.peers.state import MODEL_PARTS
 from nnlo.tensors.flat import Arena, Layout
-from nnlo.training.callbacks import Callbacks
+from nnlo.training.callbacks import CallbackList
 from nnlo.training.history import History
 from nnlo.training.job import Job
 
@@ -45,7 +45,7 @@ class NodeSnapshot:
         self._rounds = rounds
         self.is_current = False
         if not self._posted:
-            self.channel.post()
+            self.channel.post_recv()
             self._posted = True
 
     def poll(self) -> bool:
@@ -55,7 +55,7 @@ class NodeSnapshot:
         """
         while self.channel.ready and not self.is_current:
             try:
-                self.is_current = self.channel.take().version == self._rounds
+                self.is_current = self.channel.recv_header().version == self._rounds
             except PeerLost:
                 return True
             self._posted = False
@@ -118,7 +118,7 @@ class GossipCoordinator(PeerCoordinator):
         transport: Transport,
         job: Job,
         context: RankContext,
-        callbacks: Callbacks,
+        callbacks: CallbackList,
         stop_request: StopRequest,
         history: History,
     ) -> None:
@@ -185,7 +185,7 @@ class GossipCoordinator(PeerCoordinator):
         The last is left out if the size of the node's data is unknown.
         """
         totals = self._totals[str(peer)]
-        current = self.recorder.so_far(peer)
+        current = self.recorder.worker_totals(peer)
         samples, updates, refused, up, down = (totals[name] + current[name] for name in _PROGRESS_COUNTS)
         batches = (updates + refused) * self.plan.sync_every
         epochs = {"own_epochs": batches / self._own_batches[peer]} if peer in self._own_batches else {}

@@ -14,8 +14,8 @@ from nnlo.comm.base import Averaging, Transport, Waitable
 from nnlo.compress import Compressor
 from nnlo.roles.peers.buckets import Buckets
 from nnlo.roles.peers.stats import RoundStats, StatsAllGather
-from nnlo.tensors.flat import Layout, finite
-from nnlo.tensors.ops import mean_of, weighted
+from nnlo.tensors.flat import Layout, is_all_finite
+from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
 
 
 class Reducer(ABC):
@@ -43,7 +43,7 @@ class Reducer(ABC):
         Returns:
             Whether both are finite; otherwise the update is left out.
         """
-        return finite(vector) and finite(buffers)
+        return is_all_finite(vector) and is_all_finite(buffers)
 
     def submit_empty(self, vector: Tensor) -> None:  # noqa: B027
         """Take part without an update; `vector` may be overwritten."""
@@ -99,10 +99,10 @@ class AllReduceMean(Reducer):
         self._start(vector, 0)
 
     def _start(self, vector: Tensor, samples: int) -> None:
-        self.started = [self._transport.allreduce(weighted(vector, samples))]
+        self.started = [self._transport.all_reduce(multiply_by_samples(vector, samples))]
 
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
-        return mean_of(vector, sum(samples))
+        return divide_by_samples(vector, sum(samples))
 
 
 class SharedMemoryMean(AllReduceMean):
@@ -182,8 +182,8 @@ class AllGatherReducer(Reducer):
         self._merge = merge
         codec = compressor.codec if compressor else None
         nbytes = codec.nbytes if codec else layout.numel * layout.dtype.itemsize
-        self._encoded = transport.storage(nbytes)
-        self._gathered = transport.storage(nbytes * transport.size).view(transport.size, nbytes)
+        self._encoded = transport.alloc(nbytes)
+        self._gathered = transport.alloc(nbytes * transport.size).view(transport.size, nbytes)
         self._decoded = [
             codec.room() if codec else torch.empty(layout.numel, dtype=layout.dtype) for _ in range(transport.size)
         ]
@@ -191,12 +191,12 @@ class AllGatherReducer(Reducer):
 
     def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
         is_finite = super().submit(vector, buffers, samples) and self._encode(vector)
-        self.started = [self._transport.gather_all(self._encoded, self._gathered)]
+        self.started = [self._transport.all_gather(self._encoded, self._gathered)]
         return is_finite
 
     def submit_empty(self, vector: Tensor) -> None:
         """Sends what was encoded last, which nobody reads."""
-        self.started = [self._transport.gather_all(self._encoded, self._gathered)]
+        self.started = [self._transport.all_gather(self._encoded, self._gathered)]
 
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
         updates = [
@@ -246,7 +246,7 @@ class CompressedAllReduce(Reducer):
         if not share:
             vector.zero_()
         for part in self._compressor.reduce(vector, share):
-            await wait_for(self._transport, self._transport.allreduce(part))
+            await wait_for(self._transport, self._transport.all_reduce(part))
         return vector
 
     def on_dropped(self) -> None:

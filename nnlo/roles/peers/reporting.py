@@ -48,11 +48,15 @@ class StatsReporter:
         self._snapshot_bytes = snapshot_bytes
         self._channel = transport.channel(coordinator, tags.REPORTS, HEADER_BYTES)
         self._requests = transport.channel(coordinator, tags.SNAPSHOT_REQUESTS, HEADER_BYTES)
-        self._requests.post()
+        self._requests.post_recv()
         self._stats = arena.storage[: Arena.sums_end(arena.sums.numel())]
         # Recovery from a lost worker would need the buffered reports, so there are none unless that ends the job.
-        capacity = MAX_BUFFERED if transport.direct and transport.shares and not transport.survives else 1
-        slots = transport.storage(capacity * len(self._stats)).view(capacity, len(self._stats))
+        capacity = (
+            MAX_BUFFERED
+            if transport.prefers_shared_store and transport.has_shared_memory and not transport.is_fault_tolerant
+            else 1
+        )
+        slots = transport.alloc(capacity * len(self._stats)).view(capacity, len(self._stats))
         self._free_slots: deque[tuple[Tensor, SendRequest | None]] = deque((slot, None) for slot in slots)
         self._buffered: list[tuple[Header, Tensor]] = []
         self._flushed_at = -math.inf
@@ -62,8 +66,8 @@ class StatsReporter:
         """Whether rank 0 has asked for a snapshot after this round."""
         if not self._requests.ready:
             return False
-        self._requests.take()
-        self._requests.post()
+        self._requests.recv_header()
+        self._requests.post_recv()
         return True
 
     async def report(self, progress: RoundState) -> None:
@@ -81,7 +85,7 @@ class StatsReporter:
     async def send_snapshot(self, progress: RoundState, finished: bool) -> None:
         """Send the last round's statistics with the weights and the algorithm's report."""
         self._flush()
-        self._channel.post()
+        self._channel.post_recv()
         text = torch.frombuffer(bytearray(json.dumps(progress.report).encode()), dtype=torch.uint8)
         nbytes = self._snapshot_bytes + len(text)
         self._arena.storage[self._snapshot_bytes : nbytes].copy_(text)
@@ -92,7 +96,7 @@ class StatsReporter:
 
     async def receive_decision(self) -> Decision:
         await self._transport.wait([self._channel])
-        reply = self._channel.take()
+        reply = self._channel.recv_header()
         return Decision(keep_training=reply.kind is not Kind.STOP, send_state=bool(reply.flags & Flag.SAVE))
 
     def _flush(self) -> None:
@@ -104,7 +108,7 @@ class StatsReporter:
 
     def _start_send(self, header: Header, memory: Tensor) -> SendRequest:
         if self._channel.ready:  # no message is due, so rank 0 is lost: this raises PeerLost
-            self._channel.take()
+            self._channel.recv_header()
         return self._channel.send(header, memory)
 
 
@@ -132,7 +136,7 @@ class SnapshotRequester:
     def request(self) -> None:
         """Send a request, unless one is still open."""
         if not self._requested:
-            self._channel.tell(Header(Kind.SNAPSHOT_REQUEST))
+            self._channel.send_header(Header(Kind.SNAPSHOT_REQUEST))
             self._requested = True
 
     def on_snapshot(self) -> None:

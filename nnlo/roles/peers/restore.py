@@ -7,12 +7,12 @@ from typing import Any
 
 from nnlo.roles.blob_channel import BlobChannel
 from nnlo.roles.peers.partition import Spans, split_evenly
-from nnlo.training.checkpoint.contents import Restored
+from nnlo.training.checkpoint.contents import RestoredCheckpoint
 from nnlo.training.checkpoint.serialize import deserialize, serialize
 
 
 async def send_states(
-    restored: Restored, channels: Sequence[BlobChannel], pools: Sequence[int], samples_done: int
+    restored: RestoredCheckpoint, channels: Sequence[BlobChannel], pools: Sequence[int], samples_done: int
 ) -> None:
     """Send the workers their saved states; those without one get only what is replicated on all.
 
@@ -22,8 +22,8 @@ async def send_states(
         pools: The batches per epoch: one number for all workers, or one for each.
         samples_done: Where the run resumes.
     """
-    files = {number: restored.worker(number) for number in range(1, restored.master["workers"] + 1)}
-    states = {n: deserialize(data, f"worker {n} of {restored.saved.folder}") for n, data in files.items() if data}
+    files = {number: restored.worker_state(number) for number in range(1, restored.master["workers"] + 1)}
+    states = {n: deserialize(data, f"worker {n} of {restored.checkpoint.folder}") for n, data in files.items() if data}
     epoch = states[1]["epoch"]
     assigned = _reassign_batches(states, epoch, len(channels), pools)
     replicated = {**states[1]["alike"], "clock": samples_done}

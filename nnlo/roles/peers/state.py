@@ -102,12 +102,12 @@ class LocalModel:
         sums = len(job.sum_names)
         self._algorithm = job.algorithm
         self.snapshot_bytes = snapshot_bytes(job, context, init.workers)
-        memory = transport.storage(self.snapshot_bytes + REPORT_BYTES)
+        memory = transport.alloc(self.snapshot_bytes + REPORT_BYTES)
         self.arena = Arena(context.layout, init.workers * row_size(sums), memory)
         self.x = x = self.arena.vector
-        self.gradient = self.update = transport.storage(x.nbytes).view(x.dtype)
+        self.gradient = self.update = transport.alloc(x.nbytes).view(x.dtype)
         if not plan.gradient_is_update:
-            self.update = transport.storage(plan.vectors * x.nbytes).view(x.dtype)
+            self.update = transport.alloc(plan.vectors * x.nbytes).view(x.dtype)
         self.metric_sums = torch.zeros(sums, dtype=torch.float64)
         self.engine = engine_class(context)(transport, job, context, x, self.gradient, self.arena, self.metric_sums)
         self.state = job.algorithm.init(x, self.update, init)

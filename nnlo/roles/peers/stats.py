@@ -88,7 +88,7 @@ class StatsAllGather:
 
     def start(self, stats: RoundStats) -> Waitable:
         self._own_row.numpy()[:] = stats.to_row()
-        return self._transport.gather_all(self._own_row, self.table)
+        return self._transport.all_gather(self._own_row, self.table)
 
     def result(self) -> list[RoundStats]:
         """The statistics of all workers, once the exchange is complete."""

@@ -63,14 +63,16 @@ class PeerWorker(ABC):
         self._engine = self.model.engine
         sync_points = SyncPointSchedule(self._epoch_samples, job.epochs, job.validate_every, job.rounds is not None)
         self.progress = RoundState(sync_points)
-        self._partition = StaticPartition(context.train_data.pools, workers.rank, workers.size)
+        self._partition = StaticPartition(context.train_data.epoch_batches, workers.rank, workers.size)
         self._set_group(workers)
         self._blobs = BlobChannel(transport, transport.peers[tags.MASTER])
         self._reporter: StatsReporter | None = None
 
     def _init_context(self) -> InitContext:
         """This worker's place among the current workers."""
-        return self._job.place(self._workers.rank + 1, self._workers.size, self._context.layout, self._context.groups)
+        return self._job.init_context(
+            self._workers.rank + 1, self._workers.size, self._context.layout, self._context.groups
+        )
 
     def _set_group(self, workers: Transport) -> None:
         """Continue with these workers; the state of reductions and codecs is reset."""
@@ -85,7 +87,7 @@ class PeerWorker(ABC):
 
     @property
     def _finished(self) -> bool:
-        return self.progress.epoch == self._job.epochs or self._job.ends(self.progress.version)
+        return self.progress.epoch == self._job.epochs or self._job.is_last_step(self.progress.version)
 
     async def run(self) -> None:
         """Train, after a loss with the workers that are left.
@@ -144,8 +146,8 @@ class PeerWorker(ABC):
         """Compute an update, exchange it, and apply the result."""
         progress = self.progress
         progress.in_round = True
-        lr_samples = self._job.scheduled(progress.samples_done, progress.version, self._epoch_samples)
-        self._set_lr_factor(self._job.factor(lr_samples, self._epoch_samples))
+        lr_samples = self._job.schedule_clock(progress.samples_done, progress.version, self._epoch_samples)
+        self._set_lr_factor(self._job.schedule_factor(lr_samples, self._epoch_samples))
         own_stats = self._finalize_update(await self._compute())
         began = self.transport.trace.now()
         sources = self._reducer.start_stats_exchange(self._stats_gather, own_stats)
@@ -225,7 +227,7 @@ class PeerWorker(ABC):
         epoch_ended = due and progress.sync_points.advance_all(*counters)
         progress.report = self._job.algorithm.report(self.model.state) if epoch_ended else {}
         # A barrier: rank 0 counts the round of a snapshot at once, so all workers must have completed it.
-        await wait_for(self._workers, self._workers.gather_all(torch.zeros(1), torch.zeros(self._workers.size, 1)))
+        await wait_for(self._workers, self._workers.all_gather(torch.zeros(1), torch.zeros(self._workers.size, 1)))
         if self._reporter:
             self.model.gather_int_buffers()
             await self._reporter.send_snapshot(progress, finished)
@@ -323,7 +325,7 @@ class PeerWorker(ABC):
     async def _join(self, group: NewGroup) -> None:
         progress = self.progress
         self._reducer.close()
-        workers = await self._workers.regroup(tuple(group.peers))
+        workers = await self._workers.shrink(tuple(group.peers))
         if progress.in_round:
             self._engine.restore_buffers()
         if group.state is not None:  # another worker has completed a round more, or this one has no weights yet

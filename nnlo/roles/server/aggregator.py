@@ -55,14 +55,14 @@ class Aggregator:
         self._plan = plan
         self._algorithm = job.server
         self._signals = context.signals
-        self._workers = [transport.peers[child] for child in job.topology.crew.nodes[transport.rank].children]
+        self._workers = [transport.peers[child] for child in job.topology.exchange_group.nodes[transport.rank].children]
 
         upstream = WireFormat.for_aggregator(job, plan, context.layout, len(self._workers))
         assert upstream.rows is not None
         self._rows = upstream.rows
         self._master = transport.channel(transport.peers[tags.MASTER], tags.EXCHANGE, upstream.weights_bytes)
         self._reply_arena = upstream.weights_arena(self._master.incoming)
-        self._send_arena = upstream.update_arena(self._master.slot(upstream.update_bytes))
+        self._send_arena = upstream.update_arena(self._master.send_buffer(upstream.update_bytes))
 
         self._wire = wire = WireFormat.for_messages(job, context.layout)
         self._payload_start = Arena.sums_end(wire.sums)
@@ -70,10 +70,10 @@ class Aggregator:
         self._worker_of: dict[Waitable, int] = {channel: worker for worker, channel in self._channels.items()}
         self._inbox = {worker: wire.update_arena(channel.incoming) for worker, channel in self._channels.items()}
         self._decoded = [torch.empty_like(self._send_arena.vector) for _ in self._workers] if wire.update_codec else []
-        self._pool = SendBufferPool(lambda: wire.weights_arena(transport.storage(wire.weights_bytes)))
+        self._pool = SendBufferPool(lambda: wire.weights_arena(transport.alloc(wire.weights_bytes)))
         self._deltas = None
         if wire.reply_codec and plan.replies_delta:
-            self._deltas = DeltaEncoder(transport.storage, wire, job.place(0, 0, context.layout, ()).seed)
+            self._deltas = DeltaEncoder(transport.alloc, wire, job.init_context(0, 0, context.layout, ()).seed)
 
         self._pending: dict[int, Header] = {}  # messages that have not been forwarded yet
         self._awaited = set(self._workers)  # workers that are due to send one
@@ -84,7 +84,7 @@ class Aggregator:
     async def run(self) -> None:
         """Relay messages until every worker has left, and the master knows that."""
         for channel in (*self._channels.values(), self._master):
-            channel.post()
+            channel.post_recv()
         while self._channels or self._pending:
             began = self._transport.trace.now()
             sources: list[Waitable] = [*self._channels.values(), self._master]
@@ -96,7 +96,7 @@ class Aggregator:
                 if source is self._send:
                     self._send = None
                 elif source is self._master:
-                    self._relay_reply(self._master.take())
+                    self._relay_reply(self._master.recv_header())
                 else:
                     self._receive(self._worker_of[source])
             self._forward()
@@ -105,7 +105,7 @@ class Aggregator:
 
     def _receive(self, worker: int) -> None:
         try:
-            header = self._channels[worker].take()
+            header = self._channels[worker].recv_header()
         except PeerLost as lost:
             LOG.warning("%s", lost)
             header = Header(Kind.BYE, Flag.LOST)
@@ -131,11 +131,11 @@ class Aggregator:
         nbytes = len(self._send_arena.storage) if updates else self._rows.end
         rows = tuple(headers.get(worker) for worker in self._workers)
         BatchedHeader(Header(Kind.UPDATE, nbytes=nbytes), rows, self._rows).write(self._send_arena.memory)
-        self._send = self._master.send_written(self._send_arena.storage, nbytes, until_taken=True)
+        self._send = self._master.isend(self._send_arena.storage, nbytes, until_taken=True)
         for worker in headers:
             del self._pending[worker]
             if worker in self._channels:
-                self._channels[worker].post()
+                self._channels[worker].post_recv()
                 if self._plan.pulls_first and worker in updates:
                     self._awaited.add(worker)  # it gets no reply to its update and goes on
 
@@ -167,7 +167,7 @@ class Aggregator:
         self._pool.release(buffer)
         self._stopped |= {worker for worker, header in headers.items() if header.kind is Kind.STOP}
         if self._stopped != set(self._workers):
-            self._master.post()
+            self._master.post_recv()
         for worker, header in headers.items():
             if worker not in self._channels:
                 continue
@@ -175,7 +175,7 @@ class Aggregator:
             if header.has_payload:
                 self._send_reply(worker, replace(header, nbytes=nbytes), buffer)
             else:
-                self._channels[worker].tell(header)
+                self._channels[worker].send_header(header)
 
     def _send_reply(self, worker: int, header: Header, buffer: SendBuffer) -> None:
         """Send a worker the master's payload or, if replies are deltas, its difference to what the worker holds."""

@@ -40,18 +40,18 @@ class AsyncMaster(Master):
 
         updates = (ReceivedUpdate(info, header, link.arena(peer), link.sums(peer)),)
         began = self.transport.trace.now()
-        store.set_lr_factor(self.job.factor(self._lr_samples(), self._epoch_samples))
+        store.set_lr_factor(self.job.schedule_factor(self._lr_samples(), self._epoch_samples))
         store.apply(updates, len(self._links), replies=1)
         self.samples_done += header.samples
         self.batches_done += header.count
         self._trace_step(updates, began)
-        link.channel.post()
+        link.channel.post_recv()
         self._replies.send_at_once(peer, outstanding, self._lr_samples())
 
         self._failure_detector.on_message(peer)
-        self._scheduler.done(peer, BatchSpan(header.epoch, header.first, header.count))
+        self._scheduler.mark_done(peer, BatchSpan(header.epoch, header.first, header.count))
         self._update_filter.record_finite()
-        self.recorder.received(peer, header.nbytes)
+        self.recorder.record_received(peer, header.nbytes)
         self._step_recorder.record(updates, store.version - 1, self.samples_done)
         return True
 
@@ -61,7 +61,7 @@ class AsyncMaster(Master):
             self._stopping
             or self._stop_request.stop_at_once
             or self._replies.requests_state
-            or self.job.ends(self._store.version + 1)
+            or self.job.is_last_step(self._store.version + 1)
             or self._sync_points.is_due(self.samples_done + header.samples, self.batches_done + header.count, False)
             or self._sync_points.is_runaway(self.samples_done)
             or self.checkpointer.is_due(False, self._preemption_requested())

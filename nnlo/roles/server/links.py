@@ -45,7 +45,7 @@ class WorkerLink:
         if worker in self._in_use:
             self._in_use.remove(worker)
             if not self._in_use and self.workers:
-                self.channel.post()
+                self.channel.post_recv()
 
     def stash(self) -> None:
         """Make room for messages of other workers behind this link, if the current one has to wait for them."""
@@ -97,7 +97,7 @@ class AggregatorLink(WorkerLink):
             copy = self._wire.update_arena(self._arena.storage.clone())
             self._stashed |= dict.fromkeys(self._in_use, copy)
             self._in_use = set()
-            self.channel.post()
+            self.channel.post_recv()
 
     def arena(self, worker: int) -> Arena:
         return self._stashed.get(worker, self._arena)

@@ -22,8 +22,8 @@ from nnlo.roles.server.store import MasterStore
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.sync_points import NEVER, RUNAWAY_MESSAGE
 from nnlo.tensors.flat import Arena
-from nnlo.training.callbacks import Callbacks
-from nnlo.training.checkpoint.contents import Restored
+from nnlo.training.callbacks import CallbackList
+from nnlo.training.checkpoint.contents import RestoredCheckpoint
 from nnlo.training.checkpoint.serialize import Tree
 from nnlo.training.history import History
 from nnlo.training.job import Job
@@ -68,12 +68,12 @@ class Master(Coordinator):
         transport: Transport,
         job: Job,
         context: RankContext,
-        callbacks: Callbacks,
+        callbacks: CallbackList,
         stop_request: StopRequest,
         history: History,
     ) -> None:
         plan = context.plan
-        tree = job.topology.crew
+        tree = job.topology.exchange_group
         if tree.behind:
             wire = WireFormat.for_aggregator(job, plan, context.layout, tree.behind)
         else:
@@ -83,20 +83,20 @@ class Master(Coordinator):
         self._link_of: dict[Waitable, WorkerLink] = {link.channel: link for link in self._links.values()}
         self._channels = list(dict.fromkeys(link.channel for link in self._links.values()))
         workers = list(self._links)
-        init = job.place(0, len(workers), context.layout, context.groups)
+        init = job.init_context(0, len(workers), context.layout, context.groups)
         shared_weights = context.shared.weights if context.shared else None
-        self._store = MasterStore(job.server, plan, wire, init, transport.storage, shared_weights)
+        self._store = MasterStore(job.server, plan, wire, init, transport.alloc, shared_weights)
         super().__init__(transport, job, context, callbacks, stop_request, history)
 
         self._scheduler = BatchScheduler(
-            context.train_data.pools,
+            context.train_data.epoch_batches,
             workers,
             job.epochs if job.rounds is None else NEVER,  # rejected updates do not count towards --rounds
-            grain=context.train_data.grain,
+            grain=context.train_data.batches_per_assignment,
             unit=plan.sync_every,
             synchronous=plan.is_synchronous,
             evenly=not plan.backup_workers,
-            most_ahead=context.train_data.ahead,
+            most_ahead=context.train_data.preload_batches,
             least=self._min_span,
         )
         self._replies = ReplyQueue(plan, wire, self._scheduler, self._store, self.recorder, self._links)
@@ -115,7 +115,7 @@ class Master(Coordinator):
 
     @property
     def finished(self) -> bool:
-        return self._scheduler.finished or self.job.ends(self._store.version)
+        return self._scheduler.is_finished or self.job.is_last_step(self._store.version)
 
     @property
     def learning_rate(self) -> float:
@@ -126,7 +126,7 @@ class Master(Coordinator):
 
     def _lr_samples(self) -> int:
         """The position of the learning-rate schedule, in samples."""
-        return self.job.scheduled(self.samples_done, self._store.version, self._epoch_samples)
+        return self.job.schedule_clock(self.samples_done, self._store.version, self._epoch_samples)
 
     # The event loop.
 
@@ -135,7 +135,7 @@ class Master(Coordinator):
         if self._restored:
             await self._resume(self._restored)
         for channel in self._channels:
-            channel.post()
+            channel.post_recv()
         while self._links:
             began = transport.trace.now()
             channels = self._message_order.select(self._channels, self._replies.awaiting_reply)
@@ -174,7 +174,7 @@ class Master(Coordinator):
     def _receive(self, link: WorkerLink) -> bool:
         """Receive a message, or the loss of its sender; returns False if nothing is left to do about it."""
         try:
-            message = link.channel.take()
+            message = link.channel.recv_header()
         except PeerLost as lost:
             self._message_order.on_peer_lost(link.channel)
             self._on_workers_lost(list(link.workers), lost)
@@ -185,7 +185,7 @@ class Master(Coordinator):
         headers = link.unpack(message)
         for peer, header in headers.items():
             if header.kind is not Kind.BYE:  # the bytes of a combined message count for its first worker
-                self.recorder.received(peer, message.nbytes)
+                self.recorder.record_received(peer, message.nbytes)
                 break
         for peer, header in headers.items():
             self._on_message(peer, header)
@@ -224,9 +224,9 @@ class Master(Coordinator):
 
     def _on_update(self, peer: int, header: Header) -> None:
         if header.count:
-            self._scheduler.done(peer, BatchSpan(header.epoch, header.first, header.count))
+            self._scheduler.mark_done(peer, BatchSpan(header.epoch, header.first, header.count))
         if header.flags & Flag.EXHAUSTED:
-            self._scheduler.exhaust(peer, header.epoch)
+            self._scheduler.mark_exhausted(peer, header.epoch)
         self._pending[peer] = header
         if self.plan.is_synchronous and header.has_payload:
             self._store.decode_ahead(peer, self._links[peer].arena(peer))
@@ -285,7 +285,7 @@ class Master(Coordinator):
         replies: dict[int, Reply | None] = {}
         if admitted:
             began = self.transport.trace.now()
-            self._store.set_lr_factor(self.job.factor(lr_samples, self._epoch_samples))
+            self._store.set_lr_factor(self.job.schedule_factor(lr_samples, self._epoch_samples))
             receivers = [update.info.sender for update in (updates if self.plan.is_lockstep else admitted)]
             buffer = self._store.apply(admitted, len(self._links), len(self._links.keys() & receivers))
             self._trace_step(admitted, began)
@@ -311,7 +311,7 @@ class Master(Coordinator):
             self._queue_replies(replies)
 
     def _trace_step(self, applied: Sequence[ReceivedUpdate], began: float) -> None:
-        if self.transport.trace.on:
+        if self.transport.trace.is_recording:
             samples = sum(update.info.samples for update in applied)
             staleness = max(update.info.delay for update in applied)
             self.transport.trace.add("step", began, self._store.version, len(applied), samples, staleness)
@@ -370,7 +370,7 @@ class Master(Coordinator):
         self._deferred.pop(peer, None)
         self._replies.remove_worker(peer)
         self._snapshots.paused.discard(peer)
-        self._scheduler.lose(peer)
+        self._scheduler.remove_worker(peer)
 
     # Checkpoints.
 
@@ -418,7 +418,7 @@ class Master(Coordinator):
             "owed": [numbers[peer] for peer in self._replies.pending_weights],
         }
 
-    def _load_pattern_state(self, restored: Restored) -> bool:
+    def _load_pattern_state(self, restored: RestoredCheckpoint) -> bool:
         state = restored.master
         peers = self._snapshots.resuming_workers(restored)
         self._needs_weights = {peers[number] for number in state["owed"] if number in peers}
@@ -428,10 +428,12 @@ class Master(Coordinator):
             self.samples_done = self._scheduler.epoch * self._epoch_samples
         return not epoch_restarts
 
-    async def _resume(self, restored: Restored) -> None:
+    async def _resume(self, restored: RestoredCheckpoint) -> None:
         """Send the workers their saved states, and catch up on what was left open when the checkpoint was saved."""
         state = restored.master["stepper"]["algorithm"]
         replicated = {name: state[name] for name in self.job.algorithm.alike if name in state}
-        await self._snapshots.send_states(restored, self._scheduler.granted, replicated, self._store.deltas is not None)
+        await self._snapshots.send_states(
+            restored, self._scheduler.assigned, replicated, self._store.deltas is not None
+        )
         self.validation.resume(restored.master.get("validation"))
         await self._run_sync_point()

@@ -20,7 +20,7 @@ class PipelinedWorker(Worker):
 
     def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
         super().__init__(transport, job, context)
-        self._in_flight = self._wire.update_arena(self._channel.slot(self._wire.update_bytes))
+        self._in_flight = self._wire.update_arena(self._channel.send_buffer(self._wire.update_bytes))
 
     async def _train_step(self) -> Header:
         """Compute and send updates as long as there are batches; returns the reply to the last."""
@@ -58,11 +58,11 @@ class PipelinedWorker(Worker):
         send = self._start_send(header)
         if last_reply is not None:
             self._apply_reply(last_reply)
-        self._channel.post()
+        self._channel.post_recv()
         return PendingRequest(header, send, began)
 
     def _start_send(self, header: Header) -> SendRequest:
         if header.has_payload:
             self._in_flight.storage.copy_(self._send_arena.storage)
         self._with_signal_flag(header).write(self._in_flight.memory)
-        return self._channel.send_written(self._in_flight.storage, header.nbytes)
+        return self._channel.isend(self._in_flight.storage, header.nbytes)

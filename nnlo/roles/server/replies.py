@@ -16,7 +16,7 @@ from nnlo.roles.server.send_buffers import SendBuffer
 from nnlo.roles.server.store import MasterStore
 from nnlo.roles.server.wire import WireFormat
 from nnlo.tensors.flat import HEADER_BYTES
-from nnlo.training.recorder import Recorder
+from nnlo.training.recorder import EpochRecorder
 
 
 @dataclass(frozen=True, eq=False)
@@ -80,7 +80,7 @@ class ReplyQueue:
         wire: WireFormat,
         scheduler: BatchScheduler,
         store: MasterStore,
-        recorder: Recorder,
+        recorder: EpochRecorder,
         links: Mapping[int, WorkerLink],
     ) -> None:
         self._plan = plan
@@ -138,7 +138,7 @@ class ReplyQueue:
         plan = self._plan
         if plan.pulls_first and plan.is_synchronous and not self.requests_state and self._awaits_request(pending):
             return
-        stopping = stopping or self._scheduler.finished
+        stopping = stopping or self._scheduler.is_finished
         outbox: _Outbox = {}
         repeat = True
         while repeat:  # in lockstep, workers without a batch get their reply once another has one
@@ -156,7 +156,7 @@ class ReplyQueue:
         span = self._assign_batches(peer, outstanding) or _NO_BATCHES
         header = self._header(self.after_step, Flag.NONE, lr_samples, span)
         self._store.send_weights(self._links[peer].channel, header, (peer,), restart=False)
-        self._recorder.replied(peer, header.nbytes)
+        self._recorder.record_sent(peer, header.nbytes)
 
     def _awaits_request(self, pending: Container[int]) -> bool:
         """Whether a worker has yet to ask for its share of an epoch: shares go by rank, not by who asks first."""
@@ -182,7 +182,7 @@ class ReplyQueue:
         else:
             outstanding = scheduler.outstanding(peer)
             span = self._assign_batches(peer, outstanding)
-            if not (span or outstanding or (self._plan.is_lockstep and scheduler.busy)):
+            if not (span or outstanding or (self._plan.is_lockstep and scheduler.has_assignments)):
                 return False
             header = self._header(reply, Flag.NONE, lr_samples, span or _NO_BATCHES)
         outbox.setdefault((self._links[peer], reply), {})[peer] = header
@@ -192,7 +192,7 @@ class ReplyQueue:
         """More batches for a worker that has `outstanding` ones, if it needs some and there are any."""
         scheduler = self._scheduler
         spare = outstanding - self._low_water_mark
-        span = scheduler.grant(peer) if spare < scheduler.most_ahead and spare < scheduler.ahead(peer) else None
+        span = scheduler.assign(peer) if spare < scheduler.most_ahead and spare < scheduler.lookahead(peer) else None
         if span:
             LOG.debug("worker %d: epoch %d, batches %d to %d", peer, span.epoch + 1, span.first, span.stop - 1)
         return span
@@ -210,6 +210,6 @@ class ReplyQueue:
         elif reply.nbytes > HEADER_BYTES:
             self._store.send_weights(link.channel, header, headers, restart=reply.kind is Kind.WEIGHTS)
         else:
-            link.channel.tell(header)
+            link.channel.send_header(header)
         if reply is not _STOP:
-            self._recorder.replied(next(iter(headers)), header.nbytes)
+            self._recorder.record_sent(next(iter(headers)), header.nbytes)

@@ -24,7 +24,7 @@ from nnlo.roles.shared_store import (
 )
 from nnlo.roles.sync_points import NEVER
 from nnlo.tensors.flat import HEADER_BYTES
-from nnlo.training.callbacks import Callbacks
+from nnlo.training.callbacks import CallbackList
 from nnlo.training.history import History
 from nnlo.training.job import Job
 
@@ -44,7 +44,7 @@ class SharedMemoryMaster(Master):
         transport: Transport,
         job: Job,
         context: RankContext,
-        callbacks: Callbacks,
+        callbacks: CallbackList,
         stop_request: StopRequest,
         history: History,
     ) -> None:
@@ -55,7 +55,7 @@ class SharedMemoryMaster(Master):
         self._shared.share_optimizer(self._store.state, copy_values=True)
         self._shared.set_counters(self._store.version, self.samples_done, self.batches_done)
         self._unrecorded: list[JournalEntry] = []
-        self._doorbell = transport.bell(lambda: True)
+        self._doorbell = transport.doorbell(lambda: True)
         self._lock_at_last_check = (-1, 0)  # its holder, and the number of entries in the journal
         # The history counts the bytes of the replies that messages would have needed.
         wire = WireFormat.for_messages(job, context.layout)
@@ -76,11 +76,11 @@ class SharedMemoryMaster(Master):
             lr_samples = self._lr_samples()
             applied = self._admit(updates)
             if applied:
-                self._store.set_lr_factor(self.job.factor(lr_samples, self._epoch_samples))
+                self._store.set_lr_factor(self.job.schedule_factor(lr_samples, self._epoch_samples))
                 self._store.version += 1
                 self._trace_step(applied, self.transport.trace.now())
             for update in applied:
-                self.recorder.replied(update.info.sender, self._reply_bytes)
+                self.recorder.record_sent(update.info.sender, self._reply_bytes)
             await self._finish_step(applied, replies={})
         self._flush_replies()
 
@@ -98,7 +98,7 @@ class SharedMemoryMaster(Master):
         if peer in self._links:  # it may have been evicted while it was still applying an update
             self._on_message(peer, header)
             del self._pending[peer]
-        self.recorder.received(peer, header.nbytes)
+        self.recorder.record_received(peer, header.nbytes)
         info = UpdateInfo(peer, header.version, version - header.version, header.samples)
         return ReceivedUpdate(info, header, self.arena, sums)
 
@@ -109,7 +109,7 @@ class SharedMemoryMaster(Master):
         self._store.finish_step()  # workers read the centre weights as soon as they get their replies
         self._shared.set_counters(self._store.version, self.samples_done, self.batches_done)
         for update in updates:
-            self.recorder.replied(update.info.sender, self._reply_bytes - HEADER_BYTES)
+            self.recorder.record_sent(update.info.sender, self._reply_bytes - HEADER_BYTES)
         return replies
 
     def _flush_replies(self) -> None:
@@ -138,7 +138,7 @@ class SharedMemoryMaster(Master):
             self._unrecorded.pop()
         for entry in self._unrecorded:
             if entry.peer == peer:
-                self._scheduler.done(peer, BatchSpan(entry.header.epoch, entry.header.first, entry.header.count))
+                self._scheduler.mark_done(peer, BatchSpan(entry.header.epoch, entry.header.first, entry.header.count))
 
     def _blocked_workers(self) -> set[int]:
         """Also those that wait at the barrier, or all others if one has held the lock since the last check."""

@@ -9,7 +9,7 @@ from nnlo.algos import UpdateInfo
 from nnlo.comm.base import SendRequest, Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.data.loader import as_batch
-from nnlo.model.checks import changes_itself
+from nnlo.model.checks import has_mutating_forward
 from nnlo.optim.schedules import Constant
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
@@ -66,7 +66,7 @@ class SharedMemoryWorker(Worker):
 
     def _step_store(self, updates: list[ReceivedUpdate]) -> None:
         if self._lr_varies:
-            self._store.set_lr_factor(self._job.factor(self._lr_samples(), self._epoch_samples))
+            self._store.set_lr_factor(self._job.schedule_factor(self._lr_samples(), self._epoch_samples))
         self._store.step(updates, self._shared.workers)
 
     def _adopt_shared_version(self) -> None:
@@ -77,7 +77,7 @@ class SharedMemoryWorker(Worker):
 
     def _lr_samples(self) -> int:
         """The position of the learning-rate schedule after the centre's last step."""
-        return self._job.scheduled(self._shared.read_field(SAMPLES), self._shared.version, self._epoch_samples)
+        return self._job.schedule_clock(self._shared.read_field(SAMPLES), self._shared.version, self._epoch_samples)
 
 
 class AsyncSharedMemoryWorker(SharedMemoryWorker):
@@ -87,7 +87,7 @@ class AsyncSharedMemoryWorker(SharedMemoryWorker):
         super().__init__(transport, job, context)
         # If `receive` overwrites the update, which the step needs first, it gets a copy of the weights from before.
         self._weights_before = torch.zeros_like(self.x) if self._plan.keeps_update else None
-        self._low_water_mark = low_water_mark(self._plan) + context.train_data.ahead
+        self._low_water_mark = low_water_mark(self._plan) + context.train_data.preload_batches
         self._request: PendingRequest | None = None
         self._next_poll = 0.0
 
@@ -202,12 +202,12 @@ class AsyncSharedMemoryWorker(SharedMemoryWorker):
             return None
         self._next_poll = self.transport.clock() + JOURNAL_POLL_SECONDS
         self.transport.progress()
-        self.transport.look()
+        self.transport.check_liveness()
         return await self._await_request(Kind.IDLE) if self._channel.ready else None
 
     def _send_request(self, kind: Kind) -> PendingRequest:
         began = self.transport.trace.now()
-        self._channel.post()
+        self._channel.post_recv()
         header = Header(kind, version=self._version)
         self._request = PendingRequest(header, self._start_send(header), began)
         return self._request
@@ -226,7 +226,7 @@ class SyncSharedMemoryWorker(SharedMemoryWorker):
         super().__init__(transport, job, context)
         assert context.barrier is not None
         self._barrier: StepBarrier = context.barrier
-        self._doorbell = transport.bell(self._barrier.is_released)
+        self._doorbell = transport.doorbell(self._barrier.is_released)
         # The history counts the bytes that a message would have needed.
         self._update_bytes = WireFormat.for_messages(job, context.layout).update_bytes
 
@@ -235,7 +235,7 @@ class SyncSharedMemoryWorker(SharedMemoryWorker):
         sample = context.train_data.sample
         if not self._plan.weights_stay_fixed or sample is None:
             return False
-        return not changes_itself(context.module, as_batch(sample.x, sample.y, context.layout.dtype).x)
+        return not has_mutating_forward(context.module, as_batch(sample.x, sample.y, context.layout.dtype).x)
 
     async def _train_step(self) -> Header:
         """Compute updates until a step falls back to the master; returns the reply to that."""
@@ -272,7 +272,7 @@ class SyncSharedMemoryWorker(SharedMemoryWorker):
         while not self._doorbell.ready:
             await self.transport.wait([self._doorbell, self._channel])
             if self._channel.ready:
-                self._channel.take()  # no message is due, so the master is lost: this raises PeerLost
+                self._channel.recv_header()  # no message is due, so the master is lost: this raises PeerLost
         # On a weakly ordered processor, the new version may show before the weights and counters do. Taking the lock
         # makes visible all that the step has written under it.
         with self._shared:
@@ -293,7 +293,7 @@ class SyncSharedMemoryWorker(SharedMemoryWorker):
     def _start_send(self, header: Header) -> SendRequest:
         """Send the header alone: the master reads the update in its slot."""
         self._with_signal_flag(header).write(self._send_arena.memory)
-        return self._channel.send_written(self._send_arena.header, HEADER_BYTES)
+        return self._channel.isend(self._send_arena.header, HEADER_BYTES)
 
     def _apply_reply(self, reply: Header) -> None:
         if reply.kind is Kind.REPLY and reply.version > self._version:

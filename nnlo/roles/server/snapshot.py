@@ -13,7 +13,7 @@ from nnlo.comm.base import Transport
 from nnlo.data.scheduler import BatchSpan
 from nnlo.roles.blob_channel import BlobChannel, Timeout
 from nnlo.roles.coordinator.checkpointer import Checkpointer
-from nnlo.training.checkpoint.contents import Restored
+from nnlo.training.checkpoint.contents import RestoredCheckpoint
 from nnlo.training.checkpoint.serialize import Tree, serialize
 
 
@@ -44,17 +44,21 @@ class SnapshotBarrier:
         for peer in workers:
             await self._channels[peer].discard()
 
-    def resuming_workers(self, restored: Restored) -> dict[int, int]:
+    def resuming_workers(self, restored: RestoredCheckpoint) -> dict[int, int]:
         """The peer ids, by number, of the workers that go on with their batches; all other batches are assigned anew.
 
         These are the workers whose state was saved, provided that the number of workers is unchanged.
         """
         if restored.master["dealer"]["workers"] != len(self.numbers):
             return {}
-        return {number: peer for peer, number in self.numbers.items() if restored.worker(number) is not None}
+        return {number: peer for peer, number in self.numbers.items() if restored.worker_state(number) is not None}
 
     async def send_states(
-        self, restored: Restored, spans: Mapping[int, Sequence[BatchSpan]], replicated: Tree, uses_deltas: bool
+        self,
+        restored: RestoredCheckpoint,
+        spans: Mapping[int, Sequence[BatchSpan]],
+        replicated: Tree,
+        uses_deltas: bool,
     ) -> None:
         """Send each worker its saved state.
 
@@ -66,7 +70,7 @@ class SnapshotBarrier:
         """
         same_workers = restored.master["dealer"]["workers"] == len(self.numbers)
         for peer, number in self.numbers.items():
-            state = restored.worker(number)
+            state = restored.worker_state(number)
             preamble = {
                 "own": state is not None,
                 "ranges": [[span.epoch, span.first, span.count] for span in spans[peer]],

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from nnlo.comm.messages import BatchedHeaderLayout
 from nnlo.compress import Codec
-from nnlo.compress.levels import WholeLevels
+from nnlo.compress.levels import IntegerLevels
 from nnlo.roles.plan import Backend, ExchangePlan
 from nnlo.tensors.flat import HEADER_BYTES, Arena, Layout
 from nnlo.training.job import Job
@@ -33,7 +33,7 @@ class WireFormat:
     sums: int
     update_codec: Codec[Any] | None = None
     reply_codec: Codec[Any] | None = None
-    levels: WholeLevels | None = None
+    levels: IntegerLevels | None = None
     rows: BatchedHeaderLayout | None = None
     shares_weights: bool = False
 

@@ -20,7 +20,7 @@ from nnlo.roles.compute.team_engine import engine_class
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import Order
 from nnlo.roles.server.wire import WireFormat
-from nnlo.tensors.flat import HEADER_BYTES, Arena, finite
+from nnlo.tensors.flat import HEADER_BYTES, Arena, is_all_finite
 from nnlo.training.checkpoint.serialize import (
     algorithm_state_dict,
     deserialize,
@@ -65,7 +65,7 @@ class Worker:
         self._epoch_samples = context.train_data.samples
         self._root = transport.peers[tags.MASTER]
 
-        tree = job.topology.crew
+        tree = job.topology.exchange_group
         node = tree.nodes[transport.rank]
         self._wire = wire = WireFormat.for_worker(job, plan, context.layout)
         longest_reply = max(wire.weights_message_bytes, wire.reply_message_bytes)  # a codec may enlarge a vector
@@ -76,9 +76,9 @@ class Worker:
         if context.barrier:
             outgoing = context.barrier.slots[transport.id]
         elif plan.keeps_update or plan.order is Order.PIPELINED:
-            outgoing = transport.storage(wire.update_bytes)
+            outgoing = transport.alloc(wire.update_bytes)
         else:
-            outgoing = self._channel.slot(wire.update_bytes)
+            outgoing = self._channel.send_buffer(wire.update_bytes)
         self._send_arena = arena = wire.update_arena(outgoing)
         self._update_bytes = len(outgoing)
 
@@ -86,7 +86,7 @@ class Worker:
         self.x = self._centre.vector if self._reply_aliases_weights(context) else torch.zeros_like(self._update)
         self._gradient = self._update if plan.gradient_is_update else torch.zeros_like(self.x)
         self._decoded_reply = torch.zeros_like(self.x) if wire.reply_codec else self._centre.vector
-        self._init = job.place(node.worker, tree.workers, context.layout, context.groups)
+        self._init = job.init_context(node.worker, tree.workers, context.layout, context.groups)
         self._compressor = None
         if codec := wire.update_codec:
             self._compressor = Compressor(codec, plan.error_feedback, self._init.stream, tells=plan.reports_decoded)
@@ -179,7 +179,11 @@ class Worker:
         update = self._make_update()
         if arena.has_buffers:
             self._engine.flat.gather(arena.counters)
-        if not (finite(update) and (not arena.has_buffers or finite(arena.buffers)) and self._encode_update(update)):
+        if not (
+            is_all_finite(update)
+            and (not arena.has_buffers or is_all_finite(arena.buffers))
+            and self._encode_update(update)
+        ):
             self._algorithm.dropped(self.x, self._state)
             self._engine.restore_buffers()
             return replace(header, flags=header.flags | Flag.NON_FINITE, nbytes=HEADER_BYTES)
@@ -204,7 +208,7 @@ class Worker:
         """Send a message; returns its reply."""
         began = self.transport.trace.now()
         request = PendingRequest(header, self._start_send(header), began)
-        self._channel.post()
+        self._channel.post_recv()
         self._engine.prefetcher.prepare()
         return await self._await_reply(request)
 
@@ -216,7 +220,7 @@ class Worker:
 
     def _start_send(self, header: Header) -> SendRequest:
         self._with_signal_flag(header).write(self._send_arena.memory)
-        return self._channel.send_written(self._send_arena.storage, header.nbytes)
+        return self._channel.isend(self._send_arena.storage, header.nbytes)
 
     def _with_signal_flag(self, header: Header) -> Header:
         """The header, flagged if this rank has caught a signal that preempts the job."""
@@ -232,7 +236,7 @@ class Worker:
             began = trace.now()
             await self.transport.wait([request.send])
             trace.add("send wait", began)
-        reply = self._channel.take()
+        reply = self._channel.recv_header()
         trace.add("exchange", request.began, request.header.nbytes, request.header.version, reply.version)
         return reply
 
@@ -274,7 +278,7 @@ class Worker:
     def _adopt_version(self, version: int, lr_samples: int) -> None:
         """Take over the centre's version, and the learning rate at that position of the schedule."""
         self._version = version
-        factor = self._job.factor(lr_samples, self._epoch_samples)
+        factor = self._job.schedule_factor(lr_samples, self._epoch_samples)
         if factor != self._lr_factor:
             if self._compressor and self._plan.sends_gradient:
                 self._compressor.scale(factor)  # so that the residual of error feedback keeps its effect
@@ -328,7 +332,7 @@ class Worker:
         """Announce and send this worker's state; returns the reply, which comes once the checkpoint is complete."""
         assert self._blobs is not None
         began = self.transport.trace.now()
-        self._channel.post()
+        self._channel.post_recv()
         header = Header(Kind.STATE)
         request = PendingRequest(header, self._start_send(header), began)
         await self._blobs.send(serialize(await self._state_dict(needs_weights)))

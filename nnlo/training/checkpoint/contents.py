@@ -14,11 +14,11 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.tensors.flat import Layout
 from nnlo.training.checkpoint.serialize import Tree
-from nnlo.training.checkpoint.store import Saved, newest
+from nnlo.training.checkpoint.store import SavedCheckpoint, find_latest_checkpoint
 from nnlo.training.job import Job
 
-MASTER = "master.safetensors"
-RECORD = "record.safetensors"
+MASTER_FILE = "master.safetensors"
+RECORD_FILE = "record.safetensors"
 
 #: The parts of the fingerprint, which must be the same when a job resumes, and what error messages call them.
 _FINGERPRINT_LABELS = {
@@ -91,15 +91,15 @@ def _codec_fingerprint(codec: CodecSpec | None, key: str) -> dict[str, str]:
 
 
 @dataclass(frozen=True)
-class Restored:
+class RestoredCheckpoint:
     """A checkpoint to resume from: `master` is rank 0's training state, `record` its history and callbacks' states."""
 
-    saved: Saved
+    checkpoint: SavedCheckpoint
     master: Tree
     record: Tree
 
     @classmethod
-    def of(cls, base: Path, job_fingerprint: Mapping[str, Any], fresh: bool) -> Restored | None:
+    def load(cls, base: Path, job_fingerprint: Mapping[str, Any], fresh: bool) -> RestoredCheckpoint | None:
         """Load the latest intact checkpoint in `base`.
 
         Args:
@@ -111,14 +111,14 @@ class Restored:
             DataError: If there is no checkpoint that can be read.
             OptionsError: If it is that of another job.
         """
-        saved = newest(base)
+        saved = find_latest_checkpoint(base)
         if saved is None and fresh:
             return None
         if saved is None:
             raise DataError(f"--restore {base}: no checkpoint there: name another folder, or train without --restore")
-        with understood(saved.folder):
-            _check_fingerprint(base, saved.about["job"], job_fingerprint)
-            return cls(saved, saved.tree(MASTER), saved.tree(RECORD))
+        with catch_malformed_checkpoint(saved.folder):
+            _check_fingerprint(base, saved.manifest["job"], job_fingerprint)
+            return cls(saved, saved.read_tree(MASTER_FILE), saved.read_tree(RECORD_FILE))
 
     @property
     def history(self) -> dict[str, Any]:
@@ -126,11 +126,11 @@ class Restored:
         return history
 
     @property
-    def resumed(self) -> dict[str, Any]:
+    def resumed_history(self) -> dict[str, Any]:
         """The entries with which the history continues."""
         earlier = self.history
         restart = {
-            "checkpoint": str(self.saved.folder),
+            "checkpoint": str(self.checkpoint.folder),
             "samples": self.master["clock"],
             "seconds": self.master["seconds"],
         }
@@ -138,51 +138,51 @@ class Restored:
         return {**entries, "restored": [*earlier.get("restored", []), {**restart, "ranks": earlier["ranks"]}]}
 
     @property
-    def epochs(self) -> int:
+    def num_epochs(self) -> int:
         """The number of epochs in the history."""
         return len(self.history["epochs"])
 
     @property
-    def closed(self) -> int:
+    def epochs_closed(self) -> int:
         """The number of epochs trained, including one whose validation was postponed."""
         closed: int = self.master["marks"]["epochs_closed"]
         return closed
 
     @property
-    def begun(self) -> int:
+    def last_started_epoch(self) -> int:
         """The last epoch, from 1, of which batches were assigned."""
         scheduler = self.master.get("dealer")
         if scheduler is None:
-            return self.closed + 1
+            return self.epochs_closed + 1
         spans = [span for granted in scheduler["granted"].values() for span in granted]
         spans += [span for pool in scheduler["pools"] for span in pool["returned"]]
         pools = [pool["epoch"] + 1 for pool in scheduler["pools"] if pool["next"]]
         return max([*pools, *(span[0] + 1 for span in spans)], default=0)
 
-    def over(self, job: Job, rules: Collection[str]) -> str | None:
+    def finished_reason(self, job: Job, rules: Collection[str]) -> str | None:
         """Why nothing is left to train with the job's epochs or rounds and its stopping rules; None if something is."""
         epochs = job.epochs
         if job.rounds is not None:
-            if job.ends(self.saved.about["rounds"]):
+            if job.is_last_step(self.checkpoint.manifest["rounds"]):
                 return f"all {job.rounds} rounds are done: ask for more --rounds to go on"
-        elif self.closed >= epochs:
+        elif self.epochs_closed >= epochs:
             return f"all {epochs} epochs are done: ask for more --epochs to go on"
-        elif self.begun > epochs:
-            return f"some of epoch {self.begun} is done already: ask for more --epochs to go on"
+        elif self.last_started_epoch > epochs:
+            return f"some of epoch {self.last_started_epoch} is done already: ask for more --epochs to go on"
         reason: str = self.record["stop"] or ""
-        stopped = self.record["stopping"] and self.saved.about["over"]
+        stopped = self.record["stopping"] and self.checkpoint.manifest["over"]
         if stopped and reason.startswith(tuple(f"{rule}: " for rule in rules)):
             return f"it was stopped ({reason}): drop that rule to go on"
         return None
 
-    def worker(self, number: int) -> bytes | None:
+    def worker_state(self, number: int) -> bytes | None:
         """The state of worker `number`; None if the checkpoint has none."""
         name = worker_file(number)
-        return self.saved.data(name) if name in self.saved.about["files"] else None
+        return self.checkpoint.read_bytes(name) if name in self.checkpoint.manifest["files"] else None
 
 
 @contextmanager
-def understood(folder: Path) -> Iterator[None]:
+def catch_malformed_checkpoint(folder: Path) -> Iterator[None]:
     """Raises DataError if the body fails because the checkpoint in `folder` does not contain what is expected."""
     try:
         yield

@@ -16,8 +16,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from nnlo.training.checkpoint.store import HISTORY_FILE, Draft
-from nnlo.training.io.strict_json import strict
+from nnlo.training.checkpoint.store import HISTORY_FILE, CheckpointDraft
+from nnlo.training.io.strict_json import to_json_value
 
 #: The lists of a history that grow with every epoch.
 _GROWING_LISTS = ("epochs", "validations")
@@ -36,7 +36,7 @@ class HistoryLog:
 
     def __init__(self, record: str, keep: int) -> None:
         self._record = record
-        self._recent: deque[tuple[Draft, _FileStamp]] = deque(maxlen=min(keep, 2))
+        self._recent: deque[tuple[CheckpointDraft, _FileStamp]] = deque(maxlen=min(keep, 2))
         self._reset()
 
     def _reset(self) -> None:
@@ -45,7 +45,7 @@ class HistoryLog:
         self._logged: dict[str, list[Any]] = {name: [] for name in _GROWING_LISTS}
         self._recent.clear()
 
-    def write(self, draft: Draft, history: Mapping[str, Any], append_only: bool = False) -> dict[str, Any]:
+    def write(self, draft: CheckpointDraft, history: Mapping[str, Any], append_only: bool = False) -> dict[str, Any]:
         """Write the epochs and validations to a checkpoint; if earlier ones have changed, all are written anew.
 
         Args:
@@ -60,7 +60,7 @@ class HistoryLog:
             self._reset()
         for name, logged in self._logged.items():
             for entry in history[name][len(logged) :]:
-                logged.append(strict(entry, keep_non_finite=True))
+                logged.append(to_json_value(entry, keep_non_finite=True))
                 line = json.dumps({name: logged[-1]}).encode() + b"\n"
                 self._lines += line
                 self._digest.update(line)
@@ -69,7 +69,7 @@ class HistoryLog:
         draft.append(HISTORY_FILE, bytes(self._lines[linked_bytes:]), file_info)
         self._recent.append((draft, _stamp(draft.folder / HISTORY_FILE)))
         rest = {name: [] if name in _GROWING_LISTS else value for name, value in history.items()}
-        return dict(strict(rest, keep_non_finite=True))
+        return dict(to_json_value(rest, keep_non_finite=True))
 
     def _has_changed(self, history: Mapping[str, Any]) -> bool:
         return any(
@@ -77,9 +77,9 @@ class HistoryLog:
             for name, logged in self._logged.items()
         )
 
-    def _link_earlier(self, draft: Draft) -> int:
+    def _link_earlier(self, draft: CheckpointDraft) -> int:
         """Give `draft` the file of an earlier checkpoint; returns its size, or 0 if there is none to take over."""
-        folders = [earlier.finished for earlier, _ in self._recent if earlier.finished is not None]
+        folders = [earlier.final_folder for earlier, _ in self._recent if earlier.final_folder is not None]
         if len(folders) != self._recent.maxlen:
             return 0
         source = folders[0] / HISTORY_FILE
@@ -93,7 +93,7 @@ def _is_unchanged(entry: Any, logged: Any) -> bool:
     with suppress(ValueError, RuntimeError):  # the truth value of an array or a tensor
         if entry == logged:
             return True
-    return json.dumps(strict(entry, keep_non_finite=True)) == json.dumps(logged)
+    return json.dumps(to_json_value(entry, keep_non_finite=True)) == json.dumps(logged)
 
 
 def _stamp(path: Path) -> _FileStamp:

@@ -13,7 +13,7 @@ _LOCK_FILE = "lock"
 
 
 @contextmanager
-def claimed(base: Path | None) -> Iterator[None]:
+def lock_folder(base: Path | None) -> Iterator[None]:
     """Lock the folder `base`, if one is given, and warn if another job has locked it.
 
     A lock ends with its process. File systems without locks are left alone.

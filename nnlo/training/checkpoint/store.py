@@ -29,7 +29,7 @@ from typing import Any
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.training.checkpoint.serialize import Tree, deserialize
-from nnlo.training.io.atomic import TEMPORARY_PREFIX, discard, flush, replacing
+from nnlo.training.io.atomic import TEMPORARY_PREFIX, atomic_write, fsync_path, remove_if_possible
 from nnlo.training.io.strict_json import dumps
 
 #: The format that is written. Format 1, which is read too, does not name the order of the samples.
@@ -43,7 +43,7 @@ UNFINISHED_PREFIX = ".unfinished-"
 HISTORY_FILE = "history.jsonl"
 
 
-class Draft:
+class CheckpointDraft:
     """A checkpoint that is being written to a temporary folder in `base`, one file after another.
 
     After an error of the operating system all further writes are ignored, and `finish` raises it.
@@ -57,8 +57,8 @@ class Draft:
     def __init__(self, base: Path) -> None:
         self._base = base
         self.folder = base / f"{UNFINISHED_PREFIX}{uuid.uuid4().hex}"
-        self.fault: str | None = None
-        self.finished: Path | None = None
+        self.error: str | None = None
+        self.final_folder: Path | None = None
         self._files: dict[str, dict[str, Any]] = {}
         self._descriptor: int | None = None  # of the open file, like the next three
         self._name = ""
@@ -66,7 +66,7 @@ class Draft:
         self._size = 0
         self._attempt(lambda: self.folder.mkdir(parents=True))
 
-    def begin(self, name: str) -> None:
+    def open_file(self, name: str) -> None:
         """Open a new file."""
 
         def create() -> None:
@@ -77,7 +77,7 @@ class Draft:
 
         self._attempt(create)
 
-    def add(self, data: bytes | memoryview) -> None:
+    def write(self, data: bytes | memoryview) -> None:
         """Append to the open file."""
 
         def write() -> None:
@@ -88,7 +88,7 @@ class Draft:
 
         self._attempt(write)
 
-    def end(self) -> None:
+    def close_file(self) -> None:
         """Close the open file, which is complete."""
         self._attempt(self._close)
         self._files[self._name] = {"bytes": self._size, "sha256": self._digest.hexdigest()}
@@ -132,7 +132,7 @@ class Draft:
 
         self._attempt(append)
 
-    def drop(self, name: str) -> None:
+    def drop_file(self, name: str) -> None:
         """Close the file if it is open, and delete it."""
         self._attempt(self._close)
         self._attempt(lambda: (self.folder / name).unlink(missing_ok=True))
@@ -151,20 +151,20 @@ class Draft:
             DataError: If this or an earlier write failed; the unfinished checkpoint is then deleted.
         """
         try:
-            if self.fault is not None:
-                raise DataError(self.fault)
+            if self.error is not None:
+                raise DataError(self.error)
             self._write_manifest(metadata)
             for file in (*self._files, MANIFEST_FILE):
-                flush(self.folder / file)
-            flush(self.folder)
+                fsync_path(self.folder / file)
+            fsync_path(self.folder)
             os.rename(self.folder, self._base / name)
-            flush(self._base)
+            fsync_path(self._base)
         except OSError as error:
             raise DataError(_describe_write_error(self._base, error)) from error
         finally:
             self.discard()
-        self.finished = self._base / name
-        return self.finished
+        self.final_folder = self._base / name
+        return self.final_folder
 
     def _write_manifest(self, metadata: Mapping[str, Any]) -> None:
         content = {"format": FORMAT, **metadata, "files": self._files}
@@ -183,22 +183,22 @@ class Draft:
         shutil.rmtree(self.folder, ignore_errors=True)
 
     def _attempt(self, work: Callable[[], object]) -> None:
-        if self.fault is not None:
+        if self.error is not None:
             return
         try:
             work()
         except OSError as error:
-            self.fault = _describe_write_error(self._base, error)
+            self.error = _describe_write_error(self._base, error)
 
 
-class Store:
+class CheckpointStore:
     """The checkpoints in the folder `base`, of which the last `keep` and the best one are to be kept."""
 
     def __init__(self, base: Path, keep: int = 2) -> None:
         self.base = base
         self._keep = keep
 
-    def names(self) -> list[str]:
+    def list_names(self) -> list[str]:
         """The names of the checkpoints, oldest first. Raises DataError if the folder cannot be read."""
         try:
             names = [entry.name for entry in os.scandir(self.base) if _NAME_PATTERN.fullmatch(entry.name)]
@@ -220,31 +220,31 @@ class Store:
         for leftover in self.base.glob(f"{UNFINISHED_PREFIX}*"):
             shutil.rmtree(leftover, ignore_errors=True)
         for leftover in self.base.glob(f"{TEMPORARY_PREFIX}*"):
-            discard(leftover)
+            remove_if_possible(leftover)
         with suppress(DataError):  # a job may have been killed between finishing its best checkpoint and marking it
-            for name in self.names()[-1:]:
+            for name in self.list_names()[-1:]:
                 if _read_manifest(self.base / name).get("is_best"):
                     self.mark_best(name)
 
-    def following(self) -> str:
+    def next_name(self) -> str:
         """The name for the next checkpoint."""
-        names = self.names()
+        names = self.list_names()
         return f"{int(names[-1]) + 1 if names else 1:06d}"
 
-    def draft(self) -> Draft:
-        return Draft(self.base)
+    def create_draft(self) -> CheckpointDraft:
+        return CheckpointDraft(self.base)
 
-    def clean(self) -> None:
+    def prune(self) -> None:
         """Delete all checkpoints but the last ones and the best."""
-        best = self.best()
-        for name in self.names()[: -self._keep]:
+        best = self.best_name()
+        for name in self.list_names()[: -self._keep]:
             if name != best:
                 self._remove(name)
 
     def clear(self) -> None:
         """Delete all checkpoints."""
         (self.base / BEST_FILE).unlink(missing_ok=True)
-        for name in self.names():
+        for name in self.list_names():
             self._remove(name)
 
     def _remove(self, name: str) -> None:
@@ -256,7 +256,7 @@ class Store:
         else:
             shutil.rmtree(doomed, ignore_errors=True)
 
-    def best(self) -> str | None:
+    def best_name(self) -> str | None:
         """The name of the best checkpoint; None if none is marked."""
         try:
             name = (self.base / BEST_FILE).read_text(encoding="utf-8").strip()
@@ -265,10 +265,10 @@ class Store:
         return name if _NAME_PATTERN.fullmatch(name) else None
 
     def mark_best(self, name: str) -> None:
-        with replacing(self.base / BEST_FILE) as scratch:
+        with atomic_write(self.base / BEST_FILE) as scratch:
             scratch.write_text(name + "\n", encoding="utf-8")
 
-    def told(self, name: str) -> str | None:
+    def read_status(self, name: str) -> str | None:
         """The value of this name in status.json; None if there is none."""
         try:
             value: str = json.loads((self.base / STATUS_FILE).read_text(encoding="utf-8"))[name]
@@ -276,32 +276,32 @@ class Store:
             return None
         return value
 
-    def status(self, **fields: Any) -> None:
+    def write_status(self, **fields: Any) -> None:
         """Write status.json. Raises DataError if that fails."""
-        with replacing(self.base / STATUS_FILE) as scratch:
+        with atomic_write(self.base / STATUS_FILE) as scratch:
             scratch.write_text(dumps(fields), encoding="utf-8")
 
 
-class Saved:
+class SavedCheckpoint:
     """A checkpoint on disk, with the content of its manifest. Raises DataError if the manifest is damaged."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.about = _read_manifest(folder)
+        self.manifest = _read_manifest(folder)
 
     @staticmethod
-    def is_at(path: Path) -> bool:
+    def is_checkpoint(path: Path) -> bool:
         """Whether `path` is a checkpoint itself, not a folder of checkpoints."""
         return (path / MANIFEST_FILE).exists()
 
-    def check(self) -> None:
+    def verify(self) -> None:
         """Read all files. Raises DataError if one of them is damaged or missing."""
-        for name in self.about["files"]:
-            self.data(name)
+        for name in self.manifest["files"]:
+            self.read_bytes(name)
 
-    def data(self, name: str) -> bytes:
+    def read_bytes(self, name: str) -> bytes:
         """The content of a file. Raises DataError if it is damaged or cannot be read."""
-        file_info = self.about["files"][name]
+        file_info = self.manifest["files"][name]
         try:
             data = (self.folder / name).read_bytes()
         except OSError as error:
@@ -312,11 +312,11 @@ class Saved:
             raise DataError(f"{self.folder / name}: damaged: it is not as it was written")
         return data
 
-    def tree(self, name: str) -> Tree:
+    def read_tree(self, name: str) -> Tree:
         """The state in a file; that of the record includes the whole history. Raises DataError if it is damaged."""
-        tree = deserialize(self.data(name), str(self.folder / name))
-        if self.about["files"].get(HISTORY_FILE, {}).get("part_of") == name:
-            for line in self.data(HISTORY_FILE).splitlines():
+        tree = deserialize(self.read_bytes(name), str(self.folder / name))
+        if self.manifest["files"].get(HISTORY_FILE, {}).get("part_of") == name:
+            for line in self.read_bytes(HISTORY_FILE).splitlines():
                 ((kind, entry),) = json.loads(line).items()
                 tree["history"][kind].append(entry)
         return tree
@@ -340,7 +340,7 @@ def _read_manifest(folder: Path) -> dict[str, Any]:
     return content
 
 
-def newest(base: Path) -> Saved | None:
+def find_latest_checkpoint(base: Path) -> SavedCheckpoint | None:
     """Find the checkpoint to resume from; damaged ones are skipped with a warning.
 
     Args:
@@ -352,9 +352,9 @@ def newest(base: Path) -> Saved | None:
     Raises:
         DataError: If all are damaged.
     """
-    if Saved.is_at(base):
+    if SavedCheckpoint.is_checkpoint(base):
         return _open_verified(base)
-    names = Store(base).names()
+    names = CheckpointStore(base).list_names()
     errors = []
     for name in reversed(names):
         try:
@@ -370,9 +370,9 @@ def newest(base: Path) -> Saved | None:
     return None
 
 
-def _open_verified(folder: Path) -> Saved:
-    saved = Saved(folder)
-    saved.check()
+def _open_verified(folder: Path) -> SavedCheckpoint:
+    saved = SavedCheckpoint(folder)
+    saved.verify()
     return saved
 
 
@@ -381,7 +381,7 @@ def _create_file(path: Path) -> int:
 
 
 def write_all(descriptor: int, data: bytes | memoryview) -> None:
-    """Write all of `data`; a single call of `os.write` may write only a part of it."""
+    """Write all of `read_bytes`; a single call of `os.write` may write only a part of it."""
     rest = memoryview(data)
     while rest:
         rest = rest[os.write(descriptor, rest) :]

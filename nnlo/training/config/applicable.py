@@ -10,14 +10,14 @@ from typing import Any
 from nnlo.algos import MODES
 from nnlo.errors import OptionsError
 from nnlo.optim import OPTIMIZERS
-from nnlo.optim.flat_optimizer import WITH_FLAG
-from nnlo.optim.schedules import having, parameters
-from nnlo.options import build, fields_of
-from nnlo.topology.graphs import GRAPH, OF_GRAPH
-from nnlo.training.config.core import ScheduleArguments, TrainingArguments, optimizer_names, readers
+from nnlo.optim.flat_optimizer import SETTINGS_WITH_FLAG
+from nnlo.optim.schedules import schedule_parameters, schedules_with_parameter
+from nnlo.options import build_options, fields_of
+from nnlo.topology.graphs import DEFAULT_GRAPH, GRAPH_OF_OPTION
+from nnlo.training.config.core import ScheduleArguments, TrainingArguments, modes_with_option, optimizer_names
 
 
-def fitted(options: Mapping[str, Any], explicit: Mapping[str, Any], varied: Sequence[str]) -> dict[str, Any]:
+def drop_inapplicable(options: Mapping[str, Any], explicit: Mapping[str, Any], varied: Sequence[str]) -> dict[str, Any]:
     """The options without those that the run's choices leave without effect.
 
     Args:
@@ -33,7 +33,9 @@ def fitted(options: Mapping[str, Any], explicit: Mapping[str, Any], varied: Sequ
     return kept
 
 
-def consistent(mode: str, defaults: Mapping[str, Any], user_options: Mapping[str, Any]) -> dict[str, Any]:
+def drop_conflicting_defaults(
+    mode: str, defaults: Mapping[str, Any], user_options: Mapping[str, Any]
+) -> dict[str, Any]:
     """The defaults without the fewest that contradict `user_options`, as `local_lr` does `--sync-every 1`.
 
     If they contradict one another, they are unchanged, to be refused later.
@@ -41,12 +43,12 @@ def consistent(mode: str, defaults: Mapping[str, Any], user_options: Mapping[str
     section = MODES[mode].options
     names = [field.name for field in fields_of(section) if field.name in defaults.keys() - user_options.keys()]
     with suppress(OptionsError):
-        build(section, defaults)
+        build_options(section, defaults)
         for count in range(len(names) + 1):
             for dropped in combinations(names, count):
                 kept = {name: value for name, value in defaults.items() if name not in dropped}
                 with suppress(OptionsError):
-                    build(section, user_options, kept)
+                    build_options(section, user_options, kept)
                     return kept
     return dict(defaults)
 
@@ -60,22 +62,24 @@ def _find_unread(options: Mapping[str, Any]) -> Iterator[tuple[str, str, Any]]:
     unused = set[str]() if MODES[mode].needs_optimizer else optimizer_names()
     unused |= set() if MODES[mode].clips else {"clip_norm", "clip_value"}
     optimizer = str(options.get("optimizer")).lower()
-    missing = WITH_FLAG - set(OPTIMIZERS[optimizer].parameters()) if optimizer in OPTIMIZERS else set[str]()
-    graph = options.get("graph", GRAPH)
-    known = parameters(options.get("schedule", ScheduleArguments.schedule))
+    missing = SETTINGS_WITH_FLAG - set(OPTIMIZERS[optimizer].parameters()) if optimizer in OPTIMIZERS else set[str]()
+    graph = options.get("graph", DEFAULT_GRAPH)
+    known = schedule_parameters(options.get("schedule", ScheduleArguments.schedule))
     for name, value in options.items():
-        modes = readers(name)
+        modes = modes_with_option(name)
         if (modes and mode not in modes) or name in unused:
             yield name, "mode", None
         elif name in missing:
             yield name, "optimizer", None
-        elif OF_GRAPH.get(name, graph) != graph:
+        elif GRAPH_OF_OPTION.get(name, graph) != graph:
             yield name, "graph", None
         elif name == "schedule_params" and not value.keys() <= set(known):
             yield name, "schedule", {key: item for key, item in value.items() if key in known}
 
 
-def lost(user_options: Mapping[str, Any], runs: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, str]]:
+def find_unused_options(
+    user_options: Mapping[str, Any], runs: Sequence[Mapping[str, Any]]
+) -> Iterator[tuple[str, str]]:
     """Yield (option, message) for each of the user's values, or settings in it, that none of the `runs` has."""
     for name, value in user_options.items():
         used = [part for run in runs if name in run for part in _split_settings(run[name])]
@@ -95,12 +99,12 @@ def _describe_unused(name: str, part: Any) -> str:
     if name == "schedule_params":
         subject = f"{name}: '{part[0]}'"
         choice = "schedule"
-        values = having(part[0])
-    elif name in OF_GRAPH:
+        values = schedules_with_parameter(part[0])
+    elif name in GRAPH_OF_OPTION:
         choice = "graph"
-        values = [OF_GRAPH[name]]
+        values = [GRAPH_OF_OPTION[name]]
     else:
         choice = "mode"
-        values = readers(name)
+        values = modes_with_option(name)
     others = f", but by {choice} {', '.join(values)}" if values else ""
     return f"{subject} is read by no run here{others}: drop it"

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from nnlo.errors import OptionsError
-from nnlo.model.user_code import named_object, user_code
+from nnlo.model.user_code import load_object, user_code
 from nnlo.options import Options, option
 from nnlo.training.callbacks import Callback
 from nnlo.training.loggers import CSVLogger, JSONLinesLogger, LearningRateMonitor, TensorBoard
@@ -52,7 +52,7 @@ class CallbackArguments(Options):
 def load_callback(spec: str) -> Callback:
     """An instance of the class that 'package.module:Class' or 'file.py:Class' names. Raises OptionsError."""
     flag = f"--callback {spec}"
-    kind = named_object(spec, flag, "Class", fits=lambda value: isinstance(value, type))
+    kind = load_object(spec, flag, "Class", fits=lambda value: isinstance(value, type))
     if not issubclass(kind, Callback):
         raise OptionsError(f"{flag}: {kind.__name__} is not a callback: make it a subclass of nnlo.Callback")
     with user_code(flag):

@@ -13,7 +13,7 @@ AUTO = "auto"
 _SECONDS = {"s": 1.0, "m": 60.0, "h": 3600.0}
 
 
-def seconds_of(flag: str, text: str) -> float:
+def parse_duration(flag: str, text: str) -> float:
     """A duration such as 90s, 10m or 2h, in seconds. Raises OptionsError if it is malformed or zero."""
     match = re.fullmatch(r"(\d+(?:\.\d+)?)([smh])", text.strip())
     if not match or not float(match[1]):
@@ -54,21 +54,21 @@ class CheckpointArguments(Options):
                 raise OptionsError(f"{flag} is for --checkpoint: name a folder there, or drop it")
         if len(self.keep_best) > 2:
             raise OptionsError(f"--keep-best takes METRIC, METRIC,min or METRIC,max, not {','.join(self.keep_best)!r}")
-        if self.automatic and self.checkpoint is None:
+        if self.is_auto_restore and self.checkpoint is None:
             raise OptionsError("--restore auto looks into the folder of --checkpoint: name that, or a folder here")
         _ = self.seconds
 
     @property
-    def automatic(self) -> bool:
+    def is_auto_restore(self) -> bool:
         """Whether to start a new run if there is no checkpoint."""
         return self.restore is not None and str(self.restore) == AUTO
 
     @property
     def source(self) -> Path | None:
         """The folder to restore from; None to start a new run."""
-        return self.checkpoint if self.automatic else self.restore
+        return self.checkpoint if self.is_auto_restore else self.restore
 
     @property
     def seconds(self) -> float | None:
         """The time between two checkpoints; None for no limit. Raises OptionsError."""
-        return None if self.checkpoint_every is None else seconds_of("--checkpoint-every", self.checkpoint_every)
+        return None if self.checkpoint_every is None else parse_duration("--checkpoint-every", self.checkpoint_every)

@@ -229,15 +229,15 @@ class OutputArguments(Options):
         return "debug" if self.verbose else self.log_level
 
 
-def readers(name: str) -> list[str]:
+def modes_with_option(name: str) -> list[str]:
     """The modes that have an option of that name; none for one that has nothing to do with modes."""
-    return [mode for mode in MODES if name in names_of(MODES[mode].options)]
+    return [mode for mode in MODES if name in option_names(MODES[mode].options)]
 
 
-def check_read(mode: str, names: Iterable[str]) -> None:
+def check_mode_options(mode: str, names: Iterable[str]) -> None:
     """Raises OptionsError for options in `names` that only other modes read, or that need an optimizer `mode` lacks."""
     for name in names:
-        modes = readers(name)
+        modes = modes_with_option(name)
         if modes and MODES.canonical(mode) not in modes:
             raise OptionsError(f"{flag_of(name)} is not read by --mode {mode}, but by {', '.join(modes)}: drop it")
         if not MODES[mode].needs_optimizer and name in optimizer_names():
@@ -254,22 +254,22 @@ def _modes_with_optimizer() -> list[str]:
 
 
 def optimizer_names() -> set[str]:
-    return names_of(OptimizerArguments)
+    return option_names(OptimizerArguments)
 
 
-def names_for_models() -> set[str]:
+def model_option_names() -> set[str]:
     """The options that a model may set defaults for: how it is trained, but not the data files or the output."""
     modes = [MODES[name].options for name in MODES]
     sections = (ModelArguments, DataArguments, TrainingArguments, OptimizerArguments, ScheduleArguments, *modes)
-    return set().union(*map(names_of, sections)) - {"model", "train_data", "val_data"}
+    return set().union(*map(option_names, sections)) - {"model", "train_data", "val_data"}
 
 
-def second_names() -> dict[str, str]:
+def option_aliases() -> dict[str, str]:
     """The options of training that have a second name, by that name."""
     return {field.metadata["also"]: field.name for field in fields_of(OptimizerArguments) if field.metadata["also"]}
 
 
-def names_of(section: type[Options]) -> set[str]:
+def option_names(section: type[Options]) -> set[str]:
     return {field.name for field in fields_of(section)}
 
 

@@ -32,16 +32,16 @@ class DeviceArguments(Options):
         for flag, is_set in (("--max-gpus", self.max_gpus is not None), ("--master-gpu", self.master_gpu)):
             if is_set and self.device == CPU:
                 raise OptionsError(f"{flag} has no effect with --device cpu: drop one of them")
-        if self.max_gpus is not None and self.number is not None:
+        if self.max_gpus is not None and self.gpu_index is not None:
             raise OptionsError(f"--max-gpus has no effect with --device {self.device}: drop one of them")
 
     @property
-    def asks(self) -> bool:
+    def requires_gpu(self) -> bool:
         """Whether GPUs are required."""
         return self.device not in (AUTO, CPU) or self.max_gpus is not None or self.master_gpu
 
     @property
-    def number(self) -> int | None:
+    def gpu_index(self) -> int | None:
         """The number of the GPU in `cuda:N`; None if none is given."""
         _, _, number = self.device.partition(":")
         return int(number) if number else None

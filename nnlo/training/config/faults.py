@@ -11,7 +11,7 @@ _ON_BAD_FILE = ("stop", "skip")
 
 
 @dataclass(frozen=True, kw_only=True)
-class SurvivalArguments(Options):
+class FaultToleranceArguments(Options):
     """Fault tolerance"""
 
     on_worker_loss: str = option(

@@ -9,7 +9,7 @@ from nnlo.options import Options, option
 
 
 @dataclass(frozen=True, kw_only=True)
-class InheritedArguments(Options):
+class LegacyArguments(Options):
     """Compatibility with NNLO"""
 
     backend: str = option("torch", help="the deep learning framework", choices=lambda: ("torch",))

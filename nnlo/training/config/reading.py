@@ -11,7 +11,7 @@ from nnlo.options import Options, option
 
 
 @dataclass(frozen=True, kw_only=True)
-class ReadingArguments(Options):
+class DataLoadingArguments(Options):
     """Data loading"""
 
     feature_columns: tuple[str, ...] | None = option(

@@ -9,22 +9,22 @@ from dataclasses import dataclass
 from typing import Any
 
 from nnlo.data.fold import Fold
-from nnlo.data.partition import check_classes
+from nnlo.data.partition import parse_classes
 from nnlo.errors import OptionsError
 from nnlo.optim import Schedule
-from nnlo.options import build
+from nnlo.options import build_options
 from nnlo.training.callbacks import Callback, check_callbacks
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import DataArguments, OutputArguments, ScheduleArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
-from nnlo.training.config.faults import SurvivalArguments
+from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.ranks import RanksArguments
-from nnlo.training.config.reading import ReadingArguments
+from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.weights import WeightsArguments
-from nnlo.training.io.export import checked_formats
-from nnlo.training.profiling.session import ObserveArguments
+from nnlo.training.io.export import resolve_export_formats
+from nnlo.training.profiling.session import MonitoringArguments
 from nnlo.training.replay import ReplayArguments
-from nnlo.training.stopping import StoppingRule, stopping_rules
+from nnlo.training.stopping import StoppingRule, make_stopping_rules
 
 #: The keywords of `MPIManager` whose options have other names.
 _OPTION_NAMES = {"num_epochs": "epochs", "num_masters": "n_masters", "num_processes": "n_processes"}
@@ -59,14 +59,14 @@ class RunConfig:
 
     training: TrainingArguments
     data: DataArguments
-    data_loading: ReadingArguments
+    data_loading: DataLoadingArguments
     ranks: RanksArguments
     devices: DeviceArguments
-    fault_tolerance: SurvivalArguments
+    fault_tolerance: FaultToleranceArguments
     checkpoints: CheckpointArguments
     replay: ReplayArguments
     output: OutputArguments
-    observation: ObserveArguments
+    observation: MonitoringArguments
 
     folder: str | os.PathLike[str] | None
     train_split: float | Fold | None
@@ -97,7 +97,7 @@ class RunConfig:
         keywords |= {name: convert(keywords[name]) for name, convert in _CONVERSIONS.items() if name in keywords}
         overrides = {_OPTION_NAMES.get(name, name): value for name, value in keywords.items()}
         if overrides.get("classes") is not None:
-            check_classes(overrides["classes"])
+            parse_classes(overrides["classes"])
         callbacks = overrides.pop("callbacks", ())
         if isinstance(callbacks, Callback):
             raise OptionsError(f"callbacks must be a list: give [{type(callbacks).__name__}()]")
@@ -108,20 +108,20 @@ class RunConfig:
         options: dict[str, Any] = dict(ChainMap(overrides, *map(dict, layers)))
         schedule = Schedule.of(options.pop("schedule")) if "schedule" in overrides else make_schedule(options)
         folder = options.pop("output", OutputArguments.output)
-        exports = checked_formats(options.pop("export", WeightsArguments.export))
-        rules = stopping_rules(options.pop("early_stopping", None), options.pop("target_metric", None))
-        data_loading = build(ReadingArguments, options)
+        exports = resolve_export_formats(options.pop("export", WeightsArguments.export))
+        rules = make_stopping_rules(options.pop("early_stopping", None), options.pop("target_metric", None))
+        data_loading = build_options(DataLoadingArguments, options)
         return cls(
-            training=build(TrainingArguments, options),
-            data=build(DataArguments, options),
+            training=build_options(TrainingArguments, options),
+            data=build_options(DataArguments, options),
             data_loading=data_loading,
-            ranks=build(RanksArguments, options),
-            devices=build(DeviceArguments, options),
-            fault_tolerance=build(SurvivalArguments, options),
-            checkpoints=build(CheckpointArguments, options),
-            replay=build(ReplayArguments, options),
-            output=build(OutputArguments, options),
-            observation=build(ObserveArguments, options),
+            ranks=build_options(RanksArguments, options),
+            devices=build_options(DeviceArguments, options),
+            fault_tolerance=build_options(FaultToleranceArguments, options),
+            checkpoints=build_options(CheckpointArguments, options),
+            replay=build_options(ReplayArguments, options),
+            output=build_options(OutputArguments, options),
+            observation=build_options(MonitoringArguments, options),
             folder=folder,
             train_split=data_loading.train_split if fold is None else fold,
             schedule=schedule,
@@ -136,5 +136,5 @@ class RunConfig:
 
 def make_schedule(*layers: Mapping[str, Any]) -> Schedule:
     """Build the learning rate schedule from options. Raises OptionsError."""
-    options = build(ScheduleArguments, *layers)
+    options = build_options(ScheduleArguments, *layers)
     return Schedule.of(options.schedule, options.schedule_params, options.warmup)

@@ -27,7 +27,7 @@ class WriteError(DataError):
         self.reason = reason
 
 
-def attempted(write: Callable[[], object]) -> WriteError | None:
+def try_write(write: Callable[[], object]) -> WriteError | None:
     """Write files; returns the error if some could not be written."""
     try:
         write()
@@ -36,26 +36,26 @@ def attempted(write: Callable[[], object]) -> WriteError | None:
     return None
 
 
-def superseding(write: Callable[[], object]) -> WriteError | None:
-    """Like `attempted`, for files that take the place of an earlier run's, which would be mistaken for this run's.
+def try_overwrite(write: Callable[[], object]) -> WriteError | None:
+    """Like `try_write`, for files that take the place of an earlier run's, which would be mistaken for this run's.
 
     If one cannot be written, the earlier one is deleted. That may make room, so there is a second attempt.
     """
-    error = attempted(write)
+    error = try_write(write)
     earlier = [path for path in error.paths if path.exists()] if error else []
     for path in earlier:
-        discard(path)
-    return attempted(write) if earlier else error
+        remove_if_possible(path)
+    return try_write(write) if earlier else error
 
 
-def joined(errors: Iterable[WriteError | None]) -> WriteError | None:
+def merge_write_errors(errors: Iterable[WriteError | None]) -> WriteError | None:
     """One error that names all files of these; None if there is none."""
     failures = [error for error in errors if error]
     return WriteError([path for error in failures for path in error.paths], failures[0].reason) if failures else None
 
 
 @contextmanager
-def replacing(path: Path) -> Iterator[Path]:
+def atomic_write(path: Path) -> Iterator[Path]:
     """Yield an empty temporary file next to `path`, which is synced to disk and replaces `path` at the end.
 
     If the body raises or leaves the file empty, `path` is unchanged and the temporary file is removed. Creates the
@@ -63,21 +63,21 @@ def replacing(path: Path) -> Iterator[Path]:
     """
     temporary = path.with_name(f"{TEMPORARY_PREFIX}{uuid.uuid4().hex}{path.suffix}")
     try:
-        with writing(path):
+        with catch_write_errors(path):
             path.parent.mkdir(parents=True, exist_ok=True)
             temporary.touch()
             mode = temporary.stat().st_mode
             yield temporary
             if temporary.stat().st_size:
                 temporary.chmod(mode)  # safetensors makes its files for the owner alone, whatever the umask
-                flush(temporary)
+                fsync_path(temporary)
                 os.replace(temporary, path)
     finally:
-        discard(temporary)
+        remove_if_possible(temporary)
 
 
 @contextmanager
-def writing(path: Path) -> Iterator[None]:
+def catch_write_errors(path: Path) -> Iterator[None]:
     """Turn an OSError into an error that names `path`."""
     try:
         yield
@@ -85,7 +85,7 @@ def writing(path: Path) -> Iterator[None]:
         raise WriteError([path], error.strerror or error) from error
 
 
-def flush(path: Path) -> None:
+def fsync_path(path: Path) -> None:
     """Force a file, or the entries of a folder, to disk."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
@@ -102,6 +102,6 @@ def remove_stale_files(folder: Path) -> None:
                 path.unlink()
 
 
-def discard(path: Path) -> None:
+def remove_if_possible(path: Path) -> None:
     with suppress(OSError):
         path.unlink()

@@ -19,11 +19,11 @@ from typing import BinaryIO
 import torch
 from torch import Tensor, nn
 
-from nnlo.errors import OptionsError, located
-from nnlo.model.step import evaluating
+from nnlo.errors import OptionsError, describe_with_location
+from nnlo.model.step import eval_without_grad
 from nnlo.options import split_words
 from nnlo.registry import Registry
-from nnlo.training.io.atomic import attempted, joined, replacing
+from nnlo.training.io.atomic import atomic_write, merge_write_errors, try_write
 
 Inputs = tuple[Tensor, ...]
 
@@ -75,7 +75,7 @@ FORMATS.register("torchscript", ExportFormat("model.torchscript.pt", _write_torc
 FORMATS.register("torch-export", ExportFormat("model.pt2", _write_torch_export))
 
 
-def checked_formats(names: str | Sequence[str]) -> tuple[str, ...]:
+def resolve_export_formats(names: str | Sequence[str]) -> tuple[str, ...]:
     """The formats' canonical names, without duplicates. Raises OptionsError for one that cannot be written here."""
     names = split_words(names) if isinstance(names, str) else names
     try:
@@ -89,7 +89,7 @@ def checked_formats(names: str | Sequence[str]) -> tuple[str, ...]:
     return canonical_names
 
 
-class Exports:
+class ModelExporter:
     """Exports a model to the files of a run.
 
     Args:
@@ -109,19 +109,19 @@ class Exports:
 
     def write(self, module: nn.Module) -> tuple[Path, ...]:
         """Write every file atomically, even if another one cannot be written. Raises WriteError."""
-        if write_error := joined(attempted(partial(self._replace, name, module)) for name in self.paths):
+        if write_error := merge_write_errors(try_write(partial(self._replace, name, module)) for name in self.paths):
             raise write_error
         return tuple(self.paths.values())
 
     def _replace(self, name: str, module: nn.Module) -> None:
-        with replacing(self.paths[name]) as temporary:
+        with atomic_write(self.paths[name]) as temporary:
             self._write(name, module, temporary)
 
     def _write(self, name: str, module: nn.Module, path: Path) -> None:
         try:
             with _silence_exporters(), torch.random.fork_rng(devices=[]):
                 clone = _clone_unshared(module)
-                with evaluating(clone):
+                with eval_without_grad(clone):
                     FORMATS[name].write(clone, self._inputs, path)
         except OSError:
             raise
@@ -135,7 +135,7 @@ def _describe_root_cause(error: BaseException) -> str:
     """The first cause of an error, with the line of the model where it is known."""
     while error.__cause__ is not None:
         error = error.__cause__
-    return located(error)
+    return describe_with_location(error)
 
 
 def _two_samples(value: Tensor) -> Tensor:

@@ -14,11 +14,11 @@ from typing import Any
 from torch import nn
 
 from nnlo.errors import OptionsError
-from nnlo.training.io.atomic import WriteError, discard, remove_stale_files, replacing
+from nnlo.training.io.atomic import WriteError, atomic_write, remove_if_possible, remove_stale_files
 from nnlo.training.io.export import FORMATS
 from nnlo.training.io.strict_json import dumps
 from nnlo.training.io.weights import WeightFiles, write_weights
-from nnlo.training.plots.curves import draw
+from nnlo.training.plots.curves import draw_curves
 from nnlo.training.plots.style import try_drawing
 
 
@@ -68,24 +68,24 @@ class OutputFiles:
     ) -> None:
         self.folder = Path(folder)
         self.overwrite = overwrite
-        self.wanted = wanted or OutputSelection()
+        self.selection = wanted or OutputSelection()
         self.trial_name = time_stamp() if trial_name is None else str(trial_name)
         _check_trial_name(self.trial_name)
         self.stem = file_stem(model_name, self.trial_name)
-        self.history = self.named("history.json")
-        self.curves = self.named("curves.png")
-        self.report = self.named("report.html")
-        self.timeline = self.named("timeline.json")
-        self.weights = WeightFiles(self.named("weights.safetensors"), self.named("weights.pt"))
-        self.exports = {name: self.named(FORMATS[name].ending) for name in self.wanted.exports}
+        self.history = self.path_for("history.json")
+        self.curves = self.path_for("curves.png")
+        self.report = self.path_for("report.html")
+        self.timeline = self.path_for("timeline.json")
+        self.weights = WeightFiles(self.path_for("weights.safetensors"), self.path_for("weights.pt"))
+        self.exports = {name: self.path_for(FORMATS[name].ending) for name in self.selection.exports}
         self._owners: dict[Path, object] = dict.fromkeys(self._own_paths(), self)
         self.written: tuple[Path, ...] = ()
 
     def _own_paths(self) -> list[Path]:
         """The files that the run itself writes, without those of callbacks."""
-        paths = [self.history, *(self.weights if self.wanted.weights else ()), self.curves, *self.exports.values()]
-        paths += [self.report] if self.wanted.report else []
-        return paths + ([self.timeline] if self.wanted.timeline else [])
+        paths = [self.history, *(self.weights if self.selection.weights else ()), self.curves, *self.exports.values()]
+        paths += [self.report] if self.selection.report else []
+        return paths + ([self.timeline] if self.selection.timeline else [])
 
     @property
     def paths(self) -> tuple[Path, ...]:
@@ -97,16 +97,16 @@ class OutputFiles:
         return str((self.folder / self.stem).absolute())
 
     @property
-    def left(self) -> list[Path]:
+    def existing_paths(self) -> list[Path]:
         """The files of this run that exist, including those of callbacks."""
         callbacks = [path for path, owner in self._owners.items() if owner is not self and path.exists()]
         return [*self.written, *callbacks]
 
-    def named(self, ending: str) -> Path:
+    def path_for(self, ending: str) -> Path:
         """The path of the run's file with that ending, for example "metrics.csv"."""
         return self.folder / f"{self.stem}_{ending}"
 
-    def claim(self, owner: object, path: Path) -> None:
+    def reserve(self, owner: object, path: Path) -> None:
         """Reserve `path` for a callback, `owner`. Raises OptionsError if the run or another callback writes it."""
         if self._owners.setdefault(path, owner) is not owner:
             raise OptionsError(f"callbacks: {path} has a writer already, the run itself or another callback: drop one")
@@ -115,9 +115,9 @@ class OutputFiles:
         """Raises OptionsError if the files could not be written at the end of the run; leaves nothing behind."""
         check_writable(self.folder, self.paths, self.overwrite, f"--output {self.folder}", "give another --trial-name")
 
-    def keep(self, module: nn.Module) -> None:
+    def write_selected_weights(self, module: nn.Module) -> None:
         """Write the weights, if they are selected. Raises DataError if a file cannot be written."""
-        if self.wanted.weights:
+        if self.selection.weights:
             self.write_weights(module)
 
     def write(self, history: Mapping[str, Any]) -> tuple[Path, ...]:
@@ -128,10 +128,10 @@ class OutputFiles:
 
     def writers(self, history: Mapping[str, Any]) -> list[Callable[[], object]]:
         """A function for each file made from the history, so that one failure need not prevent the others."""
-        report = [partial(self.write_report, history)] if self.wanted.report else []
+        report = [partial(self.write_report, history)] if self.selection.report else []
         return [partial(self.write_history, history), partial(self.write_curves, history), *report]
 
-    def write_account(self, history: Mapping[str, Any]) -> tuple[Path, ...]:
+    def write_failed_run(self, history: Mapping[str, Any]) -> tuple[Path, ...]:
         """Write the history of a run that failed, and the report if it is selected.
 
         Removes the files of an earlier run of the same name, so that none of them can be mistaken for this run's. If
@@ -139,46 +139,46 @@ class OutputFiles:
         """
         for path in self._own_paths():
             if path not in self.written and not history.get("restored"):
-                discard(path)
+                remove_if_possible(path)
         self.write_history(history)
-        if self.wanted.report:
+        if self.selection.report:
             self.write_report(history)
         return self.written
 
-    def wrote(self, *paths: Path) -> None:
+    def mark_written(self, *paths: Path) -> None:
         """Record that these files were written."""
         self.written = tuple(dict.fromkeys((*self.written, *paths)))
 
     def write_history(self, history: Mapping[str, Any]) -> Path:
         write_history(self.history, history)
-        self.wrote(self.history)
+        self.mark_written(self.history)
         return self.history
 
     def write_report(self, history: Mapping[str, Any]) -> None:
         from nnlo.training.report.page import write_report  # only reports need a template engine
 
         write_report(self.report, history)
-        self.wrote(self.report)
+        self.mark_written(self.report)
 
     def write_weights(self, module: nn.Module) -> WeightFiles:
         try:
             write_weights(self.weights, module)
         except WriteError as error:
-            self.wrote(*(path for path in self.weights if path not in error.paths))
+            self.mark_written(*(path for path in self.weights if path not in error.paths))
             raise
-        self.wrote(*self.weights)
+        self.mark_written(*self.weights)
         return self.weights
 
     def write_curves(self, history: Mapping[str, Any]) -> Path | None:
         """Write the plot of the curves; None if matplotlib is not installed, or if that fails, which is only logged."""
 
         def write(path: Path) -> bool:
-            with replacing(path) as temporary:
-                return draw(history, temporary)
+            with atomic_write(path) as temporary:
+                return draw_curves(history, temporary)
 
         if not try_drawing(self.curves, write):
             return None
-        self.wrote(self.curves)
+        self.mark_written(self.curves)
         return self.curves
 
 
@@ -225,7 +225,7 @@ def check_writable(folder: Path, paths: Iterable[Path], overwrite: bool, subject
 
 def write_history(path: Path, history: Mapping[str, Any]) -> None:
     """Write the history as strict JSON: NaN and infinities are null, which pandas reads as NaN. Raises DataError."""
-    with replacing(path) as temporary:
+    with atomic_write(path) as temporary:
         temporary.write_text(dumps(history), encoding="utf-8")
 
 

@@ -66,27 +66,27 @@ def _is_history(document: Any) -> bool:
     if (
         not isinstance(document, Mapping)
         or not isinstance(document.get("epochs"), list)
-        or not fits(document, _HISTORY_SCHEMA)
+        or not matches_schema(document, _HISTORY_SCHEMA)
     ):
         return False
     points = [*document["epochs"], *(document.get("validations") or ())]
     return all(point and point.get("epoch") is not None for point in points)
 
 
-def fits(value: Any, schema: Any) -> bool:
+def matches_schema(value: Any, schema: Any) -> bool:
     """Whether `value` has the types that `schema` specifies; what `schema` does not mention may have any."""
     if value is None:
         return True
     if isinstance(schema, list):
-        return isinstance(value, list) and all(fits(item, schema[0]) for item in value)
+        return isinstance(value, list) and all(matches_schema(item, schema[0]) for item in value)
     if isinstance(schema, Mapping):
         return isinstance(value, Mapping) and all(
-            fits(item, schema.get(key, schema.get("*"))) for key, item in value.items()
+            matches_schema(item, schema.get(key, schema.get("*"))) for key, item in value.items()
         )
     return schema is None or (isinstance(value, schema) and not isinstance(value, bool))
 
 
-def labels(histories: Mapping[Path, Mapping[str, Any]]) -> list[str]:
+def label_histories(histories: Mapping[Path, Mapping[str, Any]]) -> list[str]:
     """A unique label for each history: the trial names if all differ, else the file names, else the paths."""
     trials = [
         str(history.get("trial") or path.name.removesuffix(_HISTORY_ENDING)) for path, history in histories.items()

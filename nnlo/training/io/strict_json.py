@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 
-def strict(value: Any, keep_non_finite: bool = False) -> Any:
+def to_json_value(value: Any, keep_non_finite: bool = False) -> Any:
     """Convert a value to the types of JSON.
 
     Args:
@@ -23,17 +23,17 @@ def strict(value: Any, keep_non_finite: bool = False) -> Any:
     if value is None or isinstance(value, (int, str)):
         return value
     if isinstance(value, Mapping):
-        return {str(key): strict(item, keep_non_finite) for key, item in value.items()}
+        return {str(key): to_json_value(item, keep_non_finite) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
-        return [strict(item, keep_non_finite) for item in value]
+        return [to_json_value(item, keep_non_finite) for item in value]
     if hasattr(value, "tolist"):
-        return strict(value.tolist(), keep_non_finite)
+        return to_json_value(value.tolist(), keep_non_finite)
     return str(value)
 
 
 def dumps(document: Mapping[str, Any]) -> str:
     """`document` as readable JSON: one line for each key, and one for each object in a list of objects."""
-    lines = [f" {encode(str(key))}: {_encode_section(value)}" for key, value in strict(document).items()]
+    lines = [f" {encode(str(key))}: {_encode_section(value)}" for key, value in to_json_value(document).items()]
     text = "{\n" + ",\n".join(lines) + "\n}\n"
     return text.encode(errors="replace").decode()  # the name of a file need not be text
 

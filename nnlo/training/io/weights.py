@@ -12,7 +12,7 @@ from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
-from nnlo.training.io.atomic import attempted, joined, replacing
+from nnlo.training.io.atomic import atomic_write, merge_write_errors, try_write
 
 
 class WeightFiles(NamedTuple):
@@ -27,17 +27,17 @@ def write_weights(paths: WeightFiles, module: nn.Module) -> None:
 
     Each file is replaced atomically, even if the other cannot be written. Raises WriteError.
     """
-    state = detached(module)
+    state = copy_state_dict(module)
 
     def write_safetensors() -> None:
-        with replacing(paths.safetensors) as temporary, _catch_disk_errors():
-            save_file(untied(state), temporary, metadata={"format": "pt"})
+        with atomic_write(paths.safetensors) as temporary, _catch_disk_errors():
+            save_file(drop_tied_tensors(state), temporary, metadata={"format": "pt"})
 
     def write_pt() -> None:
-        with replacing(paths.pt) as temporary, open(temporary, "wb") as file, _catch_disk_errors():
+        with atomic_write(paths.pt) as temporary, open(temporary, "wb") as file, _catch_disk_errors():
             torch.save(state, file)
 
-    if error := joined(map(attempted, (write_safetensors, write_pt))):
+    if error := merge_write_errors(map(try_write, (write_safetensors, write_pt))):
         raise error
 
 
@@ -51,7 +51,7 @@ def _catch_disk_errors() -> Iterator[None]:
         raise cause if isinstance(cause, OSError) else OSError(str(error).partition("\n")[0]) from error
 
 
-def detached(module: nn.Module) -> dict[str, Any]:
+def copy_state_dict(module: nn.Module) -> dict[str, Any]:
     """The module's state_dict on the CPU, with every tensor in memory of its own; tied tensors remain tied.
 
     Parameters that are views of one large tensor would otherwise each be saved with all of it.
@@ -74,7 +74,7 @@ def _memory_key(name: str, tensor: Tensor) -> tuple[object, ...]:
     return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
 
 
-def untied(state: Mapping[str, Any]) -> dict[str, Tensor]:
+def drop_tied_tensors(state: Mapping[str, Any]) -> dict[str, Tensor]:
     """Each tensor once, under the first of its names in alphabetical order, as in safetensors; without other values."""
     names: dict[int, str] = {}
     for name in sorted(state):

@@ -11,7 +11,7 @@ from typing import ClassVar
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.training.callbacks import Callback, Logs
-from nnlo.training.io.atomic import WriteError, writing
+from nnlo.training.io.atomic import WriteError, catch_write_errors
 from nnlo.training.io.files import OutputFiles, check_writable
 
 
@@ -23,7 +23,7 @@ class OutputCallback(Callback):
         files: OutputFiles | None = self.manager.files
         if files is None:
             raise OptionsError(f"{type(self).__name__} has no place for its files: give the manager an output folder")
-        path = files.named(ending)
+        path = files.path_for(ending)
         self.reserve_path(path, f"--output {files.folder}", "give another --trial-name")
         return path
 
@@ -41,7 +41,7 @@ class OutputCallback(Callback):
         check_writable(path.parent, [path], self.manager.overwrite, subject, advice)
         files: OutputFiles | None = self.manager.files
         if files is not None:
-            files.claim(self, path)
+            files.reserve(self, path)
 
 
 class LogFile:
@@ -59,7 +59,7 @@ class LogFile:
     def write(self, data: bytes) -> None:
         self._unwritten += data
         try:
-            with writing(self.path):
+            with catch_write_errors(self.path):
                 self._write()
         except WriteError as error:
             if not self._failed:
@@ -108,7 +108,7 @@ class LineLogger(OutputCallback):
 
     def on_train_begin(self, logs: Logs) -> None:
         """Delete an earlier run's file."""
-        with writing(self.path):
+        with catch_write_errors(self.path):
             if self.path.is_file():  # never a pipe, or a device such as /dev/stdout
                 self.path.unlink(missing_ok=True)
         self._log = LogFile(self.path)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from nnlo.training.callbacks import Logs
-from nnlo.training.io.strict_json import encode, strict
+from nnlo.training.io.strict_json import encode, to_json_value
 from nnlo.training.loggers.base import LineLogger
 
 
@@ -28,4 +28,4 @@ class JSONLinesLogger(LineLogger):
         self._write("epoch", logs)
 
     def _write(self, event: str, logs: Logs) -> None:
-        self.write(encode(strict({"event": event, **logs})) + "\n")
+        self.write(encode(to_json_value({"event": event, **logs})) + "\n")

@@ -20,9 +20,9 @@ from typing import Any, TextIO
 
 from tqdm import tqdm
 
-from nnlo.model.sums import means_of
+from nnlo.model.metric_sums import compute_means
 from nnlo.training.callbacks import Callback, Logs
-from nnlo.training.formatting import figure, format_duration_short, format_rate_short
+from nnlo.training.formatting import format_duration_short, format_metric_short, format_rate_short
 from nnlo.training.recorder import WeightedLogs, split_metrics
 
 LINE_SECONDS = 5.0
@@ -32,7 +32,7 @@ _RATE_SECONDS = 10.0
 _NON_METRIC_KEYS = {"samples", "epoch", "staleness"}
 
 
-class Progress(Callback):
+class ProgressLogger(Callback):
     """Shows samples per second, epoch, loss, metrics, staleness and the remaining time.
 
     Args:
@@ -53,10 +53,10 @@ class Progress(Callback):
         self.samples_per_epoch = max(1, samples_per_epoch)
         self.stream = sys.stderr if stream is None else stream
         self._clock = clock
-        self._bar: Bar | None = None
+        self._bar: ProgressBar | None = None
         self._first_unreported = 0  # the first epoch whose end has not been shown; 0 before the first line
         self._interval = LINE_SECONDS
-        self._recent = Recent()
+        self._recent = RecentMeans()
         self._restart(clock())
 
     def _restart(self, now: float) -> None:
@@ -65,9 +65,9 @@ class Progress(Callback):
         self._speed = RateEstimator(self.epochs * self.samples_per_epoch)
 
     def on_train_begin(self, logs: Logs) -> None:
-        if has_width(self.stream):
+        if is_drawable_terminal(self.stream):
             self._interval = _BAR_SECONDS
-            self._bar = Bar(self.epochs * self.samples_per_epoch, self.stream)
+            self._bar = ProgressBar(self.epochs * self.samples_per_epoch, self.stream)
         self._restart(self._clock())
 
     def on_train_batch_end(self, batch: int, logs: Logs) -> None:
@@ -129,7 +129,7 @@ class Progress(Callback):
             self.stream.flush()
 
 
-def has_width(stream: TextIO) -> bool:
+def is_drawable_terminal(stream: TextIO) -> bool:
     """Whether `stream` is a terminal on which a bar can be drawn: some report a width of 0 columns."""
     if not stream.isatty():
         return False
@@ -139,7 +139,7 @@ def has_width(stream: TextIO) -> bool:
         return True
 
 
-class Recent:
+class RecentMeans:
     """The means of the loss, the metrics and the staleness over the updates since the last line."""
 
     def __init__(self) -> None:
@@ -164,7 +164,7 @@ class Recent:
 
     def pop_means(self) -> tuple[dict[str, float], float]:
         updates = max(1, self.updates)
-        metrics = means_of(self.names, self.sums, updates)
+        metrics = compute_means(self.names, self.sums, updates)
         staleness = self.staleness / updates
         self.clear()
         return metrics, staleness
@@ -212,7 +212,7 @@ class QuietTqdm(tqdm):  # type: ignore[type-arg]
 QuietTqdm.set_lock(threading.RLock())
 
 
-class Bar:
+class ProgressBar:
     """A bar over the whole training, at the bottom of a terminal."""
 
     def __init__(self, total: int, stream: TextIO) -> None:
@@ -247,4 +247,4 @@ def progress_parts(metrics: Mapping[str, float], staleness: float, rate: float) 
 
 
 def metric_parts(metrics: Mapping[str, float]) -> list[str]:
-    return [f"{name} {figure(value)}" for name, value in metrics.items()]
+    return [f"{name} {format_metric_short(value)}" for name, value in metrics.items()]

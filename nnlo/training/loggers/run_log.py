@@ -11,14 +11,14 @@ from pathlib import Path
 from nnlo.logs import DETAIL, LOG, OFF_SCREEN
 from nnlo.runtime.launcher import launched_rank
 from nnlo.training.callbacks import Callback, Logs
-from nnlo.training.history import History, versions
+from nnlo.training.history import History, package_versions
 from nnlo.training.job import Job
 from nnlo.training.loggers.progress import metric_parts, progress_parts
 from nnlo.training.recorder import split_metrics
 from nnlo.version import __version__
 
 
-class RunLog(Callback):
+class RunLogger(Callback):
     """Logs where `job` runs and on what, its validations and epochs, and how it ended; `history` is the run's."""
 
     def __init__(self, job: Job, history: History) -> None:
@@ -52,15 +52,17 @@ class RunLog(Callback):
     def on_train_end(self, logs: Logs) -> None:
         LOG.info("training ends after %.3f s: %s", self._history["seconds"], self._history["outcome"], extra=OFF_SCREEN)
 
-    def wrote(self, paths: Iterable[Path]) -> None:
+    def log_written(self, paths: Iterable[Path]) -> None:
         for path in paths:
             LOG.info("wrote %s", path, extra=OFF_SCREEN)
 
 
-def log_run() -> None:
+def log_command() -> None:
     """Log the command and versions on rank 0. A collective call right after it makes this the first line of the log."""
     if launched_rank() == 0:
-        packages = ", ".join(f"{name} {version}" for name, version in {"nnlo": __version__, **versions()}.items())
+        packages = ", ".join(
+            f"{name} {version}" for name, version in {"nnlo": __version__, **package_versions()}.items()
+        )
         LOG.info("%s (%s)", shlex.join(sys.argv), packages, extra=DETAIL)
 
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from nnlo.errors import OptionsError
 from nnlo.training.callbacks import Logs
-from nnlo.training.io.atomic import writing
+from nnlo.training.io.atomic import catch_write_errors
 from nnlo.training.io.files import file_stem
 from nnlo.training.loggers.base import LogFile, OutputCallback
 from nnlo.training.recorder import split_metrics
@@ -40,7 +40,7 @@ class TensorBoard(OutputCallback):
         self.reserve_path(self.path, f"--tensorboard {self.log_dir}", "give another --trial-name")
 
     def on_train_begin(self, logs: Logs) -> None:
-        with writing(self.path):
+        with catch_write_errors(self.path):
             for old in self.path.glob("events.out.tfevents.*"):
                 old.unlink()
         self._log = LogFile(self.path / f"events.out.tfevents.{time.time():.0f}.{socket.gethostname()}.{os.getpid()}")

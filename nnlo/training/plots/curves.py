@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from nnlo.training.plots.marks import set_up_x_axis
 from nnlo.training.plots.panels import draw_metrics, draw_single_metric, draw_speed, draw_staleness, draw_votes
 from nnlo.training.plots.series import History, choose_x_axis, train_val_curves, vote_shares
-from nnlo.training.plots.style import installed, measure_width, sheet
+from nnlo.training.plots.style import has_matplotlib, measure_width, open_figure
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -18,7 +18,9 @@ _INCHES = (9.2, 6.6)
 _ROW_INCHES = 3.0
 
 
-def draw(history: History, path: Path, quantity: str = "epochs", metric: str | None = None, name: str = "") -> bool:
+def draw_curves(
+    history: History, path: Path, quantity: str = "epochs", metric: str | None = None, name: str = ""
+) -> bool:
     """Plot the curves of a run.
 
     Args:
@@ -31,12 +33,12 @@ def draw(history: History, path: Path, quantity: str = "epochs", metric: str | N
     Returns:
         False if matplotlib is not installed.
     """
-    if not installed():
+    if not has_matplotlib():
         return False
     axis = choose_x_axis([history], quantity)
     has_votes = bool(vote_shares(history, axis).levels)
     rows = ["LM", "DS", *(["VV"] if has_votes else [])]
-    with sheet(path, (_INCHES[0], _INCHES[1] + has_votes * _ROW_INCHES)) as figure:
+    with open_figure(path, (_INCHES[0], _INCHES[1] + has_votes * _ROW_INCHES)) as figure:
         panels = figure.subplot_mosaic(";".join(rows), sharex=True)
         draw_single_metric(panels["L"], history, "loss", axis)
         draw_metrics(panels["M"], history, axis, metric)
@@ -48,11 +50,11 @@ def draw(history: History, path: Path, quantity: str = "epochs", metric: str | N
         set_up_x_axis(list(panels.values()), lowest, train_val_curves(history, "loss", axis), axis)
         for panel in panels.values():
             panel.tick_params(labelbottom=panel in lowest)
-        head_lines(figure, name or _run_title(history), _run_details(history))
+        add_heading(figure, name or _run_title(history), _run_details(history))
     return True
 
 
-def head_lines(figure: Figure, name: str, details: str) -> None:
+def add_heading(figure: Figure, name: str, details: str) -> None:
     """Write two lines at the top left: the name of the run, and its details. They widen a figure that is too narrow."""
     height = figure.get_figheight()
     lines = [

@@ -96,7 +96,7 @@ def add_title_and_legend(panel: Axes, text: str, right: Axes | None = None) -> N
         (right or panel).legend(handles=handles, loc="center right" if right else "best")
 
 
-def note(panel: Axes, text: str) -> None:
+def add_note(panel: Axes, text: str) -> None:
     """Write a grey note in the middle of a panel that has little or nothing to show."""
     panel.text(0.5, 0.5, text, transform=panel.transAxes, ha="center", va="center", color="0.4")
 

@@ -7,17 +7,17 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nnlo.training.plots.curves import head_lines
-from nnlo.training.plots.marks import choose_scale, draw_curve, note, set_up_x_axis
+from nnlo.training.plots.curves import add_heading
+from nnlo.training.plots.marks import add_note, choose_scale, draw_curve, set_up_x_axis
 from nnlo.training.plots.series import Curve, History, choose_x_axis, metric_names, metric_title, train_val_curves
-from nnlo.training.plots.style import COLORS, LABEL_CHARACTERS, sheet, wrap_label
+from nnlo.training.plots.style import COLORS, LABEL_CHARACTERS, open_figure, wrap_label
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
 #: The line styles of the runs: when the colors are used up, they repeat with another dash pattern.
-LOOKS: tuple[tuple[Any, str], ...] = tuple(itertools.product(("-", "--", ":"), COLORS))
+LINE_STYLES: tuple[tuple[Any, str], ...] = tuple(itertools.product(("-", "--", ":"), COLORS))
 
 CurvePairs = list[tuple[Curve, Curve]]
 
@@ -39,14 +39,14 @@ def draw_overlay(runs: Mapping[str, History], path: Path, quantity: str = "epoch
     }
     columns = 2 if any(val_curve.finite_values for row in rows.values() for _, val_curve in row) else 1
     lines = -(-sum(1 + wrap_label(label).count("\n") for label in runs) // columns)
-    with sheet(path, (4.6 * columns, 0.8 + 2.7 * len(rows) + 0.2 * lines)) as figure:
+    with open_figure(path, (4.6 * columns, 0.8 + 2.7 * len(rows) + 0.2 * lines)) as figure:
         panels = figure.subplots(len(rows), columns, sharex=True, sharey="row", squeeze=False)
         for line, (name, row) in zip(panels, rows.items(), strict=True):
             _draw_row(list(line), name, row)
         curves = [curve for row in rows.values() for curve_pair in row for curve in curve_pair]
         set_up_x_axis(list(panels.flat), list(panels[-1]), curves, axis)
-        head_lines(
-            figure, heading(histories), f"{len(runs)} runs; beside each name the last validation {list(rows)[-1]}"
+        add_heading(
+            figure, models_title(histories), f"{len(runs)} runs; beside each name the last validation {list(rows)[-1]}"
         )
         _add_legend(figure, list(runs), list(rows.values())[-1], columns)
 
@@ -62,10 +62,10 @@ def metrics_to_compare(histories: Sequence[History], metric: str | None) -> list
 def _draw_row(panels: Sequence[Axes], name: str, row: CurvePairs) -> None:
     """Draw one loss or metric of all runs: in training and, if there is a second panel, in validation."""
     for panel, part, curves in zip(panels, ("training", "validation"), zip(*row, strict=True), strict=False):
-        for curve, (style, color) in zip(curves, itertools.cycle(LOOKS), strict=False):
+        for curve, (style, color) in zip(curves, itertools.cycle(LINE_STYLES), strict=False):
             draw_curve(panel, curve, color, style)
         if not any(curve.finite_values for curve in curves):
-            note(panel, "no finite value")
+            add_note(panel, "no finite value")
         panel.set_title(wrap_label(f"{metric_title(name)}, {part}"))
     choose_scale(panels[0], [curve for curve_pair in row for curve in curve_pair])
 
@@ -76,7 +76,7 @@ def _add_legend(figure: Figure, labels: Sequence[str], row: CurvePairs, columns:
 
     handles = [
         Line2D([], [], color=color, linestyle=style)
-        for style, color in itertools.islice(itertools.cycle(LOOKS), len(labels))
+        for style, color in itertools.islice(itertools.cycle(LINE_STYLES), len(labels))
     ]
     texts = [
         f"{wrap_label(label)}   {_format_last_value(curve_pair)}" for label, curve_pair in zip(labels, row, strict=True)
@@ -92,7 +92,7 @@ def _format_last_value(curve_pair: tuple[Curve, Curve]) -> str:
     return f"{train_curve.finite_values[-1]:#.4g} (training)" if train_curve.finite_values else "-"
 
 
-def heading(histories: Sequence[History]) -> str:
+def models_title(histories: Sequence[History]) -> str:
     """The names of the models that are compared, each once; their number if these are too long for a title."""
     names = dict.fromkeys(str(history.get("model", "?")) for history in histories)
     text = ", ".join(names)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from nnlo.training.plots.marks import (
     add_explanation,
+    add_note,
     add_title_and_legend,
     choose_scale,
     draw_curve,
@@ -14,7 +15,6 @@ from nnlo.training.plots.marks import (
     draw_stacked_bands,
     draw_thin_curve,
     integer_locator,
-    note,
     start_at_zero,
 )
 from nnlo.training.plots.series import (
@@ -71,7 +71,7 @@ def draw_single_metric(panel: Axes, history: History, name: str, axis: XAxis) ->
         label=f"validation  {_format_last_value(val_curve)}{_format_best_value(val_curve)}",
     )
     if not any(line.finite_values for line in (train_curve, val_curve, train_set_curve)):
-        note(panel, "no finite value")
+        add_note(panel, "no finite value")
     choose_scale(panel, (train_curve, val_curve, train_set_curve))
     add_title_and_legend(panel, wrap_label(metric_title(name)))
 
@@ -134,9 +134,9 @@ def draw_staleness(panel: Axes, history: History, axis: XAxis) -> None:
     positions, shares = staleness_heat_map(history, axis)
     add_explanation(panel, "steps of the master while an update was computed")
     if not mean.finite_values:
-        note(panel, "no update was applied")
+        add_note(panel, "no update was applied")
     elif max(mean.finite_values) == 0:
-        note(panel, "none: each update was computed\nfrom the newest weights")
+        add_note(panel, "none: each update was computed\nfrom the newest weights")
     if len(shares) > 1:
         draw_heat_map(panel, positions, shares)
     label = f"mean {mean_staleness(total_staleness_histogram(history['epochs'])):.3g}, largest {len(shares) - 1}"

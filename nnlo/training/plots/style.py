@@ -10,9 +10,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from nnlo.errors import OptionsError, describe
+from nnlo.errors import OptionsError, describe_error
 from nnlo.logs import LOG
-from nnlo.training.io.atomic import WriteError, discard
+from nnlo.training.io.atomic import WriteError, remove_if_possible
 
 if TYPE_CHECKING:
     from matplotlib.artist import Artist
@@ -53,7 +53,7 @@ _ENDINGS = ("png", "pdf", "svg")
 _UNPRINTABLE = re.compile(r"[\x00-\x09\x0b-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
-def installed() -> bool:
+def has_matplotlib() -> bool:
     """Whether matplotlib is installed."""
     try:
         import matplotlib  # noqa: F401
@@ -62,11 +62,11 @@ def installed() -> bool:
     return True
 
 
-def check_picture(path: Path) -> None:
+def check_plot_path(path: Path) -> None:
     """Raises OptionsError if the file type of `path` is not supported, or if matplotlib is not installed."""
     if path.suffix.removeprefix(".") not in _ENDINGS:
         raise OptionsError(f"--output {path}: a plot's name ends in .{', .'.join(_ENDINGS[:-1])} or .{_ENDINGS[-1]}")
-    if not installed():
+    if not has_matplotlib():
         raise OptionsError("a plot needs matplotlib: pip install matplotlib")
 
 
@@ -81,12 +81,12 @@ def try_drawing(path: Path, draw: Callable[[Path], object]) -> bool:
         Whether the plot was written; False without matplotlib.
     """
     try:
-        if installed() and draw(path) is not False:
+        if has_matplotlib() and draw(path) is not False:
             return True
     except Exception as error:
-        reason = error.reason if isinstance(error, WriteError) else describe(error)
+        reason = error.reason if isinstance(error, WriteError) else describe_error(error)
         LOG.warning("%s: the plot is left out (%s)", path, reason)
-    discard(path)
+    remove_if_possible(path)
     return False
 
 
@@ -97,13 +97,13 @@ def wrap_label(text: str, longest: int = LABEL_CHARACTERS) -> str:
 
 
 def measure_width(artist: Artist, figure: Figure) -> float:
-    """The width of a text or a legend on a `sheet`, in inches."""
+    """The width of a text or a legend on a `open_figure`, in inches."""
     _escape_unprintable(artist)
     return float(artist.get_window_extent().width) / figure.dpi
 
 
 @contextmanager
-def sheet(path: Path, inches: tuple[float, float]) -> Iterator[Figure]:
+def open_figure(path: Path, inches: tuple[float, float]) -> Iterator[Figure]:
     """Yield an empty figure with room for two lines above its panels, and write it to `path` at the end.
 
     All text on it is drawn as it is, never as a formula. matplotlib's global settings are unchanged afterwards.

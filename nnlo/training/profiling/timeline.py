@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.comm.base import Transport
-from nnlo.comm.clock_sync import offset, time_meetings
-from nnlo.comm.trace import ASIDE_VALUES, VALUES, RecordingTrace, Span
-from nnlo.training.io.atomic import replacing
+from nnlo.comm.clock_sync import estimate_offset, time_barriers
+from nnlo.comm.trace import BACKGROUND_FIELDS, SPAN_FIELDS, RecordingTrace, Span
+from nnlo.training.io.atomic import atomic_write
 
 Event = dict[str, Any]
 
@@ -36,10 +36,10 @@ async def gather_spans(transport: Transport, trace: RecordingTrace) -> list[Rank
 
     The clocks are compared here, at the end of the run, since the newest spans are the ones kept if some are dropped.
     """
-    meetings = await time_meetings(transport)
-    spans, dropped = trace.taken()
+    meetings = await time_barriers(transport)
+    spans, dropped = trace.export_spans()
     payload = [transport.id, socket.gethostname(), dropped, meetings, spans]
-    gathered = await transport.allgather(zlib.compress(json.dumps(payload, separators=(",", ":")).encode(), 1))
+    gathered = await transport.all_gather_bytes(zlib.compress(json.dumps(payload, separators=(",", ":")).encode(), 1))
     if transport.rank:
         return []
     return [_align_spans(meetings, *json.loads(zlib.decompress(data))) for data in gathered]
@@ -47,7 +47,7 @@ async def gather_spans(transport: Transport, trace: RecordingTrace) -> list[Rank
 
 def _align_spans(reference: Any, rank: int, host: str, dropped: int, meetings: Any, spans: list[Any]) -> RankSpans:
     """A rank's spans, converted to the reference's clock."""
-    shift, error = offset(reference, meetings)
+    shift, error = estimate_offset(reference, meetings)
     shifted = [
         (name, _to_nanoseconds(start + shift), _to_nanoseconds(end + shift), *values)
         for name, start, end, *values in spans
@@ -66,7 +66,7 @@ def write_timeline(path: Path, ranks: Sequence[RankSpans]) -> Path:
         "dropped_spans": {str(rank_spans.rank): rank_spans.dropped for rank_spans in ranks},
         "clock_error_us": {str(rank_spans.rank): round(1e6 * rank_spans.error, 3) for rank_spans in ranks[1:]},
     }
-    with replacing(path) as temporary, open(temporary, "w", encoding="utf-8") as file:
+    with atomic_write(path) as temporary, open(temporary, "w", encoding="utf-8") as file:
         file.write(f'{{"displayTimeUnit": "ms", "otherData": {json.dumps(notes)}, "traceEvents": [')
         separator = "\n"
         for rank_spans in ranks:
@@ -85,7 +85,7 @@ def _rank_events(rank_spans: RankSpans, zero: int) -> Iterator[Event]:
     yield _metadata_event("process_sort_index", rank_spans.rank, 0, sort_index=rank_spans.rank)
     rows = {_MAIN_ROW: 0}
     for span in rank_spans.spans:
-        row = _MAIN_ROW if span[0] in VALUES else span[0]
+        row = _MAIN_ROW if span[0] in SPAN_FIELDS else span[0]
         yield _span_event(span, rank_spans.rank, rows.setdefault(row, len(rows)), zero)
     for row, number in rows.items():
         yield _metadata_event("thread_name", rank_spans.rank, number, name=row)
@@ -98,7 +98,11 @@ def _metadata_event(kind: str, rank: int, row: int, **values: Any) -> Event:
 def _span_event(span: Span, rank: int, row: int, zero: int) -> Event:
     """A span as an event of the kind "complete", in microseconds."""
     name, start, end, *values = span
-    keys, shown = (VALUES[name], values) if name in VALUES else (ASIDE_VALUES, [value for value in values if value])
+    keys, shown = (
+        (SPAN_FIELDS[name], values)
+        if name in SPAN_FIELDS
+        else (BACKGROUND_FIELDS, [value for value in values if value])
+    )
     args = {"args": dict(zip(keys, shown, strict=False))} if shown else {}
     timing = {"ts": (start - zero) / 1e3, "dur": (end - start) / 1e3}
     return {"ph": "X", "name": name, "pid": rank, "tid": row, **timing, **args}

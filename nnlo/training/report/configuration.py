@@ -18,13 +18,13 @@ from nnlo.training.config.core import (
     TrainingArguments,
 )
 from nnlo.training.config.devices import DeviceArguments
-from nnlo.training.config.faults import SurvivalArguments
+from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.ranks import RanksArguments
-from nnlo.training.config.reading import ReadingArguments
+from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.weights import WeightsArguments
-from nnlo.training.formatting import DASH, format_occurrences, seconds, size
+from nnlo.training.formatting import DASH, format_duration, format_occurrences, format_size
 from nnlo.training.plots.series import History
-from nnlo.training.profiling.session import ObserveArguments
+from nnlo.training.profiling.session import MonitoringArguments
 from nnlo.training.replay import ReplayArguments
 from nnlo.training.report.tables import recorded_peak_memory
 
@@ -33,17 +33,17 @@ _SECTIONS = (
     ModelArguments,
     WeightsArguments,
     DataArguments,
-    ReadingArguments,
+    DataLoadingArguments,
     TrainingArguments,
     OptimizerArguments,
     ScheduleArguments,
     RanksArguments,
     DeviceArguments,
-    SurvivalArguments,
+    FaultToleranceArguments,
     CheckpointArguments,
     ReplayArguments,
     OutputArguments,
-    ObserveArguments,
+    MonitoringArguments,
 )
 
 #: The entries of a history that the report shows elsewhere.
@@ -123,7 +123,7 @@ def environment_list(history: History) -> list[tuple[str, str]]:
             for key, value in rest
             if value not in (None, {}, [])
         ),
-        ("peak memory, rank 0", size(recorded_peak_memory(history, "0"))),
+        ("peak memory, rank 0", format_size(recorded_peak_memory(history, "0"))),
         ("nnlo", str(history.get("nnlo", DASH))),
         *((str(name), str(version)) for name, version in versions.items()),
     ]
@@ -138,7 +138,7 @@ def _format_value(value: Any, key: str = "") -> str:
     if isinstance(value, list):
         return format_occurrences(_format_value(item) for item in value)
     if key == "seconds":
-        return seconds(value)
+        return format_duration(value)
     if isinstance(value, float):
         return f"{value:.10g}"
     return f"{value:,}" if isinstance(value, int) and key != "seed" else str(value)

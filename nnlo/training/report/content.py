@@ -6,7 +6,15 @@ from datetime import datetime
 from typing import NamedTuple
 
 from nnlo.topology import Topology
-from nnlo.training.formatting import DASH, format_count, format_metric, format_rate, is_finite_number, plural, seconds
+from nnlo.training.formatting import (
+    DASH,
+    format_count,
+    format_duration,
+    format_metric,
+    format_rate,
+    is_finite_number,
+    pluralize,
+)
 from nnlo.training.plots.curves import describe_mode
 from nnlo.training.plots.series import (
     Curve,
@@ -58,10 +66,10 @@ def _describe_workers(history: History) -> str:
     hosts = len(set(map(str, history.get("hosts") or ())))
     arguments = history.get("arguments") or {}
     topology = Topology.of(ranks, arguments.get("n_masters") or 1, arguments.get("n_processes") or 1)
-    masters = plural(topology.masters, "master") if topology.masters > 1 else "master"
+    masters = pluralize(topology.masters, "master") if topology.masters > 1 else "master"
     team = f" of {topology.processes} ranks" if topology.processes > 1 else ""
-    where = f" on {plural(hosts, 'host')}" if hosts else ""
-    return f"{masters} and {plural(topology.workers, 'worker')}{team}{where}"
+    where = f" on {pluralize(hosts, 'host')}" if hosts else ""
+    return f"{masters} and {pluralize(topology.workers, 'worker')}{team}{where}"
 
 
 def _format_start_time(history: History) -> str:
@@ -90,10 +98,10 @@ def summary_tiles(history: History) -> list[Tile]:
     if skipped := sum(epoch_curve(history, "skipped", lambda entry: entry.get("skipped", 0)).finite_values):
         all_tiles.append(Tile("Skipped batches", format_count(skipped), "they could not be read"))
     if lost := history.get("lost"):
-        losses = ", ".join(f"rank {event.get('rank')} after {seconds(event.get('seconds'))}" for event in lost)
+        losses = ", ".join(f"rank {event.get('rank')} after {format_duration(event.get('seconds'))}" for event in lost)
         all_tiles.append(Tile("Lost workers", format_count(len(lost)), losses))
     if restored := history.get("restored"):
-        restarts = ", ".join(f"after {seconds(event.get('seconds'))}" for event in restored)
+        restarts = ", ".join(f"after {format_duration(event.get('seconds'))}" for event in restored)
         all_tiles.append(Tile("Restored", f"{format_count(len(restored))} time{'s' * (len(restored) != 1)}", restarts))
     return all_tiles
 
@@ -146,9 +154,9 @@ def _time_tile(history: History) -> Tile:
     """The time until the last epoch ended, and beside it the total, which includes the last validation."""
     epochs = training_seconds(history)
     total = read_number(history, lambda history: history["seconds"])
-    parts = [plural(len(history["epochs"]), "epoch")]
-    parts += [f"{seconds(total)} in all"] if is_finite_number(total) else []
-    return Tile("Time", seconds(epochs), "; ".join(parts))
+    parts = [pluralize(len(history["epochs"]), "epoch")]
+    parts += [f"{format_duration(total)} in all"] if is_finite_number(total) else []
+    return Tile("Time", format_duration(epochs), "; ".join(parts))
 
 
 def _staleness_tile(history: History) -> Tile:

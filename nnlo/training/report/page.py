@@ -7,18 +7,18 @@ from typing import Any
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
-from nnlo.training.io.atomic import replacing
+from nnlo.training.io.atomic import atomic_write
 from nnlo.training.plots.series import History
 from nnlo.training.report import charts, configuration, content, load, tables
 
 
 def write_report(path: Path, history: History) -> None:
     """Write the page to `path`. Raises DataError if it cannot be written."""
-    with replacing(path) as temporary:
-        temporary.write_text(page(history), encoding="utf-8", errors="backslashreplace")
+    with atomic_write(path) as temporary:
+        temporary.write_text(render_page(history), encoding="utf-8", errors="backslashreplace")
 
 
-def page(history: History) -> str:
+def render_page(history: History) -> str:
     """The report as self-contained HTML; all text from the history is escaped."""
     loader = PackageLoader("nnlo.training", "report")
     environment = Environment(

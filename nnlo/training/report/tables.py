@@ -11,12 +11,12 @@ from typing import NamedTuple
 from nnlo.training.formatting import (
     DASH,
     format_count,
+    format_duration,
     format_metric,
+    format_percent,
     format_rate,
+    format_size,
     is_finite_number,
-    percent,
-    seconds,
-    size,
 )
 from nnlo.training.plots.series import (
     Entry,
@@ -109,7 +109,8 @@ def worker_table(history: History) -> ReportTable:
     refused = [name for name in _UNAPPLIED_KEYS if any(row.sums[name] > 0 for row in totals)]
     columns = ["rank", "-host", "samples", "samples/s", "updates", *refused, "-computing", ""]
     rows = [
-        [*_cells_before_bar(row, refused), percent(row.busy, row.elapsed), *_cells_after_bar(row)] for row in totals
+        [*_cells_before_bar(row, refused), format_percent(row.busy, row.elapsed), *_cells_after_bar(row)]
+        for row in totals
     ]
     return ReportTable(
         [*columns, "", "not computing", "up", "down", "peak memory"], rows, [row.share for row in totals]
@@ -123,8 +124,13 @@ def _cells_before_bar(totals: WorkerSummary, refused: Sequence[str]) -> list[str
 
 
 def _cells_after_bar(totals: WorkerSummary) -> list[str]:
-    busy = [seconds(totals.busy), seconds(totals.elapsed - totals.busy)]
-    return [*busy, size(totals.sums["bytes_up"]), size(totals.sums["bytes_down"]), size(totals.memory)]
+    busy = [format_duration(totals.busy), format_duration(totals.elapsed - totals.busy)]
+    return [
+        *busy,
+        format_size(totals.sums["bytes_up"]),
+        format_size(totals.sums["bytes_down"]),
+        format_size(totals.memory),
+    ]
 
 
 def _sum_over(entries: Sequence[Entry], key: str) -> float:
@@ -150,7 +156,14 @@ def traffic_table(history: History) -> ReportTable:
     for name, key in (("Up, to the master", "bytes_up"), ("Down, to the workers", "bytes_down")):
         amount = _sum_over(history["epochs"], key)
         per_update, speed = (amount / divisor if divisor > 0 else math.nan for divisor in (updates, elapsed))
-        rows.append([name, size(amount), size(per_update), f"{size(speed)}/s" if is_finite_number(speed) else DASH])
+        rows.append(
+            [
+                name,
+                format_size(amount),
+                format_size(per_update),
+                f"{format_size(speed)}/s" if is_finite_number(speed) else DASH,
+            ]
+        )
     return ReportTable(["-", "in all", "for an update", "rate"], rows)
 
 
@@ -167,7 +180,7 @@ def _count_columns(history: History) -> list[Column]:
     counts = [(name, _cell_formatter(format_count, name)) for name in ("samples", "updates", *refused)]
     return [
         ("epoch", _cell_formatter(format_count, "epoch")),
-        ("ends after", _cell_formatter(seconds, "seconds")),
+        ("ends after", _cell_formatter(format_duration, "seconds")),
         *counts,
     ]
 
@@ -191,8 +204,8 @@ def _speed_columns() -> list[Column]:
     return [
         ("staleness, mean (largest)", _format_staleness),
         ("samples/s", _cell_formatter(format_rate, "samples_per_second")),
-        ("up", _cell_formatter(size, "bytes_up")),
-        ("down", _cell_formatter(size, "bytes_down")),
+        ("up", _cell_formatter(format_size, "bytes_up")),
+        ("down", _cell_formatter(format_size, "bytes_down")),
     ]
 
 

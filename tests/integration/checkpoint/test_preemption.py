@@ -20,7 +20,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, Finished, OptionsError, Preempted, PreemptedWithoutCheckpoint, TrainingError
 from nnlo.roles.server.shm_worker import AsyncSharedMemoryWorker
 from nnlo.roles.server.worker import Worker
-from nnlo.training.checkpoint.store import Draft
+from nnlo.training.checkpoint.store import CheckpointDraft
 from tests.integration.checkpoint.test_resume import (
     EPOCHS,
     EXACT,
@@ -70,10 +70,10 @@ def test_without_a_checkpoint_there_is_nothing_to_go_on_from(
 ) -> None:
     """The exit code must not be the one with which batch systems run a job again."""
 
-    def full(draft: Draft, *_: object) -> Path:
+    def full(draft: CheckpointDraft, *_: object) -> Path:
         raise DataError("no space left")
 
-    monkeypatch.setattr(Draft, "finish", full)
+    monkeypatch.setattr(CheckpointDraft, "finish", full)
     size, options = EXACT[what]
     with pytest.raises(
         PreemptedWithoutCheckpoint, match="stopped by SIGUSR1, and no checkpoint could be written"
@@ -89,14 +89,14 @@ def test_a_preempted_job_has_not_failed_if_its_last_checkpoint_finds_no_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It goes on from the one before, also if nothing else holds the weights."""
-    finish = Draft.finish
+    finish = CheckpointDraft.finish
 
-    def full(draft: Draft, about: Any, name: str) -> Path:
+    def full(draft: CheckpointDraft, about: Any, name: str) -> Path:
         if name != "000001":
             raise DataError("no space left")
         return finish(draft, about, name)
 
-    monkeypatch.setattr(Draft, "finish", full)
+    monkeypatch.setattr(CheckpointDraft, "finish", full)
     made = MPIManager(
         None, Rows(*labelled(40), 8), Algo("sgd"), Built(network), 4, ["all"], None, output=tmp_path, save_model=False,
         checkpoint=tmp_path / "cp", checkpoint_interval=1, callbacks=[Told(60)],

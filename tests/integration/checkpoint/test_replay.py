@@ -11,7 +11,7 @@ import pytest
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError, TrainingError
-from nnlo.training.replay import Record, read_record
+from nnlo.training.replay import RecordedRunWriter, read_recorded_run
 from tests.integration.checkpoint.test_preemption import Told
 from tests.integration.checkpoint.test_resume import BATCH, SAMPLES, algo_of, network, same_figures, sgd
 from tests.support.jobs import Rows, Run, labelled, same_bits, train_here
@@ -70,7 +70,7 @@ def test_what_follows_a_checkpoint_is_repeated_too(tmp_path: Path) -> None:
 
 def test_a_record_is_some_bytes_a_message(tmp_path: Path) -> None:
     run = learn(1, sgd(), record=tmp_path / "r")
-    found = read_record(tmp_path / "r")
+    found = read_recorded_run(tmp_path / "r")
     assert found.digest is not None and len(found.codes) == len(run.delays) + 2 * 3, "hello, updates and bye"
     assert set(found.codes) == {1, 2, 3}
 
@@ -144,19 +144,21 @@ def test_what_cannot_be_recorded(more: dict[str, Any], said: str, tmp_path: Path
 def test_a_preempted_job_has_recorded_until_then(tmp_path: Path) -> None:
     with pytest.raises(Exception, match="stopped by SIGUSR1"):
         learn(1, sgd(), record=tmp_path / "r", checkpoint=tmp_path / "cp", callbacks=[Told(100)])
-    assert read_record(tmp_path / "r").digest is None and len(read_record(tmp_path / "r").codes) > 10
+    assert read_recorded_run(tmp_path / "r").digest is None and len(read_recorded_run(tmp_path / "r").codes) > 10
 
 
 def test_what_was_not_written_yet_is_written_when_it_is_closed(tmp_path: Path) -> None:
-    record = Record(tmp_path / "r", {"ranks": 3})
+    record = RecordedRunWriter(tmp_path / "r", {"ranks": 3})
     record.add(1, 2, 3)
     record.close()
-    assert list(read_record(tmp_path / "r").codes) == [1, 2, 3] and read_record(tmp_path / "r").about == {"ranks": 3}
+    assert list(read_recorded_run(tmp_path / "r").codes) == [1, 2, 3] and read_recorded_run(
+        tmp_path / "r"
+    ).job_info == {"ranks": 3}
 
 
 def test_no_record_is_replaced(tmp_path: Path) -> None:
     for rank in (1, 2, 3):
-        record = Record(tmp_path / "r", {"ranks": 3})
+        record = RecordedRunWriter(tmp_path / "r", {"ranks": 3})
         record.add(rank)
         record.close()
-    assert [read_record(tmp_path / name).codes[0] for name in ("r.1", "r.2", "r")] == [1, 2, 3]
+    assert [read_recorded_run(tmp_path / name).codes[0] for name in ("r.1", "r.2", "r")] == [1, 2, 3]

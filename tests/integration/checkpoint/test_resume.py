@@ -16,7 +16,7 @@ from nnlo import Algo
 from nnlo.comm.costs import Costs, Fault
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
-from nnlo.training.checkpoint.store import Saved
+from nnlo.training.checkpoint.store import SavedCheckpoint
 from tests.integration.server.test_asynchronous import OneHot
 from tests.support.jobs import Rows, Run, labelled, on_one_host, same_bits, train_here
 
@@ -175,7 +175,7 @@ def test_their_clock_goes_back_with_the_epoch(mode: str, tmp_path: Path) -> None
     """The epoch starts over, since the batches of another number of workers are others."""
     split = {"data_split": "even", "checkpoint": tmp_path}
     learn(5, Algo("sgd", mode=mode), checkpoint_every="0.001s", keep=99, **split)
-    middle = next(folder for folder in kept_in(tmp_path) if Saved(folder).about["samples"] % SAMPLES > 0)
+    middle = next(folder for folder in kept_in(tmp_path) if SavedCheckpoint(folder).manifest["samples"] % SAMPLES > 0)
     run = learn(4, Algo("sgd", mode=mode), restore=middle, data_split="even")
     assert [entry["samples"] for entry in run.history["epochs"]] == [SAMPLES, 2 * SAMPLES]
 
@@ -191,7 +191,7 @@ def test_an_epoch_starts_over_for_workers_with_other_parts_of_the_data(
     learn(4, Algo("sgd", **options), world=world, checkpoint=tmp_path, checkpoint_every="0.001s", keep=99, **split)
     for folder in kept_in(tmp_path)[:-1]:
         run = learn(1 + workers, Algo("sgd", **options), restore=folder, **split)
-        closed = int(Saved(folder).about["epoch"])
+        closed = int(SavedCheckpoint(folder).manifest["epoch"])
         assert [entry["samples"] for entry in run.history["epochs"]] == [SAMPLES, 2 * SAMPLES, 3 * SAMPLES]
         trained = [sum(rank["samples"] for rank in entry["ranks"].values()) for entry in run.history["epochs"]]
         assert trained[closed:] == [SAMPLES] * (3 - closed)
@@ -260,7 +260,7 @@ def test_the_best_checkpoint_is_one_at_the_end_of_an_epoch(mode: str, tmp_path: 
     options = {"lr": 2.0, "checkpoint_every": "0.01s", "keep": 99, "keep_best": ["val_loss"]}
     algo = Algo("sgd", mode=mode, lr=options.pop("lr"))
     run = learn(4, algo, epochs=5, checkpoint=tmp_path, checkpoint_interval=2, **options)
-    epochs = {path.name: Saved(path).about["epoch"] for path in kept_in(tmp_path)}
+    epochs = {path.name: SavedCheckpoint(path).manifest["epoch"] for path in kept_in(tmp_path)}
     assert len(epochs) > 5, "some are written within epochs"
     losses = {entry["epoch"]: entry["val_loss"] for entry in run.history["epochs"]}
     assert int(epochs[(tmp_path / "best").read_text().strip()]) == min((2, 4, 5), key=losses.__getitem__)

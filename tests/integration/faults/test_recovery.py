@@ -21,7 +21,7 @@ from nnlo.roles.peers import worker as peer_worker
 from nnlo.roles.peers.coordinator import PeerCoordinator
 from nnlo.roles.peers.state import NOT_BEGUN
 from nnlo.roles.peers.worker import PeerWorker
-from nnlo.training.checkpoint.store import Saved
+from nnlo.training.checkpoint.store import SavedCheckpoint
 from tests.integration.checkpoint.test_resume import EXACT, algo_of, kept_in, network
 from tests.integration.server.test_asynchronous import OneHot
 from tests.support.jobs import Rows, Run, labelled, train_here
@@ -222,8 +222,8 @@ def test_a_checkpoint_that_a_loss_breaks_off_is_made_later(
         comm, data, algo_of(options), network, epochs=3, val=val, checkpoint=tmp_path, checkpoint_interval=1, keep=9
     )
     assert run.history["outcome"] == "done" and run.history["lost"][0]["samples"] == SAMPLES
-    first, *_ = (Saved(folder) for folder in kept_in(tmp_path))
-    assert SAMPLES < first.about["samples"] < 2 * SAMPLES, "it is due as soon as they have come together"
+    first, *_ = (SavedCheckpoint(folder) for folder in kept_in(tmp_path))
+    assert SAMPLES < first.manifest["samples"] < 2 * SAMPLES, "it is due as soon as they have come together"
 
 
 @pytest.mark.parametrize(("seed", "begun"), [(3, [NOT_BEGUN, 0]), (5, [NOT_BEGUN, NOT_BEGUN])])

@@ -211,7 +211,7 @@ def test_a_worker_that_hangs_while_it_sends_its_state_is_lost(tmp_path: Path) ->
 
 
 def test_where_no_rank_outlives_another_one_that_hangs_ends_the_job(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(VirtualTransport, "outlive", lambda self, peer: False)
+    monkeypatch.setattr(VirtualTransport, "evict", lambda self, peer: False)
     world = VirtualWorld(4, costs=Costs(compute=1e-3), faults=[Fault(2, 3, FaultKind.STALL, seconds=100.0)])
     with pytest.raises(TrainingError, match=r"nothing was heard of rank 2 on .* for 20 s .twice --stall-timeout"):
         one_hot(world, epochs=3, manager={"stall_timeout": 10.0})
@@ -230,8 +230,8 @@ class Doomed(VirtualWorld):
         self._doom = peer, moment
         super().__init__(size, costs=Costs(compute=1e-4, notice=1e-6))
 
-    def _begin(self) -> None:
-        super()._begin()
+    def _reset(self) -> None:
+        super()._reset()
         peer, moment = self._doom
         self.at(moment, lambda: self.die(self.processes[peer]))
 

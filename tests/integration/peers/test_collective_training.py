@@ -75,7 +75,7 @@ def zero() -> nn.Module:
 def reduced(monkeypatch: pytest.MonkeyPatch) -> set[int]:
     """The bytes of the vectors that are reduced, whose sums are complete when they are used."""
     sizes: set[int] = set()
-    allreduce, average = VirtualTransport.allreduce, BucketedAllReduce.reduce
+    allreduce, average = VirtualTransport.all_reduce, BucketedAllReduce.reduce
 
     def recorded(transport: VirtualTransport, memory: Tensor) -> Waitable:
         sizes.add(memory.nbytes)
@@ -85,7 +85,7 @@ def reduced(monkeypatch: pytest.MonkeyPatch) -> set[int]:
         assert all(source.ready for source in reducing.started)
         return await average(reducing, *arguments)
 
-    monkeypatch.setattr(VirtualTransport, "allreduce", recorded)
+    monkeypatch.setattr(VirtualTransport, "all_reduce", recorded)
     monkeypatch.setattr(BucketedAllReduce, "reduce", checked)
     return sizes
 

@@ -55,7 +55,7 @@ class Nodes:
         self.state = []
         for node, x in enumerate(self.x):
             place = InitContext(
-                1 + node, nodes, layout, optimizer=algo.optimizer, neighbours=len(self.mixings[0].heard_by(node))
+                1 + node, nodes, layout, optimizer=algo.optimizer, neighbours=len(self.mixings[0].in_neighbours(node))
             )
             update = torch.full((self.algorithm.vectors * N,), math.nan, dtype=torch.float64)
             self.state.append(self.algorithm.init(x, update, place))

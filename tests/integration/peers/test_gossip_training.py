@@ -311,7 +311,7 @@ def test_a_node_that_stops_before_it_sends_its_weights_sends_those_of_the_next_s
 
     async def failing(self: GossipWorker) -> None:
         if self.transport.id == 2:
-            await self.transport.perish("it is told to")
+            await self.transport.kill_self("it is told to")
         if self.transport.id == 3 and not stopped:
             stopped.append(self.progress.rounds)
             raise PeerLost(2)

@@ -18,7 +18,7 @@ STEP, STEPS = 0.007, 150
 @pytest.fixture(autouse=True)
 def fragile(monkeypatch: pytest.MonkeyPatch) -> None:
     """Ranks that survive a loss hold nothing back."""
-    monkeypatch.setattr(VirtualTransport, "survives", False)
+    monkeypatch.setattr(VirtualTransport, "is_fault_tolerant", False)
 
 
 def heard() -> tuple[list[float], list[float]]:

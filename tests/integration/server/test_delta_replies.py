@@ -13,7 +13,7 @@ from nnlo import Algo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.roles.server.store import MasterStore
 from nnlo.roles.server.worker import Worker
-from nnlo.tensors.flat import HEADER_BYTES, aligned
+from nnlo.tensors.flat import HEADER_BYTES, align_up
 from tests.integration.server.test_aggregators import Spoiled
 from tests.integration.server.test_synchronous import LR as DYADIC
 from tests.integration.server.test_synchronous import integers, linear
@@ -160,7 +160,7 @@ def test_who_is_refused_begins_from_whole_weights(synchronous: bool, masters: in
 def test_the_history_counts_the_bytes_that_the_codec_states(down: str) -> None:
     """Every update is answered once; that the generator has ended is a message too, answered without a move."""
     run = trained(1, algo(down), data((16,) * 12))
-    answer = HEADER_BYTES + aligned(2 * 8) + aligned(ALL[down])
+    answer = HEADER_BYTES + align_up(2 * 8) + align_up(ALL[down])
     ended = answer if down == "none" else HEADER_BYTES
     assert run.history["epochs"][1]["bytes_down"] == 12 * answer + ended
 

@@ -16,8 +16,8 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.compress import CodecSpec
 from nnlo.errors import OptionsError
 from nnlo.optim import Schedule
-from nnlo.tensors.flat import HEADER_BYTES, Layout, aligned
-from nnlo.training.seeds import Purpose, derived
+from nnlo.tensors.flat import HEADER_BYTES, Layout, align_up
+from nnlo.training.seeds import SeedPurpose, derive_seed
 from tests.support.codecs import tensors
 from tests.support.jobs import Batch, Batches, Run, cut, labelled, same_bits, train_here
 
@@ -69,7 +69,7 @@ def largest(p: Tensor, layout: Layout, step: int) -> Tensor:
 
 def stochastic(p: Tensor, layout: Layout, step: int) -> Tensor:
     """Five levels on either side of 0, by the stream of worker 1."""
-    draws = np.random.default_rng((InitContext(1, 1, layout, derived(SEED, Purpose.ALGORITHM)).stream, step))
+    draws = np.random.default_rng((InitContext(1, 1, layout, derive_seed(SEED, SeedPurpose.ALGORITHM)).stream, step))
     parts = []
     for part in tensors(layout, p):
         width = part.norm() / 5
@@ -302,10 +302,10 @@ ALL = {"none": 82 * 8, "fp16": 82 * 2, "sign": 4 * 8 + 11, "bins:bits=4": 4 * 8 
 def test_the_history_counts_the_bytes_that_the_codec_states(text: str) -> None:
     """With 8 bytes each for loss and accuracy; and words of 64 bytes: who is ready, whose generator has ended."""
     run = trained(2, downpour(text), data())
-    whole = HEADER_BYTES + aligned(2 * 8)
-    words = [entry["bytes_up"] - len(SIZES) * (whole + aligned(ALL[text])) for entry in run.history["epochs"]]
+    whole = HEADER_BYTES + align_up(2 * 8)
+    words = [entry["bytes_up"] - len(SIZES) * (whole + align_up(ALL[text])) for entry in run.history["epochs"]]
     assert words == [3 * HEADER_BYTES, 2 * HEADER_BYTES, 3 * HEADER_BYTES]
-    weights = HEADER_BYTES + aligned(2 * 8) + aligned(ALL["none"])
+    weights = HEADER_BYTES + align_up(2 * 8) + align_up(ALL["none"])
     assert run.history["epochs"][1]["bytes_down"] >= len(SIZES) * weights
     spec = CodecSpec.of(text)
     assert spec is None or spec.build(layout()).nbytes == ALL[text]
@@ -313,7 +313,7 @@ def test_the_history_counts_the_bytes_that_the_codec_states(text: str) -> None:
 
 def test_buffers_travel_beside_what_is_compressed() -> None:
     run = trained(2, downpour("topk:ratio=0.1"), data(), make=normalised)
-    body = aligned(2 * 8) + aligned(8) + aligned(12 * 8) + aligned(9 * 12)
+    body = align_up(2 * 8) + align_up(8) + align_up(12 * 8) + align_up(9 * 12)
     assert run.history["epochs"][0]["bytes_up"] == len(SIZES) * (HEADER_BYTES + body) + 3 * HEADER_BYTES
 
 

@@ -24,7 +24,7 @@ async def main(transport: Transport) -> list[int]:
 
 
 try:
-    TrialWorld(COMM).everywhere(prepare, undo=lambda _: None)
+    TrialWorld(COMM).run_on_all(prepare, undo=lambda _: None)
 except TrialFailed as failed:
     if (left := TrialWorld(COMM.Shrink()).run(main)) is not None:
         print(failed, left, flush=True)

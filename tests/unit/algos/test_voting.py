@@ -14,7 +14,7 @@ from torch import Tensor
 from nnlo.algos.sign import Sign, SignOptions
 from nnlo.algos.vote import BinnedVote, BinnedVoteOptions
 from nnlo.algos.voting import Voting, fill_zeros, rounded_mean
-from nnlo.compress.levels import whole_type
+from nnlo.compress.levels import smallest_int_type
 from nnlo.optim import OptimizerSpec
 from nnlo.tensors.ops import BLOCK
 from tests.support.voting import Workers
@@ -201,7 +201,7 @@ def test_the_mean_is_that_of_whole_numbers(most: int, count: int, dtype: torch.d
     """Sums of 63 and 25 workers just fit into a byte; those of 600 are beyond what float32 can count."""
     votes = torch.randint(-most, most + 1, (count, 500), generator=torch.Generator().manual_seed(0))
     votes[:, 0], votes[:, 1], votes[:, 2], votes[:, 3], votes[0, 3] = most, -most, 0, most, most - 1
-    votes = votes.to(dtype or whole_type(most))
+    votes = votes.to(dtype or smallest_int_type(most))
     whole = votes.to(torch.int64).sum(0).tolist()
     found = rounded_mean(list(votes), most, count, torch.empty(500))
     assert found.tolist() == [away(total, count) for total in whole]

@@ -13,19 +13,19 @@ import pytest
 from nnlo.comm.base import Transport
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.optimize.block import CoordinatorLink, Trainer, Weights
-from nnlo.optimize.coordinator import Watcher
-from nnlo.optimize.journal import Record, read_record
+from nnlo.optimize.block import CoordinatorLink, TrialTrainer, WeightsSerializer
+from nnlo.optimize.coordinator import SearchObserver
+from nnlo.optimize.journal import TrialJournal, read_trial_journal
 from nnlo.optimize.objective import FigureOfMerit
-from nnlo.optimize.plan import searched
-from nnlo.optimize.protocol import EpochDecision, Outcome, Work
+from nnlo.optimize.plan import run_search
+from nnlo.optimize.protocol import EpochDecision, TrialAssignment, TrialOutcome
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.search import Search
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Real, Space
 from nnlo.optimize.trial import BusyInterval, Status
 from nnlo.topology import Blocks
-from nnlo.training.signals import Signals
+from nnlo.training.signals import SignalCatcher
 
 NAMES = ("functions", "searches", "pruning", "optimize")
 
@@ -160,25 +160,29 @@ def test_the_table(parts: dict[str, Any]) -> None:
 # What pruning gains.
 
 
-class Clocked(Trainer):
+class Clocked(TrialTrainer):
     """An epoch takes a second or so; `seen` is when each ended, and its figure."""
 
     def __init__(self) -> None:
         self.seen: list[tuple[float, float]] = []
 
     async def train(
-        self, group: Transport, work: Work, talk: CoordinatorLink | None
-    ) -> tuple[Outcome | None, Weights | None]:
+        self, group: Transport, work: TrialAssignment, talk: CoordinatorLink | None
+    ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
         if talk is None:
             return None, None
-        for epoch in range(work.known + 1, 10):
+        for epoch in range(work.reported_epochs + 1, 10):
             await group.compute(lambda: None, 1)
             figure = work.parameters["x"] + 1 / epoch
             self.seen.append((group.clock(), figure))
-            if (await talk.epoch(epoch, figure)).say is not EpochDecision.ON:
+            if (await talk.report_epoch(epoch, figure)).decision is not EpochDecision.CONTINUE:
                 break
-        status = {EpochDecision.ON: Status.DONE, EpochDecision.REST: Status.RESTING, EpochDecision.STOP: Status.PRUNED}
-        return Outcome(status[talk.last.say], reason=talk.last.reason), None
+        status = {
+            EpochDecision.CONTINUE: Status.DONE,
+            EpochDecision.PAUSE: Status.RESTING,
+            EpochDecision.STOP: Status.PRUNED,
+        }
+        return TrialOutcome(status[talk.verdict.decision], reason=talk.verdict.reason), None
 
 
 @pytest.mark.parametrize(("pruner", "jitter", "off"), [("none", 0.2, 1.0), ("asha:reduction=3", 0.0, 0.01)])
@@ -188,14 +192,16 @@ def test_a_record_tells_when_each_epoch_ended(
     """Exactly so where epochs take all the same; otherwise the ends of trials are right, and others about so."""
     trainer = Clocked()
 
-    def make(clock: Callable[[], float]) -> tuple[Search, Watcher]:
+    def make(clock: Callable[[], float]) -> tuple[Search, SearchObserver]:
         searcher = SEARCHERS["random"](Space([Real("x", 0.0, 1.0)]), 1, 30)
         figure = FigureOfMerit.of("val_loss")
-        return Search(searcher, pruner_of(pruner, 9, 30), figure, clock, Record.begin(tmp_path, {})), Watcher()
+        return Search(
+            searcher, pruner_of(pruner, 9, 30), figure, clock, TrialJournal.create(tmp_path, {})
+        ), SearchObserver()
 
     world = VirtualWorld(5, costs=Costs(compute=1.0, jitter=jitter))
-    world.run(lambda transport: searched(transport, Blocks.of(5, 2), make, trainer, Signals()))
-    record = read_record(tmp_path)
+    world.run(lambda transport: run_search(transport, Blocks.of(5, 2), make, trainer, SignalCatcher()))
+    record = read_trial_journal(tmp_path)
     assert record is not None
     began = [line.number for line in record.lines if line.status is Status.RUNNING]
     assert sorted(set(began)) == [*range(30)] and (len(began) > 30) == (pruner != "none"), "some rest, and go on"

@@ -11,7 +11,7 @@ import pytest
 from nnlo.cli.command import Command, run
 from nnlo.drivers import TrainingDriver
 from nnlo.errors import DataError, OptionsError, TrainingError
-from nnlo.options import Options, build, option
+from nnlo.options import Options, build_options, option
 from nnlo.runtime.launcher import RANK_VARIABLES, launched_rank
 
 
@@ -150,7 +150,7 @@ def test_flags_win_over_the_file_over_the_model_over_the_defaults(tmp_path: Path
     path.write_text("lr: 1e-3\ntrial-name: filed\nloud: true\nparams: {a: 1}\n")
     given = parsed("--lr", "5", "--config", str(path), "--no-loud")
     assert given == {"lr": 5.0, "trial_name": "filed", "loud": False, "params": {"a": 1}}
-    first = build(First, given, {"lr": 7.0, "trial_name": "model", "train_data": "model.list", "other": 3})
+    first = build_options(First, given, {"lr": 7.0, "trial_name": "model", "train_data": "model.list", "other": 3})
     assert (first.lr, first.trial_name, first.train_data, first.target) == (5.0, "filed", Path("model.list"), None)
 
 

@@ -54,7 +54,7 @@ def opened(hosts: tuple[HostEndpoint, HostEndpoint]) -> tuple[Box, Box]:
     """A channel between the two, whose ends know of each other."""
     boxes = Box(), Box()
     for host, box, peer in zip(hosts, boxes, (1, 0), strict=True):
-        host.open(7, box, peer, host.storage(100).fill_(1 + peer), 100)
+        host.open(7, box, peer, host.alloc(100).fill_(1 + peer), 100)
     while not all(box.memory is not None for box in boxes):
         for host in hosts:
             host.wait(0.01)
@@ -81,20 +81,20 @@ def test_waiting_for_the_other_end_checks_liveness(hosts: tuple[HostEndpoint, Ho
     class Watched:
         looks = 0
 
-        def storage(self, nbytes: int) -> Tensor:
-            return hosts[0].storage(nbytes)
+        def alloc(self, nbytes: int) -> Tensor:
+            return hosts[0].alloc(nbytes)
 
         def progress(self) -> None:
             pass
 
-        def look(self) -> None:
+        def check_liveness(self) -> None:
             self.looks += 1
             if self.looks == 3:
                 raise LauncherLost
 
     channel = SharedChannel(hosts[0], Watched(), 1, 7, 100)  # type: ignore[arg-type]
     with pytest.raises(LauncherLost):
-        channel.slot(100)
+        channel.send_buffer(100)
 
 
 def test_ends_of_a_channel_see_each_others_memory(hosts: tuple[HostEndpoint, HostEndpoint]) -> None:
@@ -106,7 +106,7 @@ def test_ends_of_a_channel_see_each_others_memory(hosts: tuple[HostEndpoint, Hos
 def test_a_channel_is_opened_once(hosts: tuple[HostEndpoint, HostEndpoint]) -> None:
     opened(hosts)
     with pytest.raises(ProtocolError, match="rank 0 opens a channel to rank 1 twice"):
-        hosts[0].open(7, Box(), 1, hosts[0].storage(100), 100)
+        hosts[0].open(7, Box(), 1, hosts[0].alloc(100), 100)
 
 
 @pytest.mark.parametrize("notice", [b"", b"hi", GREETING.pack(5), GREETING.pack(0)])

@@ -19,7 +19,7 @@ ROUNDS = 2000
 @pytest.fixture
 def mutex() -> tuple[Mutex, memoryview]:
     """A lock, and a number beside it, both shared with the processes that this one forks."""
-    memory = Segments().storage(MUTEX_BYTES + 8)
+    memory = Segments().alloc(MUTEX_BYTES + 8)
     return Mutex(memory, creates=True), memory[MUTEX_BYTES:].numpy().data.cast("q")
 
 

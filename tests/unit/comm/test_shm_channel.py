@@ -33,7 +33,7 @@ class Ends:
         token = os.urandom(8).hex()
         self.hosts = [HostEndpoint(token, rank, frozenset({0, 1})) for rank in (0, 1)]
         self.sender, self.receiver = (
-            SharedChannel(host, Mock(storage=host.storage), 1 - host.rank, 7, ROOM) for host in self.hosts
+            SharedChannel(host, Mock(alloc=host.alloc), 1 - host.rank, 7, ROOM) for host in self.hosts
         )
         for host in self.hosts * 4:
             host.wait(0)
@@ -42,12 +42,12 @@ class Ends:
             host.wait(0)
 
     def send(self, k: int, nbytes: int, memory: Tensor | None = None) -> SendRequest:
-        memory = self.hosts[0].storage(nbytes) if memory is None else memory
+        memory = self.hosts[0].alloc(nbytes) if memory is None else memory
         memory[HEADER_BYTES:nbytes] = k
         return self.sender.send(Header(Kind.UPDATE, version=k, nbytes=nbytes), memory)
 
     def take(self) -> tuple[int, int]:
-        header = self.receiver.take()
+        header = self.receiver.recv_header()
         assert (self.receiver.incoming[HEADER_BYTES : header.nbytes] == header.version).all()
         return header.version, header.nbytes
 
@@ -67,7 +67,7 @@ def test_a_short_message_for_a_free_inbox_needs_no_socket(
     nbytes: int, ordered: bool, ends: Ends, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shared, "ORDERED", ordered)
-    ends.receiver.post()
+    ends.receiver.post_recv()
     sent = ends.send(5, nbytes)
     assert ends.receiver.ready == (ordered and nbytes <= MAX_DELIVERED_BYTES)
     began = time.monotonic()
@@ -77,12 +77,12 @@ def test_a_short_message_for_a_free_inbox_needs_no_socket(
 
 
 def test_a_header_without_payload_wakes_its_receiver(ends: Ends) -> None:
-    ends.receiver.post()
-    ends.sender.tell(Header(Kind.STOP))
+    ends.receiver.post_recv()
+    ends.sender.send_header(Header(Kind.STOP))
     assert ends.receiver.ready
     began = time.monotonic()
     ends.hosts[1].wait(20)
-    assert time.monotonic() - began < 10 and ends.receiver.take() == Header(Kind.STOP)
+    assert time.monotonic() - began < 10 and ends.receiver.recv_header() == Header(Kind.STOP)
 
 
 @pytest.mark.parametrize("in_place", [False, True])
@@ -90,7 +90,7 @@ def test_a_header_without_payload_wakes_its_receiver(ends: Ends) -> None:
 def test_messages_keep_their_order(seed: int, in_place: bool, ends: Ends) -> None:
     """Sending, posting, listening and taking come in a random order; the sender is up to three messages ahead."""
     rng, posted, written = random.Random(seed), False, shared.SENT
-    slot = ends.sender.slot(ROOM) if in_place else None
+    slot = ends.sender.send_buffer(ROOM) if in_place else None
     sent: list[tuple[int, int]] = []
     taken: list[tuple[int, int]] = []
     for _ in range(600):
@@ -102,10 +102,10 @@ def test_messages_keep_their_order(seed: int, in_place: bool, ends: Ends) -> Non
             elif rng.randrange(2):
                 ends.send(k, nbytes)
             else:
-                ends.sender.tell(Header(Kind.UPDATE, version=k))
+                ends.sender.send_header(Header(Kind.UPDATE, version=k))
             sent.append((k, nbytes))
         elif act == 1 and not posted:
-            ends.receiver.post()
+            ends.receiver.post_recv()
             posted = True
         elif act == 2 and ends.receiver.ready:
             taken.append(ends.take())
@@ -117,31 +117,31 @@ def test_messages_keep_their_order(seed: int, in_place: bool, ends: Ends) -> Non
 
 def test_a_source_that_is_always_ready_does_not_starve_the_socket(ends: Ends) -> None:
     ends.send(1, MAX_INLINE_BYTES)
-    ends.receiver.post()
+    ends.receiver.post_recv()
     engine, busy = ProgressEngine(ends.hosts[1], Mock(size=2)), Mock(ready=True, wakes=True)
     assert engine.wait([busy, ends.receiver], None, spin=False) == [busy, ends.receiver]
 
 
 def test_what_a_lost_rank_has_delivered_is_taken_first(ends: Ends) -> None:
-    ends.receiver.post()
+    ends.receiver.post_recv()
     ends.send(1, MAX_INLINE_BYTES)
     ends.hosts[1].lose(0)
     assert ends.take() == (1, MAX_INLINE_BYTES)
     with pytest.raises(PeerLost):
-        ends.receiver.take()
+        ends.receiver.recv_header()
 
 
 def test_posting_twice_makes_room_for_one_message(ends: Ends) -> None:
-    ends.receiver.post()
-    ends.receiver.post()
+    ends.receiver.post_recv()
+    ends.receiver.post_recv()
     ends.send(1, MAX_INLINE_BYTES)
     ends.send(2, MAX_INLINE_BYTES)
     assert ends.take() == (1, MAX_INLINE_BYTES)
 
 
 def test_a_message_is_taken_once(ends: Ends) -> None:
-    ends.receiver.post()
+    ends.receiver.post_recv()
     ends.send(1, MAX_INLINE_BYTES)
     ends.take()
     with pytest.raises(ProtocolError, match="no message from rank 0"):
-        ends.receiver.take()
+        ends.receiver.recv_header()

@@ -42,7 +42,7 @@ def hear(group: SharedGroup) -> None:
 
 
 def vector(group: SharedGroup, value: float) -> Tensor:
-    return group.host.storage(64 * 4).view(torch.float32).fill_(value)
+    return group.host.alloc(64 * 4).view(torch.float32).fill_(value)
 
 
 def test_a_sum_is_kept_for_ranks_that_finish_a_later_collective_first(
@@ -52,16 +52,16 @@ def test_a_sum_is_kept_for_ranks_that_finish_a_later_collective_first(
     monkeypatch.setattr(shared_group, "SHORT", 0)
     first, last = ([vector(group, value) for group in groups] for value in (1.0, 100.0))
     rows = [torch.zeros(3, 2) for _ in groups]
-    sums: list[Waitable] = [group.allreduce(memory) for group, memory in zip(groups, first, strict=True)]
+    sums: list[Waitable] = [group.all_reduce(memory) for group, memory in zip(groups, first, strict=True)]
     hear(groups[0])
-    gathered = [group.gather_all(torch.full((2,), 7.0), every) for group, every in zip(groups, rows, strict=True)]
+    gathered = [group.all_gather(torch.full((2,), 7.0), every) for group, every in zip(groups, rows, strict=True)]
     hear(groups[1])
     assert gathered[1].ready and not sums[1].ready
-    sums.append(groups[1].allreduce(last[1]))
+    sums.append(groups[1].all_reduce(last[1]))
     hear(groups[2])
-    sums.append(groups[2].allreduce(last[2]))
+    sums.append(groups[2].all_reduce(last[2]))
     hear(groups[0])
-    sums.append(groups[0].allreduce(last[0]))
+    sums.append(groups[0].all_reduce(last[0]))
     for group in (*reversed(groups), *groups, *groups):
         hear(group)
     assert all(source.ready for source in (*sums, *gathered))
@@ -74,7 +74,7 @@ def test_a_sum_is_kept_for_ranks_that_finish_a_later_collective_first(
 def test_a_short_vector_takes_one_round_of_messages(groups: list[SharedGroup], count: int) -> None:
     """Each of three ranks reads two other vectors of float32."""
     values = [torch.full((count,), 10.0**rank) for rank in RANKS]
-    sums = [group.allreduce(memory) for group, memory in zip(groups, values, strict=True)]
+    sums = [group.all_reduce(memory) for group, memory in zip(groups, values, strict=True)]
     hear(groups[0])
     assert sums[0].ready == (8 * count <= shared_group.SHORT)
     for group in (*groups, *groups):
@@ -88,7 +88,7 @@ def test_memory_is_used_again(groups: list[SharedGroup], short: int, monkeypatch
     monkeypatch.setattr(shared_group, "SHORT", short)
     made = set()
     for _ in range(20):
-        pending = [group.allreduce(torch.ones(64)) for group in groups]
+        pending = [group.all_reduce(torch.ones(64)) for group in groups]
         while not all(source.ready for source in pending):
             for group in groups:
                 hear(group)
@@ -98,9 +98,9 @@ def test_memory_is_used_again(groups: list[SharedGroup], short: int, monkeypatch
 
 def test_a_loss_is_raised_only_to_those_who_wait_for_the_collective(groups: list[SharedGroup]) -> None:
     """What the others say of it may come in while the rank waits for something else."""
-    source = groups[0].allreduce(torch.ones(64))
+    source = groups[0].all_reduce(torch.ones(64))
     groups[0].host.lose(2)
-    groups[1].allreduce(torch.ones(64))
+    groups[1].all_reduce(torch.ones(64))
     hear(groups[0])
     with pytest.raises(PeerLost, match="rank 2"):
         _ = source.ready

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from nnlo.comm.shutdown import SURVIVES
+from nnlo.comm.shutdown import ULFM_VARIABLE
 
 PROGRAM = """
 import atexit, sys
@@ -44,7 +44,7 @@ sys.exit(main())
 
 def test_the_exit_code_returned_by_main_is_kept() -> None:
     """Python looks up `sys.exit` before it calls the function."""
-    env = {**os.environ, SURVIVES: "1"}
+    env = {**os.environ, ULFM_VARIABLE: "1"}
     assert subprocess.run([sys.executable, "-c", MAIN], env=env, timeout=60).returncode == 3
 
 

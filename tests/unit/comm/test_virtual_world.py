@@ -133,7 +133,7 @@ def test_jitter_is_drawn_for_each_rank_from_the_seed() -> None:
 async def sent(transport: Transport, peer: int, sizes: Sequence[int], tag: int = 1) -> list[float]:
     """When each of some messages, sent at once, has left."""
     channel = transport.channel(peer, tag, max(sizes))
-    sends: list[SendRequest] = [channel.send(Header(Kind.UPDATE, nbytes=n), transport.storage(n)) for n in sizes]
+    sends: list[SendRequest] = [channel.send(Header(Kind.UPDATE, nbytes=n), transport.alloc(n)) for n in sizes]
     ends = []
     for send in sends:
         while not send.ready:
@@ -147,7 +147,7 @@ async def got(transport: Transport, peer: int, count: int, nbytes: int = 4096, t
     channel = transport.channel(peer, tag, nbytes)
     ends = []
     for _ in range(count):
-        channel.post()
+        channel.post_recv()
         await receive(transport, channel)
         ends.append(transport.clock())
     return ends
@@ -179,7 +179,7 @@ def test_messages_to_one_receiver_queue_on_its_link() -> None:
 def test_the_two_ways_of_a_link_are_apart() -> None:
     async def both(transport: Transport) -> float:
         channel = transport.channel(1 - transport.id, 1, 1024)
-        channel.post()
+        channel.post_recv()
         channel.send(Header(Kind.UPDATE, nbytes=1024))
         await receive(transport, channel)
         return transport.clock()
@@ -207,7 +207,7 @@ def test_what_is_sent_is_what_was_there_then() -> None:
 
     async def receiver(transport: Transport) -> list[int]:
         channel = transport.channel(0, 1, 128)
-        channel.post()
+        channel.post_recv()
         await receive(transport, channel)
         return channel.incoming[64:].unique().tolist()
 
@@ -221,7 +221,7 @@ async def came(transport: Transport, channels: Sequence[Channel]) -> list[float]
     """When the message of each channel had been taken, one after another."""
     ends = []
     for channel in channels:
-        channel.post()
+        channel.post_recv()
     for channel in channels:
         await receive(transport, channel)
         ends.append(transport.clock())
@@ -268,7 +268,7 @@ def test_a_receiver_continues_after_the_handling_time() -> None:
     async def main(transport: Transport) -> list[float]:
         channels = [transport.channel(peer, 1, 512) for peer in (1, 2)]
         ends = await came(transport, channels)
-        channels[0].post()
+        channels[0].post_recv()
         assert await transport.wait(channels[:1], 3.0) == []
         return [*ends, transport.clock()]
 
@@ -294,7 +294,7 @@ def test_a_rank_with_a_backlog_joins_a_collective_later() -> None:
     async def reduces(transport: Transport) -> float:
         if transport.id == 0:
             transport.channel(1, 1, 64).send(Header(Kind.HELLO))
-        await waited(transport, [transport.allreduce(torch.ones(256))])
+        await waited(transport, [transport.all_reduce(torch.ones(256))])
         return transport.clock()
 
     assert times(VirtualWorld(2, costs=replace(EXACT, handling=2.0)), reduces, reduces) == [4.0, 4.0]
@@ -313,7 +313,7 @@ def test_messages_sent_before_a_death_arrive() -> None:
 
     async def lost_at(transport: Transport) -> float:
         other = transport.channel(1, 2, 64)
-        other.post()
+        other.post_recv()
         with pytest.raises(PeerLost):
             await receive(transport, other)
         return transport.clock()
@@ -333,15 +333,15 @@ def test_a_busy_master_sets_the_pace() -> None:
         channels = {peer: transport.channel(peer, 1, 64) for peer in (1, 2, 3)}
         left = dict.fromkeys(channels.values(), exchanges)
         for channel in left:
-            channel.post()
+            channel.post_recv()
         while left:
             for source in await transport.wait(list(left)):
                 assert isinstance(source, Channel)
-                source.take()
+                source.recv_header()
                 source.send(Header(Kind.REPLY))
                 left[source] -= 1
                 if left[source]:
-                    source.post()
+                    source.post_recv()
                 else:
                     del left[source]
         return transport.clock()
@@ -350,7 +350,7 @@ def test_a_busy_master_sets_the_pace() -> None:
         channel, ends = transport.channel(0, 1, 64), []
         for _ in range(exchanges):
             await transport.compute(lambda: None, 1)
-            channel.post()
+            channel.post_recv()
             channel.send(Header(Kind.UPDATE))
             await receive(transport, channel)
             ends.append(transport.clock())
@@ -382,7 +382,7 @@ def test_collectives_share_the_links_of_their_group(count: int, end: float) -> N
         group = await transport.split(transport.rank // 2)
         assert group is not None
         began = transport.clock()
-        await waited(group, [group.allreduce(torch.ones(256)) for _ in range(count)])
+        await waited(group, [group.all_reduce(torch.ones(256)) for _ in range(count)])
         return transport.clock() - began
 
     assert times(VirtualWorld(4, costs=EXACT), *[reduces] * 4) == [end] * 4
@@ -398,9 +398,9 @@ def test_mismatched_collectives_raise(other: str) -> None:
     async def main(transport: Transport) -> None:
         odd, memory = transport.rank == 1, torch.ones(4)
         starts = {
-            "gather": lambda: transport.gather_all(memory, torch.ones(2, 4)) if odd else transport.allreduce(memory),
-            "longer": lambda: transport.allreduce(torch.ones(5) if odd else memory),
-            "type": lambda: transport.allreduce(memory.double() if odd else memory),
+            "gather": lambda: transport.all_gather(memory, torch.ones(2, 4)) if odd else transport.all_reduce(memory),
+            "longer": lambda: transport.all_reduce(torch.ones(5) if odd else memory),
+            "type": lambda: transport.all_reduce(memory.double() if odd else memory),
             "root": lambda: transport.broadcast(memory, int(odd)),
         }
         await transport.wait([starts[other]()])
@@ -412,7 +412,7 @@ def test_mismatched_collectives_raise(other: str) -> None:
 def test_a_deadline_is_kept_to_the_bit() -> None:
     async def main(transport: Transport) -> tuple[float, float]:
         silent = transport.channel(1 - transport.id, 1, 128)
-        silent.post()
+        silent.post_recv()
         assert await transport.wait([silent], 0.7) == []
         at = transport.clock()
         assert await transport.wait([silent], 0.1) == []
@@ -456,9 +456,9 @@ def test_a_death_is_noticed_after_the_last_messages() -> None:
 
     async def survives(transport: Transport) -> tuple[Kind, float]:
         channel = transport.channel(1, 1, 64)
-        channel.post()
+        channel.post_recv()
         header = await receive(transport, channel)
-        channel.post()
+        channel.post_recv()
         with pytest.raises(PeerLost, match="rank 1 is lost") as caught:
             await receive(transport, channel)
         assert caught.value.peer == 1
@@ -475,7 +475,7 @@ def test_an_all_gather_does_not_wait_for_dead_ranks(late: int, end: float) -> No
 
     async def main(transport: Transport) -> tuple[list[bytes], float]:
         await transport.compute(lambda: None, late if transport.id == 2 else 1)
-        told = await transport.allgather(bytes([transport.id]))
+        told = await transport.all_gather_bytes(bytes([transport.id]))
         return told, transport.clock()
 
     found = times(striking(FaultKind.DIE, 0), main, main, main)

@@ -7,7 +7,7 @@ import torch
 
 from nnlo.compress.topk import STRIDE, Topk, TopkOptions, _estimate_threshold, _find_candidates
 from nnlo.errors import OptionsError
-from nnlo.tensors.flat import Layout, Slot
+from nnlo.tensors.flat import Layout, TensorSlot
 from nnlo.tensors.ops import BLOCK
 from tests.support.codecs import codec_of, layout_of, random_vector, through
 
@@ -88,6 +88,6 @@ def test_values_come_before_indices_which_rise() -> None:
 
 
 def test_more_elements_than_int32_can_index_are_refused() -> None:
-    layout = Layout(torch.float32, (Slot("w", (2**31,), 0),), (), (), "")
+    layout = Layout(torch.float32, (TensorSlot("w", (2**31,), 0),), (), (), "")
     with pytest.raises(OptionsError, match="2147483648 parameters are more than its indices of 32 bits can tell"):
         Topk(TopkOptions(), layout)

@@ -277,7 +277,7 @@ def four_ranks(data, copies):
             found = await cached.copy_files(transport)
             seen.append(found.train_files)
             assert all(map(os.path.isfile, found.train_files))
-            await transport.allgather(b"")
+            await transport.all_gather_bytes(b"")
 
     seen = []
     VirtualWorld(4).run(main)

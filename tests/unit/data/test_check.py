@@ -14,9 +14,9 @@ from torch import nn
 from nnlo import Algo, Data, H5Data, MPIManager
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data import check
-from nnlo.data.check import Report, check_file, check_generator
+from nnlo.data.check import CheckReport, check_file, check_generator
 from nnlo.errors import DataError, OptionsError
-from nnlo.manager.file_consistency import same_files, same_sizes
+from nnlo.manager.file_consistency import check_same_files, check_same_sizes
 from tests.support.jobs import Batches, Built, Rows, cut, labelled
 
 
@@ -40,7 +40,7 @@ def files(tmp_path, monkeypatch):
     return ["good.h5", "bad.h5", "gone.h5", "odd.h5", "empty.h5"]
 
 
-def check_files(data, files) -> list[Report]:
+def check_files(data, files) -> list[CheckReport]:
     return [check_file(data, file) for file in files]
 
 
@@ -60,7 +60,7 @@ def test_a_line_on_each_file(files, size, monkeypatch):
     monkeypatch.setattr(check, "SLICE_BYTES", size)
     found = check_files(H5Data(4), files[:3])
     assert [str(one) for one in found] == LINES[:3]
-    assert [one.wrong for one in found] == [False, True, True]
+    assert [one.has_errors for one in found] == [False, True, True]
 
 
 def test_little_is_in_memory_at_a_time(files, monkeypatch):
@@ -264,7 +264,7 @@ def test_a_generator_that_all_take_in_turn_is_run_once():
 
 def test_a_generator_of_what_is_no_batch():
     report = check_generator(Batches([(np.zeros((2, 1)), np.zeros(2)), (np.zeros((2, 3)), np.zeros(2))]))
-    assert report.wrong and "form float (3), float () after such of form float (1), float ()" in str(report)
+    assert report.has_errors and "form float (3), float () after such of form float (1), float ()" in str(report)
 
 
 def test_ranks_with_other_lists_are_refused():
@@ -272,7 +272,7 @@ def test_ranks_with_other_lists_are_refused():
 
     def ranks(*lists):
         async def main(transport):
-            await same_files(transport, lists[transport.rank], "--train-data")
+            await check_same_files(transport, lists[transport.rank], "--train-data")
 
         VirtualWorld(len(lists)).run(main)
 
@@ -302,7 +302,7 @@ def test_hosts_with_other_files_are_refused(hosts, change, said, tmp_path):
 
     async def main(transport):
         files = [str(tmp_path / hosts[transport.rank] / file) for file in "01234"]
-        await same_sizes(transport, list(hosts), files, "--train-data")
+        await check_same_sizes(transport, list(hosts), files, "--train-data")
 
     with pytest.raises(DataError, match=said) if said else nullcontext():
         VirtualWorld(len(hosts)).run(main)

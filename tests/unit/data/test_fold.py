@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.fold import STRETCHES, Fold
-from nnlo.data.index import Index
+from nnlo.data.index import SampleIndex
 from nnlo.data.split import SplitSet
 from nnlo.errors import DataError, OptionsError
-from nnlo.training.seeds import Purpose, derived
+from nnlo.training.seeds import SeedPurpose, derive_seed
 from tests.unit.data.test_split import Numbers, rows, trained
 
 COUNTS = st.lists(st.integers(0, 200), min_size=1, max_size=8)
@@ -22,7 +22,7 @@ FOLDS = st.integers(2, 12)
 
 
 def sides(counts: Sequence[int], folds: int, seed: int = 0) -> list[tuple[SplitSet, SplitSet]]:
-    index = Index.of([str(i) for i in range(len(counts))], counts)
+    index = SampleIndex.of([str(i) for i in range(len(counts))], counts)
     return [Fold(number, folds).split(index, seed) for number in range(folds)]
 
 
@@ -67,11 +67,13 @@ def test_folds_are_drawn_by_the_seed(counts: list[int]) -> None:
 @pytest.mark.parametrize("ranks", [None, 3])
 def test_a_training_on_each_fold(ranks: int | None) -> None:
     files, counts, all_validated = ["0:40", "40:45", "45:130"], [40, 5, 85], set()
-    index = Index.of(["0", "1", "2"], counts)
+    index = SampleIndex.of(["0", "1", "2"], counts)
     for number in range(3):
         comm = VirtualWorld(ranks) if ranks else None
         history, (seen, validated) = trained(comm, Numbers(7), files, train_split=Fold(number, 3), seed=3)
-        trains, validates = (rows(one, counts) for one in Fold(number, 3).split(index, derived(3, Purpose.SPLIT)))
+        trains, validates = (
+            rows(one, counts) for one in Fold(number, 3).split(index, derive_seed(3, SeedPurpose.SPLIT))
+        )
         assert (history["train_samples"], history["val_samples"]) == (len(trains), len(validates))
         assert seen == sorted(2 * trains)
         assert set(validated) - set(seen[:4]) == set(validates)  # but for two samples tried before training

@@ -14,7 +14,7 @@ import pytest
 from torch import nn
 
 from nnlo import Algo, MPIManager
-from nnlo.data.base import rows
+from nnlo.data.base import count_rows
 from nnlo.data.h5 import OPEN_FILES, H5Data
 from nnlo.data.hdf5.files import LISTED_NAMES
 from nnlo.errors import DataError, OptionsError, TrainingError
@@ -362,7 +362,7 @@ def test_batches_of_the_files_of_a_rank(tmp_path):
     data.file_names = pieces(tmp_path, 5)
     assert data.count_data() == 15
     batches = list(data.generate_data())
-    assert [rows(y) for _, y in batches] == [4, 4, 4, 3]
+    assert [count_rows(y) for _, y in batches] == [4, 4, 4, 3]
     assert np.concatenate([y for _, y in batches]).tolist() == sorted(list(range(5)) * 3)
 
 

@@ -12,9 +12,9 @@ import torch
 
 from nnlo import Algo, H5Data
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.data.index import Index
+from nnlo.data.index import SampleIndex
 from nnlo.data.loader import IndexedLoader
-from nnlo.data.shuffle import Shuffle
+from nnlo.data.shuffle import WindowShuffle
 from nnlo.errors import DataError
 from tests.support.jobs import labelled, train_here
 
@@ -37,7 +37,9 @@ def test_any_layout_is_read(tmp_path, layout):
         file.create_dataset("features", data=x, **layout)
         file.create_dataset("labels", data=y, chunks=(13,), compression="gzip")
     data, path = H5Data(6), str(tmp_path / "x.h5")
-    loader = IndexedLoader(data, Index.of([path], [data.count_file(path)]), Shuffle(97, 6, 11, 0), torch.float32)
+    loader = IndexedLoader(
+        data, SampleIndex.of([path], [data.count_file(path)]), WindowShuffle(97, 6, 11, 0), torch.float32
+    )
     batches = [loader.read(0, k) for k in range(16)]
     wanted = np.concatenate([x, y[:, None]], 1)
     found = np.concatenate([np.concatenate([b.x, b.y[:, None]], 1) for b in batches])

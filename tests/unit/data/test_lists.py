@@ -8,8 +8,8 @@ from pathlib import Path
 import h5py
 import pytest
 
-from nnlo.data.lists import file_list, read_list
-from nnlo.doctor.files import files_of
+from nnlo.data.lists import read_list, resolve_files
+from nnlo.doctor.files import find_data_files
 from nnlo.drivers import TrainingDriver
 from nnlo.errors import DataError
 
@@ -92,8 +92,8 @@ def data(folder):
 def test_a_file_a_folder_or_a_glob(data, monkeypatch, source, expected):
     monkeypatch.setenv("PLACE", "data")
     files = [f"data/{name}" for name in expected]
-    assert file_list(source, "") == files
-    assert files_of(Path(source)) == files
+    assert resolve_files(source, "") == files
+    assert find_data_files(Path(source)) == files
 
 
 def test_a_glob_that_the_shell_has_expanded(folder):
@@ -101,7 +101,7 @@ def test_a_glob_that_the_shell_has_expanded(folder):
     for name in names:
         Path(name).touch()
     given = TrainingDriver.command().parse(["--train-data", *reversed(names), "--batch", "3"])
-    assert file_list(given["train_data"], "") == names
+    assert resolve_files(given["train_data"], "") == names
     assert TrainingDriver.command().parse(["--train-data", str(given["train_data"]), "--batch", "3"]) == given
 
 
@@ -147,7 +147,7 @@ def test_nothing_to_read(folder, source, message):
 
 def test_lists_in_python(folder):
     (folder / "x.list").write_text("a.h5\n")
-    assert file_list(None, "") == []
-    assert file_list(folder / "x.list", "") == file_list(str(folder / "x.list"), "") == [str(folder / "a.h5")]
-    assert file_list(("a.h5", Path("b.h5")), "") == ["a.h5", "b.h5"]
-    assert file_list(["*.h5", "tree[0]"], "") == ["both.h5", "c.h5", "tree[0]"]
+    assert resolve_files(None, "") == []
+    assert resolve_files(folder / "x.list", "") == resolve_files(str(folder / "x.list"), "") == [str(folder / "a.h5")]
+    assert resolve_files(("a.h5", Path("b.h5")), "") == ["a.h5", "b.h5"]
+    assert resolve_files(["*.h5", "tree[0]"], "") == ["both.h5", "c.h5", "tree[0]"]

@@ -17,12 +17,12 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.data import buffer as shuffle_buffer
 from nnlo.data.base import Data
-from nnlo.data.buffer import KEPT_BLOCKS, stored_type
+from nnlo.data.buffer import KEPT_WINDOWS, storage_dtype
 from nnlo.data.h5 import H5Data
-from nnlo.data.index import Index
+from nnlo.data.index import SampleIndex
 from nnlo.data.loader import BatchLoader, GeneratorLoader, IndexedLoader, as_batch
 from nnlo.data.scheduler import UNBOUNDED, BatchSpan
-from nnlo.data.shuffle import InOrder, Shuffle
+from nnlo.data.shuffle import SequentialOrder, WindowShuffle
 from nnlo.errors import DataError
 from nnlo.roles.compute.prefetch import DEPTH, Prefetcher
 
@@ -48,7 +48,7 @@ class InMemory(Data):
 
     def index(self):
         files = [str(i) for i in range(len(self.arrays))]
-        return Index.of(files, [self.count_file(file) for file in files])
+        return SampleIndex.of(files, [self.count_file(file) for file in files])
 
 
 def numbered(counts, x=lambda n: n.astype(np.float32), y=lambda n: n):
@@ -73,7 +73,9 @@ def epoch(loader, number=0):
 def test_every_sample_once_with_its_label(counts, batch, buffer, shuffled):
     data = InMemory(batch, numbered(counts, x=lambda n: [n * 2.0, np.stack([n, -n], 1)]))
     index = data.index()
-    order = Shuffle(index.samples, batch, buffer, 1) if shuffled else InOrder.of(index.samples, batch, buffer)
+    order = (
+        WindowShuffle(index.samples, batch, buffer, 1) if shuffled else SequentialOrder.of(index.samples, batch, buffer)
+    )
     loader = IndexedLoader(data, index, order, torch.float32)
     for number in (0, 1):
         found = epoch(loader, number)
@@ -91,7 +93,7 @@ def test_every_sample_once_with_its_label(counts, batch, buffer, shuffled):
 def test_floats_are_given_as_the_model_has_them(model, given):
     values = (np.arange(8) / 7).astype(given)
     data = InMemory(8, [(values, np.arange(8))])
-    batch = IndexedLoader(data, data.index(), InOrder.of(8, 8, 8), model).read(0, 0)
+    batch = IndexedLoader(data, data.index(), SequentialOrder.of(8, 8, 8), model).read(0, 0)
     wanted = torch.from_numpy(values.astype("<f8" if model == torch.float64 else "<f4")).to(model)
     assert batch.x.dtype == model and torch.equal(batch.x, wanted)
     assert torch.equal(as_batch(values, values, model).x, wanted)
@@ -107,7 +109,7 @@ def test_floats_are_given_as_the_model_has_them(model, given):
 def test_integers_stay_as_they_are(given, kept):
     values = np.array([0, 1, 1, 100]).astype(given)
     data = InMemory(4, [(values, values)])
-    read = IndexedLoader(data, data.index(), InOrder.of(4, 4, 4), torch.float32).read(0, 0)
+    read = IndexedLoader(data, data.index(), SequentialOrder.of(4, 4, 4), torch.float32).read(0, 0)
     for batch in (read, as_batch(values, values, torch.float32)):
         assert batch.x.dtype == batch.y.dtype == kept
         assert batch.x.tolist() == batch.y.tolist() == values.tolist()
@@ -121,7 +123,7 @@ def test_largest_unsigned_values():
 @pytest.mark.parametrize("values", [np.array(["a"]), np.array([None]), np.array([b"x"])])
 def test_what_is_no_number(values):
     with pytest.raises(DataError, match="cannot be trained on: turn them into numbers"):
-        stored_type(values.dtype, torch.float32)
+        storage_dtype(values.dtype, torch.float32)
     with pytest.raises(DataError, match="cannot be trained on"):
         as_batch(values, np.zeros(1), torch.float32)
 
@@ -147,10 +149,10 @@ def test_memory_is_bounded_and_used_again(monkeypatch):
     )
     data = InMemory(5, numbered([10] * 40))
     index = data.index()
-    loader = IndexedLoader(data, index, Shuffle(index.samples, 5, 20, 0), torch.float32)
+    loader = IndexedLoader(data, index, WindowShuffle(index.samples, 5, 20, 0), torch.float32)
     kept = epoch(loader) + epoch(loader, 1)
-    assert made == [20] * KEPT_BLOCKS
-    assert len(loader._buffer._cache) == KEPT_BLOCKS
+    assert made == [20] * KEPT_WINDOWS
+    assert len(loader._buffer._cache) == KEPT_WINDOWS
     assert sorted(torch.cat([b.y for b in kept]).tolist()) == sorted(list(range(400)) * 2)
 
 
@@ -160,7 +162,7 @@ def test_data_that_fit_are_read_once(monkeypatch, fits):
     monkeypatch.setattr(shuffle_buffer, "KEPT_BYTES", 400 * 12 - (not fits))
     data = InMemory(5, numbered([10] * 40))
     index = data.index()
-    loader = IndexedLoader(data, index, Shuffle(index.samples, 5, 20, 0), torch.float32)
+    loader = IndexedLoader(data, index, WindowShuffle(index.samples, 5, 20, 0), torch.float32)
     data.loaded.clear()
     assert epoch(loader) and epoch(loader, 1)
     assert (len(data.loaded) == 40) == fits
@@ -170,14 +172,14 @@ def test_each_file_is_loaded_once_a_window():
     data = InMemory(5, numbered([10] * 8))
     index = data.index()
     data.loaded.clear()
-    epoch(IndexedLoader(data, index, Shuffle(index.samples, 5, 20, 0), torch.float32))
+    epoch(IndexedLoader(data, index, WindowShuffle(index.samples, 5, 20, 0), torch.float32))
     assert sorted(data.loaded) == sorted(range(8))
 
 
 def test_a_window_that_could_not_be_read_is_not_kept():
     data = InMemory(2, numbered([4, 4]))
     index, good = data.index(), data.arrays[1]
-    loader = IndexedLoader(data, index, InOrder.of(8, 2, 8), torch.float32)
+    loader = IndexedLoader(data, index, SequentialOrder.of(8, 2, 8), torch.float32)
     data.arrays[1] = (good[0][:, None], good[1])
     with pytest.raises(DataError, match=r"1: samples of form float \(1\), where other files have float \(\)"):
         loader.read(0, 0)
@@ -193,9 +195,9 @@ def test_h5_windows_over_many_files(tmp_path):
             file.create_dataset("features", data=x, chunks=(4, 2) if len(x) > 4 else None)
             file["labels"] = y
     data = H5Data(6)
-    index = Index.of(paths, [data.count_file(path) for path in paths])
+    index = SampleIndex.of(paths, [data.count_file(path) for path in paths])
     assert index.samples == sum(counts)
-    found = epoch(IndexedLoader(data, index, Shuffle(50, 6, 13, 0), torch.float32))
+    found = epoch(IndexedLoader(data, index, WindowShuffle(50, 6, 13, 0), torch.float32))
     assert sorted(torch.cat([b.y for b in found]).tolist()) == list(range(50))
     assert all((b.x == b.y[:, None]).all() and b.x.dtype == torch.float32 for b in found)
 
@@ -349,7 +351,7 @@ def noted(counts):
 
 @pytest.mark.parametrize("size", [10, 20, 40])
 def test_windows_are_read_once_by_the_reading_thread_and_batches_are_assembled_here(size):
-    data, order = noted([size] * (80 // size)), InOrder.of(80, 5, size)
+    data, order = noted([size] * (80 // size)), SequentialOrder.of(80, 5, size)
     assert taken(data, order, [BatchSpan(0, 0, 16)]) == np.arange(80).reshape(16, 5).tolist()
     assert data.on == ["reading"] * (80 // size)
 
@@ -365,7 +367,7 @@ def test_what_is_read_ahead_is_what_is_read(counts, buffer, cuts, preloading):
     """Whatever was assigned, in whatever order, and however small windows are."""
     data = noted(counts)
     data.preloading = preloading
-    order = Shuffle(sum(counts), 5, buffer, 1)
+    order = WindowShuffle(sum(counts), 5, buffer, 1)
     wanted = dict.fromkeys((epoch, k) for epoch, first, n in cuts for k in range(first, min(first + n, order.batches)))
     ranges = [BatchSpan(epoch, k, 1) for epoch, k in wanted]
     plain = IndexedLoader(data, data.index(), order, torch.float32)
@@ -375,7 +377,7 @@ def test_what_is_read_ahead_is_what_is_read(counts, buffer, cuts, preloading):
 
 def test_what_a_lost_worker_left_is_read_first_though_all_room_is_taken():
     """Windows of the next batches hold the room; those that come before them need another."""
-    data, order = noted([10] * 8), InOrder.of(80, 5, 10)
+    data, order = noted([10] * 8), SequentialOrder.of(80, 5, 10)
 
     async def main(transport):
         prefetch = Prefetcher(transport, IndexedLoader(data, data.index(), order, torch.float32))
@@ -387,7 +389,7 @@ def test_what_a_lost_worker_left_is_read_first_though_all_room_is_taken():
 
 
 def test_a_window_that_cannot_be_read_is_reported_when_its_batch_is_due():
-    data, order = noted([10] * 3), InOrder.of(30, 5, 10)
+    data, order = noted([10] * 3), SequentialOrder.of(30, 5, 10)
     data.load_data = lambda file, real=data.load_data: real(file) if file != "1" else (np.zeros(3), None)
 
     async def main(transport):
@@ -405,7 +407,7 @@ def test_reading_a_batch_of_images_is_quick(tmp_path):
     import time
 
     data = InMemory(100, [(np.ones((3000, 28, 28, 1), np.float32), np.ones((3000, 10), np.float32))])
-    loader = IndexedLoader(data, data.index(), Shuffle(3000, 100, 3000, 0), torch.float32)
+    loader = IndexedLoader(data, data.index(), WindowShuffle(3000, 100, 3000, 0), torch.float32)
     loader.read(0, 0)
     seconds = []
     for k in range(30):
@@ -418,7 +420,7 @@ def test_reading_a_batch_of_images_is_quick(tmp_path):
 def test_loaders_are_made_from_parts(tmp_path):
     """The form in which roles make them."""
     data = InMemory(2, numbered([4]))
-    make = partial(IndexedLoader, data, data.index(), InOrder.of(4, 2, 4))
+    make = partial(IndexedLoader, data, data.index(), SequentialOrder.of(4, 2, 4))
     assert len(epoch(make(torch.float64))) == 2
 
 
@@ -427,6 +429,6 @@ def test_classes_stored_as_floats_are_not_rounded():
     x, y = np.zeros((300, 1), "float32"), np.arange(300.0)
     assert as_batch(x, y, torch.bfloat16).y.tolist() == y.tolist()
     data = InMemory(300, [(x, y)])
-    loader = IndexedLoader(data, data.index(), InOrder(300, 300, 300), torch.bfloat16)
+    loader = IndexedLoader(data, data.index(), SequentialOrder(300, 300, 300), torch.bfloat16)
     batch = loader.read(0, 0)
     assert batch.x.dtype == torch.bfloat16 and batch.y.tolist() == y.tolist()

@@ -14,10 +14,10 @@ from nnlo import Algo, Data, H5Data
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.balance import label_skew, read_label_groups
 from nnlo.data.fold import Fold
-from nnlo.data.index import Index
+from nnlo.data.index import SampleIndex
 from nnlo.data.loader import IndexedLoader
 from nnlo.data.partition import SampleSubset
-from nnlo.data.shuffle import Shuffle, StratifiedShuffle
+from nnlo.data.shuffle import StratifiedShuffle, WindowShuffle
 from nnlo.data.stretches import MIXING_LEVELS, stretch_edges
 from nnlo.errors import DataError
 from tests.support.jobs import Batches, cut, train_here
@@ -34,8 +34,8 @@ WARNING = "far from the overall shares"
 
 
 def stratified(counts, batch, buffer, chunk=1, level=0, redraws=True, seed=0):
-    index = Index.of([str(number) for number in range(len(counts))], counts)
-    consecutive = Shuffle(index.samples, batch, min(buffer, index.samples), seed)
+    index = SampleIndex.of([str(number) for number in range(len(counts))], counts)
+    consecutive = WindowShuffle(index.samples, batch, min(buffer, index.samples), seed)
     edges = stretch_edges(index, dict.fromkeys(index.files, chunk), consecutive, MIXING_LEVELS[level])
     return StratifiedShuffle(edges, batch, consecutive.buffer, seed, redraws)
 
@@ -66,8 +66,8 @@ def test_an_epoch_has_each_sample_once(counts, batch, buffer, chunk, level, redr
     found = batches_of(order, epoch)
     assert sorted(one for some in found for one in some) == list(range(sum(counts)))
     assert {len(one) for one in found[:-1]} <= {batch}
-    sizes = [len(samples_in(order, window)) for window in range(order.blocks)]
-    assert min(sizes) == order.shortest
+    sizes = [len(samples_in(order, window)) for window in range(order.num_windows)]
+    assert min(sizes) == order.shortest_window
     assert max(sizes) <= buffer
 
 
@@ -85,7 +85,7 @@ def test_the_order_is_a_function_of_seed_and_epoch():
 def test_every_buffer_has_equal_shares_of_every_region(samples, files):
     counts = np.diff(np.linspace(0, samples, files + 1).astype(int)).tolist()
     order = stratified(counts, 100, 10_000, level=1)
-    for window in range(2 * order.blocks):
+    for window in range(2 * order.num_windows):
         regions = samples_in(order, window) * 5 // samples
         assert np.bincount(regions) / len(regions) == pytest.approx([0.2] * 5, abs=0.04)
 
@@ -96,14 +96,14 @@ def test_other_stretches_meet_in_each_epoch_unless_buffers_stay_in_memory(redraw
     first, second = (
         {tuple(order.spans(order.batch_pieces(epoch, k)[0].window)) for k in range(order.batches)} for epoch in (0, 1)
     )
-    assert len(first & second) == (0 if redraws else order.blocks)
+    assert len(first & second) == (0 if redraws else order.num_windows)
 
 
 def test_stretches_of_a_part_begin_with_chunks_of_its_files():
-    whole = Index.of(["a", "b"], [1000, 3000])
+    whole = SampleIndex.of(["a", "b"], [1000, 3000])
     part = SampleSubset.where(whole, np.random.default_rng(0).random(4000) < 0.5)
     chunks = {"a": 32, "b": 50}
-    edges = stretch_edges(part, chunks, Shuffle(part.samples, 10, 500, 0), MIXING_LEVELS[0])
+    edges = stretch_edges(part, chunks, WindowShuffle(part.samples, 10, 500, 0), MIXING_LEVELS[0])
     reads = Counter()
     for start, stop in pairwise(edges.tolist()):
         reads.update({(file, row // chunks[file]) for file, *span in part.parts(start, stop) for row in range(*span)})
@@ -114,9 +114,9 @@ def test_stretches_of_a_part_begin_with_chunks_of_its_files():
 @pytest.mark.parametrize("level", range(len(MIXING_LEVELS)))
 def test_a_chunk_is_read_no_more_often_than_the_level_allows(level):
     order = stratified([20_000], 100, 5000, chunk=1000, level=level)
-    spans = [span for window in range(order.blocks) for span in order.spans(window)]
+    spans = [span for window in range(order.num_windows) for span in order.spans(window)]
     reads = sum((stop - 1) // 1000 - start // 1000 + 1 for start, stop in spans)
-    assert reads <= 20 * MIXING_LEVELS[level].reads + order.blocks, "each buffer may end within a stretch"
+    assert reads <= 20 * MIXING_LEVELS[level].reads + order.num_windows, "each buffer may end within a stretch"
 
 
 def test_label_skew():
@@ -134,7 +134,9 @@ def test_large_groups_are_examined_by_a_random_sample():
         def load_data(self, file):
             return np.zeros(200_000), np.arange(200_000) % 2
 
-    groups = read_label_groups(Alternating(1), Index.of(["a"], [200_000]), [[(0, 99_999)], [(99_999, 200_000)]], True)
+    groups = read_label_groups(
+        Alternating(1), SampleIndex.of(["a"], [200_000]), [[(0, 99_999)], [(99_999, 200_000)]], True
+    )
     assert [len(group) for group in groups] == pytest.approx([16384] * 2, rel=0.05)
     assert label_skew(groups, classifies=True) == 0
 
@@ -154,7 +156,7 @@ def seen(monkeypatch):
 
     def spy(loader, pieces):
         batch = assemble(loader, pieces)
-        if isinstance(loader._order, Shuffle):
+        if isinstance(loader._order, WindowShuffle):
             batches.append(batch.x[:, 0].long().numpy())
         return batch
 

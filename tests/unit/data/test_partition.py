@@ -14,18 +14,18 @@ from torch import Tensor, nn
 from nnlo import Algo, Data, H5Data
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.fold import Fold
-from nnlo.data.index import Index
-from nnlo.data.partition import DataSplit, SampleSubset, check_classes, of_classes, read_classes
-from nnlo.data.split import split
+from nnlo.data.index import SampleIndex
+from nnlo.data.partition import DataSplit, SampleSubset, parse_classes, read_classes, select_classes
+from nnlo.data.split import split_index
 from nnlo.errors import DataError, OptionsError
 from tests.support.jobs import Rows, labelled, train_here
 
 
-def evenly(index: Index, workers: int, seed: int) -> list[Index]:
+def evenly(index: SampleIndex, workers: int, seed: int) -> list[SampleIndex]:
     return DataSplit.of("even").parts(Data(1), index, workers, seed)
 
 
-def places(index: Index) -> list[tuple[str, int]]:
+def places(index: SampleIndex) -> list[tuple[str, int]]:
     """(file, row) of each sample, in order."""
     return [(file, row) for file, low, high in index.parts(0, index.samples) for row in range(low, high)]
 
@@ -33,9 +33,9 @@ def places(index: Index) -> list[tuple[str, int]]:
 @pytest.mark.parametrize("workers", [1, 2, 3, 7])
 @pytest.mark.parametrize("held", [False, True])
 def test_parts_are_equal_disjoint_and_all(workers: int, held: bool) -> None:
-    whole: Index = Index.of(["a", "b", "c"], [50, 1, 32])
+    whole: SampleIndex = SampleIndex.of(["a", "b", "c"], [50, 1, 32])
     if held:
-        whole = split(whole, 0.7, seed=3)[0]
+        whole = split_index(whole, 0.7, seed=3)[0]
     parts = evenly(whole, workers, seed=1)
     sizes = [part.samples for part in parts]
     assert max(sizes) - min(sizes) <= 1
@@ -45,19 +45,19 @@ def test_parts_are_equal_disjoint_and_all(workers: int, held: bool) -> None:
 
 
 def test_each_part_has_samples_from_all_over_a_file() -> None:
-    for part in evenly(Index.of(["sorted"], [10_000]), 5, seed=0):
+    for part in evenly(SampleIndex.of(["sorted"], [10_000]), 5, seed=0):
         rows = np.array([row for _, row in places(part)])
         assert (np.histogram(rows, bins=10, range=(0, 10_000))[0] > 100).all()
 
 
 def test_parts_follow_the_seed() -> None:
-    index = Index.of(["a"], [100])
+    index = SampleIndex.of(["a"], [100])
     one, same, other = (places(evenly(index, 4, seed)[0]) for seed in (1, 1, 2))
     assert one == same != other
 
 
 def test_places_of_a_part_are_those_of_what_it_is_a_part_of() -> None:
-    inner = SampleSubset.within(Index.of(["a", "b"], [10, 10]), [[(2, 5), (7, 9)], [(0, 2)]])
+    inner = SampleSubset.within(SampleIndex.of(["a", "b"], [10, 10]), [[(2, 5), (7, 9)], [(0, 2)]])
     assert places(inner) == [("a", 2), ("a", 3), ("a", 4), ("a", 7), ("a", 8), ("b", 0), ("b", 1)]
     assert places(SampleSubset.within(inner, [[(1, 4)], []])) == [("a", 3), ("a", 4), ("a", 7)]
 
@@ -72,14 +72,14 @@ class Labelled(Data):
         super().__init__(4)
         self.labels, half = labels, len(labels) // 2
         self.files = {"a": slice(0, half), "b": slice(half, None)}
-        self.index = Index.of(["a", "b"], [half, len(labels) - half])
+        self.index = SampleIndex.of(["a", "b"], [half, len(labels) - half])
 
     def load_data(self, file: str) -> tuple[NDArray[Any], NDArray[Any]]:
         own = self.files[file]
         return np.arange(len(self.labels))[own, None] * 1.0, self.labels[own]
 
 
-def labels_in(data: Labelled, part: Index) -> list[int]:
+def labels_in(data: Labelled, part: SampleIndex) -> list[int]:
     """The class of each sample of a part, as it is read."""
     x, y = part.read(data, 0, part.samples)
     numbers = np.asarray(x)[:, 0].astype(int)
@@ -142,18 +142,18 @@ def test_all_have_all() -> None:
 
 def test_some_classes_only() -> None:
     data = Labelled(some())
-    assert set(labels_in(data, of_classes(data, data.index, "0-2,7"))) == {0, 1, 2, 7}
-    inner = of_classes(data, data.index, "3,4")
+    assert set(labels_in(data, select_classes(data, data.index, "0-2,7"))) == {0, 1, 2, 7}
+    inner = select_classes(data, data.index, "3,4")
     parts = DataSplit.of("label").parts(data, inner, 2, seed=0)
     assert [set(labels_in(data, part)) for part in parts] == [{3}, {4}]
     with pytest.raises(DataError, match=r"--classes 11-12: none of 600 samples is of these: name others"):
-        of_classes(data, data.index, "11-12")
+        select_classes(data, data.index, "11-12")
 
 
 @pytest.mark.parametrize("text", ["", "a", "1-", "4-2", "-3", "1,,2", "0.5"])
 def test_classes_that_are_none(text: str) -> None:
     with pytest.raises(OptionsError, match="--classes must be numbers of classes, such as 0-4 or 0,3,7, not"):
-        check_classes(text)
+        parse_classes(text)
 
 
 @pytest.mark.parametrize(
@@ -190,7 +190,7 @@ def test_labels_alone_are_read_from_hdf5(tmp_path: Path, monkeypatch: pytest.Mon
     labels = some(100)
     with h5py.File(tmp_path / "a.h5", "w") as file:
         file["features"], file["labels"] = np.arange(100.0)[:, None], labels
-    data, index = H5Data(10), Index.of([str(tmp_path / "a.h5")], [100])
+    data, index = H5Data(10), SampleIndex.of([str(tmp_path / "a.h5")], [100])
     monkeypatch.setattr(H5Data, "read_rows", None)
     part = SampleSubset.within(index, [[(3, 9), (50, 80)]])
     np.testing.assert_array_equal(read_classes(data, part, "--classes"), np.r_[labels[3:9], labels[50:80]])
@@ -234,7 +234,7 @@ def indexed_labels(tmp_path, labels, **options):
     with h5py.File(file, "w") as handle:
         handle["features"] = np.arange(len(labels))
         handle["labels"] = labels
-    return H5Data(4, **options), Index.of([file], [len(labels)])
+    return H5Data(4, **options), SampleIndex.of([file], [len(labels)])
 
 
 def test_ignored_labels_are_no_class_of_a_label_split(tmp_path):
@@ -248,11 +248,11 @@ def test_label_split_of_scattered_classes(tmp_path):
     """Both selections have thousands of spans."""
     labels = np.random.default_rng(0).integers(4, size=30_000)
     data, index = indexed_labels(tmp_path, labels)
-    parts = DataSplit("label").parts(data, of_classes(data, index, "1,3"), 2, 0)
+    parts = DataSplit("label").parts(data, select_classes(data, index, "1,3"), 2, 0)
     for part, label in zip(parts, (1, 3), strict=True):
         assert [row for span in part.spans(0) for row in range(*span)] == np.flatnonzero(labels == label).tolist()
 
 
 def test_a_huge_range_of_classes_is_refused():
     with pytest.raises(OptionsError, match="--classes must be numbers below 10,000,000"):
-        check_classes("0-99999999999")
+        parse_classes("0-99999999999")

@@ -15,11 +15,11 @@ from torch import nn
 from nnlo import Algo, Data, H5Data
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data import buffer as shuffle_buffer
-from nnlo.data.buffer import KEPT_BLOCKS
-from nnlo.data.index import Index
+from nnlo.data.buffer import KEPT_WINDOWS
+from nnlo.data.index import SampleIndex
 from nnlo.data.loader import IndexedLoader
 from nnlo.data.scheduler import UNBOUNDED, BatchScheduler, BatchSpan
-from nnlo.data.shuffle import InOrder, Shuffle
+from nnlo.data.shuffle import SequentialOrder, WindowShuffle
 from nnlo.errors import DataError, OptionsError
 from tests.support.jobs import Rows, labelled, same_bits, train_here
 
@@ -41,7 +41,7 @@ class InMemory(Data):
 
     def loader(self, order):
         counts = [len(part) for part in self.parts]
-        return IndexedLoader(self, Index.of([str(i) for i in range(len(counts))], counts), order, torch.float32)
+        return IndexedLoader(self, SampleIndex.of([str(i) for i in range(len(counts))], counts), order, torch.float32)
 
 
 def settle(loader):
@@ -53,9 +53,9 @@ def settle(loader):
 @pytest.mark.parametrize("preloading", [0, 1, 3])
 def test_so_many_windows_are_read_ahead(preloading):
     data = InMemory([20] * 8, preloading)
-    loader = data.loader(InOrder.of(160, 5, 20))
+    loader = data.loader(SequentialOrder.of(160, 5, 20))
     loader.read(0, 0)
-    loader.expect([BatchSpan(0, 1, UNBOUNDED)])
+    loader.preload([BatchSpan(0, 1, UNBOUNDED)])
     settle(loader)
     assert data.loaded == list(range(1 + preloading))
     assert data.on == {"preloading" if preloading else "MainThread"}
@@ -65,18 +65,18 @@ def test_so_many_windows_are_read_ahead(preloading):
 def test_nothing_is_read_twice(preloading):
     """What was read ahead stays until it is used."""
     data = InMemory([20] * 8, preloading)
-    loader = data.loader(InOrder.of(160, 5, 20))
+    loader = data.loader(SequentialOrder.of(160, 5, 20))
     for k in range(32):
         assert loader.read(0, k).y.tolist() == list(range(5 * k, 5 * k + 5))
-        loader.expect([BatchSpan(0, k + 1, 31 - k)])
+        loader.preload([BatchSpan(0, k + 1, 31 - k)])
     assert data.loaded == list(range(8))
 
 
 def test_only_what_was_assigned_is_read_ahead():
     data = InMemory([20] * 8, 3)
-    loader = data.loader(InOrder.of(160, 5, 20))
+    loader = data.loader(SequentialOrder.of(160, 5, 20))
     loader.read(0, 0)
-    loader.expect([BatchSpan(0, 1, 3), BatchSpan(0, 20, 4)])
+    loader.preload([BatchSpan(0, 1, 3), BatchSpan(0, 20, 4)])
     settle(loader)
     assert data.loaded == [0, 5]
 
@@ -90,14 +90,14 @@ def test_only_what_was_assigned_is_read_ahead():
 )
 def test_the_batches_are_the_same(counts, buffer, preloading, shuffled):
     samples = sum(counts)
-    order = Shuffle(samples, 5, buffer, 1) if shuffled else InOrder.of(samples, 5, buffer)
+    order = WindowShuffle(samples, 5, buffer, 1) if shuffled else SequentialOrder.of(samples, 5, buffer)
     plain, ahead = InMemory(counts, 0).loader(order), InMemory(counts, preloading).loader(order)
     for epoch in (0, 1):
         for k in range(order.batches):
             wanted, found = plain.read(epoch, k), ahead.read(epoch, k)
-            ahead.expect([BatchSpan(epoch, k + 1, order.batches - k - 1), BatchSpan(epoch + 1, 0, order.batches)])
+            ahead.preload([BatchSpan(epoch, k + 1, order.batches - k - 1), BatchSpan(epoch + 1, 0, order.batches)])
             assert torch.equal(wanted.y, found.y) and torch.equal(wanted.x, found.x)
-    assert len(ahead._buffer._cache) <= KEPT_BLOCKS + preloading
+    assert len(ahead._buffer._cache) <= KEPT_WINDOWS + preloading
 
 
 def test_memory_is_bounded_by_the_windows_ahead(monkeypatch):
@@ -107,17 +107,17 @@ def test_memory_is_bounded_by_the_windows_ahead(monkeypatch):
         "allocate",
         lambda samples, size, dtype: made.append(size) or real(samples, size, dtype),
     )
-    loader = InMemory([10] * 60, 3).loader(Shuffle(600, 5, 20, 0))
+    loader = InMemory([10] * 60, 3).loader(WindowShuffle(600, 5, 20, 0))
     for k in range(120):
         loader.read(0, k)
-        loader.expect([BatchSpan(0, k + 1, 119 - k)])
-    assert made == [20] * (KEPT_BLOCKS + 3)
+        loader.preload([BatchSpan(0, k + 1, 119 - k)])
+    assert made == [20] * (KEPT_WINDOWS + 3)
 
 
 @given(samples=st.integers(1, 200), buffer=st.integers(1, 90), first=st.integers(0, 40), count=st.integers(0, 40))
 @example(samples=126, buffer=1, first=25, count=0)
 def test_the_windows_of_a_span(samples, buffer, first, count):
-    for order in (Shuffle(samples, 5, buffer, 1), InOrder.of(samples, 5, buffer)):
+    for order in (WindowShuffle(samples, 5, buffer, 1), SequentialOrder.of(samples, 5, buffer)):
         batches = range(first, min(first + count, order.batches))
         wanted = [piece.window for k in batches for piece in order.batch_pieces(2, k)]
         assert list(order.windows_of(BatchSpan(2, first, count))) == list(dict.fromkeys(wanted))
@@ -126,11 +126,11 @@ def test_the_windows_of_a_span(samples, buffer, first, count):
 def test_a_file_that_cannot_be_read_ahead_is_reported_when_it_is_due():
     data = InMemory([20] * 4, 2)
     data.parts[1] = data.parts[1].astype(str)
-    loader = data.loader(InOrder.of(80, 5, 20))
+    loader = data.loader(SequentialOrder.of(80, 5, 20))
     data.load_data = lambda file, real=data.load_data: fail(file) if file == "1" else real(file)
     for k in range(4):
         loader.read(0, k)
-        loader.expect([BatchSpan(0, k + 1, 99)])
+        loader.preload([BatchSpan(0, k + 1, 99)])
     with pytest.raises(DataError, match="file 1 is gone"):
         loader.read(0, 4)
     assert loader.read(0, 8).y.tolist() == [40, 41, 42, 43, 44]
@@ -201,13 +201,13 @@ def test_what_is_trained_stays_the_same(ranks, synchronous):
 
 def test_workers_hold_batches_beforehand_but_not_at_an_epochs_end():
     scheduler = BatchScheduler([100], [1, 2], 1, grain=10, unit=1, synchronous=False, most_ahead=20)
-    assert scheduler.ahead(1) == 20
+    assert scheduler.lookahead(1) == 20
     held = []
     while scheduler.pools[0].next < 90:
-        held.append(scheduler.ahead(1))
-        scheduler.grant(1)
-    assert held == sorted(held, reverse=True) and scheduler.ahead(1) == scheduler.ahead(2) <= 2
-    assert BatchScheduler([100], [1], 1, grain=10, unit=1, synchronous=False).ahead(1) == 0
+        held.append(scheduler.lookahead(1))
+        scheduler.assign(1)
+    assert held == sorted(held, reverse=True) and scheduler.lookahead(1) == scheduler.lookahead(2) <= 2
+    assert BatchScheduler([100], [1], 1, grain=10, unit=1, synchronous=False).lookahead(1) == 0
 
 
 @pytest.mark.parametrize("preloading", [-1, 1.5, "2", None])

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from nnlo.data.index import Index
+from nnlo.data.index import SampleIndex
 from nnlo.data.scheduler import UNBOUNDED, BatchScheduler, BatchSpan
-from nnlo.data.shuffle import Shuffle
+from nnlo.data.shuffle import WindowShuffle
 
 
 class Simulation:
@@ -29,7 +29,7 @@ class Simulation:
 
     def run(self):
         for _ in range(100_000):
-            if self.scheduler.finished or not self.alive:
+            if self.scheduler.is_finished or not self.alive:
                 return self
             self.step()
         raise AssertionError("the loop does not end")
@@ -41,13 +41,13 @@ class Simulation:
             self.lose(worker)
         elif self.random.random() < 0.5:
             self.grant(worker)
-        elif self.scheduler.granted[worker]:
-            self.train(worker, self.random.choice(self.scheduler.granted[worker]))
+        elif self.scheduler.assigned[worker]:
+            self.train(worker, self.random.choice(self.scheduler.assigned[worker]))
         elif not any(self.scheduler.outstanding(one) for one in self.alive):
             assert any(self.grant(one) for one in self.alive), "nobody has or gets anything to do"
 
     def grant(self, worker):
-        granted, pool = self.scheduler.grant(worker), self.pool_of[worker]
+        granted, pool = self.scheduler.assign(worker), self.pool_of[worker]
         if granted is None:
             return False
         assert granted.count > 0 and 0 <= granted.epoch < self.epochs
@@ -77,9 +77,9 @@ class Simulation:
             count = min(count, self.total(self.pool_of[worker], granted.epoch) - granted.first)
         batches = {(granted.epoch, granted.first + i) for i in range(count)}
         if count:
-            self.scheduler.done(worker, BatchSpan(granted.epoch, granted.first, count))
+            self.scheduler.mark_done(worker, BatchSpan(granted.epoch, granted.first, count))
         if count < min(self.unit, granted.count):
-            self.scheduler.exhaust(worker, granted.epoch)
+            self.scheduler.mark_exhausted(worker, granted.epoch)
         assert not batches & self.done[self.pool_of[worker]], "trained twice"
         self.held[worker] -= batches
         self.done[self.pool_of[worker]] |= batches
@@ -87,7 +87,7 @@ class Simulation:
     def lose(self, worker):
         self.alive.remove(worker)
         del self.held[worker]
-        self.scheduler.lose(worker)
+        self.scheduler.remove_worker(worker)
 
 
 shapes = {
@@ -107,9 +107,9 @@ shapes = {
     **shapes,
 )
 def test_each_sample_once_an_epoch(sizes, batch, workers, losses, **options):
-    shuffle = Shuffle(Index.of([str(i) for i in range(len(sizes))], sizes).samples, batch, 7, 0)
+    shuffle = WindowShuffle(SampleIndex.of([str(i) for i in range(len(sizes))], sizes).samples, batch, 7, 0)
     run = Simulation([shuffle.batches], list(range(1, workers + 1)), losses=min(losses, workers - 1), **options).run()
-    assert run.scheduler.finished and run.alive
+    assert run.scheduler.is_finished and run.alive
     samples = []
     for epoch, k in run.done[0]:
         for piece in shuffle.batch_pieces(epoch, k):
@@ -122,7 +122,7 @@ def test_each_sample_once_an_epoch(sizes, batch, workers, losses, **options):
 def test_pools_of_their_own(pools, losses, **options):
     workers = list(range(1, len(pools) + 1))
     run = Simulation(pools, workers, losses=min(losses, len(pools) - 1), **options).run()
-    assert run.scheduler.finished
+    assert run.scheduler.is_finished
     assert all(run.complete(epoch) for epoch in range(options["epochs"]))
 
 
@@ -132,7 +132,7 @@ def test_generators_that_end_when_they_like(data, workers, losses, **options):
     lengths = data.draw(st.lists(length, min_size=workers, max_size=workers))
     ranks, losses = list(range(1, workers + 1)), min(losses, workers - 1)
     run = Simulation([UNBOUNDED] * workers, ranks, losses=losses, lengths=lengths, **options).run()
-    assert run.scheduler.finished
+    assert run.scheduler.is_finished
     assert all(run.complete(epoch) for epoch in range(options["epochs"]))
 
 
@@ -143,26 +143,26 @@ def make_scheduler(batches, workers, epochs=2, grain=4, unit=1, synchronous=Fals
 @pytest.mark.parametrize("batches", [1, 2, 5, 6, 7, 100])
 def test_synchronous_shares_are_even(batches):
     scheduler = make_scheduler([batches], [1, 2, 3], synchronous=True)
-    shares = [granted.count if (granted := scheduler.grant(worker)) else 0 for worker in (3, 1, 2)]
+    shares = [granted.count if (granted := scheduler.assign(worker)) else 0 for worker in (3, 1, 2)]
     assert sum(shares) == batches and max(shares) - min(shares) <= 1
-    assert scheduler.grant(1) is None
+    assert scheduler.assign(1) is None
 
 
 def test_synchronous_shares_are_even_again_after_the_epoch():
     scheduler = make_scheduler([6], [1, 2], synchronous=True)
     for epoch in range(2):
         for worker in (1, 2):
-            assert scheduler.grant(worker) == BatchSpan(epoch, 3 * (worker - 1), 3)
+            assert scheduler.assign(worker) == BatchSpan(epoch, 3 * (worker - 1), 3)
         for worker in (1, 2):
             assert scheduler.epoch == epoch
-            scheduler.done(worker, BatchSpan(epoch, 3 * (worker - 1), 3))
-    assert scheduler.finished
+            scheduler.mark_done(worker, BatchSpan(epoch, 3 * (worker - 1), 3))
+    assert scheduler.is_finished
 
 
 def test_spans_are_whole_updates_until_the_end():
     scheduler = make_scheduler([23], [1, 2], epochs=1, grain=9, unit=4)
     counts = []
-    while granted := scheduler.grant(1):
+    while granted := scheduler.assign(1):
         counts.append(granted.count)
     assert [count % 4 for count in counts[:-1]] == [0] * (len(counts) - 1)
     assert sum(counts) == 23
@@ -172,7 +172,7 @@ def lengths(batches, **options):
     """The lengths of the ranges of two epochs, assigned to two workers in turn."""
     scheduler = BatchScheduler([batches], [1, 2], 2, grain=100, unit=1, synchronous=False, **options)
     found = {0: [], 1: []}
-    while len(found[1]) < 100 and (assigned := scheduler.grant(1 + len(found[0] + found[1]) % 2)):
+    while len(found[1]) < 100 and (assigned := scheduler.assign(1 + len(found[0] + found[1]) % 2)):
         found[assigned.epoch].append(assigned.count)
     return found
 
@@ -186,7 +186,7 @@ def test_spans_are_not_shorter_than_the_minimum_except_at_the_end_and_in_short_e
 
 def test_asynchronous_workers_run_on_into_the_next_epoch():
     scheduler = make_scheduler([2], [1, 2])
-    assert [scheduler.grant(1), scheduler.grant(2), scheduler.grant(2)] == [
+    assert [scheduler.assign(1), scheduler.assign(2), scheduler.assign(2)] == [
         BatchSpan(0, 0, 1),
         BatchSpan(0, 1, 1),
         BatchSpan(1, 0, 1),
@@ -197,66 +197,66 @@ def test_asynchronous_workers_run_on_into_the_next_epoch():
 def test_survivors_share_what_a_lost_worker_left():
     scheduler = make_scheduler([9], [1, 2, 3], epochs=1, grain=9, synchronous=True)
     for worker in (1, 2, 3):
-        scheduler.grant(worker)
-    scheduler.done(3, BatchSpan(0, 6, 1))
-    scheduler.lose(3)
-    assert [scheduler.grant(1), scheduler.grant(2), scheduler.grant(1)] == [
+        scheduler.assign(worker)
+    scheduler.mark_done(3, BatchSpan(0, 6, 1))
+    scheduler.remove_worker(3)
+    assert [scheduler.assign(1), scheduler.assign(2), scheduler.assign(1)] == [
         BatchSpan(0, 7, 1),
         BatchSpan(0, 8, 1),
         None,
     ]
-    assert not scheduler.finished
+    assert not scheduler.is_finished
 
 
 def test_nobody_left_is_not_finished():
     shared, own = make_scheduler([4], [1, 2]), make_scheduler([4, 4], [1, 2])
     for scheduler in (shared, own):
         for worker in (1, 2):
-            scheduler.grant(worker)
-            scheduler.lose(worker)
-        assert not scheduler.finished
+            scheduler.assign(worker)
+            scheduler.remove_worker(worker)
+        assert not scheduler.is_finished
 
 
 def test_a_pool_without_its_worker_is_given_up():
     scheduler = make_scheduler([2, 2], [1, 2], epochs=1)
-    scheduler.grant(1)
-    scheduler.grant(2)
-    scheduler.lose(1)
-    scheduler.done(2, BatchSpan(0, 0, 2))
-    assert scheduler.finished
-    scheduler.lose(2)
-    assert scheduler.finished
+    scheduler.assign(1)
+    scheduler.assign(2)
+    scheduler.remove_worker(1)
+    scheduler.mark_done(2, BatchSpan(0, 0, 2))
+    assert scheduler.is_finished
+    scheduler.remove_worker(2)
+    assert scheduler.is_finished
 
 
 @pytest.mark.parametrize(("steps", "joins_in"), [(8, 2), (9, 3)])
 def test_a_lost_worker_that_returns_has_no_more_left_than_others(steps, joins_in):
     """Two of three workers go on alone for so many batches of four an epoch, until a checkpoint is written."""
     before, after = (make_scheduler([4, 4, 4], [1, 2, 3], epochs=9, synchronous=True) for _ in range(2))
-    before.lose(3)
+    before.remove_worker(3)
     for step in range(steps):
         for worker in (1, 2) if step % 4 == 0 else ():
-            before.grant(worker)
+            before.assign(worker)
         for worker in (1, 2):
-            before.done(worker, BatchSpan(step // 4, step % 4, 1))
+            before.mark_done(worker, BatchSpan(step // 4, step % 4, 1))
     after.load_state_dict(before.state_dict(), kept={1, 2})
     assert after.epoch == 2 and after.pools[2].epoch == joins_in
 
 
 def test_an_exhausted_pool_goes_on_with_the_next_epoch():
     scheduler = make_scheduler([9, 9], [1, 2], grain=3)
-    assert scheduler.grant(1) == BatchSpan(0, 0, 3)
-    scheduler.done(1, BatchSpan(0, 0, 1))
-    scheduler.exhaust(1, 0)
-    assert scheduler.outstanding(1) == 0 and scheduler.grant(1) == BatchSpan(1, 0, 3)
-    assert scheduler.grant(2) == BatchSpan(0, 0, 3)
+    assert scheduler.assign(1) == BatchSpan(0, 0, 3)
+    scheduler.mark_done(1, BatchSpan(0, 0, 1))
+    scheduler.mark_exhausted(1, 0)
+    assert scheduler.outstanding(1) == 0 and scheduler.assign(1) == BatchSpan(1, 0, 3)
+    assert scheduler.assign(2) == BatchSpan(0, 0, 3)
 
 
 @pytest.mark.parametrize("covered", [BatchSpan(0, 1, 1), BatchSpan(0, 0, 3), BatchSpan(1, 0, 1)])
 def test_what_was_not_assigned_cannot_be_done(covered):
     scheduler = make_scheduler([8], [1, 2], grain=2)
-    assert scheduler.grant(1) == BatchSpan(0, 0, 2)
+    assert scheduler.assign(1) == BatchSpan(0, 0, 2)
     with pytest.raises(ValueError, match="not assigned"):
-        scheduler.done(1, covered)
+        scheduler.mark_done(1, covered)
 
 
 def test_a_thousand_workers_are_scheduled_quickly(benchmark_seconds=2.0):
@@ -265,10 +265,10 @@ def test_a_thousand_workers_are_scheduled_quickly(benchmark_seconds=2.0):
     workers = list(range(1, 1001))
     scheduler = make_scheduler([10_000], workers, epochs=1, synchronous=True)
     began = time.perf_counter()
-    ranges = {worker: scheduler.grant(worker) for worker in workers}
+    ranges = {worker: scheduler.assign(worker) for worker in workers}
     for worker, granted in ranges.items():
         for k in range(granted.first, granted.stop):
-            scheduler.done(worker, BatchSpan(0, k, 1))
-            assert not scheduler.finished or worker == 1000
-    assert scheduler.finished
+            scheduler.mark_done(worker, BatchSpan(0, k, 1))
+            assert not scheduler.is_finished or worker == 1000
+    assert scheduler.is_finished
     assert time.perf_counter() - began < benchmark_seconds

@@ -15,12 +15,12 @@ from hypothesis import strategies as st
 from nnlo import H5Data
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.fold import Fold
-from nnlo.data.index import Index
+from nnlo.data.index import SampleIndex
 from nnlo.data.loader import IndexedLoader
-from nnlo.data.shuffle import InOrder
-from nnlo.data.split import RUNS, split
+from nnlo.data.shuffle import SequentialOrder
+from nnlo.data.split import RUNS, split_index
 from nnlo.errors import DataError, OptionsError
-from nnlo.training.seeds import Purpose, derived
+from nnlo.training.seeds import SeedPurpose, derive_seed
 from tests.support.jobs import Algo, Built, Data, MPIManager, Rows, nn, train_here
 
 COUNTS = st.lists(st.integers(0, 300), min_size=1, max_size=8)
@@ -33,7 +33,7 @@ def rows(share, counts):
 
 
 def halves(counts, fraction, seed=0):
-    return split(Index.of([str(i) for i in range(len(counts))], counts), fraction, seed)
+    return split_index(SampleIndex.of([str(i) for i in range(len(counts))], counts), fraction, seed)
 
 
 @given(counts=COUNTS, fraction=st.floats(0.01, 0.99), seed=st.integers(0, 2**63 - 1))
@@ -111,8 +111,10 @@ def test_training_and_validation_share_the_files(ranks):
     comm = VirtualWorld(ranks) if ranks else None
     history, (seen, validated) = trained(comm, Numbers(7), ["0:40", "40:45", "45:130"], train_split=0.75, seed=3)
     assert (history["train_samples"], history["val_samples"]) == (98, 32)
-    index = Index.of(["0", "1", "2"], [40, 5, 85])
-    trains, validates = (set(rows(one, [40, 5, 85])) for one in split(index, 0.75, derived(3, Purpose.SPLIT)))
+    index = SampleIndex.of(["0", "1", "2"], [40, 5, 85])
+    trains, validates = (
+        set(rows(one, [40, 5, 85])) for one in split_index(index, 0.75, derive_seed(3, SeedPurpose.SPLIT))
+    )
     assert seen == sorted(2 * sorted(trains))
     tried = set(seen[:4])  # the first two samples, on the model, before training
     assert set(validated) - tried == validates
@@ -134,7 +136,7 @@ def test_whole_files_are_loaded_once_a_window_into_old_memory():
     data, names = Numbers(10), tuple(f"{i}:{i + 50}" for i in range(0, 400, 50))
     for share in halves([50] * 8, 0.5):
         share = replace(share, files=names)
-        loader = IndexedLoader(data, share, InOrder.of(share.samples, 5, 25), torch.float32)
+        loader = IndexedLoader(data, share, SequentialOrder.of(share.samples, 5, 25), torch.float32)
         data.loads = 0
         found = [loader.read(0, k).x[:, 0] for k in range(40)]
         assert torch.cat(found).int().tolist() == rows(share, [50] * 8) and data.loads == 8
@@ -189,10 +191,10 @@ def test_without_a_split_all_is_trained_on():
     assert run.history["train_samples"] == 30 and run.history["val_samples"] == 0
 
 
-@pytest.mark.parametrize("divide", [lambda index: split(index, 0.7, 5), lambda index: Fold(1, 3).split(index, 5)])
+@pytest.mark.parametrize("divide", [lambda index: split_index(index, 0.7, 5), lambda index: Fold(1, 3).split(index, 5)])
 def test_a_file_that_is_listed_twice_is_split_alike_each_time(divide):
     """Otherwise it would be validated on samples that are trained on."""
-    index = Index.of(["a", "b", os.path.abspath("a"), "x/../a"], [101, 17, 101, 101])
+    index = SampleIndex.of(["a", "b", os.path.abspath("a"), "x/../a"], [101, 17, 101, 101])
     trains, validates = divide(index)
     for share in (trains, validates):
         assert share.spans(0) == share.spans(2) == share.spans(3) != share.spans(1)

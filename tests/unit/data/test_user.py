@@ -12,7 +12,7 @@ import nnlo
 from nnlo.comm.costs import Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data import base
-from nnlo.data.base import rows, slice_rows
+from nnlo.data.base import count_rows, slice_rows
 from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.logs import LOG
 from tests.support.jobs import Built
@@ -111,7 +111,7 @@ class ReadsFiles(Loads):
     def generate_data(self):
         for file in self.file_names:
             x, y = self.load_data(file)
-            for start in range(0, rows(y), 4):
+            for start in range(0, count_rows(y), 4):
                 yield slice_rows(x, start, start + 4), slice_rows(y, start, start + 4)
 
 

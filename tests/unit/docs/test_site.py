@@ -15,7 +15,7 @@ import pytest
 
 from docs.pictures import design
 from nnlo.cli.command import Command
-from nnlo.cli.manual import command_of, filled, tables
+from nnlo.cli.manual import command_of, fill_tables, format_tables
 from nnlo.main import COMMANDS
 from tests.support.pages import Reader, blocks_of, is_in
 
@@ -83,12 +83,12 @@ def anchors(text: str) -> set[str]:
 def test_tables_of_options_are_up_to_date() -> None:
     text = PAGES["reference/options.md"]
     assert all(f"<!-- options {name}" in text for name in DRIVERS)
-    assert text == filled(text), "make options writes them anew"
+    assert text == fill_tables(text), "make options writes them anew"
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
 def test_a_table_has_every_option_once(driver: str) -> None:
-    table, command = tables(command_of(driver)), command_of(driver)
+    table, command = format_tables(command_of(driver)), command_of(driver)
     shown = [action for action in command.parser._actions if action.help != "==SUPPRESS=="]
     assert len(re.findall(r"^\| (?!option|---)", table, re.MULTILINE)) == len(shown)
     for action in shown:
@@ -97,7 +97,7 @@ def test_a_table_has_every_option_once(driver: str) -> None:
 
 
 def test_what_a_table_says() -> None:
-    table = tables(command_of("TrainingDriver"))
+    table = format_tables(command_of("TrainingDriver"))
     assert "| `--batch N` | `100` | samples per batch and worker |" in table
     assert "| `--seed N` | `0` |" in table
     assert "| `--fused`, `--no-fused` | on |" in table
@@ -108,10 +108,10 @@ def test_what_a_table_says() -> None:
 
 def test_only_what_is_between_the_markers_is_written() -> None:
     text = "before\n<!-- options GetData -->\nstale words\n<!-- /options -->\nafter\n"
-    new = filled(text)
+    new = fill_tables(text)
     assert new.startswith("before\n<!-- options GetData -->\n") and new.endswith("\n<!-- /options -->\nafter\n")
     assert "--dest" in new and "stale" not in new
-    assert filled(new) == new
+    assert fill_tables(new) == new
 
 
 def test_the_pictures_of_the_design_are_up_to_date(tmp_path: Path) -> None:

@@ -26,7 +26,7 @@ from nnlo.doctor.verdict import (
     verdicts_to_json,
 )
 from nnlo.main import main
-from nnlo.runtime.mpi_library import Library
+from nnlo.runtime.mpi_library import MpiLibrary
 from tests.mpi.launch import NOT_INHERITED
 
 FINE = Verdict("a", OK, "good")
@@ -127,10 +127,10 @@ def test_the_mpirun_in_path_is_another_one(tmp_path: Path, monkeypatch: pytest.M
     (tmp_path / "mpirun").write_text("#!/bin/sh\necho 'HYDRA build details:'\n")
     (tmp_path / "mpirun").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
-    told = software.check_mpi(Library("Open MPI v5.0.11, package\0"), 1)
+    told = software.check_mpi(MpiLibrary("Open MPI v5.0.11, package\0"), 1)
     assert told.status == WARN and f"{tmp_path}/mpirun, is MPICH's" in told.found
     assert told.fix == "start ranks with the mpirun of Open MPI v5.0.11"
-    assert software.check_mpi(Library("MPICH Version:  5.0.2\n"), 1).status == OK
+    assert software.check_mpi(MpiLibrary("MPICH Version:  5.0.2\n"), 1).status == OK
 
 
 # Where ranks are.

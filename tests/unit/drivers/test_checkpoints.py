@@ -12,7 +12,7 @@ import pytest
 
 from nnlo.drivers import TrainingDriver
 from nnlo.errors import DataError
-from nnlo.training.checkpoint.store import Draft
+from nnlo.training.checkpoint.store import CheckpointDraft
 from tests.support.driving import COMMON, prepare_folder, refusal, run_driver
 
 EPOCHS = ["--epochs", "4", "--seed", "3"]
@@ -266,14 +266,14 @@ def test_the_last_checkpoint_counts_if_nothing_else_holds_the_weights(
     flags: list[str], code: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The disk has room for a single checkpoint."""
-    finish = Draft.finish
+    finish = CheckpointDraft.finish
 
-    def full(draft: Draft, *about: Any) -> Path:
+    def full(draft: CheckpointDraft, *about: Any) -> Path:
         if kept():
             raise DataError("--checkpoint cp: no room")
         return finish(draft, *about)
 
-    monkeypatch.setattr(Draft, "finish", full)
+    monkeypatch.setattr(CheckpointDraft, "finish", full)
     with pytest.raises(SystemExit) as left:
         TrainingDriver.main([*COMMON, *EPOCHS, "--checkpoint", "cp", "--checkpoint-interval", "1", *flags])
     assert left.value.code == json.loads(Path("cp/status.json").read_text())["exit_code"] == code

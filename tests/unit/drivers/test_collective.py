@@ -11,7 +11,7 @@ from nnlo.algos import MODES
 from nnlo.cli.resolve import command, make_algo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
-from nnlo.options import build
+from nnlo.options import build_options
 from nnlo.training.algo import Algo
 from nnlo.training.config.core import ModelArguments, TrainingArguments
 from nnlo.training.config.run_config import make_schedule
@@ -20,7 +20,7 @@ from tests.support.jobs import Rows, labelled, train_here
 
 def algo(*argv: str) -> Algo:
     layers = (command().parse(argv),)
-    return make_algo(build(ModelArguments, *layers), build(TrainingArguments, *layers), layers)
+    return make_algo(build_options(ModelArguments, *layers), build_options(TrainingArguments, *layers), layers)
 
 
 @pytest.mark.parametrize(

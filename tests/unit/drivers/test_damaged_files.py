@@ -13,10 +13,10 @@ import h5py
 import pytest
 
 from nnlo.cli.resolve import command
-from nnlo.data.lists import file_list
+from nnlo.data.lists import resolve_files
 from nnlo.errors import DataError, OptionsError
-from nnlo.optimize.journal import Record, read_record
-from nnlo.optimize.space_file import space_of_file
+from nnlo.optimize.journal import TrialJournal, read_trial_journal
+from nnlo.optimize.space_file import read_space
 from nnlo.optimize.trial import Status, Trial
 from tests.support.jobs import labelled
 
@@ -54,14 +54,14 @@ def outcomes(path: Path, whole: bytes, read: Callable[[Path], object]) -> Iterat
 
 
 TEXTS = {
-    "a list": ("# files\na.h5\nb.h5  \n\n../data/c.h5\n", lambda path: file_list(path, "--train-data")),
+    "a list": ("# files\na.h5\nb.h5  \n\n../data/c.h5\n", lambda path: resolve_files(path, "--train-data")),
     "options": (
         "model: mlp\nepochs: 3\nlr: 0.1\nmodel-params: {hidden: 4}\nmetrics: [acc]\n",
         lambda path: command().parse(["--config", str(path)]),
     ),
     "a search space": (
         "lr: {low: 1.0e-4, high: 0.1, log: true}\nhidden: {type: integer, low: 2, high: 70}\noptimizer: [sgd, adam]\n",
-        space_of_file,
+        read_space,
     ),
 }
 
@@ -74,12 +74,12 @@ def test_texts(what: str, tmp_path: Path) -> None:
 
 
 def test_the_record_of_a_search(tmp_path: Path) -> None:
-    record = Record.begin(tmp_path, {"seed": 0})
+    record = TrialJournal.create(tmp_path, {"seed": 0})
     for number in range(3):
-        record.add(Trial(number, {"lr": 0.1}, Status.DONE, figure=0.5, figures=(0.75, 0.5)))
+        record.append(Trial(number, {"lr": 0.1}, Status.DONE, figure=0.5, figures=(0.75, 0.5)))
     record.close()
     path = tmp_path / "trials.jsonl"
-    found = list(outcomes(path, path.read_bytes(), lambda path: read_record(path.parent)))
+    found = list(outcomes(path, path.read_bytes(), lambda path: read_trial_journal(path.parent)))
     assert found.count("read") and found.count("refused"), found
 
 

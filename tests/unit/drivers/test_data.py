@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from nnlo.drivers import TrainingDriver
-from nnlo.training.config.reading import ReadingArguments
+from nnlo.training.config.reading import DataLoadingArguments
 from tests.unit.drivers.test_bad_input import OK, Driver, folder, history, refused, trained
 
 __all__ = ["folder", "refused"]
@@ -107,4 +107,4 @@ def test_check_data_reports_wrong_data(capsys: pytest.CaptureFixture[str]) -> No
 
 def test_options_made_in_python_are_checked_too() -> None:
     with pytest.raises(Exception, match="--train-split must be below 1"):
-        ReadingArguments(train_split=2.0)
+        DataLoadingArguments(train_split=2.0)

@@ -17,7 +17,7 @@ from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.drivers import TrainingDriver
 from nnlo.errors import OptionsError
-from nnlo.options import build
+from nnlo.options import build_options
 from nnlo.training.config.core import ModelArguments, TrainingArguments
 from tests.support.driving import COMMON, prepare_folder, refusal, run_driver, write_h5
 from tests.support.jobs import labelled
@@ -30,7 +30,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def downpour(flags: str) -> Downpour:
     layers = (TrainingDriver.command().parse(flags.split()),)
-    algo = make_algo(build(ModelArguments, *layers), build(TrainingArguments, *layers), layers)
+    algo = make_algo(build_options(ModelArguments, *layers), build_options(TrainingArguments, *layers), layers)
     assert isinstance(algo.algorithm, Downpour)
     return algo.algorithm
 

@@ -10,7 +10,7 @@ import pytest
 from nnlo.algos import MODES
 from nnlo.cli.resolve import command, make_algo
 from nnlo.errors import OptionsError
-from nnlo.options import build
+from nnlo.options import build_options
 from nnlo.training.algo import Algo
 from nnlo.training.config.core import ModelArguments, TrainingArguments
 from tests.support.driving import prepare_folder, refusal, run_driver
@@ -44,7 +44,7 @@ def others(flag: str) -> list[str]:
 
 def algo(*argv: str) -> Algo:
     layers = (command().parse(argv),)
-    return make_algo(build(ModelArguments, *layers), build(TrainingArguments, *layers), layers)
+    return make_algo(build_options(ModelArguments, *layers), build_options(TrainingArguments, *layers), layers)
 
 
 @pytest.mark.parametrize(("mode", "flag", "name", "text", "value"), ALL)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from nnlo.algos import MODES
-from nnlo.cli.resolve import mode_defaults, with_optimizer
+from nnlo.cli.resolve import drop_other_optimizer_defaults, mode_defaults
 from nnlo.training.algo import Algo
 
 
@@ -38,4 +38,4 @@ def test_the_rate_of_workers_of_their_own(mode: str) -> None:
 def test_a_models_settings_are_for_its_own_optimizer(
     own: dict[str, Any], chosen: dict[str, Any], kept: dict[str, Any]
 ) -> None:
-    assert with_optimizer(own, chosen) == kept
+    assert drop_other_optimizer_defaults(own, chosen) == kept

@@ -12,7 +12,7 @@ from nnlo.algos.base import ServerOptions
 from nnlo.algos.downpour import Downpour, DownpourOptions
 from nnlo.cli.resolve import command, make_algo
 from nnlo.errors import OptionsError
-from nnlo.options import build, option
+from nnlo.options import build_options, option
 from nnlo.training.algo import Algo
 from nnlo.training.config.core import ModelArguments, TrainingArguments
 
@@ -33,7 +33,7 @@ def toy() -> Iterator[None]:
 
 def algo(*argv: str) -> Algo:
     layers = command().parse(argv), {"optimizer": "adam", "lr": 0.002}
-    return make_algo(build(ModelArguments, *layers), build(TrainingArguments, *layers), layers)
+    return make_algo(build_options(ModelArguments, *layers), build_options(TrainingArguments, *layers), layers)
 
 
 def test_options_that_modes_share_are_shown_once_and_read_by_both() -> None:

@@ -12,8 +12,8 @@ from nnlo.drivers import PlotHistory
 from nnlo.errors import DataError
 from nnlo.runtime.launcher import LAUNCHERS, RANK_VARIABLES
 from nnlo.training.io.files import write_history
-from nnlo.training.io.history_reader import labels, read_history
-from nnlo.training.plots.overlay import heading
+from nnlo.training.io.history_reader import label_histories, read_history
+from nnlo.training.plots.overlay import models_title
 from tests.support.histories import history
 
 
@@ -87,7 +87,7 @@ def test_it_runs_without_mpirun(monkeypatch: pytest.MonkeyPatch, capsys: pytest.
 def test_without_matplotlib_a_report_alone_is_made(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("nnlo.training.plots.style.installed", lambda: False)
+    monkeypatch.setattr("nnlo.training.plots.style.has_matplotlib", lambda: False)
     assert left("a_history.json") == 2
     assert "pip install matplotlib" in capsys.readouterr().err
     assert left("a_history.json", "--report", "r.html") == 0
@@ -134,13 +134,13 @@ def test_every_flag_has_a_sentence_of_help() -> None:
 
 
 def test_a_title_of_many_models_is_short() -> None:
-    assert heading([{"model": name} for name in ("mlp", "mnist", "mlp")]) == "mlp, mnist"
-    assert heading([{"model": f"a_model_with_a_long_name_{number}"} for number in range(8)]) == "8 models"
+    assert models_title([{"model": name} for name in ("mlp", "mnist", "mlp")]) == "mlp, mnist"
+    assert models_title([{"model": f"a_model_with_a_long_name_{number}"} for number in range(8)]) == "8 models"
 
 
 def test_names_are_trials_else_files_else_paths() -> None:
     def named(**trials: Any) -> list[str]:
-        return labels({Path(path): {"trial": trial} for path, trial in trials.items()})
+        return label_histories({Path(path): {"trial": trial} for path, trial in trials.items()})
 
     assert named(**{"x_history.json": "1", "y_history.json": "2"}) == ["1", "2"]
     assert named(**{"x_history.json": "1", "y_history.json": "1"}) == ["x", "y"]

@@ -64,7 +64,7 @@ def run_experiment(names):
 
 
 def test_names_of_metrics_are_drawn_as_they_are(tmp_path):
-    curves.draw({**history(2, (*NAMES, "caf\udce9\x1b")), "trial": "$t_$\udce9"}, tmp_path / "a.svg")
+    curves.draw_curves({**history(2, (*NAMES, "caf\udce9\x1b")), "trial": "$t_$\udce9"}, tmp_path / "a.svg")
     found = texts(tmp_path / "a.svg")
     assert all(name in found for name in [*NAMES, r"caf\udce9\x1b", r"$t_$\udce9"])
 

@@ -11,7 +11,7 @@ from torch import nn
 
 from nnlo import Algo, Callback, Data, H5Data, MPIManager
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.data.hdf5.selection import Column
+from nnlo.data.hdf5.selection import ArraySpec
 from nnlo.errors import DataError, OptionsError, TrainingError
 from tests.support.jobs import Batches, Built, Rows, cut, labelled
 
@@ -143,7 +143,7 @@ def test_a_dataset_is_a_name_perhaps_with_a_function(name: Any) -> None:
     for which, flag in (("features_name", "--features-name"), ("labels_name", "--labels-name")):
         with pytest.raises(OptionsError, match=rf'^{flag}: give a name, or \("name", function\), not '):
             H5Data(8, **{which: name})
-    assert Column.of(("kind", len), "--features-name") == Column("kind", len, "--features-name")
+    assert ArraySpec.of(("kind", len), "--features-name") == ArraySpec("kind", len, "--features-name")
 
 
 def test_validation_data_that_would_be_ignored() -> None:

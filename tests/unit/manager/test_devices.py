@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from nnlo.errors import OptionsError
-from nnlo.manager.devices import VisibleDevices, dealt, told
-from nnlo.tensors.staging import PIECE, Staging
+from nnlo.manager.devices import VisibleDevices, choose_devices, describe_devices
+from nnlo.tensors.staging import PIECE, StagingBuffer
 from nnlo.training.config.devices import DeviceArguments
 
 
@@ -43,7 +43,7 @@ def numbers(devices: list[str]) -> str:
 def test_ranks_take_gpus_in_turn(
     wanted: dict[str, Any], sights: list[VisibleDevices], users: list[int], found: str
 ) -> None:
-    assert numbers(dealt(DeviceArguments(**wanted), sights, users)) == found
+    assert numbers(choose_devices(DeviceArguments(**wanted), sights, users)) == found
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ def test_ranks_take_gpus_in_turn(
 )
 def test_what_does_not_fit_is_refused(wanted: dict[str, Any], sights: list[VisibleDevices], said: str) -> None:
     with pytest.raises(OptionsError) as refused:
-        dealt(DeviceArguments(**wanted), sights, range(1, len(sights)))
+        choose_devices(DeviceArguments(**wanted), sights, range(1, len(sights)))
     assert str(refused.value).startswith(said)
 
 
@@ -82,8 +82,11 @@ def test_options_are_checked(given: dict[str, Any], said: str) -> None:
 
 def test_the_assignment_is_described_by_host() -> None:
     sights = see(2, 2) + see(2, 2, host="b")
-    assert told(sights, ["cpu", "cuda:0", "cuda:0", "cuda:1"]) == "a: rank 1 cuda:0; b: rank 2 cuda:0, rank 3 cuda:1"
-    assert told(sights, ["cpu"] * 4) == ""
+    assert (
+        describe_devices(sights, ["cpu", "cuda:0", "cuda:0", "cuda:1"])
+        == "a: rank 1 cuda:0; b: rank 2 cuda:0, rank 3 cuda:1"
+    )
+    assert describe_devices(sights, ["cpu"] * 4) == ""
 
 
 class Late:
@@ -111,10 +114,10 @@ class Late:
 
 def test_staged_vectors_arrive_whole_however_late_copies_are() -> None:
     there, stream = torch.zeros(2 * PIECE + 3), Late()
-    staging = Staging(there, stream)
+    staging = StagingBuffer(there, stream)
     first, second, back = torch.rand(len(there)), torch.rand(len(there)), torch.zeros(len(there))
-    staging.put(first)
-    staging.put(second)  # the first one may not be overwritten before it has left
+    staging.upload(first)
+    staging.upload(second)  # the first one may not be overwritten before it has left
     assert torch.equal(there, first)
-    staging.get(back)
+    staging.download(back)
     assert torch.equal(there, second) and torch.equal(back, second)

@@ -15,7 +15,7 @@ from torch import nn
 from nnlo import Algo, Callback, MPIManager
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError, TrainingError
-from nnlo.training.io.atomic import replacing
+from nnlo.training.io.atomic import atomic_write
 from nnlo.training.io.files import OutputFiles
 from nnlo.training.io.strict_json import dumps
 from tests.support.disks import small_files
@@ -191,9 +191,9 @@ def test_a_history_that_cannot_be_written_does_not_hide_the_error(
 def test_a_second_training_lists_its_files_once(tmp_path: Path) -> None:
     made = manager(None, tmp_path, trial_name="t", overwrite=True)
     made.train()
-    before = made.files and made.files.left
+    before = made.files and made.files.existing_paths
     made.train()
-    assert made.files and made.files.left == before
+    assert made.files and made.files.existing_paths == before
 
 
 def test_the_weights_are_there_before_the_workers_are_measured(tmp_path: Path) -> None:
@@ -237,7 +237,7 @@ def test_results_take_the_room_of_those_that_they_replace(tmp_path: Path, monkey
     """The disk has room for one history and one picture."""
 
     def write(self: OutputFiles, history: Any) -> None:
-        with replacing(self.history) as scratch:
+        with atomic_write(self.history) as scratch:
             if self.history.exists():
                 raise OSError(errno.ENOSPC, "No space left on device")
             scratch.write_text(dumps(history))
@@ -252,7 +252,7 @@ def test_one_file_that_cannot_be_written_costs_no_other(tmp_path: Path, monkeypa
     def full(history: object) -> str:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("nnlo.training.report.page.page", full)
+    monkeypatch.setattr("nnlo.training.report.page.render_page", full)
     with pytest.raises(DataError, match=r"m_report\.html.*No space left"):
         manager(None, tmp_path, trial_name="m", report=True, timeline=True, export=["torch-export"]).train()
     names = {path.name.removeprefix("Built_m_") for path in tmp_path.iterdir()}

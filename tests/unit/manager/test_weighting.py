@@ -10,9 +10,9 @@ from torch import nn
 from nnlo import Algo, Callback, H5Data, MPIManager
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError
-from nnlo.model.sums import weighted_sum_names
-from nnlo.training.loggers.progress import Recent
-from nnlo.training.recorder import Recorder
+from nnlo.model.metric_sums import weighted_sum_names
+from nnlo.training.loggers.progress import RecentMeans
+from nnlo.training.recorder import EpochRecorder
 from tests.support.jobs import Batches, Built, labelled, on_one_host, train_here
 
 TABLE = torch.tensor([1.0, 6.0, 0.5, 2.0])
@@ -164,7 +164,7 @@ def test_each_of_several_outputs_has_a_mean_of_its_own(tmp_path):
 
 
 def test_a_progress_line_has_the_weighted_means_of_its_updates(files):
-    recent = Recent()
+    recent = RecentMeans()
 
     class Collect(Callback):
         def on_train_batch_end(self, batch, logs):
@@ -190,11 +190,11 @@ def test_a_run_resumes_within_an_epoch_to_the_same_means(files, tmp_path):
 
 
 def test_sums_that_were_saved_without_weights_count_by_their_samples():
-    before = Recorder(("loss", "acc"), float)
-    before.update(1, 10, [20.0, 5.0], 0, 0.0)
-    recorder = Recorder(weighted_sum_names(("loss", "acc"), 1), float)
+    before = EpochRecorder(("loss", "acc"), float)
+    before.record_update(1, 10, [20.0, 5.0], 0, 0.0)
+    recorder = EpochRecorder(weighted_sum_names(("loss", "acc"), 1), float)
     recorder.load_state_dict(before.state_dict())
-    recorder.update(1, 10, [4.0, 10.0, 2.0, 10.0], 0, 0.0)
+    recorder.record_update(1, 10, [4.0, 10.0, 2.0, 10.0], 0, 0.0)
     assert_means(recorder.close_epoch(1, 20, None), {"loss": 2.0, "acc": 0.75})
 
 

@@ -10,7 +10,7 @@ from torch import nn
 
 from nnlo import Algo, MPIManager
 from nnlo.errors import DataError, OptionsError
-from nnlo.model.checks import changes_itself, check_fit, check_gradient
+from nnlo.model.checks import check_fit, check_gradient, has_mutating_forward
 from nnlo.model.losses import Loss, get_loss
 from nnlo.model.metrics import get_metric, get_metrics
 from nnlo.model.step import GradientStep, evaluate
@@ -333,7 +333,7 @@ def test_a_parameter_that_is_replaced_is_refused_as_it_would_not_be_trained():
 def test_a_model_that_changes_its_weights_is_detected(module, how):
     before, state = torch.get_rng_state(), [buffer.clone() for buffer in module.buffers()]
     x = torch.rand(4, 6, generator=torch.Generator())
-    assert changes_itself(Constrained(how) if how else module, x) is (how is not None)
+    assert has_mutating_forward(Constrained(how) if how else module, x) is (how is not None)
     assert how or torch.equal(torch.get_rng_state(), before)
     assert all(torch.equal(*pair) for pair in zip(module.buffers(), state, strict=True))
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from nnlo.model import weights
+from nnlo.model import weight_files as weights
 
 
 @pytest.mark.parametrize(

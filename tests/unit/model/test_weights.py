@@ -9,10 +9,10 @@ from torch import nn
 
 from nnlo.errors import OptionsError
 from nnlo.model import LOSSES, Loss, check_fit, evaluate, get_loss, get_metrics
+from nnlo.model.label_weights import LabelForm, Weighting, balanced_class_weights
 from nnlo.model.labels import ClassLabels
 from nnlo.model.losses import torch_losses
-from nnlo.model.weighted_loss import with_weights
-from nnlo.model.weighting import LabelForm, Weighting, balanced_weights
+from nnlo.model.weighted_loss import apply_weighting
 
 
 @pytest.fixture(autouse=True)
@@ -24,7 +24,7 @@ def figures(loss, output, y, metrics=(), class_weights=None, ignore_label=None, 
     """The means over two batches of different sizes, for a model that returns its input."""
     loss = get_loss(loss) if isinstance(loss, str) else loss
     metrics = get_metrics(metrics, loss)
-    loss = with_weights(loss, metrics, Weighting.of(samples is not None, class_weights, ignore_label))
+    loss = apply_weighting(loss, metrics, Weighting.of(samples is not None, class_weights, ignore_label))
     batches = [
         (output[rows], y[rows] if samples is None else [y[rows], samples[rows]])
         for rows in (slice(0, 2), slice(2, None))
@@ -108,7 +108,7 @@ def test_an_instance_of_torch_reports_what_it_gives_for_the_whole_set(kind, weig
 
 
 def test_an_instance_of_torch_has_no_gradient_in_a_batch_without_weight():
-    loss = with_weights(Loss("own", nn.CrossEntropyLoss(torch.tensor([0.0, 1.0])), None), (), Weighting())
+    loss = apply_weighting(Loss("own", nn.CrossEntropyLoss(torch.tensor([0.0, 1.0])), None), (), Weighting())
     output = torch.randn(2, 2, requires_grad=True)
     loss(output, torch.tensor([0, -100])).backward()
     assert torch.equal(output.grad, torch.zeros(2, 2))
@@ -129,7 +129,7 @@ def test_totals_of_classes_leave_out_ignored_labels(loss, y, totals):
 
 
 def test_balanced_weights_give_each_class_the_same_total():
-    assert balanced_weights(torch.tensor([6.0, 0.0, 2.0], dtype=torch.float64)).tolist() == [8 / 12, 1, 2]
+    assert balanced_class_weights(torch.tensor([6.0, 0.0, 2.0], dtype=torch.float64)).tolist() == [8 / 12, 1, 2]
 
 
 @pytest.mark.parametrize("given", ["", "heavy", "1,nan", "1,inf", "1,-1", "0,0", 3, {0: 1, 1: 2}, [[1, 2]]])
@@ -160,7 +160,7 @@ def test_labels_that_do_not_add_up_to_one_have_the_same_weight_in_batches_and_in
     y = torch.tensor([[1, 0, 0], [0, 1, 1], [0, 0, 0], [0.25, 0.25, 0]], dtype=torch.float64)
     samples = torch.tensor([1.0, 2.0, 3.0, 4.0], dtype=torch.float64)
     weighting = Weighting.of(True, class_weights, None)
-    table = weighting.given_class_weights()
+    table = weighting.explicit_class_weights()
     form = LabelForm.of(get_loss("categorical_crossentropy"), weighting, torch.zeros(4, 3), y)
     weights = samples * torch.tensor(expected)
     assert form.weights(y, samples, table, torch.float64).flatten().tolist() == weights.tolist()

@@ -10,9 +10,9 @@ import torch
 from torch import nn
 
 from nnlo.errors import OptionsError
-from nnlo.optim import OPTIMIZERS, Clip, Group, OptimizerSpec, groups_of
+from nnlo.optim import OPTIMIZERS, Clip, OptimizerSpec, ParameterGroup, groups_of
 from nnlo.optim.flat_optimizer import KERNELS
-from nnlo.optim.shared_state import can_share, share, state_bytes
+from nnlo.optim.shared_state import can_share_state, share_state, state_bytes
 from nnlo.tensors.flat import Layout
 
 NAMES = ("adadelta", "adagrad", "adam", "adamw", "momentum", "nesterov", "rmsprop", "sgd")
@@ -91,7 +91,7 @@ def test_steps_are_bit_for_bit_those_of_torchs_fused_class(
     kind = OPTIMIZERS[spec.name]
     groups = [{"params": [one], "lr": 0.25}, {"params": [two]}]
     theirs = kind.torch_class(groups, **kind.fixed, **spec.settings, fused=True)
-    ours = spec.build(w, [Group({"lr": 0.25}, ((0, 30),)), Group({}, ((30, 100),))])
+    ours = spec.build(w, [ParameterGroup({"lr": 0.25}, ((0, 30),)), ParameterGroup({}, ((30, 100),))])
     for turn, gradient in enumerate(gradients):
         if turn == 3:
             ours.scale(0.5)
@@ -290,7 +290,7 @@ def test_processes_that_share_its_state_step_as_one(name: str) -> None:
         optimizer.begin()
     memory = torch.zeros(max(1, state_bytes(several[0])), dtype=torch.uint8)
     for place, optimizer in enumerate(several):
-        share(optimizer, memory, keeps=place == 0)
+        share_state(optimizer, memory, keeps=place == 0)
     for turn in range(9):
         several[turn % 3].step(w, w - 0.5)
         one.step(alone, alone - 0.5)
@@ -298,8 +298,8 @@ def test_processes_that_share_its_state_step_as_one(name: str) -> None:
 
 
 def test_dampening_needs_a_first_step() -> None:
-    assert can_share(OptimizerSpec.of("momentum", {}).build(torch.zeros(1)))
-    assert not can_share(OptimizerSpec.of("momentum", {"dampening": 0.5}).build(torch.zeros(1)))
+    assert can_share_state(OptimizerSpec.of("momentum", {}).build(torch.zeros(1)))
+    assert not can_share_state(OptimizerSpec.of("momentum", {"dampening": 0.5}).build(torch.zeros(1)))
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.float32])
@@ -307,7 +307,7 @@ def test_dampening_needs_a_first_step() -> None:
 def test_a_state_from_before_the_first_step_can_be_loaded(name: str, dtype: torch.dtype) -> None:
     """eps rounds to 0 in float16, so that a step with a gradient of 0 would leave 0 / 0."""
     w = torch.ones(10, dtype=dtype)
-    groups = (Group({}, ((0, 5),)), Group({"lr": 0.1}, ((5, 10),)))
+    groups = (ParameterGroup({}, ((0, 5),)), ParameterGroup({"lr": 0.1}, ((5, 10),)))
     optimizer = OptimizerSpec.of(name, {}).build(w, groups)
     optimizer.begin()
     for _ in range(3):

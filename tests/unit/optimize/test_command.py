@@ -141,7 +141,7 @@ def test_a_text_that_is_none_is_left_out(name: str) -> None:
 def test_trials_have_a_checkpoint_after_every_epoch_by_default(words: list[str], epochs: int) -> None:
     """A search that is killed loses only the epochs that were running."""
     options = make_config(*words).trial_options({"lr": 0.1})
-    others = {name: value for name, value in options.items() if name not in ("model", "checkpoint")}
+    others = {name: value for name, value in options.items() if name not in ("model", "block_size", "checkpoint")}
     assert others == {"checkpoint_interval": epochs, "lr": 0.1, "model_params": {}}
 
 

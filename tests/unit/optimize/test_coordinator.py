@@ -13,53 +13,61 @@ from nnlo.comm.base import Transport
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import PeerLost, Preempted, TrainingError
-from nnlo.optimize.block import CoordinatorLink, Trainer, Weights
-from nnlo.optimize.coordinator import Watcher
+from nnlo.optimize.block import CoordinatorLink, TrialTrainer, WeightsSerializer
+from nnlo.optimize.coordinator import SearchObserver
 from nnlo.optimize.objective import FigureOfMerit
-from nnlo.optimize.plan import searched
-from nnlo.optimize.protocol import EpochDecision, Outcome, Work
+from nnlo.optimize.plan import run_search
+from nnlo.optimize.protocol import EpochDecision, TrialAssignment, TrialOutcome
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.search import Limits, Search
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Real, Space
 from nnlo.optimize.trial import Status, Trial
 from nnlo.topology import Blocks
-from nnlo.training.signals import Signals
+from nnlo.training.signals import SignalCatcher
 
 EPOCHS = 9
 SPACE = Space([Real("x", 0.0, 1.0)])
 
 
-class Curves(Trainer):
+class Curves(TrialTrainer):
     """Trials whose figure in epoch e is x + 1 / e; an epoch takes a second, or as long as `seconds` says."""
 
-    def __init__(self, fails: Callable[[Work], bool] = lambda assignment: False, epochs: int = EPOCHS) -> None:
+    def __init__(
+        self, fails: Callable[[TrialAssignment], bool] = lambda assignment: False, epochs: int = EPOCHS
+    ) -> None:
         self.fails, self.epochs = fails, epochs
         self.trained: list[tuple[int, int]] = []
 
     async def train(
-        self, group: Transport, assignment: Work, link: CoordinatorLink | None
-    ) -> tuple[Outcome | None, Weights | None]:
+        self, group: Transport, assignment: TrialAssignment, link: CoordinatorLink | None
+    ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
         if link is None:
             return None, None
-        for epoch in range(assignment.known + 1, self.epochs + 1):
+        for epoch in range(assignment.reported_epochs + 1, self.epochs + 1):
             await group.compute(lambda: None, 1)
             self.trained.append((assignment.number, epoch))
             if self.fails(assignment):
-                return Outcome(Status.FAILED, reason="on purpose"), None
-            verdict = await link.epoch(epoch, assignment.parameters["x"] + 1 / epoch)
-            if verdict.say is not EpochDecision.ON:
+                return TrialOutcome(Status.FAILED, reason="on purpose"), None
+            verdict = await link.report_epoch(epoch, assignment.parameters["x"] + 1 / epoch)
+            if verdict.decision is not EpochDecision.CONTINUE:
                 break
-        status = {EpochDecision.ON: Status.DONE, EpochDecision.REST: Status.RESTING, EpochDecision.STOP: Status.PRUNED}
-        if link.last.say is EpochDecision.LEAVE:
-            return Outcome(Status.RUNNING, reason=link.last.reason), None
-        return Outcome(status[link.last.say], reason=link.last.reason), lambda: str(assignment.number).encode()
+        status = {
+            EpochDecision.CONTINUE: Status.DONE,
+            EpochDecision.PAUSE: Status.RESTING,
+            EpochDecision.STOP: Status.PRUNED,
+        }
+        if link.verdict.decision is EpochDecision.INTERRUPT:
+            return TrialOutcome(Status.RUNNING, reason=link.verdict.reason), None
+        return TrialOutcome(status[link.verdict.decision], reason=link.verdict.reason), lambda: str(
+            assignment.number
+        ).encode()
 
 
 def search_here(
     blocks: int,
     trials: int,
-    trainer: Trainer,
+    trainer: TrialTrainer,
     *,
     searcher: str = "random",
     pruner: str = "none",
@@ -67,21 +75,21 @@ def search_here(
     limits: Limits | None = None,
     compute: Any = 1.0,
     before: list[Trial] | None = None,
-    signals: Signals | None = None,
+    signals: SignalCatcher | None = None,
     faults: Sequence[Fault] = (),
-    watcher: Watcher | None = None,
+    watcher: SearchObserver | None = None,
 ) -> Search:
     """A search on blocks of two ranks each."""
     world = VirtualWorld(1 + 2 * blocks, costs=Costs(compute=compute, notice=0.5), faults=faults)
 
-    def make(clock: Callable[[], float]) -> tuple[Search, Watcher]:
+    def make(clock: Callable[[], float]) -> tuple[Search, SearchObserver]:
         chosen = SEARCHERS[searcher](SPACE, seed, trials)
         search = Search(chosen, pruner_of(pruner, EPOCHS, trials), FigureOfMerit.of("val_loss"), clock, limits=limits)
         search.go_on(before or [])
-        return search, watcher or Watcher()
+        return search, watcher or SearchObserver()
 
     plan = Blocks.of(world.size, 2)
-    found = world.run(lambda transport: searched(transport, plan, make, trainer, signals or Signals()))
+    found = world.run(lambda transport: run_search(transport, plan, make, trainer, signals or SignalCatcher()))
     assert found is not None
     return found
 
@@ -126,8 +134,8 @@ def test_trials_fail_alone() -> None:
 def test_a_metric_that_is_not_finite_is_a_failure() -> None:
     class Diverging(Curves):
         async def train(
-            self, group: Transport, assignment: Work, link: CoordinatorLink | None
-        ) -> tuple[Outcome | None, Weights | None]:
+            self, group: Transport, assignment: TrialAssignment, link: CoordinatorLink | None
+        ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
             bad = {"x": math.nan if assignment.number == 2 else assignment.parameters["x"]}
             return await super().train(group, replace(assignment, parameters=bad), link)
 
@@ -153,8 +161,8 @@ def test_too_many_failures_end_what_runs_beside_them_so_that_it_can_resume() -> 
     slow = {1: 1.0, 3: 50.0}
     ended: list[int] = []
 
-    class Heard(Watcher):
-        def ended(self, trial: Trial, weights: bytes | None) -> None:
+    class Heard(SearchObserver):
+        def on_trial_end(self, trial: Trial, weights: bytes | None) -> None:
             ended.append(trial.number)
 
     trainer = Curves(lambda assignment: assignment.number > 1)
@@ -219,8 +227,8 @@ def test_the_coordinator_receives_the_weights_of_each_new_best() -> None:
     shown: list[int] = []
     best = [math.inf]
 
-    class Shown(Watcher):
-        def ended(self, trial: Trial, weights: bytes | None) -> None:
+    class Shown(SearchObserver):
+        def on_trial_end(self, trial: Trial, weights: bytes | None) -> None:
             if weights is not None:
                 assert weights == str(trial.number).encode()
                 shown.append(trial.number)
@@ -236,8 +244,8 @@ def test_a_search_too_small_for_any_to_be_trained_to_the_end_leaves_weights_as_w
     """Those of the best of all that rested."""
     shown: list[bytes] = []
 
-    class Shown(Watcher):
-        def ended(self, trial: Trial, weights: bytes | None) -> None:
+    class Shown(SearchObserver):
+        def on_trial_end(self, trial: Trial, weights: bytes | None) -> None:
             shown.extend([] if weights is None else [weights])
 
     search = search_here(2, 5, Curves(), pruner="asha:reduction=6", seed=seed, watcher=Shown())
@@ -247,20 +255,20 @@ def test_a_search_too_small_for_any_to_be_trained_to_the_end_leaves_weights_as_w
 
 
 def test_a_signal_interrupts_the_trials_so_that_they_can_resume() -> None:
-    signals = Signals()
+    signals = SignalCatcher()
 
     class Caught(Curves):
         async def train(
-            self, group: Transport, assignment: Work, link: CoordinatorLink | None
-        ) -> tuple[Outcome | None, Weights | None]:
+            self, group: Transport, assignment: TrialAssignment, link: CoordinatorLink | None
+        ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
             if assignment.number == 5:
                 signals.caught = "SIGUSR1"
             return await super().train(group, assignment, link)
 
     ended: list[int] = []
 
-    class Heard(Watcher):
-        def ended(self, trial: Trial, weights: bytes | None) -> None:
+    class Heard(SearchObserver):
+        def on_trial_end(self, trial: Trial, weights: bytes | None) -> None:
             ended.append(trial.number)
 
     with pytest.raises(Preempted, match="SIGUSR1: --opt-restore"):
@@ -271,10 +279,10 @@ def test_a_signal_interrupts_the_trials_so_that_they_can_resume() -> None:
 def test_a_signal_that_one_rank_alone_gets_is_for_all() -> None:
     class Told(Curves):
         async def train(
-            self, group: Transport, assignment: Work, link: CoordinatorLink | None
-        ) -> tuple[Outcome | None, Weights | None]:
+            self, group: Transport, assignment: TrialAssignment, link: CoordinatorLink | None
+        ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
             found = await super().train(group, assignment, link)
-            return (Outcome(Status.RUNNING, reason="SIGTERM"), None) if assignment.number == 3 and link else found
+            return (TrialOutcome(Status.RUNNING, reason="SIGTERM"), None) if assignment.number == 3 and link else found
 
     with pytest.raises(Preempted, match="stopped by SIGTERM"):
         search_here(3, 20, Told())
@@ -299,8 +307,8 @@ def test_a_block_that_gives_up_says_why() -> None:
 
     class Whole(Curves):
         async def train(
-            self, group: Transport, assignment: Work, link: CoordinatorLink | None
-        ) -> tuple[Outcome | None, Weights | None]:
+            self, group: Transport, assignment: TrialAssignment, link: CoordinatorLink | None
+        ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
             raise PeerLost(group.peers[0], "it needs all its ranks")
 
     with pytest.raises(TrainingError, match="no block is left: it needs all its ranks"):
@@ -310,11 +318,11 @@ def test_a_block_that_gives_up_says_why() -> None:
 def test_a_trial_that_kills_its_ranks_has_failed() -> None:
     class Deadly(Curves):
         async def train(
-            self, group: Transport, assignment: Work, link: CoordinatorLink | None
-        ) -> tuple[Outcome | None, Weights | None]:
+            self, group: Transport, assignment: TrialAssignment, link: CoordinatorLink | None
+        ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
             found = await super().train(group, assignment, link)
             return (
-                (Outcome(Status.RUNNING), None) if assignment.number == 3 and link else found
+                (TrialOutcome(Status.RUNNING), None) if assignment.number == 3 and link else found
             )  # as where all workers died
 
     search = search_here(2, 8, Deadly())

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
-from nnlo.optimize.journal import JournalContents, Record, encode_line, parse_trial, read_record
+from nnlo.optimize.journal import JournalContents, TrialJournal, encode_line, parse_trial, read_trial_journal
 from nnlo.optimize.journal import trial_to_json as plain_of
 from nnlo.optimize.trial import Status, Trial
 
@@ -51,15 +51,15 @@ def told(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> I
 
 def written(folder: Path, *trials: Trial) -> Path:
     """A record that is complete."""
-    record = Record.begin(folder, SEARCH)
+    record = TrialJournal.create(folder, SEARCH)
     for trial in trials:
-        record.add(trial)
+        record.append(trial)
     record.close()
     return record.path
 
 
 def read(folder: Path) -> JournalContents:
-    found = read_record(folder)
+    found = read_trial_journal(folder)
     assert found is not None
     return found
 
@@ -76,7 +76,7 @@ def documents(path: Path) -> list[Any]:
 def test_what_is_read_is_what_was_written_and_of_the_same_types(tmp_path: Path) -> None:
     written(tmp_path / "new", *TRIALS)
     found = read(tmp_path / "new")
-    assert repr(found.search) == repr(SEARCH)
+    assert repr(found.settings) == repr(SEARCH)
     assert repr(found.trials) == repr(list(found.lines)) == repr(TRIALS)
 
 
@@ -114,9 +114,9 @@ def test_the_file_is_plain_json_and_null_is_what_is_not_finite(tmp_path: Path) -
 
 @pytest.mark.parametrize(("value", "error"), [(math.nan, ValueError), (math.inf, ValueError), (Path("x"), TypeError)])
 def test_a_parameter_never_becomes_another_one_in_silence(tmp_path: Path, value: Any, error: type[Exception]) -> None:
-    record = Record.begin(tmp_path, SEARCH)
+    record = TrialJournal.create(tmp_path, SEARCH)
     with pytest.raises(error):
-        record.add(Trial(0, {"x": value}, Status.DONE))
+        record.append(Trial(0, {"x": value}, Status.DONE))
     record.close()
     assert read(tmp_path).trials == []
 
@@ -131,8 +131,8 @@ def test_the_last_line_of_a_trial_counts_and_gives_its_place(tmp_path: Path) -> 
 
 def test_a_search_resumes_where_its_journal_ended(tmp_path: Path) -> None:
     written(tmp_path, *TRIALS[:2])
-    record = Record.go_on(read(tmp_path))
-    record.add(TRIALS[2])
+    record = TrialJournal.resume(read(tmp_path))
+    record.append(TRIALS[2])
     assert repr(read(tmp_path).trials) == repr(TRIALS)  # a line is there as soon as it was added
     record.close()
 
@@ -160,8 +160,8 @@ def test_wherever_a_kill_tears_the_last_line_nothing_else_is_lost(
         assert [str(tmp_path) in message and "torn" in message for message in told.messages] == [True] * (
             size > whole[-1]
         )
-        record = Record.go_on(found)
-        record.add(TRIALS[0])
+        record = TrialJournal.resume(found)
+        record.append(TRIALS[0])
         record.close()
         assert (tmp_path / "trials.jsonl").read_bytes() == content[: whole[-1]] + content[ends[0] : ends[1]]
 
@@ -204,17 +204,17 @@ def test_a_broken_line_elsewhere_is_named(tmp_path: Path, broken: bytes) -> None
     lines[2] = broken + b"\n"
     path.write_bytes(b"".join(lines))
     with pytest.raises(DataError) as refused:
-        read_record(tmp_path)
+        read_trial_journal(tmp_path)
     assert str(refused.value).startswith(f"{path}, line 3: not a trial") and "\n" not in str(refused.value)
     assert path.read_bytes() == b"".join(lines)
 
 
 def test_where_no_journal_was_begun_there_is_none(tmp_path: Path, told: pytest.LogCaptureFixture) -> None:
-    assert read_record(tmp_path) is None and read_record(tmp_path / "gone") is None
+    assert read_trial_journal(tmp_path) is None and read_trial_journal(tmp_path / "gone") is None
     header = encode_line({"search": SEARCH})
     for size in range(len(header)):
         (tmp_path / "trials.jsonl").write_bytes(header[:size])
-        assert read_record(tmp_path) is None
+        assert read_trial_journal(tmp_path) is None
     assert told.messages == []
 
 
@@ -222,24 +222,24 @@ def test_where_no_journal_was_begun_there_is_none(tmp_path: Path, told: pytest.L
 def test_what_is_no_journal_is_refused(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "trials.jsonl").write_bytes(content)
     with pytest.raises(DataError, match=r"trials\.jsonl: not the record of a search: name another --output"):
-        read_record(tmp_path)
+        read_trial_journal(tmp_path)
 
 
 def test_a_journal_that_cannot_be_read_is_named(tmp_path: Path) -> None:
     (tmp_path / "trials.jsonl").mkdir()
     with pytest.raises(DataError, match=r"trials\.jsonl: cannot read \(Is a directory\)"):
-        read_record(tmp_path)
+        read_trial_journal(tmp_path)
 
 
 # The disk, and other writers.
 
 
 def test_a_line_is_on_the_disk_before_anything_else_happens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    record, calls = Record.begin(tmp_path, SEARCH), []
+    record, calls = TrialJournal.create(tmp_path, SEARCH), []
     write, fsync = os.write, os.fsync
     monkeypatch.setattr(os, "write", lambda file, data: calls.append("write") or write(file, data))
     monkeypatch.setattr(os, "fsync", lambda file: calls.append("fsync") or fsync(file))
-    record.add(TRIALS[0])
+    record.append(TRIALS[0])
     assert calls[-1] == "fsync" and calls.count("fsync") == 1 and "write" in calls
     record.close()
 
@@ -265,26 +265,26 @@ def test_a_full_disk_is_reported_and_the_search_continues(
     sizes = [len(text) for text in content.splitlines(keepends=True)]
     for room in range(0, sizes[1] + sizes[2], 7):
         told.clear()
-        record = Record.begin(tmp_path, SEARCH)
+        record = TrialJournal.create(tmp_path, SEARCH)
         with monkeypatch.context() as patched:
             patched.setattr(os, "write", FullDisk(room))
-            record.add(TRIALS[0])
-            record.add(TRIALS[1])
+            record.append(TRIALS[0])
+            record.append(TRIALS[1])
         missing = 2 if room < sizes[1] else 1
         assert told.messages[-1].startswith(f"{record.path}: cannot write (No space left on device): {missing} line")
-        assert len(told.messages) == missing and record.unwritten is not None
+        assert len(told.messages) == missing and record.write_error is not None
         complete = 1 if room >= sizes[1] else 0
         assert repr(read(tmp_path).trials[:complete]) == repr(TRIALS[:complete])  # what a kill leaves now is readable
-        record.add(TRIALS[2])
+        record.append(TRIALS[2])
         record.close()
-        assert record.path.read_bytes() == content and record.unwritten is None
+        assert record.path.read_bytes() == content and record.write_error is None
 
 
 def test_pending_lines_are_tried_once_more_at_the_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    record = Record.begin(tmp_path, SEARCH)
+    record = TrialJournal.create(tmp_path, SEARCH)
     with monkeypatch.context() as patched:
         patched.setattr(os, "write", FullDisk(5))
-        record.add(TRIALS[0])
+        record.append(TRIALS[0])
     assert read(tmp_path).trials == []
     record.close()
     assert repr(read(tmp_path).trials) == repr(TRIALS[:1])
@@ -293,19 +293,19 @@ def test_pending_lines_are_tried_once_more_at_the_end(tmp_path: Path, monkeypatc
 def test_a_search_does_not_begin_on_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "write", FullDisk(3))
     with pytest.raises(DataError, match=r"trials\.jsonl: cannot write \(No space left on device\): make room"):
-        Record.begin(tmp_path, SEARCH)
+        TrialJournal.create(tmp_path, SEARCH)
 
 
 def test_a_journal_has_one_writer(tmp_path: Path) -> None:
-    record = Record.begin(tmp_path, SEARCH)
-    record.add(TRIALS[0])
-    for another in (lambda: Record.begin(tmp_path, {}), lambda: Record.go_on(read(tmp_path))):
+    record = TrialJournal.create(tmp_path, SEARCH)
+    record.append(TRIALS[0])
+    for another in (lambda: TrialJournal.create(tmp_path, {}), lambda: TrialJournal.resume(read(tmp_path))):
         with pytest.raises(OptionsError, match=r"trials\.jsonl: another search is writing it: name another --output"):
             another()
-    record.add(TRIALS[1])
+    record.append(TRIALS[1])
     assert repr(read(tmp_path).trials) == repr(TRIALS[:2])
     record.close()
-    Record.go_on(read(tmp_path)).close()
+    TrialJournal.resume(read(tmp_path)).close()
 
 
 def test_open_files_are_closed(tmp_path: Path) -> None:
@@ -313,8 +313,8 @@ def test_open_files_are_closed(tmp_path: Path) -> None:
         return len(os.listdir("/proc/self/fd"))
 
     before = count()
-    record = Record.begin(tmp_path, SEARCH)
+    record = TrialJournal.create(tmp_path, SEARCH)
     with pytest.raises(OptionsError):
-        Record.begin(tmp_path, SEARCH)
+        TrialJournal.create(tmp_path, SEARCH)
     record.close()
     assert count() == before

@@ -101,7 +101,10 @@ def test_events_are_in_order() -> None:
     ended = [Observation(1, {"x": 1}, 0, 0.5), Observation(0, {"x": 0}, 0, None), Observation(3, {"x": 3}, 2, 0.0)]
     running = [Candidate(2, {"x": 2}, 1), Candidate(4, {"x": 4}, 2), Candidate(5, {"x": 5}, 3)]
     found = [(type(event).__name__, event.number) for event in search_events(ended, running)]
-    wanted = "asked 0, asked 1, told 1, asked 2, told 0, asked 3, asked 4, told 3, asked 5"
+    wanted = (
+        "candidate 0, candidate 1, observation 1, candidate 2, observation 0, "
+        "candidate 3, candidate 4, observation 3, candidate 5"
+    )
     assert ", ".join(f"{kind.lower()} {number}" for kind, number in found) == wanted
     assert search_events([], []) == []
 

@@ -20,12 +20,12 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.optimize import optimize
 from nnlo.optimize.files import SearchFiles, trial_folder
 from nnlo.optimize.objective import FigureOfMerit
-from nnlo.optimize.plan import Plan
-from nnlo.optimize.protocol import Outcome, Work, pack_weights
+from nnlo.optimize.plan import SearchPlan
+from nnlo.optimize.protocol import TrialAssignment, TrialOutcome, pack_weights
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.search import Search
 from nnlo.optimize.searchers import SEARCHERS
-from nnlo.optimize.space_file import space_of
+from nnlo.optimize.space_file import parse_space
 from nnlo.optimize.trial import Status, Trial
 from nnlo.topology import Blocks
 from tests.support.disks import small_files
@@ -33,14 +33,16 @@ from tests.support.disks import small_files
 SPACE: dict[str, Any] = {"lr": {"low": 0.1, "high": 1.0}, "optimizer": ["sgd", "adam"]}
 
 
-def plan(folder: Path | None, space: dict[str, Any] = SPACE, pruner: str = "none", **options: Any) -> Plan:
-    searcher = SEARCHERS["random"](space_of(space), 0, 6)
+def plan(folder: Path | None, space: dict[str, Any] = SPACE, pruner: str = "none", **options: Any) -> SearchPlan:
+    searcher = SEARCHERS["random"](parse_space(space), 0, 6)
     files = SearchFiles(folder, "search", lambda trial: f"train {trial.number}") if folder else None
-    return Plan(searcher, pruner_of(pruner, 4, 6), FigureOfMerit.of("loss"), folder=folder, files=files, **options)
+    return SearchPlan(
+        searcher, pruner_of(pruner, 4, 6), FigureOfMerit.of("loss"), folder=folder, files=files, **options
+    )
 
 
-def began(made: Plan, clock: Callable[[], float] = lambda: 0.0) -> Search:
-    return made.make(clock)[0]
+def began(made: SearchPlan, clock: Callable[[], float] = lambda: 0.0) -> Search:
+    return made.create_search(clock)[0]
 
 
 def work_on(search: Search, figure: float | None) -> int:
@@ -49,10 +51,10 @@ def work_on(search: Search, figure: float | None) -> int:
     work = search.next_work(1)
     assert work is not None
     if figure is None:
-        search.end(work.number, Outcome(Status.FAILED, reason="on purpose"))
+        search.end(work.number, TrialOutcome(Status.FAILED, reason="on purpose"))
     else:
         search.epoch(work.number, 1, work.until, figure)
-        search.end(work.number, Outcome(Status.DONE))
+        search.end(work.number, TrialOutcome(Status.DONE))
     return work.number
 
 
@@ -93,7 +95,7 @@ def test_a_trial_that_kills_the_job_fails_and_what_ran_beside_it_does_not(tmp_pa
     search, running = job(tmp_path)
     assert running == [0, 2]
     search.epoch(0, 1, 4, 0.5)
-    search.end(0, Outcome(Status.DONE))
+    search.end(0, TrialOutcome(Status.DONE))
     assert begins(search, 1) == 1
     search.close()
     search, running = job(tmp_path)
@@ -124,10 +126,10 @@ def test_it_knows_what_blocks_did_before(tmp_path: Path) -> None:
         search.next_work(block)
         now += 2
         search.epoch(number, 1, 1, 0.5 + number)
-        search.end(number, Outcome(Status.RESTING))
-    assert search.next_work(2) == Work(0, {"lr": 0.5, "optimizer": "sgd"}, 2, 1)
+        search.end(number, TrialOutcome(Status.RESTING))
+    assert search.next_work(2) == TrialAssignment(0, {"lr": 0.5, "optimizer": "sgd"}, 2, 1)
     now = 7.0
-    search.end(0, Outcome(Status.FAILED, reason="on purpose"))
+    search.end(0, TrialOutcome(Status.FAILED, reason="on purpose"))
     search.close()
     again = began(plan(tmp_path, pruner="asha:reduction=2", restore=True))
     assert again.clock() == 7.0
@@ -185,18 +187,18 @@ def test_a_program_cannot_prune_folds_either() -> None:
 
 def test_files_are_there_at_any_time(tmp_path: Path) -> None:
     made = plan(tmp_path)
-    search, watcher = made.make(lambda: 0.0)
+    search, watcher = made.create_search(lambda: 0.0)
     module = torch.nn.Linear(2, 1)
     number = work_on(search, 0.5)
     trial_folder(tmp_path, number).mkdir()
-    watcher.ended(search.trials[number], pack_weights(module))
+    watcher.on_trial_end(search.trials[number], pack_weights(module))
     assert not trial_folder(tmp_path, number).exists()
     assert (tmp_path / "results.csv").read_text().count("\n") == 2
     kept = load_file(tmp_path / "best_weights.safetensors")
     plain = torch.load(tmp_path / "best_weights.pt", weights_only=True)
     assert all(torch.equal(kept[name], value) and torch.equal(plain[name], value) for name, value in kept.items())
     assert torch.equal(kept["weight"], module.weight)
-    watcher.over()
+    watcher.on_search_end()
     assert (tmp_path / "best_command.sh").read_text() == f"cd {quote(os.getcwd())}\ntrain 0\n"
 
 
@@ -205,19 +207,19 @@ def test_another_program_receives_each_trial_that_has_ended(tmp_path: Path, monk
     told: list[tuple[int, Status]] = []
     noted = lambda self, folder, less: lambda trial: told.append((trial.number, trial.status))  # noqa: E731
     monkeypatch.setattr(SEARCHERS["random"], "journal", noted)
-    search, watcher = plan(tmp_path, pruner="asha:reduction=2").make(lambda: 0.0)
+    search, watcher = plan(tmp_path, pruner="asha:reduction=2").create_search(lambda: 0.0)
     for figure in (0.5, None):
         work_on(search, figure)
-        watcher.changed()
+        watcher.on_progress()
     search.propose(2, 2, search.searcher.ask(*search.question()))
     work = search.next_work(1)
     assert work is not None and search.epoch(2, 1, work.until, 0.9)
-    search.end(2, Outcome(Status.RESTING))
+    search.end(2, TrialOutcome(Status.RESTING))
     search.finish()
-    watcher.over()
+    watcher.on_search_end()
     assert told == [(0, Status.DONE), (1, Status.FAILED), (2, Status.PRUNED)]
     search.close()
-    plan(tmp_path, pruner="asha:reduction=2", restore=True).make(lambda: 0.0)[1].changed()
+    plan(tmp_path, pruner="asha:reduction=2", restore=True).create_search(lambda: 0.0)[1].on_progress()
     assert told[3:] == told[:3]
 
 
@@ -295,11 +297,11 @@ def test_a_search_that_lacks_files_ends_with_an_error(tmp_path: Path, capsys: py
 
 
 def long_search(folder, trials, clock):
-    searcher = SEARCHERS["random"](space_of(SPACE), 0, trials)
-    made = Plan(
+    searcher = SEARCHERS["random"](parse_space(SPACE), 0, trials)
+    made = SearchPlan(
         searcher, pruner_of("none", 1, trials), FigureOfMerit.of("loss"), files=SearchFiles(folder, "s"), verbose=True
     )
-    return made.make(clock)
+    return made.create_search(clock)
 
 
 def test_ten_times_the_trials_take_ten_times_the_work(tmp_path, monkeypatch):
@@ -315,8 +317,8 @@ def test_ten_times_the_trials_take_ten_times_the_work(tmp_path, monkeypatch):
         looks.clear()
         for number in range(trials):
             now[0] += 0.02
-            reports.ended(search.trials[work_on(search, abs(number - 20))], None)
-            reports.changed()
+            reports.on_trial_end(search.trials[work_on(search, abs(number - 20))], None)
+            reports.on_progress()
         totals.append(len(looks))
         assert search.best.number == 20
     assert totals[1] < 13 * totals[0]
@@ -327,8 +329,8 @@ def test_a_long_table_catches_up_without_another_result(tmp_path, monkeypatch):
     now = [0.0]
     search, reports = long_search(tmp_path, 3, lambda: now[0])
     for figure in (1.0, 2.0):
-        reports.ended(search.trials[work_on(search, figure)], None)
+        reports.on_trial_end(search.trials[work_on(search, figure)], None)
     assert (tmp_path / "results.csv").read_text().count("\n") == 2
     now[0] = 1.0
-    reports.changed()
+    reports.on_progress()
     assert (tmp_path / "results.csv").read_text().count("\n") == 3

@@ -21,8 +21,8 @@ from nnlo.optimize.plots.draw import PLOTS
 from nnlo.optimize.plots.style import STATUS_STYLES
 from nnlo.optimize.space_file import parse_dimension
 from nnlo.optimize.trial import BusyInterval, Status, Trial
-from nnlo.training.plots.curves import head_lines
-from nnlo.training.plots.style import sheet
+from nnlo.training.plots.curves import add_heading
+from nnlo.training.plots.style import open_figure
 
 figure_module = pytest.importorskip("matplotlib.figure")
 to_hex = pytest.importorskip("matplotlib.colors").to_hex
@@ -522,9 +522,9 @@ def test_nothing_is_cut_off_and_labels_are_clear_of_one_another(
     case: str, name: str, tmp_path: Path, recwarn: pytest.WarningsRecorder
 ) -> None:
     view, picture = CASES[case](), PLOTS[name]
-    with sheet(tmp_path / "x.png", picture.inches(view)) as figure:
+    with open_figure(tmp_path / "x.png", picture.inches(view)) as figure:
         picture.draw(figure, view)
-        head_lines(figure, f"{view.name}: {picture.title(view)}", view.summary())
+        add_heading(figure, f"{view.name}: {picture.title(view)}", view.summary())
     assert [str(warning.message) for warning in recwarn] == []
     renderer = figure.canvas.get_renderer()
     width, height = figure.get_size_inches() * figure.dpi

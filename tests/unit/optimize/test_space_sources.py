@@ -12,7 +12,7 @@ from skopt import space as skopt
 from nnlo.errors import OptionsError
 from nnlo.model.source import load_model
 from nnlo.optimize.space import Categorical, Dimension, Integer, Real
-from nnlo.optimize.space_file import space_of_file
+from nnlo.optimize.space_file import read_space
 from nnlo.optimize.space_skopt import space_from_skopt
 
 YAML = """
@@ -48,14 +48,14 @@ def types(dimension: Any) -> list[type]:
 
 
 def test_a_yaml_file(tmp_path: Path) -> None:
-    found = space_of_file(written(tmp_path, YAML)).dimensions
+    found = read_space(written(tmp_path, YAML)).dimensions
     assert found == WANTED
     assert [types(one) for one in found] == [types(one) for one in WANTED]
 
 
 def test_a_json_file(tmp_path: Path) -> None:
     text = '{\n\t"lr": {"low": 1e-4, "high": 1E-1, "log": true},\n\t"optimizer": ["sgd", null]}'
-    found = space_of_file(written(tmp_path, text, "space.json")).dimensions
+    found = read_space(written(tmp_path, text, "space.json")).dimensions
     assert found == (Real("lr", 1e-4, 1e-1, True), Categorical("optimizer", ("sgd", None)))
 
 
@@ -90,7 +90,7 @@ def test_a_json_file(tmp_path: Path) -> None:
 def test_refused_files_are_named_on_one_line(tmp_path: Path, text: str, said: str) -> None:
     path = written(tmp_path, text)
     with pytest.raises(OptionsError) as refused:
-        space_of_file(path)
+        read_space(path)
     assert str(refused.value).startswith(f"--search-space {path}: ") and said in str(refused.value)
     assert "\n" not in str(refused.value)
 
@@ -106,15 +106,15 @@ def test_refused_files_are_named_on_one_line(tmp_path: Path, text: str, said: st
 )
 def test_refused_json(tmp_path: Path, text: str, said: str) -> None:
     with pytest.raises(OptionsError, match=said):
-        space_of_file(written(tmp_path, text, "space.json"))
+        read_space(written(tmp_path, text, "space.json"))
 
 
 def test_files_that_cannot_be_read(tmp_path: Path) -> None:
     with pytest.raises(OptionsError, match=r"none\.yaml: No such file or directory: give a YAML or JSON file"):
-        space_of_file(tmp_path / "none.yaml")
+        read_space(tmp_path / "none.yaml")
     (tmp_path / "bytes.yaml").write_bytes(b"\xff\xfe\x00")
     with pytest.raises(OptionsError, match=r"bytes\.yaml: not a text file: give a YAML or JSON file"):
-        space_of_file(tmp_path / "bytes.yaml")
+        read_space(tmp_path / "bytes.yaml")
 
 
 def test_dimensions_of_skopt() -> None:

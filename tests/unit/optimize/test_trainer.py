@@ -12,11 +12,11 @@ from torch import nn
 
 from nnlo import Algo
 from nnlo.comm.costs import Costs
-from nnlo.comm.mpi.world import drive
+from nnlo.comm.mpi.world import run_coroutine
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.optimize.block import CoordinatorLink
 from nnlo.optimize.objective import FigureOfMerit
-from nnlo.optimize.protocol import EpochDecision, EpochVerdict, Outcome, Work
+from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome
 from nnlo.optimize.trainer import ManagerTrainer, ReportingCallback
 from nnlo.optimize.trial import Status
 from nnlo.training.checkpoint.serialize import deserialize
@@ -29,12 +29,12 @@ class ScriptedLink(CoordinatorLink):
     def __init__(self) -> None:
         self.values: list[float] = []
 
-    async def epoch(self, epoch: int, value: float) -> EpochVerdict:
+    async def report_epoch(self, epoch: int, value: float) -> EpochVerdict:
         self.values.append(value)
-        return EpochVerdict(EpochDecision.STOP if epoch == 2 else EpochDecision.ON, until=9)
+        return EpochVerdict(EpochDecision.STOP if epoch == 2 else EpochDecision.CONTINUE, until=9)
 
-    async def asked(self) -> EpochVerdict:
-        return EpochVerdict(EpochDecision.ON)
+    async def poll_verdict(self) -> EpochVerdict:
+        return EpochVerdict(EpochDecision.CONTINUE)
 
 
 def test_the_weights_are_those_that_the_last_metric_was_measured_with() -> None:
@@ -54,17 +54,17 @@ def test_the_weights_are_those_that_the_last_metric_was_measured_with() -> None:
     assert not torch.equal(measured["weight"], ended["weight"]), "the training had gone on"
 
 
-@pytest.mark.parametrize("say", [EpochDecision.REST, EpochDecision.STOP, EpochDecision.LEAVE])
+@pytest.mark.parametrize("say", [EpochDecision.PAUSE, EpochDecision.STOP, EpochDecision.INTERRUPT])
 def test_a_trial_that_was_over_before_the_verdict_is_done_with_its_last_metric_and_weights(say: EpochDecision) -> None:
     """Small models train for epochs while the figure of an earlier one is on its way."""
     history = {"outcome": "done", "epochs": [{"val_loss": 3.0}, {"val_loss": 2.0}]}
     manager = SimpleNamespace(callbacks=[], history=history, model=nn.Linear(1, 1))
     group: Any = SimpleNamespace(build_manager=lambda *_: manager, train=lambda manager: history)
     link = ScriptedLink()
-    link.last = EpochVerdict(say)
+    link.verdict = EpochVerdict(say)
     trainer = ManagerTrainer(group, FigureOfMerit.of("val_loss"), None)
-    outcome, weights = drive(trainer.train(link, Work(0, {}, 1), link))
-    assert outcome == Outcome(Status.DONE, figures=(3.0, 2.0))
+    outcome, weights = run_coroutine(trainer.train(link, TrialAssignment(0, {}, 1), link))
+    assert outcome == TrialOutcome(Status.DONE, figures=(3.0, 2.0))
     assert weights
     found = load(deserialize(weights(), "a block")["safetensors"].numpy().tobytes())
     assert torch.equal(found["weight"], manager.model.weight)

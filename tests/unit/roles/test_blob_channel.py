@@ -26,7 +26,7 @@ class Patient:
 
     def evict(self, peers: list[int]) -> None:
         self.evicted += peers
-        assert all(self._transport.outlive(peer) for peer in peers)
+        assert all(self._transport.evict(peer) for peer in peers)
 
 
 @pytest.mark.parametrize("pieces", [0, 1])

@@ -12,7 +12,7 @@ from nnlo.comm.base import Waitable
 from nnlo.errors import TrainingError
 from nnlo.model.flat_grad import FlatGradients
 from nnlo.roles.peers.buckets import Buckets, assign_buckets
-from nnlo.tensors.flat import Flat, Layout
+from nnlo.tensors.flat import FlatModel, Layout
 
 FLOAT = 4
 
@@ -35,7 +35,7 @@ class Rank:
     def __init__(self, module: nn.Module, nbytes: int = 1) -> None:
         self.module, layout = module, Layout.of(module)
         self.gradient, self.buffers = torch.zeros(layout.numel), torch.zeros(1)
-        Flat(module, layout, torch.zeros(layout.numel), self.buffers)
+        FlatModel(module, layout, torch.zeros(layout.numel), self.buffers)
         FlatGradients(module, layout, self.gradient)
         self.diary: list[str] = []
         self.started: list[Started] = []

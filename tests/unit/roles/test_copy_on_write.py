@@ -12,10 +12,10 @@ from nnlo import Algo
 from nnlo.comm.base import Channel, SendRequest
 from nnlo.comm.costs import Costs
 from nnlo.comm.messages import Header, Kind
-from nnlo.comm.virtual.collectives import Done
+from nnlo.comm.virtual import VirtualWorld
+from nnlo.comm.virtual.collectives import VirtualRequest
 from nnlo.comm.virtual.scheduler import VirtualProcess
 from nnlo.comm.virtual.transport import VirtualChannel
-from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.roles.server.send_buffers import CopyOnWriteWeights
 from nnlo.tensors.flat import Arena, Layout
 from tests.support.jobs import Rows, labelled, train_here
@@ -44,13 +44,13 @@ class Notes(Channel):
     def ready(self) -> bool:
         return False
 
-    def post(self) -> None:
+    def post_recv(self) -> None:
         """Nothing ever comes."""
 
-    def take(self) -> Header:
+    def recv_header(self) -> Header:
         raise AssertionError("nothing came")
 
-    def send_written(self, memory: torch.Tensor, nbytes: int) -> Leaving:
+    def isend(self, memory: torch.Tensor, nbytes: int) -> Leaving:
         assert nbytes == len(memory)
         self.sends.append(Leaving())
         return self.sends[-1]
@@ -140,23 +140,23 @@ def test_any_order_of_steps_messages_and_departures(order: list[int]) -> None:
 @pytest.mark.parametrize("options", [{}, {"synchronous": True}])
 def test_no_reply_changes_on_its_way(options: dict[str, bool], monkeypatch: pytest.MonkeyPatch) -> None:
     """Over slow links; the memory of a message is looked at again when it has left."""
-    sent: dict[Done, tuple[torch.Tensor, torch.Tensor]] = {}
+    sent: dict[VirtualRequest, tuple[torch.Tensor, torch.Tensor]] = {}
     changed = []
-    send, finish = VirtualChannel.send_written, Done.finish
+    send, finish = VirtualChannel.isend, VirtualRequest.finish
 
     def sending(self: VirtualChannel, memory: torch.Tensor, nbytes: int) -> SendRequest:
         leaving = send(self, memory, nbytes)
         sent[leaving] = memory[:nbytes], memory[:nbytes].clone()
         return leaving
 
-    def finishing(self: Done, world: VirtualWorld, process: VirtualProcess) -> None:
+    def finishing(self: VirtualRequest, world: VirtualWorld, process: VirtualProcess) -> None:
         there, then = sent.pop(self)
         if not torch.equal(there, then):
             changed.append(self)
         finish(self, world, process)
 
-    monkeypatch.setattr(VirtualChannel, "send_written", sending)
-    monkeypatch.setattr(Done, "finish", finishing)
+    monkeypatch.setattr(VirtualChannel, "isend", sending)
+    monkeypatch.setattr(VirtualRequest, "finish", finishing)
     trained(options)
     assert changed == [] and len(sent) < 10
 

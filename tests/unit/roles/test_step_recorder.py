@@ -11,8 +11,8 @@ from nnlo.algos import UpdateInfo
 from nnlo.comm.messages import Header, Kind
 from nnlo.roles.coordinator.accounting import ReceivedUpdate, StepRecorder
 from nnlo.tensors.flat import Arena, Layout
-from nnlo.training.callbacks import Callback, Callbacks
-from nnlo.training.recorder import Recorder
+from nnlo.training.callbacks import Callback, CallbackList
+from nnlo.training.recorder import EpochRecorder
 
 
 class Told(Callback):
@@ -30,8 +30,8 @@ def arrived(peer: int, delay: int, samples: int, sums: list[float]) -> ReceivedU
 
 
 def test_means_are_over_all_updates_of_a_step() -> None:
-    told, recorder = Told(), Recorder(["loss", "acc"], lambda: 0.0)
-    steps = StepRecorder(recorder, Callbacks([told]), 100)
+    told, recorder = Told(), EpochRecorder(["loss", "acc"], lambda: 0.0)
+    steps = StepRecorder(recorder, CallbackList([told]), 100)
     steps.record([arrived(1, 3, 10, [5.0, 4.0]), arrived(2, 7, 30, [1.0, 8.0]), arrived(3, 0, 10, [4.0, 3.0])], 6, 150)
     steps.record([arrived(1, 1, 4, [2.0, 1.0])], 7, 154)
     assert told.logs == [

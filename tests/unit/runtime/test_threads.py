@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from nnlo.runtime.threads import Place, about_binding, allowed_cores, fair_threads, has_own_core
+from nnlo.runtime.threads import Placement, allowed_cores, binding_warning, has_own_core, threads_per_rank
 
 ALL = list(range(4))
 
@@ -22,8 +22,8 @@ ALL = list(range(4))
         ([("a", ALL), ("a", [0, 1]), ("a", ALL)], [1, 1, 3]),  # half of two cores, all of two others
     ],
 )
-def test_workers_share_the_cores_that_they_may_use(places: list[Place], threads: list[int]) -> None:
-    assert [fair_threads(rank, places) for rank in range(len(places))] == threads
+def test_workers_share_the_cores_that_they_may_use(places: list[Placement], threads: list[int]) -> None:
+    assert [threads_per_rank(rank, places) for rank in range(len(places))] == threads
 
 
 @pytest.mark.parametrize(
@@ -36,13 +36,13 @@ def test_workers_share_the_cores_that_they_may_use(places: list[Place], threads:
         ([("a", [0]), ("b", [0])], [1, 1], [True, True]),
     ],
 )
-def test_which_ranks_have_their_own_core(places: list[Place], threads: list[int], own: list[bool]) -> None:
+def test_which_ranks_have_their_own_core(places: list[Placement], threads: list[int], own: list[bool]) -> None:
     assert [has_own_core(rank, places, threads) for rank in range(len(places))] == own
 
 
 def test_aggregators_need_no_core() -> None:
     places = [("a", ALL)] * 5
-    assert [fair_threads(rank, places, masters=(0, 1, 3)) for rank in range(5)] == [1, 1, 2, 1, 2]
+    assert [threads_per_rank(rank, places, masters=(0, 1, 3)) for rank in range(5)] == [1, 1, 2, 1, 2]
 
 
 @pytest.mark.parametrize(
@@ -55,17 +55,17 @@ def test_aggregators_need_no_core() -> None:
         ([("a", [0]), ("a", [0]), ("b", [0])], 4, None),  # one worker each
     ],
 )
-def test_binding_to_too_few_cores_gives_a_warning(places: list[Place], cores: int, said: str | None) -> None:
-    warning = about_binding(0, places, (0,), cores)
+def test_binding_to_too_few_cores_gives_a_warning(places: list[Placement], cores: int, said: str | None) -> None:
+    warning = binding_warning(0, places, (0,), cores)
     assert warning is None if said is None else warning is not None and warning.startswith(said)
-    assert about_binding(1, places, (0,), cores) is None, "one rank a host says it"
+    assert binding_warning(1, places, (0,), cores) is None, "one rank a host says it"
 
 
 def test_the_first_rank_of_every_host_warns() -> None:
     places = [("a", [0, 1]), ("a", [0, 1]), ("b", [3]), ("b", [3])]
-    assert about_binding(0, places, (0,), 4) is None
-    assert (about_binding(2, places, (0,), 4) or "").startswith("2 workers on b share 1 of its 4 cores")
-    assert about_binding(3, places, (0,), 4) is None
+    assert binding_warning(0, places, (0,), 4) is None
+    assert (binding_warning(2, places, (0,), 4) or "").startswith("2 workers on b share 1 of its 4 cores")
+    assert binding_warning(3, places, (0,), 4) is None
 
 
 def test_all_cores_are_allowed_on_a_system_without_affinity(monkeypatch):

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
 from nnlo.model.flat_grad import FlatGradients
-from nnlo.tensors.flat import ALIGNMENT, HEADER_BYTES, Arena, Flat, Layout, Slot
+from nnlo.tensors.flat import ALIGNMENT, HEADER_BYTES, Arena, FlatModel, Layout, TensorSlot
 
 
 def storage(nbytes: int) -> Tensor:
@@ -23,11 +23,11 @@ def arena(layout: Layout, sums: int = 2) -> Arena:
     return Arena(layout, sums, storage(Arena.nbytes(layout, sums)))
 
 
-def flat(module: nn.Module) -> tuple[Flat, Arena, Arena]:
+def flat(module: nn.Module) -> tuple[FlatModel, Arena, Arena]:
     """The module with its weights in the first arena, gradients and buffers in the second."""
     layout = Layout.of(module)
     down, up = arena(layout), arena(layout)
-    whole = Flat(module, layout, down.vector, up.buffers)
+    whole = FlatModel(module, layout, down.vector, up.buffers)
     FlatGradients(module, layout, up.vector)
     return whole, down, up
 
@@ -53,14 +53,14 @@ def normalised() -> nn.Module:
 
 def test_the_layout_has_tied_parameters_once_and_no_frozen_ones() -> None:
     layout = Layout.of(Tied())
-    assert layout.parameters == (Slot("first.weight", (4, 4), 0), Slot("first.bias", (4,), 16))
+    assert layout.parameters == (TensorSlot("first.weight", (4, 4), 0), TensorSlot("first.bias", (4,), 16))
     assert layout.numel == 20
 
 
 def test_float_and_integer_buffers_are_separate() -> None:
     layout = Layout.of(normalised())
-    assert layout.buffers == (Slot("1.running_mean", (3,), 0), Slot("1.running_var", (3,), 3))
-    assert layout.counters == (Slot("1.num_batches_tracked", (), 0),)
+    assert layout.buffers == (TensorSlot("1.running_mean", (3,), 0), TensorSlot("1.running_var", (3,), 3))
+    assert layout.counters == (TensorSlot("1.num_batches_tracked", (), 0),)
 
 
 def test_parameters_of_no_dimension_and_of_no_element() -> None:
@@ -219,7 +219,7 @@ def test_integer_buffers_of_other_types_come_back_as_they_were() -> None:
 def test_without_gradient_memory_none_is_given() -> None:
     module = nn.Linear(2, 2)
     layout = Layout.of(module)
-    Flat(module, layout, torch.zeros(6), torch.zeros(0))
+    FlatModel(module, layout, torch.zeros(6), torch.zeros(0))
     assert module.weight.grad is None
 
 
@@ -249,12 +249,12 @@ def test_any_module_goes_through_the_bytes_of_an_arena(
     source, target = (Made(parameters, buffers, counters) for _ in range(2))
     layout = Layout.of(source)
     sent = arena(layout, sums)
-    out = Flat(source, layout, sent.vector, sent.buffers)
+    out = FlatModel(source, layout, sent.vector, sent.buffers)
     out.gather(sent.counters)
     sent.sums.copy_(torch.arange(sums) + 0.25)
     received = Arena(layout, sums, sent.storage.clone())
     mine = arena(layout, sums)
-    Flat(target, layout, mine.vector, mine.buffers).load(received.vector, received.buffers, received.counters)
+    FlatModel(target, layout, mine.vector, mine.buffers).load(received.vector, received.buffers, received.counters)
     for name, value in source.state_dict().items():
         assert torch.equal(target.state_dict()[name], value), name
     assert received.sums.tolist() == [k + 0.25 for k in range(sums)]

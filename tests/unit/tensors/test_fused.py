@@ -14,18 +14,18 @@ from nnlo.algos.gem import Gem, GemOptions
 from nnlo.algos.vote import BinnedVote, BinnedVoteOptions
 from nnlo.algos.voting import rounded_mean
 from nnlo.comm.shm.collectives import sum_into
-from nnlo.compress.levels import Levels, LevelSettings
+from nnlo.compress.levels import LevelSettings, PackedLevels
 from nnlo.optim import OptimizerSpec
 from nnlo.optim.clip import Clip
 from nnlo.tensors import fused
-from nnlo.tensors.ops import average, mean_of, weighted
+from nnlo.tensors.ops import divide_by_samples, multiply_by_samples, write_weighted_mean
 from tests.support.codecs import layout_of
 from tests.support.compiler import has_compiler
 
 #: Whole vectors of the processor and of a block, and some elements more.
 SIZES = (1, 8, 31, 1024, 3 * 1024 + 13)
 
-pytestmark = pytest.mark.skipif(not fused.suits(), reason="there are no loops for this processor")
+pytestmark = pytest.mark.skipif(not fused.is_supported(), reason="there are no loops for this processor")
 
 
 @pytest.fixture(autouse=True)
@@ -152,7 +152,7 @@ def test_levels(n: int, zeros: bool, most: int, monkeypatch: pytest.MonkeyPatch)
     levels[levels == 0] = 0 if zeros else most
 
     def act() -> Sequence[Tensor]:
-        codec = Levels(LevelSettings(most=most, zeros=zeros), layout_of([(n,)], torch.float32))
+        codec = PackedLevels(LevelSettings(most=most, zeros=zeros), layout_of([(n,)], torch.float32))
         memory, out, small = torch.zeros(codec.nbytes, dtype=torch.uint8), torch.empty(n), codec.room()
         codec.encode(levels, memory, {})
         codec.decode(memory, out)
@@ -176,13 +176,15 @@ def test_counts(n: int, count: int, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("n", SIZES)
 @pytest.mark.parametrize("samples", [(100,), (100, 37), (0, 3, 100, 100)])
 def test_means(n: int, samples: Sequence[int], monkeypatch: pytest.MonkeyPatch) -> None:
-    """They are those of `weighted` and `mean_of`, too."""
+    """They are those of `multiply_by_samples` and `divide_by_samples`, too."""
 
     def act() -> Sequence[Tensor]:
         vectors, copy = [wide(n) for _ in samples], torch.empty(n)
-        parts = [weighted(vector.clone(), count) for vector, count in zip(vectors, samples, strict=True) if count]
-        expected = mean_of(sum_into(torch.empty(n), parts), sum(samples))
-        average(vectors, samples, vectors[-1], copy)
+        parts = [
+            multiply_by_samples(vector.clone(), count) for vector, count in zip(vectors, samples, strict=True) if count
+        ]
+        expected = divide_by_samples(sum_into(torch.empty(n), parts), sum(samples))
+        write_weighted_mean(vectors, samples, vectors[-1], copy)
         assert torch.equal(copy, expected)
         return vectors[-1], copy
 

@@ -7,8 +7,8 @@ import torch
 from torch import Tensor
 
 from nnlo.algos.voting import rounded_mean
-from nnlo.compress.levels import Levels, LevelSettings
-from nnlo.tensors.ops import BLOCK, blocks
+from nnlo.compress.levels import LevelSettings, PackedLevels
+from nnlo.tensors.ops import BLOCK, iter_blocks
 from tests.support.codecs import ALL, codec_of, layout_of
 from tests.support.servers import server
 
@@ -28,7 +28,7 @@ def bowl(x: Tensor) -> Tensor:
 
 @pytest.mark.parametrize("n", [0, 1, 3, 4, 9])
 def test_every_element_is_there_once_in_its_order(n: int, tiny: pytest.MonkeyPatch) -> None:
-    pairs = list(blocks(torch.arange(n), torch.arange(n) * 2))
+    pairs = list(iter_blocks(torch.arange(n), torch.arange(n) * 2))
     assert torch.cat([first for first, _ in pairs]).tolist() == list(range(n))
     assert torch.cat([second for _, second in pairs]).tolist() == list(range(0, 2 * n, 2))
     assert all(len(first) <= 3 for first, _ in pairs)
@@ -36,7 +36,7 @@ def test_every_element_is_there_once_in_its_order(n: int, tiny: pytest.MonkeyPat
 
 def test_vectors_of_unlike_lengths_are_refused(tiny: pytest.MonkeyPatch) -> None:
     with pytest.raises(ValueError, match="shorter"):
-        list(blocks(torch.arange(4), torch.arange(3)))
+        list(iter_blocks(torch.arange(4), torch.arange(3)))
 
 
 @pytest.mark.parametrize("text", ALL)
@@ -57,7 +57,10 @@ def test_codecs(text: str, tiny: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("zeros", [False, True])
 def test_levels(most: int, zeros: bool, tiny: pytest.MonkeyPatch) -> None:
     levels = torch.tensor([level for level in range(-most, most + 1) if level or zeros], dtype=torch.float64)
-    codec, out = Levels(LevelSettings(most=most, zeros=zeros), layout_of([levels.shape], torch.float64)), levels * 0
+    codec, out = (
+        PackedLevels(LevelSettings(most=most, zeros=zeros), layout_of([levels.shape], torch.float64)),
+        levels * 0,
+    )
     memory = torch.zeros(codec.nbytes, dtype=torch.uint8)
     codec.encode(levels, memory, {})
     codec.decode(memory, out)

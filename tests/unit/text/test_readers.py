@@ -17,7 +17,7 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.experiments.experiment import Experiment
 from nnlo.experiments.files import fingerprint_inputs
 from nnlo.experiments.yaml_document import YamlDocument
-from nnlo.optimize.space_file import space_of_file
+from nnlo.optimize.space_file import read_space
 from nnlo.text.decoding import MAX_LIST_BYTES
 from nnlo.text.yaml_reader import convert_untyped, format_yaml, read_yaml
 from nnlo.topology.graphs import GraphOptions
@@ -47,17 +47,17 @@ def read_experiment(path):
 
 def read_graph(path):
     (mixing,) = GraphOptions(graph="file", graph_file=path).mixings(3)
-    return [sorted(set(mixing.heard_by(node)) - {node}) for node in range(3)]
+    return [sorted(set(mixing.in_neighbours(node)) - {node}) for node in range(3)]
 
 
 SAMPLES = {
     "config": (read_config, "trial_name: é\nbatch: 3\n", {"trial_name": "é", "batch": 3}),
-    "space": (lambda path: space_of_file(path).dimensions[0].choices, "k:\n- é\n- 3\n", ("é", 3)),
+    "space": (lambda path: read_space(path).dimensions[0].choices, "k:\n- é\n- 3\n", ("é", 3)),
     "experiment": (lambda path: read_experiment(path).runs[0].name, "runs:\n- name: é\n", "é"),
     "list": (lambda path: read_list(path, "--train-data"), "é.h5\nb.h5\n", ["é.h5", "b.h5"]),
     "graph": (read_graph, "0 1\n1 2\n", [[1], [0, 2], [1]]),
 }
-YAML_READERS = [read_config, space_of_file, read_experiment]
+YAML_READERS = [read_config, read_space, read_experiment]
 
 
 @pytest.mark.parametrize("kind", SAMPLES)
@@ -161,7 +161,7 @@ def test_values_in_experiments_and_search_spaces(path, monkeypatch):
     assert [(run.name, run.workers, run.options) for run in experiment.runs] == [
         (f"42 classes={classes}", 10, {"classes": classes, "batch": 64}) for classes in ("3", "0-4")
     ]
-    size, norm = space_of_file(write(path, "size: {type: integer, low: 010, high: 064}\nnorm: [None, l2]")).dimensions
+    size, norm = read_space(write(path, "size: {type: integer, low: 010, high: 064}\nnorm: [None, l2]")).dimensions
     assert (size.low, size.high, norm.choices) == (10, 64, (None, "l2"))
 
 

@@ -28,7 +28,7 @@ def test_graph_options_do_not_import_networkx() -> None:
 
 
 def edges(mixing: Mixing) -> set[tuple[int, int]]:
-    return {(i, j) for i in range(mixing.nodes) for j in mixing.heard_by(i)}
+    return {(i, j) for i in range(mixing.nodes) for j in mixing.in_neighbours(i)}
 
 
 def undirected(*pairs: tuple[int, int]) -> set[tuple[int, int]]:
@@ -46,7 +46,7 @@ def test_mixing_keeps_the_mean_and_reaches_all(graph: str, nodes: int) -> None:
         np.testing.assert_allclose(w.sum(0), 1, atol=1e-15)
         np.testing.assert_allclose(w.sum(1), 1, atol=1e-15)
         for node in range(nodes):
-            assert all(node in mixing.hearers(other) for other in mixing.heard_by(node))
+            assert all(node in mixing.out_neighbours(other) for other in mixing.in_neighbours(node))
             assert [other for other, _ in mixing.rows[node]] == sorted(other for other, _ in mixing.rows[node])
     turn = np.linalg.multi_dot([np.eye(nodes), np.eye(nodes), *(one.matrix for one in mixings(graph, nodes))])
     assert (np.linalg.matrix_power(turn, nodes) > 0).all()
@@ -59,7 +59,7 @@ def test_the_edges() -> None:
     assert edges(mixings("complete", 3)[0]) == undirected((0, 1), (0, 2), (1, 2))
     assert edges(mixings("grid", 6)[0]) == undirected((0, 1), (1, 2), (3, 4), (4, 5), (0, 3), (1, 4), (2, 5))
     torus = mixings("torus", 12)[0]
-    assert all(len(torus.heard_by(node)) == 4 for node in range(12))
+    assert all(len(torus.in_neighbours(node)) == 4 for node in range(12))
     assert edges(mixings("exponential", 8)[0]) == {
         (i, (i + sign * hops) % 8) for i in range(8) for hops in (1, 2, 4) for sign in (1, -1)
     }
@@ -74,7 +74,7 @@ def test_the_edges() -> None:
 )
 def test_second_eigenvalues(graph: str, nodes: int, second: float) -> None:
     """Of the cycle: 1/3 + 2/3 cos(2 pi / 10); the others as computed from the definition by others."""
-    assert 1 - mixings(graph, nodes)[0].gap == pytest.approx(second, abs=5e-4)
+    assert 1 - mixings(graph, nodes)[0].spectral_gap == pytest.approx(second, abs=5e-4)
 
 
 def test_weights_of_a_complete_graph_are_all_alike() -> None:

@@ -103,7 +103,7 @@ def test_workers_are_teams_of_consecutive_ranks(masters: int) -> None:
         assert topology.leads == tuple(node.rank for node in trainers if node.role is Role.WORKER)
         assert all(node.team == () for node in topology.nodes if not node.worker)
         first = [node for node in topology.nodes if node.rank == (node.team or (node.rank,))[0]]
-        assert [(node.role, node.worker) for node in topology.crew.nodes] == [
+        assert [(node.role, node.worker) for node in topology.exchange_group.nodes] == [
             (node.role, node.worker) for node in first
         ]
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from nnlo.training.config.applicable import consistent
+from nnlo.training.config.applicable import drop_conflicting_defaults
 
 
 @pytest.mark.parametrize(
@@ -38,15 +38,15 @@ from nnlo.training.config.applicable import consistent
 def test_defaults_give_way_to_options_that_they_contradict(
     mode: str, defaults: dict[str, Any], given: dict[str, Any], left: set[str]
 ) -> None:
-    assert consistent(mode, defaults, given) == {name: defaults[name] for name in left}
+    assert drop_conflicting_defaults(mode, defaults, given) == {name: defaults[name] for name in left}
 
 
 def test_defaults_that_contradict_one_another_stay_as_they_are() -> None:
     wrong = {"sync_every": 1, "local_lr": 0.1}
-    assert consistent("downpour", wrong, {"lr": 0.5}) == wrong
-    assert consistent("downpour", wrong, {"local_lr": 0.5}) == wrong
+    assert drop_conflicting_defaults("downpour", wrong, {"lr": 0.5}) == wrong
+    assert drop_conflicting_defaults("downpour", wrong, {"local_lr": 0.5}) == wrong
 
 
 def test_an_error_of_the_user_costs_no_defaults() -> None:
     defaults = {"compress": "sign", "error_feedback": True}
-    assert consistent("downpour", defaults, {"sync_every": 1, "local_lr": 0.1}) == defaults
+    assert drop_conflicting_defaults("downpour", defaults, {"sync_every": 1, "local_lr": 0.1}) == defaults

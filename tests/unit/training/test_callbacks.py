@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from nnlo.errors import DataError, OptionsError, TrainingError
-from nnlo.training.callbacks import Callback, Callbacks
+from nnlo.training.callbacks import Callback, CallbackList
 
 CALLS = {
     "on_train_begin": ({},),
@@ -29,7 +29,7 @@ class Everything(Callback):
 def test_every_hook_reaches_every_callback_in_order() -> None:
     notes: list = []
     first, second = Everything(notes), Everything(notes)
-    callbacks = Callbacks([first, Callback(), second])
+    callbacks = CallbackList([first, Callback(), second])
     for hook, args in CALLS.items():
         getattr(callbacks, hook)(*args)
     assert notes == [(who, hook, args) for hook, args in CALLS.items() for who in (first, second)]
@@ -47,15 +47,15 @@ def test_updates_are_reported_only_where_the_hook_is_overridden() -> None:
     class Inherits(Updates):
         pass
 
-    assert not Callbacks().wants_updates
-    assert not Callbacks([Callback(), Epochs()]).wants_updates
-    assert Callbacks([Epochs(), Inherits()]).wants_updates
+    assert not CallbackList().has_batch_hooks
+    assert not CallbackList([Callback(), Epochs()]).has_batch_hooks
+    assert CallbackList([Epochs(), Inherits()]).has_batch_hooks
 
 
 def test_a_hook_set_on_the_instance_counts() -> None:
     callback = Callback()
     callback.on_train_batch_end = lambda batch, logs: None
-    assert Callbacks([callback]).wants_updates
+    assert CallbackList([callback]).has_batch_hooks
 
 
 def test_callbacks_know_the_manager_and_may_stop_it() -> None:
@@ -66,7 +66,7 @@ def test_callbacks_know_the_manager_and_may_stop_it() -> None:
         def on_epoch_end(self, epoch, logs):
             self.manager.stop_training = True
 
-    manager, callbacks = Manager(), Callbacks([Stop()])
+    manager, callbacks = Manager(), CallbackList([Stop()])
     callbacks.set_manager(manager)
     callbacks.on_epoch_end(0, {})
     assert manager.stop_training
@@ -78,13 +78,13 @@ def test_an_exception_is_not_swallowed() -> None:
             raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
-        Callbacks([Bad()]).on_train_begin({})
+        CallbackList([Bad()]).on_train_begin({})
 
 
 @pytest.mark.parametrize(("wrong", "told"), [(Callback, r"give an instance, Callback\(\)"), (print, "nnlo.Callback")])
 def test_what_is_no_callback_is_refused(wrong: object, told: str) -> None:
     with pytest.raises(OptionsError, match=told):
-        Callbacks([wrong])
+        CallbackList([wrong])
 
 
 def test_a_hook_that_raises_is_named() -> None:
@@ -96,10 +96,10 @@ def test_a_hook_that_raises_is_named() -> None:
             raise DataError("x.csv: cannot write")
 
     with pytest.raises(KeyError) as caught:
-        Callbacks([Bad()]).on_epoch_end(3, {})
+        CallbackList([Bad()]).on_epoch_end(3, {})
     assert caught.value.__notes__ == ["raised by callback Bad, on_epoch_end"]
     with pytest.raises(TrainingError, match=r"^callback Bad, on_test_end: x.csv: cannot write$"):
-        Callbacks([Bad()]).on_test_end({})
+        CallbackList([Bad()]).on_test_end({})
 
 
 def test_what_a_check_raises_is_wrong_use() -> None:
@@ -115,9 +115,9 @@ def test_what_a_check_raises_is_wrong_use() -> None:
         OptionsError,
         match=r"^callback Bad: ValueError: cannot have \['loss'\] in test_callbacks\.py, line 108$",
     ):
-        Callbacks([Bad()]).check(["loss"])
+        CallbackList([Bad()]).check(["loss"])
     with pytest.raises(OptionsError, match=r"^--flag: wrong$"):
-        Callbacks([Worse()]).check(["loss"])
+        CallbackList([Worse()]).check(["loss"])
 
 
 def test_all_are_closed_in_order_though_one_fails() -> None:
@@ -134,5 +134,5 @@ def test_all_are_closed_in_order_though_one_fails() -> None:
 
     callbacks = [Good(), Bad(), Good()]
     with pytest.raises(LookupError) as caught:
-        Callbacks(callbacks).close()
+        CallbackList(callbacks).close()
     assert closed == callbacks and caught.value.__notes__ == ["raised by callback Bad, close"]

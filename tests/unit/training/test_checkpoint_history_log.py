@@ -12,10 +12,10 @@ import pytest
 from nnlo import Algo, Callback
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.training.checkpoint import store as store_module
-from nnlo.training.checkpoint.contents import RECORD
+from nnlo.training.checkpoint.contents import RECORD_FILE
 from nnlo.training.checkpoint.history_log import HistoryLog
 from nnlo.training.checkpoint.serialize import serialize
-from nnlo.training.checkpoint.store import HISTORY_FILE, Saved, Store, newest
+from nnlo.training.checkpoint.store import HISTORY_FILE, CheckpointStore, SavedCheckpoint, find_latest_checkpoint
 from tests.integration.checkpoint.test_resume import network
 from tests.support.histories import history
 from tests.support.jobs import Rows, labelled, train_here
@@ -23,26 +23,26 @@ from tests.support.jobs import Rows, labelled, train_here
 
 class Writer:
     def __init__(self, base, keep=2):
-        self.store = Store(base, keep)
-        self.log = HistoryLog(RECORD, keep)
+        self.store = CheckpointStore(base, keep)
+        self.log = HistoryLog(RECORD_FILE, keep)
 
     def draft(self, content):
-        draft = self.store.draft()
+        draft = self.store.create_draft()
         record = serialize({"history": self.log.write(draft, content)})
-        draft.begin(RECORD)
-        draft.add(record)
-        draft.end()
+        draft.open_file(RECORD_FILE)
+        draft.write(record)
+        draft.close_file()
         return draft
 
     def save(self, *epochs):
         for epoch in epochs:
             path = self.draft(history(epoch, points=2)).finish({}, f"{epoch:06d}")
-            self.store.clean()
+            self.store.prune()
         return path
 
 
 def assert_whole(path):
-    assert Saved(path).tree(RECORD)["history"] == history(int(path.name), points=2)
+    assert SavedCheckpoint(path).read_tree(RECORD_FILE)["history"] == history(int(path.name), points=2)
 
 
 @pytest.fixture
@@ -69,7 +69,7 @@ def test_ten_times_the_epochs_write_ten_times_the_bytes(keep, written, tmp_path)
         run = train_here(VirtualWorld(2), data, Algo("sgd"), network, epochs=epochs, val=data, **options)
         totals.append(sum(written))
     assert totals[1] < 10.3 * totals[0]
-    saved = newest(tmp_path / "40").tree(RECORD)["history"]
+    saved = find_latest_checkpoint(tmp_path / "40").read_tree(RECORD_FILE)["history"]
     np.testing.assert_equal(saved["epochs"], run.history["epochs"])
     assert saved["validations"] == run.history["validations"]
 
@@ -87,7 +87,7 @@ def test_damage_to_the_last_history_spares_the_one_before(tmp_path):
     last = Writer(tmp_path).save(*range(1, 7))
     with open(last / HISTORY_FILE, "r+b") as file:
         file.write(b"damage")
-    assert newest(tmp_path).folder.name == "000005"
+    assert find_latest_checkpoint(tmp_path).folder.name == "000005"
     assert_whole(tmp_path / "000005")
 
 
@@ -97,7 +97,7 @@ def test_a_write_that_is_torn_harms_neither_earlier_nor_later_checkpoints(keep, 
     writer.save(1, 2, 3)
     draft = writer.draft(history(4, points=2))
     os.truncate(draft.folder / HISTORY_FILE, (draft.folder / HISTORY_FILE).stat().st_size - 7)
-    for name in writer.store.names():
+    for name in writer.store.list_names():
         assert_whole(tmp_path / name)
     draft.discard()
     for epoch in (5, 6, 7):
@@ -123,7 +123,9 @@ def test_a_file_system_needs_no_hard_links(tmp_path, monkeypatch):
 def test_values_that_strict_json_lacks_are_kept(tmp_path):
     entry = {"loss": math.inf, "acc": math.nan, "own": np.arange(2), "note": "a\nb\u2028c"}
     path = Writer(tmp_path).draft({"epochs": [entry], "validations": []}).finish({}, "000001")
-    np.testing.assert_equal(Saved(path).tree(RECORD)["history"]["epochs"], [{**entry, "own": [0, 1]}])
+    np.testing.assert_equal(
+        SavedCheckpoint(path).read_tree(RECORD_FILE)["history"]["epochs"], [{**entry, "own": [0, 1]}]
+    )
 
 
 @pytest.mark.parametrize("keep", [1, 2])
@@ -159,7 +161,7 @@ def test_changes_to_earlier_entries_reach_later_checkpoints_only(change, keep, t
         content["validations"].append({"samples": number, "val_loss": math.nan})
         expected[writer.draft(content).finish({}, f"{number:06d}")] = copy.deepcopy(content)
     for path, written_content in expected.items():
-        np.testing.assert_equal(Saved(path).tree(RECORD)["history"], written_content)
+        np.testing.assert_equal(SavedCheckpoint(path).read_tree(RECORD_FILE)["history"], written_content)
 
 
 def test_a_callback_may_change_earlier_epochs(tmp_path):
@@ -173,7 +175,7 @@ def test_a_callback_may_change_earlier_epochs(tmp_path):
 
     options = {"checkpoint": tmp_path, "checkpoint_interval": 1, "callbacks": [Annotate()]}
     train_here(VirtualWorld(2), Rows(*labelled(8), 8), Algo("sgd"), network, epochs=4, **options)
-    epochs = newest(tmp_path).tree(RECORD)["history"]["epochs"]
+    epochs = find_latest_checkpoint(tmp_path).read_tree(RECORD_FILE)["history"]["epochs"]
     assert [entry["next_loss"] for entry in epochs[:-1]] == [entry["loss"] for entry in epochs[1:]]
 
 
@@ -184,8 +186,8 @@ def test_jobs_that_resume_in_a_folder_or_its_linked_copy_leave_its_files_alone(t
     for folder in ("first", "copy"):
         writer = Writer(tmp_path / folder, keep=99)
         for epochs in (2, 3, 4, 5):  # from the first checkpoint on
-            path = writer.draft(history(epochs)).finish({}, writer.store.following())
-            assert Saved(path).tree(RECORD)["history"] == history(epochs)
+            path = writer.draft(history(epochs)).finish({}, writer.store.next_name())
+            assert SavedCheckpoint(path).read_tree(RECORD_FILE)["history"] == history(epochs)
     assert before == {path: path.read_bytes() for path in before}
 
 
@@ -197,5 +199,5 @@ def test_the_best_checkpoint_is_marked_after_a_kill_just_before_that(is_best, tm
     resumed = Writer(tmp_path, keep=1)
     resumed.store.open()
     resumed.save(3, 4)
-    assert resumed.store.names() == ["000002" if is_best else "000001", "000004"]
-    assert_whole(tmp_path / resumed.store.best())
+    assert resumed.store.list_names() == ["000002" if is_best else "000001", "000004"]
+    assert_whole(tmp_path / resumed.store.best_name())

@@ -24,14 +24,16 @@ def refusal(**options: Any) -> str:
 
 def test_no_checkpoints_unless_asked_for() -> None:
     plain = CheckpointArguments()
-    assert (plain.checkpoint, plain.restore, plain.source, plain.seconds, plain.automatic) == (None,) * 4 + (False,)
+    assert (plain.checkpoint, plain.restore, plain.source, plain.seconds, plain.is_auto_restore) == (None,) * 4 + (
+        False,
+    )
     assert (plain.checkpoint_interval, plain.keep, plain.keep_best) == (5, 2, ())
 
 
 def test_all_together() -> None:
     options = {"checkpoint": "base", "checkpoint_every": "10m", "keep_best": "val_acc, max", "restore": "auto"}
     given = CheckpointArguments.from_keywords(**options)
-    assert (given.checkpoint, given.source, given.automatic) == (BASE, BASE, True)
+    assert (given.checkpoint, given.source, given.is_auto_restore) == (BASE, BASE, True)
     assert (given.keep_best, given.seconds) == (("val_acc", "max"), 600.0)
 
 
@@ -93,7 +95,7 @@ def test_what_is_no_time_is_refused(text: str) -> None:
 )
 def test_where_to_restore_from(restore: str | None, checkpoint: Path | None, source: Path, automatic: bool) -> None:
     given = CheckpointArguments.from_keywords(checkpoint=checkpoint, restore=restore)
-    assert (given.source, given.automatic) == (source, automatic)
+    assert (given.source, given.is_auto_restore) == (source, automatic)
 
 
 def test_the_record_is_what_was_given() -> None:

@@ -29,10 +29,10 @@ from nnlo.training.checkpoint.store import (
     MANIFEST_FILE,
     STATUS_FILE,
     UNFINISHED_PREFIX,
-    Draft,
-    Saved,
-    Store,
-    newest,
+    CheckpointDraft,
+    CheckpointStore,
+    SavedCheckpoint,
+    find_latest_checkpoint,
 )
 from nnlo.training.io.strict_json import dumps
 
@@ -43,24 +43,24 @@ NEW: Files = {"master": b"the new one" * 9, "worker-2": b"new"}
 LATER: Files = {"master": b"the one after"}
 
 
-def fill(draft: Draft, files: Files) -> Draft:
+def fill(draft: CheckpointDraft, files: Files) -> CheckpointDraft:
     """Each file in two pieces."""
     for name, data in files.items():
-        draft.begin(name)
-        draft.add(data[: len(data) // 2])
-        draft.add(memoryview(data)[len(data) // 2 :])
-        draft.end()
+        draft.open_file(name)
+        draft.write(data[: len(data) // 2])
+        draft.write(memoryview(data)[len(data) // 2 :])
+        draft.close_file()
     return draft
 
 
-def write(store: Store, files: Files, **about: Any) -> Path:
-    return fill(store.draft(), files).finish(about, store.following())
+def write(store: CheckpointStore, files: Files, **about: Any) -> Path:
+    return fill(store.create_draft(), files).finish(about, store.next_name())
 
 
-def held(saved: Saved | None) -> Files:
+def held(saved: SavedCheckpoint | None) -> Files:
     """The files of a checkpoint that is there."""
     assert saved is not None
-    return {name: saved.data(name) for name in saved.about["files"]}
+    return {name: saved.read_bytes(name) for name in saved.manifest["files"]}
 
 
 def listed(base: Path) -> list[str]:
@@ -85,78 +85,78 @@ def told(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> I
 
 def test_what_is_finished_is_read_back(tmp_path: Path) -> None:
     tree: Tree = {"w": torch.arange(5.0), "n": [1, None]}
-    store = Store(tmp_path / "a" / "b")
+    store = CheckpointStore(tmp_path / "a" / "b")
     path = write(store, {"master": serialize(tree), "empty": b""}, epoch=1.5, job={"seed": 3})
-    found = newest(store.base)
+    found = find_latest_checkpoint(store.base)
     assert found is not None and found.folder == path == store.base / "000001"
-    got = found.tree("master")
-    assert torch.equal(got["w"], tree["w"]) and got["n"] == tree["n"] and found.data("empty") == b""
-    about = {name: found.about[name] for name in ("format", "epoch", "job")}
+    got = found.read_tree("master")
+    assert torch.equal(got["w"], tree["w"]) and got["n"] == tree["n"] and found.read_bytes("empty") == b""
+    about = {name: found.manifest[name] for name in ("format", "epoch", "job")}
     assert about == {"format": 2, "epoch": 1.5, "job": {"seed": 3}}
     assert listed(store.base) == ["000001"] and listed(path) == ["empty", MANIFEST_FILE, "master"]
 
 
 def test_the_manifest_has_the_size_and_the_digest_of_each_file(tmp_path: Path) -> None:
-    saved = Saved(write(Store(tmp_path), OLD))
-    assert saved.about["files"] == {
+    saved = SavedCheckpoint(write(CheckpointStore(tmp_path), OLD))
+    assert saved.manifest["files"] == {
         name: {"bytes": len(data), "sha256": hashlib.sha256(data).hexdigest()} for name, data in OLD.items()
     }
 
 
 def test_a_file_that_is_dropped_is_not_part_of_it(tmp_path: Path) -> None:
-    draft = Store(tmp_path).draft()
+    draft = CheckpointStore(tmp_path).create_draft()
     for data in (b"too early", b"dead", b"right"):
-        draft.begin("worker-1")
-        draft.add(data)
+        draft.open_file("worker-1")
+        draft.write(data)
         if data == b"right":
-            draft.end()
+            draft.close_file()
         else:
-            draft.drop("worker-1")
-    draft.begin("worker-2")
-    draft.drop("worker-2")
+            draft.drop_file("worker-1")
+    draft.open_file("worker-2")
+    draft.drop_file("worker-2")
     path = draft.finish({}, "000001")
-    assert held(Saved(path)) == {"worker-1": b"right"} and listed(path) == [MANIFEST_FILE, "worker-1"]
+    assert held(SavedCheckpoint(path)) == {"worker-1": b"right"} and listed(path) == [MANIFEST_FILE, "worker-1"]
 
 
 def test_a_draft_that_is_discarded_leaves_nothing(tmp_path: Path) -> None:
-    draft = fill(Store(tmp_path).draft(), OLD)
-    draft.begin("more")
+    draft = fill(CheckpointStore(tmp_path).create_draft(), OLD)
+    draft.open_file("more")
     draft.discard()
     draft.discard()
     assert listed(tmp_path) == []
 
 
 def test_a_name_that_is_taken_is_refused(tmp_path: Path) -> None:
-    store = Store(tmp_path)
+    store = CheckpointStore(tmp_path)
     write(store, OLD)
     with pytest.raises(DataError, match=r"cannot write there"):
-        fill(store.draft(), NEW).finish({}, "000001")
-    assert held(newest(tmp_path)) == OLD and listed(tmp_path) == ["000001"]
+        fill(store.create_draft(), NEW).finish({}, "000001")
+    assert held(find_latest_checkpoint(tmp_path)) == OLD and listed(tmp_path) == ["000001"]
 
 
 # Names.
 
 
 def test_names_go_up(tmp_path: Path) -> None:
-    store = Store(tmp_path)
-    assert (store.names(), store.following()) == ([], "000001")
+    store = CheckpointStore(tmp_path)
+    assert (store.list_names(), store.next_name()) == ([], "000001")
     assert [write(store, OLD).name for _ in range(3)] == ["000001", "000002", "000003"]
     shutil.rmtree(tmp_path / "000001")
     assert write(store, OLD).name == "000004"
-    assert store.names() == ["000002", "000003", "000004"]
+    assert store.list_names() == ["000002", "000003", "000004"]
 
 
 def test_names_go_on_after_six_digits(tmp_path: Path) -> None:
-    store = Store(tmp_path)
+    store = CheckpointStore(tmp_path)
     (tmp_path / "999999").mkdir()
     assert write(store, NEW).name == "1000000"
-    assert store.names() == ["999999", "1000000"] and held(newest(tmp_path)) == NEW
+    assert store.list_names() == ["999999", "1000000"] and held(find_latest_checkpoint(tmp_path)) == NEW
 
 
 def test_other_things_in_the_folder_are_no_checkpoints(tmp_path: Path) -> None:
     for name in ("12", "000001.old", "x000001", "00001a", f"{UNFINISHED_PREFIX}000009"):
         (tmp_path / name).mkdir()
-    assert Store(tmp_path).names() == [] and newest(tmp_path) is None
+    assert CheckpointStore(tmp_path).list_names() == [] and find_latest_checkpoint(tmp_path) is None
 
 
 # What is kept.
@@ -164,45 +164,45 @@ def test_other_things_in_the_folder_are_no_checkpoints(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("keep", [1, 2, 3, 9])
 def test_the_last_ones_are_kept(keep: int, tmp_path: Path) -> None:
-    store = Store(tmp_path, keep)
+    store = CheckpointStore(tmp_path, keep)
     for number in range(5):
         write(store, {"n": b"%d" % number})
-        store.clean()
-    assert store.names() == [f"{number:06d}" for number in range(1, 6)][-keep:]
-    assert listed(tmp_path) == store.names() and held(newest(tmp_path)) == {"n": b"4"}
+        store.prune()
+    assert store.list_names() == [f"{number:06d}" for number in range(1, 6)][-keep:]
+    assert listed(tmp_path) == store.list_names() and held(find_latest_checkpoint(tmp_path)) == {"n": b"4"}
 
 
 def test_the_best_one_is_kept_too(tmp_path: Path) -> None:
-    store = Store(tmp_path, keep=1)
-    assert store.best() is None
+    store = CheckpointStore(tmp_path, keep=1)
+    assert store.best_name() is None
     for number in range(1, 6):
         name = write(store, {"n": b"%d" % number}).name
         if number in (2, 4):
             store.mark_best(name)
-        store.clean()
-        assert store.names() == {1: ["000001"], 2: ["000002"]}.get(
+        store.prune()
+        assert store.list_names() == {1: ["000001"], 2: ["000002"]}.get(
             number, [["000002", "000003"], ["000004"], ["000004", "000005"]][number - 3]
         )
-    assert store.best() == "000004" and held(Saved(tmp_path / "000004")) == {"n": b"4"}
+    assert store.best_name() == "000004" and held(SavedCheckpoint(tmp_path / "000004")) == {"n": b"4"}
     assert (tmp_path / BEST_FILE).read_text() == "000004\n"
 
 
 @pytest.mark.parametrize("text", [b"", b"worst", b"../000001", b"\xff\xfe", b"12"])
 def test_a_mark_that_names_no_checkpoint_marks_none(text: bytes, tmp_path: Path) -> None:
     (tmp_path / BEST_FILE).write_bytes(text)
-    assert Store(tmp_path).best() is None
+    assert CheckpointStore(tmp_path).best_name() is None
 
 
 def test_one_that_cannot_be_removed_stays_and_is_reported(
     tmp_path: Path, told: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = Store(tmp_path, keep=1)
+    store = CheckpointStore(tmp_path, keep=1)
     write(store, OLD)
     write(store, NEW)
     with monkeypatch.context() as patched:
         patched.setattr(os, "rename", failing(os.rename, 0, errno.EACCES))
-        store.clean()
-    assert store.names() == ["000001", "000002"] and "000001: cannot remove (Permission denied)" in told.text
+        store.prune()
+    assert store.list_names() == ["000001", "000002"] and "000001: cannot remove (Permission denied)" in told.text
 
 
 # What is damaged.
@@ -244,11 +244,11 @@ DAMAGES = [flip, truncate, empty, Path.unlink, replace_by_a_folder, replace_by_a
 def test_after_damage_to_a_file_the_one_before_is_found(
     name: str, damage: Callable[[Path], None], tmp_path: Path, told: pytest.LogCaptureFixture
 ) -> None:
-    store = Store(tmp_path)
+    store = CheckpointStore(tmp_path)
     write(store, OLD)
     path = write(store, NEW) / name
     damage(path)
-    assert held(newest(tmp_path)) == OLD
+    assert held(find_latest_checkpoint(tmp_path)) == OLD
     (line,) = told.messages
     assert line.startswith(f"{path}: ") and line.endswith(f"restoring {tmp_path / '000001'}, the one before")
 
@@ -257,92 +257,92 @@ def test_after_damage_to_a_file_the_one_before_is_found(
 def test_after_damage_to_a_manifest_the_one_before_is_found(
     damage: Callable[[Path], None], tmp_path: Path, told: pytest.LogCaptureFixture
 ) -> None:
-    store = Store(tmp_path)
+    store = CheckpointStore(tmp_path)
     write(store, OLD)
     path = write(store, NEW) / MANIFEST_FILE
     damage(path)
-    assert held(newest(tmp_path)) == OLD
+    assert held(find_latest_checkpoint(tmp_path)) == OLD
     (line,) = told.messages
     assert line.startswith(f"{path}: ")
 
 
 def test_a_manifest_with_any_byte_changed_is_not_taken_for_another(tmp_path: Path) -> None:
-    path = write(Store(tmp_path), {"n": b"1"}) / MANIFEST_FILE
-    data, about = path.read_bytes(), Saved(path.parent).about
+    path = write(CheckpointStore(tmp_path), {"n": b"1"}) / MANIFEST_FILE
+    data, about = path.read_bytes(), SavedCheckpoint(path.parent).manifest
     for i in range(len(data)):
         path.write_bytes(data[:i] + bytes([data[i] ^ 1 << i % 8]) + data[i + 1 :])
         with suppress(DataError):
-            assert Saved(path.parent).about == about
+            assert SavedCheckpoint(path.parent).manifest == about
 
 
 @pytest.mark.parametrize("text", ["", "null", "1", "[]", "{}", '{"content": 1, "sha256": ""}', "[" * 100_000, "\0"])
 def test_json_that_is_no_manifest(text: str, tmp_path: Path) -> None:
-    path = write(Store(tmp_path), OLD)
+    path = write(CheckpointStore(tmp_path), OLD)
     (path / MANIFEST_FILE).write_text(text)
     with pytest.raises(DataError, match=f"{path / MANIFEST_FILE}: damaged: it is not as it was written"):
-        newest(tmp_path)
+        find_latest_checkpoint(tmp_path)
 
 
 def test_several_damaged_ones_are_all_reported(tmp_path: Path, told: pytest.LogCaptureFixture) -> None:
-    store = Store(tmp_path)
+    store = CheckpointStore(tmp_path)
     paths = [write(store, files) for files in (OLD, NEW, LATER)]
     flip(paths[1] / "master")
     (paths[2] / MANIFEST_FILE).unlink()
-    assert held(newest(tmp_path)) == OLD
+    assert held(find_latest_checkpoint(tmp_path)) == OLD
     assert [line.split(": ")[0] for line in told.messages] == [str(paths[2] / MANIFEST_FILE), str(paths[1] / "master")]
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
 @pytest.mark.parametrize("name", [MANIFEST_FILE, "master"])
 def test_where_no_other_is_whole_it_is_an_error(name: str, damage: Callable[[Path], None], tmp_path: Path) -> None:
-    store = Store(tmp_path)
+    store = CheckpointStore(tmp_path)
     paths = [write(store, OLD) / name, write(store, NEW) / name]
     for path in paths:
         damage(path)
     with pytest.raises(DataError, match=f"^{paths[1]}: .* {tmp_path} has no other: name another folder"):
-        newest(tmp_path)
+        find_latest_checkpoint(tmp_path)
 
 
 def test_one_of_another_version_is_not_read(tmp_path: Path, told: pytest.LogCaptureFixture) -> None:
-    store = Store(tmp_path)
+    store = CheckpointStore(tmp_path)
     path = write(store, NEW, format=3)
     with pytest.raises(DataError, match=f"^{path}: a checkpoint of another version"):
-        newest(tmp_path)
+        find_latest_checkpoint(tmp_path)
     shutil.move(path, tmp_path / "000002")
-    write(Store(tmp_path), OLD)
+    write(CheckpointStore(tmp_path), OLD)
     shutil.move(tmp_path / "000003", tmp_path / "000001")
-    assert held(newest(tmp_path)) == OLD and "another version" in told.text
+    assert held(find_latest_checkpoint(tmp_path)) == OLD and "another version" in told.text
 
 
 # Where there is none.
 
 
 def test_none_in_a_folder_that_is_empty_or_absent(tmp_path: Path) -> None:
-    assert newest(tmp_path) is None and newest(tmp_path / "absent") is None
-    assert Store(tmp_path / "absent").names() == []
+    assert find_latest_checkpoint(tmp_path) is None and find_latest_checkpoint(tmp_path / "absent") is None
+    assert CheckpointStore(tmp_path / "absent").list_names() == []
 
 
 def test_a_file_is_no_folder_of_checkpoints(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.touch()
     with pytest.raises(DataError, match=f"^{path}: cannot read \\(Not a directory\\)"):
-        newest(path)
+        find_latest_checkpoint(path)
     with pytest.raises(OptionsError, match=f"^--checkpoint {path}: cannot write there \\(File exists\\)"):
-        Store(path).open()
-    draft = fill(Store(path).draft(), OLD)
-    assert draft.fault == f"--checkpoint {path}: cannot write there (Not a directory)"
+        CheckpointStore(path).open()
+    draft = fill(CheckpointStore(path).create_draft(), OLD)
+    assert draft.error == f"--checkpoint {path}: cannot write there (Not a directory)"
     with pytest.raises(DataError, match=r"Not a directory"):
         draft.finish({}, "000001")
     assert path.read_bytes() == b""
 
 
 def test_a_checkpoint_itself_is_one_to_read(tmp_path: Path) -> None:
-    store = Store(tmp_path)
+    store = CheckpointStore(tmp_path)
     older, newer = write(store, OLD), write(store, NEW)
-    assert held(newest(older)) == OLD and held(newest(newer)) == NEW
+    assert held(find_latest_checkpoint(older)) == OLD and held(find_latest_checkpoint(newer)) == NEW
     flip(newer / "master")
     with pytest.raises(DataError, match=f"^{newer / 'master'}: damaged"):
-        newest(newer)
+        find_latest_checkpoint(newer)
 
 
 # What writers that were killed have left.
@@ -351,20 +351,20 @@ def test_a_checkpoint_itself_is_one_to_read(tmp_path: Path) -> None:
 def test_what_is_unfinished_is_never_read_and_goes_when_the_folder_is_opened(
     tmp_path: Path, told: pytest.LogCaptureFixture
 ) -> None:
-    store = Store(tmp_path)
+    store = CheckpointStore(tmp_path)
     write(store, OLD)
     store.mark_best("000001")
-    fill(store.draft(), NEW)
+    fill(store.create_draft(), NEW)
     shutil.copytree(tmp_path / "000001", tmp_path / f"{UNFINISHED_PREFIX}000002")
     (tmp_path / "mine").mkdir()
-    assert store.names() == ["000001"] and held(newest(tmp_path)) == OLD and not told.messages
+    assert store.list_names() == ["000001"] and held(find_latest_checkpoint(tmp_path)) == OLD and not told.messages
     assert len(unfinished(tmp_path)) == 2
     store.open()
-    assert listed(tmp_path) == ["000001", BEST_FILE, "mine"] and held(newest(tmp_path)) == OLD
+    assert listed(tmp_path) == ["000001", BEST_FILE, "mine"] and held(find_latest_checkpoint(tmp_path)) == OLD
 
 
 def test_opening_makes_the_folder(tmp_path: Path) -> None:
-    Store(tmp_path / "a" / "b").open()
+    CheckpointStore(tmp_path / "a" / "b").open()
     assert listed(tmp_path / "a" / "b") == []
 
 
@@ -412,40 +412,40 @@ def calls_of(name: str, work: Callable[[], object], monkeypatch: pytest.MonkeyPa
 
 
 def test_a_full_disk_leaves_the_older_ones(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    store = Store(tmp_path)
+    store = CheckpointStore(tmp_path)
     writes = calls_of("write", lambda: write(store, OLD), monkeypatch)
     assert writes >= 2 * len(OLD) + 1
     for after in range(writes):
         with monkeypatch.context() as patched:
             patched.setattr(os, "write", failing(os.write, after))
-            draft = fill(store.draft(), NEW)
+            draft = fill(store.create_draft(), NEW)
             if after < 2 * len(NEW):
-                assert draft.fault == f"--checkpoint {tmp_path}: cannot write there (No space left on device)"
+                assert draft.error == f"--checkpoint {tmp_path}: cannot write there (No space left on device)"
             with pytest.raises(DataError, match=r"No space left on device"):
-                draft.finish({}, store.following())
-        assert listed(tmp_path) == ["000001"] and held(newest(tmp_path)) == OLD
+                draft.finish({}, store.next_name())
+        assert listed(tmp_path) == ["000001"] and held(find_latest_checkpoint(tmp_path)) == OLD
     assert write(store, NEW).name == "000002"
 
 
 def test_after_a_fault_nothing_more_is_done(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    store = Store(tmp_path)
-    draft = store.draft()
-    draft.begin("master")
+    store = CheckpointStore(tmp_path)
+    draft = store.create_draft()
+    draft.open_file("master")
     with monkeypatch.context() as patched:
         patched.setattr(os, "write", failing(os.write, 0))
-        draft.add(b"some")
-    fault, (left,) = draft.fault, unfinished(tmp_path)
+        draft.write(b"some")
+    fault, (left,) = draft.error, unfinished(tmp_path)
     before = listed(tmp_path / left)
 
     def more() -> None:
-        draft.add(b"more")
-        draft.end()
-        draft.drop("master")
+        draft.write(b"more")
+        draft.close_file()
+        draft.drop_file("master")
         fill(draft, NEW)
 
     for name in ("open", "write", "close", "unlink"):
         assert calls_of(name, more, monkeypatch) == 0
-    assert draft.fault == fault and fault is not None and listed(tmp_path / left) == before
+    assert draft.error == fault and fault is not None and listed(tmp_path / left) == before
     with pytest.raises(DataError) as raised:
         draft.finish({}, "000001")
     assert str(raised.value) == fault and listed(tmp_path) == []
@@ -455,10 +455,10 @@ def test_after_a_fault_nothing_more_is_done(tmp_path: Path, monkeypatch: pytest.
 def test_whatever_the_system_refuses_one_checkpoint_is_whole(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    calls = calls_of(name, lambda: write(Store(tmp_path / "count"), OLD), monkeypatch)
+    calls = calls_of(name, lambda: write(CheckpointStore(tmp_path / "count"), OLD), monkeypatch)
     assert calls
     for after in range(calls):
-        store = Store(tmp_path / str(after))
+        store = CheckpointStore(tmp_path / str(after))
         write(store, OLD)
         once = failing(getattr(os, name), after)
         with monkeypatch.context() as patched:
@@ -466,7 +466,7 @@ def test_whatever_the_system_refuses_one_checkpoint_is_whole(
             with suppress(DataError):
                 write(store, NEW)
         assert not unfinished(store.base)
-        assert held(newest(store.base)) in (OLD, NEW)
+        assert held(find_latest_checkpoint(store.base)) in (OLD, NEW)
 
 
 def a_few_bytes(descriptor: int, data: Any, real: Callable[[int, Any], int] = os.write) -> int:
@@ -475,31 +475,31 @@ def a_few_bytes(descriptor: int, data: Any, real: Callable[[int, Any], int] = os
 
 
 def test_writes_of_a_file_that_take_a_part_only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    draft = Store(tmp_path).draft()
+    draft = CheckpointStore(tmp_path).create_draft()
     with monkeypatch.context() as patched:
         patched.setattr(os, "write", a_few_bytes)
         fill(draft, OLD)
     draft.finish({}, "000001")
-    assert held(newest(tmp_path)) == OLD
+    assert held(find_latest_checkpoint(tmp_path)) == OLD
 
 
 def test_writes_of_a_manifest_that_take_a_part_only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    draft = fill(Store(tmp_path).draft(), OLD)
+    draft = fill(CheckpointStore(tmp_path).create_draft(), OLD)
     with monkeypatch.context() as patched:
         patched.setattr(os, "write", a_few_bytes)
         draft.finish({}, "000001")
-    assert held(newest(tmp_path)) == OLD
+    assert held(find_latest_checkpoint(tmp_path)) == OLD
 
 
 def test_a_full_disk_that_is_reported_again_when_the_file_is_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = Store(tmp_path)
-    draft = store.draft()
-    draft.begin("master")
+    store = CheckpointStore(tmp_path)
+    draft = store.create_draft()
+    draft.open_file("master")
     with monkeypatch.context() as patched:
         patched.setattr(os, "write", failing(os.write, 0))
-        draft.add(b"some")
+        draft.write(b"some")
         patched.setattr(os, "close", until_the_first_failure(failing(os.close, 0), os.close))
         with pytest.raises(DataError, match=r"No space left on device"):
             draft.finish({}, "000001")
@@ -633,29 +633,29 @@ WAYS = [("before", ()), ("halfway", ()), ("after", ())]
 @pytest.mark.parametrize(("moment", "lost"), [*WAYS, ("after", (CONTENTS, NAMES))])
 def test_whenever_a_writer_ends_one_checkpoint_is_whole(moment: str, lost: tuple[str, ...], tmp_path: Path) -> None:
     def second(base: Path) -> None:
-        store = Store(base, keep=1)
+        store = CheckpointStore(base, keep=1)
         write(store, LATER)
-        store.clean()
+        store.prune()
 
     seen = []
-    write(Store(tmp_path / "begun"), OLD)
+    write(CheckpointStore(tmp_path / "begun"), OLD)
     for last in count():
-        store = Store(tmp_path / str(last), keep=1)
+        store = CheckpointStore(tmp_path / str(last), keep=1)
         shutil.copytree(tmp_path / "begun", store.base)
         was_ended = ended(partial(second, store.base), Ending(last, moment, lost), set(CALLS) - {"replace"})
-        found = held(newest(store.base))
+        found = held(find_latest_checkpoint(store.base))
         assert found in (OLD, LATER)
         if not lost:
-            assert all(held(Saved(store.base / name)) in (OLD, LATER) for name in store.names())
+            assert all(held(SavedCheckpoint(store.base / name)) in (OLD, LATER) for name in store.list_names())
         store.open()
-        assert not unfinished(store.base) and held(newest(store.base)) == found
+        assert not unfinished(store.base) and held(find_latest_checkpoint(store.base)) == found
         seen.append(found)
         if not was_ended:
             break
         write(store, NEW)
-        store.clean()
-        assert held(newest(store.base)) == NEW and len(store.names()) == 1
-    assert store.names() == ["000002"]
+        store.prune()
+        assert held(find_latest_checkpoint(store.base)) == NEW and len(store.list_names()) == 1
+    assert store.list_names() == ["000002"]
     assert seen == sorted(seen, key=lambda one: one == LATER) and OLD in seen
 
 
@@ -664,9 +664,9 @@ def test_whenever_a_writer_ends_one_checkpoint_is_whole(moment: str, lost: tuple
 def test_whenever_a_writer_ends_the_old_text_or_the_new_is_there(
     name: str, moment: str, lost: tuple[str, ...], tmp_path: Path
 ) -> None:
-    def say(store: Store, number: int) -> None:
+    def say(store: CheckpointStore, number: int) -> None:
         if name == STATUS_FILE:
-            store.status(state="running", checkpoint=f"{number:06d}")
+            store.write_status(state="running", checkpoint=f"{number:06d}")
         else:
             store.mark_best(f"{number:06d}")
 
@@ -675,7 +675,7 @@ def test_whenever_a_writer_ends_the_old_text_or_the_new_is_there(
         BEST_FILE: ["000001\n", "000002\n"],
     }[name]
     for last in count():
-        store = Store(tmp_path / str(last))
+        store = CheckpointStore(tmp_path / str(last))
         store.open()
         say(store, 1)
         was_ended = ended(
@@ -689,16 +689,16 @@ def test_whenever_a_writer_ends_the_old_text_or_the_new_is_there(
 
 
 def test_the_status_is_strict_json(tmp_path: Path) -> None:
-    Store(tmp_path / "new").status(state="ended", exit_code=None, loss=float("nan"))
+    CheckpointStore(tmp_path / "new").write_status(state="ended", exit_code=None, loss=float("nan"))
     text = (tmp_path / "new" / STATUS_FILE).read_text()
     assert json.loads(text) == {"state": "ended", "exit_code": None, "loss": None}
 
 
-@pytest.mark.parametrize("say", [lambda store: store.status(state="x"), lambda store: store.mark_best("000001")])
+@pytest.mark.parametrize("say", [lambda store: store.write_status(state="x"), lambda store: store.mark_best("000001")])
 def test_a_text_that_cannot_be_written_is_reported(
-    say: Callable[[Store], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    say: Callable[[CheckpointStore], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = Store(tmp_path)
+    store = CheckpointStore(tmp_path)
     say(store)
     before = [(path.name, path.read_bytes()) for path in tmp_path.iterdir()]
     for name in ("fsync", "replace"):

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from nnlo.training.io.files import OutputFiles
-from nnlo.training.plots.curves import draw
+from nnlo.training.plots.curves import draw_curves
 from nnlo.training.plots.marks import choose_scale
 from nnlo.training.plots.overlay import draw_overlay, metrics_to_compare
 from nnlo.training.plots.series import (
@@ -74,7 +74,7 @@ CASES = {
 def test_a_plot_is_drawn(case: str, tmp_path: Path, recwarn: pytest.WarningsRecorder) -> None:
     pytest.importorskip("matplotlib")
     path = tmp_path / "curves.png"
-    assert draw(CASES[case], path)
+    assert draw_curves(CASES[case], path)
     assert path.read_bytes().startswith(b"\x89PNG") and path.stat().st_size > 10_000
     assert [str(warning.message) for warning in recwarn] == []
 
@@ -91,7 +91,7 @@ def test_without_matplotlib_there_is_none(tmp_path: Path, monkeypatch: pytest.Mo
 def test_the_other_way_of_drawing_is_left_alone(tmp_path: Path) -> None:
     matplotlib = pytest.importorskip("matplotlib")
     before = dict(matplotlib.rcParams)
-    draw(history(2), tmp_path / "curves.pdf")
+    draw_curves(history(2), tmp_path / "curves.pdf")
     assert dict(matplotlib.rcParams) == before
     assert (tmp_path / "curves.pdf").read_bytes().startswith(b"%PDF")
 
@@ -114,7 +114,7 @@ def test_other_axes_and_a_chosen_metric(
     pytest.importorskip("matplotlib")
     runs = {"one": history(4), "two": history(2, points=3), "a" * 99: history(1, validated=False)}
     draw_overlay(runs, tmp_path / "a.png", along, metric)
-    assert draw(history(3, metrics=("acc", "top5")), tmp_path / "b.png", along, metric)
+    assert draw_curves(history(3, metrics=("acc", "top5")), tmp_path / "b.png", along, metric)
     assert all((tmp_path / name).stat().st_size > 10_000 for name in ("a.png", "b.png"))
     assert [str(warning.message) for warning in recwarn] == []
 
@@ -127,20 +127,20 @@ def svg_of(tmp_path: Path, make: Callable[[Path], object]) -> str:
 
 def test_a_plot_says_what_it_shows(tmp_path: Path) -> None:
     run = {**history(3), "arguments": {"mode": "downpour", "batch": 50, "optimizer": {"name": "adam", "lr": 0.5}}}
-    text = svg_of(tmp_path, lambda path: draw(run, path))
+    text = svg_of(tmp_path, lambda path: draw_curves(run, path))
     for part in ("m  t", "adam lr 0.5", "batch 50", "training  0.3333", "mean 1, largest 2", "all 2 workers: mean 100"):
         assert part in text
     assert "steps of the master while an update was computed" in text
     assert "epoch" in text and "of training" not in text
-    assert "another" in svg_of(tmp_path, lambda path: draw(run, path, "seconds", "acc", "another"))
+    assert "another" in svg_of(tmp_path, lambda path: draw_curves(run, path, "seconds", "acc", "another"))
 
 
 def test_the_training_set_is_a_line_of_its_own(tmp_path: Path) -> None:
-    text = svg_of(tmp_path, lambda path: draw(MEASURED, path))
+    text = svg_of(tmp_path, lambda path: draw_curves(MEASURED, path))
     for part in ("mean while training  0.3333", "training set at epoch's end  0.2500", "0.3333 / 0.6667 / 0.5000"):
         assert part in text
     assert "dotted: whole training set" in text
-    plain = svg_of(tmp_path, lambda path: draw(history(3, metrics=("acc", "mae")), path))
+    plain = svg_of(tmp_path, lambda path: draw_curves(history(3, metrics=("acc", "mae")), path))
     assert "training set" not in plain and "mean while" not in plain
     assert text.count("stroke-dasharray") - plain.count("stroke-dasharray") == 4  # three lines, one of them with a name
 
@@ -149,7 +149,7 @@ def test_speed_is_that_of_the_whole_time(tmp_path: Path) -> None:
     run = history(2)
     run["epochs"][1] |= {"seconds": 8.0, "samples_per_second": 25.0}
     assert overall_rate(run) == 50.0
-    assert "all 2 workers: mean 50" in svg_of(tmp_path, lambda path: draw(run, path))
+    assert "all 2 workers: mean 50" in svg_of(tmp_path, lambda path: draw_curves(run, path))
 
 
 def test_runs_beside_one_another_are_named_with_their_last_value(tmp_path: Path) -> None:
@@ -202,13 +202,13 @@ def test_usages_are_shares_of_an_epochs_votes() -> None:
 
 
 def test_levels_have_a_panel_where_votes_were_counted(tmp_path: Path) -> None:
-    counted, plain = (svg_of(tmp_path, lambda path, run=run: draw(run, path)) for run in (COUNTED, history(2)))
+    counted, plain = (svg_of(tmp_path, lambda path, run=run: draw_curves(run, path)) for run in (COUNTED, history(2)))
     assert "Levels voted" in counted and "+2" in counted and "-2" in counted
     assert "Levels voted" not in plain
 
 
 def test_of_many_levels_nine_are_named(tmp_path: Path) -> None:
-    text = svg_of(tmp_path, lambda path: draw(MANY_LEVELS, path))
+    text = svg_of(tmp_path, lambda path: draw_curves(MANY_LEVELS, path))
     named = [level for level in range(-128, 129) if f">{level:+d}<" in text and level]
     assert named == [-128, -96, -64, -32, 32, 64, 96, 128]
 

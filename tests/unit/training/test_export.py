@@ -16,8 +16,8 @@ from torch import Tensor, nn
 from nnlo import Algo, Data, MPIManager
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError
-from nnlo.tensors.flat import Flat, Layout
-from nnlo.training.io.export import FORMATS, Exports, checked_formats
+from nnlo.tensors.flat import FlatModel, Layout
+from nnlo.training.io.export import FORMATS, ModelExporter, resolve_export_formats
 from nnlo.training.io.files import OutputFiles, OutputSelection
 from tests.support.disks import small_files
 from tests.support.jobs import Batches, Built, Rows, cut, labelled
@@ -60,8 +60,8 @@ def name(request: pytest.FixtureRequest) -> str:
     return request.param
 
 
-def exports(name: str, folder: Path, *inputs: Tensor) -> Exports:
-    return Exports(OutputFiles(folder, "m", "t", wanted=OutputSelection(exports=(name,))).exports, inputs)
+def exports(name: str, folder: Path, *inputs: Tensor) -> ModelExporter:
+    return ModelExporter(OutputFiles(folder, "m", "t", wanted=OutputSelection(exports=(name,))).exports, inputs)
 
 
 def batch(samples: int) -> list[Tensor]:
@@ -74,7 +74,7 @@ def in_an_arena(module: nn.Module) -> nn.Module:
     layout = Layout.of(module)
     arena = torch.zeros(100_000)
     buffers = sum(slot.size for slot in layout.buffers)
-    Flat(module, layout, arena[100 : 100 + layout.numel], arena[5000 : 5000 + buffers])
+    FlatModel(module, layout, arena[100 : 100 + layout.numel], arena[5000 : 5000 + buffers])
     return module
 
 
@@ -187,7 +187,7 @@ def test_unknown_formats_list_the_known() -> None:
 
 
 def test_formats_count_once() -> None:
-    assert checked_formats(["torchscript", "torch-export", "torchscript"]) == ("torchscript", "torch-export")
+    assert resolve_export_formats(["torchscript", "torch-export", "torchscript"]) == ("torchscript", "torch-export")
 
 
 def test_without_a_folder_there_is_nowhere_to_export_to() -> None:
@@ -226,7 +226,7 @@ def test_a_full_disk_is_one_line_and_keeps_the_old_file(broken: str, tmp_path: P
 def test_a_format_that_cannot_be_written_costs_no_other(broken: str, tmp_path: Path) -> None:
     paths = {broken: tmp_path / "a", "torchscript": tmp_path / "b"}
     with pytest.raises(DataError, match=r"^\S+/a: cannot write"):
-        Exports(paths, batch(2)).write(Normed())
+        ModelExporter(paths, batch(2)).write(Normed())
     assert os.listdir(tmp_path) == ["b"]
 
 

@@ -17,9 +17,9 @@ from torch import nn
 
 from nnlo.errors import DataError, OptionsError
 from nnlo.model.flat_grad import FlatGradients
-from nnlo.tensors.flat import Flat, Layout
+from nnlo.tensors.flat import FlatModel, Layout
 from nnlo.training.io import weights as weight_files
-from nnlo.training.io.atomic import replacing
+from nnlo.training.io.atomic import atomic_write
 from nnlo.training.io.files import OutputFiles, OutputSelection, time_stamp, write_history
 
 torch.set_num_threads(1)
@@ -50,7 +50,7 @@ def trained(flat: bool) -> Everything:
         arena = torch.zeros(10_000)
         vector, gradient = arena[100 : 100 + layout.numel], arena[2000 : 2000 + layout.numel]
         count = sum(slot.size for slot in layout.buffers)
-        Flat(module, layout, vector, arena[5000 : 5000 + count])
+        FlatModel(module, layout, vector, arena[5000 : 5000 + count])
         FlatGradients(module, layout, gradient)
     with torch.no_grad():
         for value in (*module.parameters(), *module.buffers()):
@@ -101,7 +101,7 @@ def test_the_module_is_left_as_it_was(tmp_path: Path) -> None:
 
 def test_names(tmp_path: Path) -> None:
     outputs = OutputFiles(tmp_path, "mnist", "a1")
-    outputs.keep(nn.Linear(2, 2))
+    outputs.write_selected_weights(nn.Linear(2, 2))
     written = outputs.write({"epochs": []})
     names = {"mnist_a1_history.json", "mnist_a1_weights.safetensors", "mnist_a1_weights.pt"}
     assert names <= {path.name for path in written} <= names | {"mnist_a1_curves.png"}
@@ -113,7 +113,7 @@ def test_weights_that_are_not_selected_are_not_written_nor_in_the_way(tmp_path: 
         (tmp_path / name).write_bytes(b"old")
     outputs = OutputFiles(tmp_path, "m", "t", wanted=OutputSelection(weights=False))
     outputs.check()
-    outputs.keep(nn.Linear(2, 2))
+    outputs.write_selected_weights(nn.Linear(2, 2))
     written = outputs.write({"epochs": []})
     assert outputs.history in written and not set(outputs.weights) & set(written)
     assert [path.read_bytes() for path in outputs.weights] == [b"old", b"old"]
@@ -133,10 +133,10 @@ def test_a_report_is_written_where_it_is_selected(tmp_path: Path) -> None:
 def test_of_a_run_that_failed_there_are_history_and_report(tmp_path: Path) -> None:
     """Nothing of an earlier one remains beside them."""
     outputs = OutputFiles(tmp_path, "m", "t", wanted=OutputSelection(report=True))
-    outputs.keep(nn.Linear(2, 2))
+    outputs.write_selected_weights(nn.Linear(2, 2))
     outputs.write({"epochs": []})
     outputs = OutputFiles(tmp_path, "m", "t", overwrite=True, wanted=OutputSelection(report=True))
-    outputs.write_account({"epochs": [], "outcome": "failed: no"})
+    outputs.write_failed_run({"epochs": [], "outcome": "failed: no"})
     assert outputs.written == (outputs.history, outputs.report)
     assert {tmp_path / name for name in os.listdir(tmp_path)} == set(outputs.written)
     assert "failed: no" in outputs.report.read_text()
@@ -144,8 +144,8 @@ def test_of_a_run_that_failed_there_are_history_and_report(tmp_path: Path) -> No
 
 def test_a_run_that_was_resumed_keeps_its_weights_if_it_fails(tmp_path: Path) -> None:
     outputs = OutputFiles(tmp_path, "m", "t")
-    outputs.keep(nn.Linear(2, 2))
-    OutputFiles(tmp_path, "m", "t", overwrite=True).write_account({"epochs": [], "restored": [{"samples": 8}]})
+    outputs.write_selected_weights(nn.Linear(2, 2))
+    OutputFiles(tmp_path, "m", "t", overwrite=True).write_failed_run({"epochs": [], "restored": [{"samples": 8}]})
     assert all(path.exists() for path in outputs.weights)
 
 
@@ -249,7 +249,7 @@ def test_a_write_is_on_the_disk_before_it_takes_the_name(tmp_path: Path, monkeyp
 
 
 def test_an_empty_file_takes_no_place(tmp_path: Path) -> None:
-    with replacing(tmp_path / "x"):
+    with atomic_write(tmp_path / "x"):
         pass
     assert os.listdir(tmp_path) == []
 

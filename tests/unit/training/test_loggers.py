@@ -35,7 +35,7 @@ COLUMNS = [
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The current folder; pictures take their time, and are not drawn."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(files, "draw", lambda history, path: False)
+    monkeypatch.setattr(files, "draw_curves", lambda history, path: False)
     return tmp_path
 
 

@@ -13,8 +13,8 @@ import time
 
 import pytest
 
-from nnlo.training.formatting import figure, format_duration_short, format_rate_short
-from nnlo.training.loggers.progress import Progress, has_width
+from nnlo.training.formatting import format_duration_short, format_metric_short, format_rate_short
+from nnlo.training.loggers.progress import ProgressLogger, is_drawable_terminal
 
 
 class Clock:
@@ -34,7 +34,7 @@ def entry(epoch: int, **more: float) -> dict:
     return {"epoch": epoch, "seconds": 1.0, "samples": 0, "updates": 1, "loss": 0.5, "acc": 0.75, **rest, **more}
 
 
-def train(progress: Progress, clock: Clock, seconds: float = 0.125, updates: int = 200, epochs: int = 2) -> None:
+def train(progress: ProgressLogger, clock: Clock, seconds: float = 0.125, updates: int = 200, epochs: int = 2) -> None:
     """Updates of 100 samples, 20,000 samples an epoch, `seconds` apart."""
     progress.on_train_begin({})
     for update in range(updates * epochs):
@@ -50,7 +50,7 @@ def train(progress: Progress, clock: Clock, seconds: float = 0.125, updates: int
 
 def shown(seconds: float = 0.125) -> list[str]:
     clock, stream = Clock(), io.StringIO()
-    train(Progress(2, 20_000, stream, clock), clock, seconds)
+    train(ProgressLogger(2, 20_000, stream, clock), clock, seconds)
     return stream.getvalue().splitlines()
 
 
@@ -67,7 +67,7 @@ def test_plain_lines_come_every_few_seconds_and_once_an_epoch() -> None:
 
 def test_short_epochs_have_one_line_each_and_know_how_long_the_others_take() -> None:
     clock, stream = Clock(), io.StringIO()
-    train(Progress(4, 20_000, stream, clock), clock, seconds=2**-7, epochs=4)
+    train(ProgressLogger(4, 20_000, stream, clock), clock, seconds=2**-7, epochs=4)
     lines = stream.getvalue().splitlines()
     assert len(lines) == 4 and all("done" in line for line in lines)
     assert [line.split()[-5] for line in lines] == ["1:00", "0:40", "0:20", "0:06"]
@@ -83,7 +83,7 @@ def test_plain_output_has_no_control_characters() -> None:
 
 def test_without_validation_a_line_ends_with_the_time() -> None:
     clock, stream = Clock(), io.StringIO()
-    progress = Progress(3, 100, stream, clock)
+    progress = ProgressLogger(3, 100, stream, clock)
     progress.on_train_begin({})
     progress.on_epoch_end(0, entry(1))
     assert stream.getvalue().rstrip().endswith("ETA  0:00")
@@ -91,7 +91,7 @@ def test_without_validation_a_line_ends_with_the_time() -> None:
 
 def test_a_run_that_goes_on_from_a_checkpoint_is_not_credited_with_what_was_done_before() -> None:
     clock, stream = Clock(), io.StringIO()
-    progress = Progress(2, 20_000, stream, clock)
+    progress = ProgressLogger(2, 20_000, stream, clock)
     progress.on_train_begin({})
     for update in range(60):
         clock.now += 0.1
@@ -101,7 +101,7 @@ def test_a_run_that_goes_on_from_a_checkpoint_is_not_credited_with_what_was_done
 
 def test_a_terminal_has_a_bar_and_lines_that_stay() -> None:
     clock, stream = Clock(), Terminal()
-    train(Progress(2, 20_000, stream, clock), clock)
+    train(ProgressLogger(2, 20_000, stream, clock), clock)
     text = stream.getvalue()
     assert text.count("done") == 2
     assert "\r" in text and " 50% |" in text and "ETA  0:25" in text
@@ -109,7 +109,7 @@ def test_a_terminal_has_a_bar_and_lines_that_stay() -> None:
 
 
 def test_an_update_is_cheap_between_lines() -> None:
-    progress = Progress(2, 10**9, io.StringIO())
+    progress = ProgressLogger(2, 10**9, io.StringIO())
     logs = {"samples": 100, "epoch": 0.0, "staleness": 1, "loss": 0.5, "acc": 0.5}
     progress.on_train_begin({})
     best = math.inf
@@ -135,7 +135,7 @@ def test_an_update_is_cheap_between_lines() -> None:
     ],
 )
 def test_short_metric_format(value: float, text: str) -> None:
-    assert figure(value) == text
+    assert format_metric_short(value) == text
 
 
 @pytest.mark.parametrize(
@@ -153,7 +153,7 @@ def test_durations(seconds: float, text: str) -> None:
 def test_a_line_of_the_next_epoch_waits_for_the_end_of_this_one() -> None:
     """Validation runs aside, so that updates of the next epoch come before this one's entry."""
     clock, stream = Clock(), io.StringIO()
-    progress = Progress(2, 1000, stream, clock)
+    progress = ProgressLogger(2, 1000, stream, clock)
     progress.on_train_begin({})
     for update in range(150):
         clock.now += 0.1
@@ -171,5 +171,5 @@ def test_a_terminal_without_columns_gets_lines() -> None:
     with os.fdopen(follower, "w") as stream:
         for columns, wide in ((0, False), (80, True)):
             fcntl.ioctl(leader, termios.TIOCSWINSZ, struct.pack("HHHH", 24, columns, 0, 0))
-            assert has_width(stream) is wide
+            assert is_drawable_terminal(stream) is wide
     os.close(leader)

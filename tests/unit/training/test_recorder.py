@@ -7,7 +7,7 @@ import math
 import time
 
 from nnlo.training.io.strict_json import dumps
-from nnlo.training.recorder import Recorder, split_metrics
+from nnlo.training.recorder import EpochRecorder, split_metrics
 
 
 class Clock:
@@ -20,20 +20,20 @@ class Clock:
 
 def filled() -> dict:
     clock = Clock()
-    recorder = Recorder(("loss", "acc"), clock)
-    recorder.replied(1, 100)
+    recorder = EpochRecorder(("loss", "acc"), clock)
+    recorder.record_sent(1, 100)
     for worker, nbytes in ((1, 1000), (2, 1000), (1, 800), (2, 900)):
-        recorder.received(worker, nbytes)
-    recorder.update(1, 10, (20.0, 5.0), 0, 0.5)
-    recorder.step()
-    recorder.update(2, 30, (20.0, 25.0), 2, 1.5)
-    recorder.step()
-    recorder.replied(2, 60)
-    recorder.update(1, 10, (10.0, 6.0), 1, 0.5)
-    recorder.step()
-    recorder.refused(2, 7)
-    recorder.skipped(1, 3)
-    recorder.late(2, 5, 0.25)
+        recorder.record_received(worker, nbytes)
+    recorder.record_update(1, 10, (20.0, 5.0), 0, 0.5)
+    recorder.record_step()
+    recorder.record_update(2, 30, (20.0, 25.0), 2, 1.5)
+    recorder.record_step()
+    recorder.record_sent(2, 60)
+    recorder.record_update(1, 10, (10.0, 6.0), 1, 0.5)
+    recorder.record_step()
+    recorder.record_refused(2, 7)
+    recorder.record_skipped(1, 3)
+    recorder.record_late(2, 5, 0.25)
     clock.now = 14.0
     return recorder.close_epoch(1, 62, 0.125)
 
@@ -89,10 +89,10 @@ def test_an_epoch_adds_up() -> None:
 
 
 def test_one_step_of_many_updates_is_one_step() -> None:
-    recorder = Recorder(("loss",), Clock())
+    recorder = EpochRecorder(("loss",), Clock())
     for worker in range(1, 5):
-        recorder.update(worker, 8, [1.0], 0, 0.0)
-    recorder.step()
+        recorder.record_update(worker, 8, [1.0], 0, 0.0)
+    recorder.record_step()
     entry = recorder.close_epoch(1, 32, None)
     assert entry["updates"] == 1
     assert sum(rank["updates"] for rank in entry["ranks"].values()) == 4
@@ -101,14 +101,14 @@ def test_one_step_of_many_updates_is_one_step() -> None:
 
 def test_the_next_epoch_begins_empty_where_the_last_ended() -> None:
     clock = Clock()
-    recorder = Recorder(("loss",), clock)
-    recorder.update(1, 10, [10.0], 5, 1.0)
-    recorder.step()
-    recorder.refused(1, 10)
-    recorder.late(1, 10, 0.0)
+    recorder = EpochRecorder(("loss",), clock)
+    recorder.record_update(1, 10, [10.0], 5, 1.0)
+    recorder.record_step()
+    recorder.record_refused(1, 10)
+    recorder.record_late(1, 10, 0.0)
     clock.now = 12.0
     recorder.close_epoch(1, 10, 0.1)
-    recorder.update(2, 20, [10.0], 0, 1.0)
+    recorder.record_update(2, 20, [10.0], 0, 1.0)
     clock.now = 16.0
     entry = recorder.close_epoch(2, 30, 0.1)
     assert (entry["loss"], entry["updates"], entry["refused"], entry["refused_samples"]) == (0.5, 0, 0, 0)
@@ -119,24 +119,24 @@ def test_the_next_epoch_begins_empty_where_the_last_ended() -> None:
 
 
 def test_an_epoch_without_updates_has_no_means() -> None:
-    entry = Recorder(("loss",), Clock()).close_epoch(1, 0, 0.1)
+    entry = EpochRecorder(("loss",), Clock()).close_epoch(1, 0, 0.1)
     assert math.isnan(entry["loss"]) and math.isnan(entry["samples_per_second"])
     assert math.isnan(entry["staleness"]["mean"]) and entry["staleness"]["histogram"] == []
 
 
 def test_a_rank_without_a_batch_in_an_epoch_has_no_means() -> None:
-    recorder = Recorder(("loss", "acc"), Clock())
-    recorder.update(1, 10, (20.0, 5.0), 0, 0.5)
-    recorder.replied(2, 60)
+    recorder = EpochRecorder(("loss", "acc"), Clock())
+    recorder.record_update(1, 10, (20.0, 5.0), 0, 0.5)
+    recorder.record_sent(2, 60)
     entry = recorder.close_epoch(1, 10, 0.1)
     assert (entry["loss"], entry["ranks"]["1"]["loss"], entry["ranks"]["2"]["samples"]) == (2.0, 2.0, 0)
     assert json.loads(dumps(entry["ranks"]["2"]))["loss"] is None
 
 
 def test_ranks_are_in_the_order_of_their_numbers() -> None:
-    recorder = Recorder(("loss",), Clock())
+    recorder = EpochRecorder(("loss",), Clock())
     for worker in (10, 2, 1):
-        recorder.update(worker, 1, [0.0], 0, 0.0)
+        recorder.record_update(worker, 1, [0.0], 0, 0.0)
     assert list(recorder.close_epoch(1, 3, 0.1)["ranks"]) == ["1", "2", "10"]
 
 
@@ -146,11 +146,11 @@ def test_metrics_are_separated_from_counts() -> None:
 
 
 def test_an_update_is_cheap() -> None:
-    recorder, sums = Recorder(("loss", "acc"), Clock()), [1.0, 2.0]
+    recorder, sums = EpochRecorder(("loss", "acc"), Clock()), [1.0, 2.0]
     best = math.inf
     for _ in range(20):
         began = time.perf_counter()
         for _ in range(1000):
-            recorder.update(1, 100, sums, 1, 0.01)
+            recorder.record_update(1, 100, sums, 1, 0.01)
         best = min(best, time.perf_counter() - began)
     assert best / 1000 < 10e-6

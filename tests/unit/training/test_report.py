@@ -10,9 +10,17 @@ from pathlib import Path
 
 import pytest
 
-from nnlo.training.formatting import DASH, format_metric, format_occurrences, format_rate, percent, seconds, size
+from nnlo.training.formatting import (
+    DASH,
+    format_duration,
+    format_metric,
+    format_occurrences,
+    format_percent,
+    format_rate,
+    format_size,
+)
 from nnlo.training.plots.series import Curve
-from nnlo.training.report.page import page, write_report
+from nnlo.training.report.page import render_page, write_report
 from nnlo.training.report.svg import PixelScale, bar_chart, line_chart
 from tests.support.reports import EVIL, Reader, full, read, rows
 
@@ -35,7 +43,7 @@ def test_what_each_worker_did() -> None:
     assert "1 alpha 240 40 3 25 % 1.50 s 4.50 s – – 7 MiB" in said  # noqa: RUF001
     assert "2 beta 360 60 9 75 % 4.50 s 1.50 s – – –" in said  # noqa: RUF001
     assert [row for row in said if row.startswith("Up")] == ["Up, to the master 9 MiB 768 KiB 1.5 MiB/s"]
-    assert "width:75.0%" in page(full())
+    assert "width:75.0%" in render_page(full())
 
 
 def test_the_table_of_epochs() -> None:
@@ -104,7 +112,7 @@ def test_the_learning_rate_is_drawn_where_it_changed() -> None:
 
 @pytest.mark.parametrize("key", ["model", "trial", "outcome", "train_data"])
 def test_names_are_escaped(key: str) -> None:
-    source = page(full(**{key: EVIL}))
+    source = render_page(full(**{key: EVIL}))
     assert "script" not in Reader(source).tags and EVIL in Reader(source).texts
 
 
@@ -120,7 +128,7 @@ def test_nothing_is_fetched() -> None:
     seen = read(full())
     assert not {"script", "link", "img", "iframe", "object"} & set(seen.tags)
     assert not {"src", "href", "onload", "onclick"} & {name for name, _ in seen.attributes}
-    assert not re.search(r"https?:|url\(|@import", page(full()))
+    assert not re.search(r"https?:|url\(|@import", render_page(full()))
 
 
 def test_a_run_without_epochs_or_much_else_has_a_report() -> None:
@@ -131,7 +139,7 @@ def test_a_run_without_epochs_or_much_else_has_a_report() -> None:
 
 def test_it_is_written_whole(tmp_path: Path) -> None:
     write_report(tmp_path / "a" / "r.html", full())
-    assert (tmp_path / "a" / "r.html").read_text(encoding="utf-8") == page(full())
+    assert (tmp_path / "a" / "r.html").read_text(encoding="utf-8") == render_page(full())
     assert [path.name for path in (tmp_path / "a").iterdir()] == ["r.html"]
 
 
@@ -139,10 +147,10 @@ def test_it_is_written_whole(tmp_path: Path) -> None:
     ("said", "wanted"),
     [
         (format_metric(0.18496), "0.1850"), (format_metric(1234.5), "1234"), (format_metric(1e-5), "1.00e-05"),
-        (format_metric(float("nan")), DASH), (seconds(0.456), "0.46 s"), (seconds(99.94), "99.9 s"),
-        (seconds(245.2), "4 min 05 s"), (seconds(7400), "2 h 03 min"), (size(640), "640 B"),
-        (size(2537152), "2.42 MiB"), (size(2**60), f"{2**20:.3g} TiB"), (format_rate(11646.3), "11,646"),
-        (format_rate(3.21), "3.21"), (percent(1, 3), "33 %"), (percent(1, 0), DASH),
+        (format_metric(float("nan")), DASH), (format_duration(0.456), "0.46 s"), (format_duration(99.94), "99.9 s"),
+        (format_duration(245.2), "4 min 05 s"), (format_duration(7400), "2 h 03 min"), (format_size(640), "640 B"),
+        (format_size(2537152), "2.42 MiB"), (format_size(2**60), f"{2**20:.3g} TiB"), (format_rate(11646.3), "11,646"),
+        (format_rate(3.21), "3.21"), (format_percent(1, 3), "33 %"), (format_percent(1, 0), DASH),
         (format_occurrences("aba"), "a (2 times), b"),
     ],
 )  # fmt: skip

@@ -11,10 +11,10 @@ import pytest
 
 from nnlo.algos import MODES
 from nnlo.drivers import TrainingDriver
-from nnlo.options import plain
+from nnlo.options import to_plain_value
 from nnlo.training.report.configuration import default_options, environment_list, option_lists
 from nnlo.training.report.load import load_charts
-from nnlo.training.report.page import page
+from nnlo.training.report.page import render_page
 from tests.support.reports import EVIL, full, read, rows
 
 GIB = 2**30
@@ -45,7 +45,7 @@ def test_what_has_a_place_of_its_own_is_not_listed_again() -> None:
 
 
 def test_the_training_set_has_its_line_its_columns_and_its_words() -> None:
-    source, texts = page(measured(full())), read(measured(full())).texts
+    source, texts = render_page(measured(full())), read(measured(full())).texts
     assert texts.count("training set, measured at the epoch's end") == 2
     assert texts.count("training, mean over the epoch") == 2
     assert re.findall('class="(whole|training|validation)" d=', source)[:3] == ["training", "whole", "validation"]
@@ -60,13 +60,13 @@ def test_an_epoch_without_the_training_set_is_a_gap() -> None:
     run = measured(full())
     run["epochs"][0]["training_set"] = None
     run["epochs"][1]["training_set"]["loss"] = None
-    assert "training set loss, epoch 3" in page(run) and "training set loss, epoch 2" not in page(run)
+    assert "training set loss, epoch 3" in render_page(run) and "training set loss, epoch 2" not in render_page(run)
 
 
 def test_why_it_stopped_is_shown_under_the_headline() -> None:
     texts = read(full(outcome="stopped", stop_reason="--early-stopping val_loss,<,3: no better")).texts
     assert texts[texts.index("stopped") + 1] == "Stopped: --early-stopping val_loss,<,3: no better"
-    assert "Stopped" not in page(full(stop_reason=None))
+    assert "Stopped" not in render_page(full(stop_reason=None))
 
 
 def test_the_times_explain_one_another() -> None:
@@ -159,7 +159,7 @@ def test_the_defaults_are_those_of_the_driver() -> None:
     fields = [field for field in fields if field.name not in of_modes - own]
     inherited = {"backend", "thread_validation"}
     missing = [field.name for field in fields if field.name not in known and field.name not in inherited]
-    assert [name for name in missing if plain(next(f for f in fields if f.name == name).default)] == []
+    assert [name for name in missing if to_plain_value(next(f for f in fields if f.name == name).default)] == []
     assert known["batch"] == 100 and "--batch" not in [flag for flag, _ in option_lists(full(arguments=known))[0]]
 
 
@@ -168,7 +168,7 @@ def test_seeds_are_folded_and_plain() -> None:
     texts = read(run).texts
     first = texts.index("Seeds of the random streams")
     assert texts[first + 1 :] == ["model", "7896617691693857887", "shuffle", "1", "rank 0", "2918264622725855778"]
-    assert page(run).count("7896617691693857887") == 1 and "details" in read(run).tags
+    assert render_page(run).count("7896617691693857887") == 1 and "details" in read(run).tags
 
 
 @pytest.mark.parametrize(

@@ -30,7 +30,7 @@ MEASURED = ("loss", "acc", "val_loss", "val_acc")
 
 @pytest.fixture(autouse=True)
 def no_curves(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(files, "draw", lambda history, path: False)
+    monkeypatch.setattr(files, "draw_curves", lambda history, path: False)
 
 
 class Weights(Callback):

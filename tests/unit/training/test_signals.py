@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from nnlo.training.signals import PREEMPTION_SIGNALS, Signals
+from nnlo.training.signals import PREEMPTION_SIGNALS, SignalCatcher
 
 SECONDS = 20
 NAMES = {signal.SIGUSR1: "SIGUSR1", signal.SIGTERM: "SIGTERM", signal.SIGINT: "SIGINT"}
@@ -54,7 +54,7 @@ def test_those_that_are_watched() -> None:
 @pytest.mark.parametrize("first", PREEMPTION_SIGNALS)
 def test_the_first_is_noted_by_its_name(first: signal.Signals) -> None:
     def body() -> None:
-        with Signals() as signals:
+        with SignalCatcher() as signals:
             assert signals.caught is None
             signal.raise_signal(first)
             assert signals.caught == NAMES[first]
@@ -66,7 +66,7 @@ def test_the_first_is_noted_by_its_name(first: signal.Signals) -> None:
 @pytest.mark.parametrize(("first", "second"), list(product(PREEMPTION_SIGNALS, PREEMPTION_SIGNALS)))
 def test_a_second_one_ends_the_process(first: signal.Signals, second: signal.Signals) -> None:
     def body() -> None:
-        with Signals() as signals:
+        with SignalCatcher() as signals:
             signal.raise_signal(first)
             assert signals.caught == NAMES[first]
             signal.raise_signal(second)
@@ -79,7 +79,7 @@ def test_from_another_process(number: signal.Signals) -> None:
     out, into = os.pipe()
 
     def body() -> None:
-        with Signals() as signals:
+        with SignalCatcher() as signals:
             os.write(into, b"ready\n")
             while signals.caught is None:
                 time.sleep(0.01)
@@ -112,7 +112,7 @@ def test_afterwards_the_handlers_are_as_before(before: Any) -> None:
     def body() -> None:
         for number in PREEMPTION_SIGNALS:
             signal.signal(number, before)
-        signals = Signals()
+        signals = SignalCatcher()
         for _ in range(2):
             with signals:
                 assert (before in handlers()) == (before == signal.SIG_IGN), "one that is ignored stays so"
@@ -127,7 +127,7 @@ def test_afterwards_the_handlers_are_as_before(before: Any) -> None:
 def test_afterwards_a_signal_has_the_effect_that_it_had() -> None:
     def body() -> None:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        with Signals():
+        with SignalCatcher():
             signal.raise_signal(signal.SIGTERM)
         signal.raise_signal(signal.SIGTERM)
 
@@ -136,14 +136,14 @@ def test_afterwards_a_signal_has_the_effect_that_it_had() -> None:
 
 def test_before_it_is_a_context_nothing_is_installed() -> None:
     before = handlers()
-    assert Signals().caught is None and handlers() == before
+    assert SignalCatcher().caught is None and handlers() == before
 
 
 def test_in_a_thread_nothing_is_installed() -> None:
     seen: list[Any] = []
 
     def body() -> None:
-        with Signals() as signals:
+        with SignalCatcher() as signals:
             seen.append(handlers())
         seen.append(signals.caught)
 

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nnlo.errors import OptionsError
-from nnlo.training.stopping import EarlyStopping, TargetMetric, stopping_rules
+from nnlo.training.stopping import EarlyStopping, TargetMetric, make_stopping_rules
 
 ANY = st.lists(st.integers(-3, 3).map(lambda n: n / 2) | st.just(math.nan), max_size=30)
 FALLING = st.lists(st.integers(-40, 40).map(lambda n: n / 8), max_size=30).map(lambda some: sorted(some, reverse=True))
@@ -23,7 +23,7 @@ PATIENCE = st.integers(1, 6)
 
 def stopped_at(rule: Any, values: list[float]) -> int | None:
     """The first place at which the rule stops."""
-    return next((place for place, value in enumerate(values) if rule.stops(value) is not None), None)
+    return next((place for place, value in enumerate(values) if rule.observe_value(value) is not None), None)
 
 
 def better(one: float, other: float, comparison: str) -> bool:
@@ -65,9 +65,9 @@ def test_a_target_stops_at_the_first_value_beyond_it(values: list[float], target
 
 def test_a_rule_begins_anew_with_each_training() -> None:
     rule = EarlyStopping("loss", "<", 1)
-    assert [rule.stops(value) is None for value in (1.0, 2.0)] == [True, False]
+    assert [rule.observe_value(value) is None for value in (1.0, 2.0)] == [True, False]
     rule.on_train_begin({})
-    assert rule.stops(3.0) is None
+    assert rule.observe_value(3.0) is None
 
 
 def test_texts() -> None:
@@ -75,8 +75,8 @@ def test_texts() -> None:
     assert (rule.metric, rule.comparison, rule.patience, str(rule)) == ("val_acc", "~>", 3, "val_acc,~>,3")
     target = TargetMetric.of("loss,<,1e-3")
     assert (target.metric, target.comparison, target.target) == ("loss", "<", 1e-3)
-    assert [str(rule) for rule in stopping_rules("loss,<,2", target)] == ["loss,<,2", "loss,<,0.001"]
-    assert stopping_rules(None, None) == []
+    assert [str(rule) for rule in make_stopping_rules("loss,<,2", target)] == ["loss,<,2", "loss,<,0.001"]
+    assert make_stopping_rules(None, None) == []
 
 
 @pytest.mark.parametrize("text", ["", "val_loss", "val_loss,<", "val_loss,<,", ",<,4", "val_loss,<,4,5", 4])

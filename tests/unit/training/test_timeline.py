@@ -15,15 +15,15 @@ from torch import nn
 from nnlo import Algo, MPIManager
 from nnlo.comm import trace
 from nnlo.comm.base import Transport
-from nnlo.comm.clock_sync import offset
+from nnlo.comm.clock_sync import estimate_offset
 from nnlo.comm.costs import Costs, Fault, FaultKind
-from nnlo.comm.trace import VALUES, RecordingTrace, Trace, spans_of_each
+from nnlo.comm.trace import SPAN_FIELDS, RecordingTrace, Trace, max_spans_per_rank
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.logs import LOG
 from nnlo.training.io import files
-from nnlo.training.profiling.session import Observation, ObserveArguments
+from nnlo.training.profiling.session import MonitoringArguments, ProfilingSession
 from tests.support.jobs import Built, Rows, labelled
 
 X, Y = labelled(320)
@@ -34,7 +34,7 @@ Event = dict[str, Any]
 @pytest.fixture(autouse=True)
 def no_pictures(monkeypatch: pytest.MonkeyPatch) -> None:
     """They take longer than the training."""
-    monkeypatch.setattr(files, "draw", lambda history, path: False)
+    monkeypatch.setattr(files, "draw_curves", lambda history, path: False)
 
 
 def manager(comm: Any, folder: Path, **options: Any) -> MPIManager:
@@ -163,7 +163,7 @@ def test_nothing_is_kept_when_off(monkeypatch: pytest.MonkeyPatch, tmp_path: Pat
     monkeypatch.setattr(RecordingTrace, "add", lambda *_: pytest.fail("a span was kept"))
     assert manager(world(), tmp_path, timeline=False, output=None).train() is not None
     work = lambda: 3  # noqa: E731
-    assert Trace().timed(work, "reading", 0) is work
+    assert Trace().wrap(work, "reading", 0) is work
 
 
 @pytest.fixture
@@ -196,8 +196,8 @@ def test_the_newest_spans_are_kept_and_the_loss_is_reported(
 
 
 def test_many_ranks_share_what_a_file_may_hold() -> None:
-    assert spans_of_each(3) == trace.MOST_SPANS
-    assert spans_of_each(1000) * 1000 == trace.MOST_SPANS_IN_ALL
+    assert max_spans_per_rank(3) == trace.MOST_SPANS
+    assert max_spans_per_rank(1000) * 1000 == trace.MOST_SPANS_IN_ALL
 
 
 def test_spans_of_other_threads_have_their_time() -> None:
@@ -209,15 +209,15 @@ def test_spans_of_other_threads_have_their_time() -> None:
         raise KeyError
 
     with pytest.raises(KeyError):
-        recording.timed(work, "reading", 7)()
-    assert recording.taken() == ([("reading", 1.0, 3.0, 7)], 0)
+        recording.wrap(work, "reading", 7)()
+    assert recording.export_spans() == ([("reading", 1.0, 3.0, 7)], 0)
 
 
 def test_one_process_on_wall_time(tmp_path: Path) -> None:
     history, spans = traced(None, tmp_path)
     for row in by_row(spans).values():
         assert_nested(row)
-    assert {span["name"] for span in spans if span["name"] not in VALUES} == {"reading", "validation"}
+    assert {span["name"] for span in spans if span["name"] not in SPAN_FIELDS} == {"reading", "validation"}
     computed = sum(span["dur"] for span in spans if span["name"] == "compute")
     assert 0 < computed <= 1e6 * history["seconds"]
 
@@ -241,11 +241,11 @@ def test_a_timeline_needs_a_folder_and_a_free_name(tmp_path: Path) -> None:
 
 def test_a_timeline_that_some_ranks_alone_want_is_given_up(lines: list[str]) -> None:
     """Nobody waits for the others' spans."""
-    wanted = [ObserveArguments(timeline=rank != 1) for rank in range(3)]
+    wanted = [MonitoringArguments(timeline=rank != 1) for rank in range(3)]
     found = []
 
     async def main(transport: Transport) -> None:
-        observation = Observation(wanted[transport.rank], one_process=True)
+        observation = ProfilingSession(wanted[transport.rank], one_process=True)
         observation.begin(transport)
         found.append(await observation.end(transport))
 
@@ -263,10 +263,10 @@ def test_clocks_are_compared_within_the_error_that_is_reported() -> None:
     left = [(0.75, 1.0), (2.25, 2.5), (4.5, 4.375)]
     reference = [(a, b) for (a, _), (b, _) in zip(came, left, strict=True)]
     other = [(a - 5.0, b - 5.0) for (_, a), (_, b) in zip(came, left, strict=True)]
-    shift, error = offset(reference, other)
+    shift, error = estimate_offset(reference, other)
     assert abs(shift - 5.0) <= error == pytest.approx(0.3125)
 
 
 def test_clocks_that_agree_are_left_alone() -> None:
     meetings = [(0.1, 0.3), (0.4, 0.7)]
-    assert offset(meetings, meetings)[0] == 0.0
+    assert estimate_offset(meetings, meetings)[0] == 0.0

@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.torch_version import TorchVersion
 
-from nnlo.errors import DataError, describe
+from nnlo.errors import DataError, describe_error
 from nnlo.logs import LOG
 from nnlo.runtime.launcher import launched_rank
 
@@ -45,7 +45,7 @@ def load_weights(model: nn.Module, path: Path) -> None:
     try:
         model.load_state_dict(state)
     except Exception as error:  # from the module's own load_state_dict hooks
-        reason = textwrap.shorten(str(error) or describe(error), width=400)
+        reason = textwrap.shorten(str(error) or describe_error(error), width=400)
         raise DataError(f"weights file '{path}' does not fit the model: {reason}: {_MISMATCH_ADVICE}") from error
 
 
@@ -83,7 +83,7 @@ def _unreadable_error(path: Path, error: Exception) -> DataError:
         return DataError(f"'{path}' is no .safetensors or .pt file of weights: give one ({_FLAGS})")
     if "TorchScript" in str(error):
         return DataError(f"'{path}' is a whole model in TorchScript: give the file of its weights ({_FLAGS})")
-    detail = "" if isinstance(error, pickle.UnpicklingError) else f" ({describe(error)})"
+    detail = "" if isinstance(error, pickle.UnpicklingError) else f" ({describe_error(error)})"
     return DataError(f"weights file '{path}' is damaged, or holds more than tensors{detail}: {_SAVE_ADVICE} ({_FLAGS})")
 
 

@@ -24,7 +24,7 @@ def has_weights(names: Sequence[str]) -> bool:
     return _WEIGHT + "loss" in names
 
 
-def means_of(names: Sequence[str], sums: Sequence[float], samples: int) -> dict[str, float]:
+def compute_means(names: Sequence[str], sums: Sequence[float], samples: int) -> dict[str, float]:
     """The mean loss and metrics.
 
     Args:

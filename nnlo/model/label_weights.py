@@ -20,7 +20,7 @@ from torch import Tensor
 from nnlo.errors import OptionsError
 from nnlo.model.labels import ClassLabels, ElementLabels, ProbabilityLabels, Tensors
 from nnlo.model.losses import Loss
-from nnlo.options import plain, split_words
+from nnlo.options import split_words, to_plain_value
 
 BALANCED = "balanced"
 
@@ -64,10 +64,10 @@ class Weighting:
 
     def recorded(self) -> dict[str, Any]:
         """The class weights and the label to ignore as plain values, for the history; only those that are given."""
-        values = {"class_weights": plain(self.class_weights), "ignore_label": self.ignore_label}
+        values = {"class_weights": to_plain_value(self.class_weights), "ignore_label": self.ignore_label}
         return {name: value for name, value in values.items() if value is not None}
 
-    def given_class_weights(self) -> Tensor | None:
+    def explicit_class_weights(self) -> Tensor | None:
         """The class weights if they are given as numbers, float64 of shape (K,)."""
         return torch.tensor(self.class_weights, dtype=torch.float64) if isinstance(self.class_weights, tuple) else None
 
@@ -260,7 +260,7 @@ def _widen(target: Tensor) -> Tensor:
     return target if target.is_floating_point() else target.long()
 
 
-def balanced_weights(counts: Tensor) -> Tensor:
+def balanced_class_weights(counts: Tensor) -> Tensor:
     """Class weights that give each class the same total, with a mean of 1 over the labels; 1 for absent classes.
 
     Args:
