@@ -38,6 +38,7 @@ PEERS = {
 MODES = {
     "downpour": (SGD, 2),
     "downpour --transport mpi": (f"{SGD} --transport mpi", 2),
+    "downpour --transport shm": (f"{SGD} --transport shm", 2),
     "downpour --pipeline": (f"{SGD} --pipeline", 2),
     "downpour --hogwild": (f"{SGD} --hogwild", 2),
     "downpour --hogwild --sync-every 8": (f"{SGD} --hogwild --sync-every 8", 2),

@@ -267,7 +267,7 @@ class BatchScheduler:
     def remove_worker(self, worker: int) -> None:
         """Remove a worker; the batches that it has not done return to its pool, for the others that share it.
 
-        A pool without workers is dropped, unless no worker is left at all: training is then not `is_finished`.
+        A pool without workers is dropped, unless no worker is left at all: training is then not finished.
         """
         pool = self._pool_of.pop(worker)
         spans = self.assigned.pop(worker)

@@ -49,7 +49,7 @@ class ReplayArguments(Options):
 
 
 class RecordedRunWriter:
-    """Writes the file of a recorded run; `job_info` describes the job. Its methods raise DataError if they cannot."""
+    """Writes the file of a recorded run; `about` describes the job. Its methods raise DataError if they cannot."""
 
     def __init__(self, path: Path, about: Mapping[str, Any]) -> None:
         self._path = path

@@ -29,7 +29,7 @@ from nnlo.version import __version__
 
 
 class Checkpointer:
-    """Saves a checkpoint in three calls: `open_file`, `collect` and `commit`.
+    """Saves a checkpoint in three calls: `begin`, `collect` and `commit`.
 
     Args:
         transport: Runs the writing in the background.

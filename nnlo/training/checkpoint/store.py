@@ -381,7 +381,7 @@ def _create_file(path: Path) -> int:
 
 
 def write_all(descriptor: int, data: bytes | memoryview) -> None:
-    """Write all of `read_bytes`; a single call of `os.write` may write only a part of it."""
+    """Write all of `data`; a single call of `os.write` may write only a part of it."""
     rest = memoryview(data)
     while rest:
         rest = rest[os.write(descriptor, rest) :]
