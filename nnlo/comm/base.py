@@ -183,9 +183,10 @@ class Transport(ABC):
         id: This rank's peer id.
         peers: The peer ids of the whole group, in its order.
         trace: Records the rank's timeline.
-        starting: Whether training is still being set up, which needs all ranks.
-        direct: Whether ranks that share memory change each other's data there, if they can, and send no messages.
-        survives: Whether the others can go on after a rank is lost.
+        is_starting: Whether training is still being set up, which needs all ranks.
+        prefers_shared_store: Whether ranks that share memory change each other's data there, if they can, and
+            send no messages.
+        is_fault_tolerant: Whether the others can go on after a rank is lost.
         spin: Whether this rank keeps its core while it waits.
     """
 

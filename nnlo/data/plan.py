@@ -81,14 +81,14 @@ class TrainingDataPlan:
 
     Attributes:
         samples: The samples of an epoch.
-        pools: The number of batches in the pool that all workers share, or in each worker's own.
-        grain: The preferred number of batches to assign at once.
+        epoch_batches: The number of batches in the pool that all workers share, or in each worker's own.
+        batches_per_assignment: The preferred number of batches to assign at once.
         sample: A few samples to try the model on; None if this rank has none.
-        feed: Builds this rank's loader.
-        measured: The training samples on which this rank measures accuracy.
-        ahead: How many batches a worker should hold in advance, so that it can preload them.
+        make_loader: Builds this rank's loader.
+        accuracy_batches: The training samples on which this rank measures accuracy.
+        preload_batches: How many batches a worker should hold in advance, so that it can preload them.
         held_out: The samples that a split leaves for validation.
-        files: A digest of the file list; None if a generator makes the batches.
+        files_digest: A digest of the file list; None if a generator makes the batches.
         source: The files; None if a generator makes the batches.
         order: Names the sample order in checkpoints and recorded runs; None for blocks of consecutive samples.
     """
@@ -112,7 +112,7 @@ class ValidationDataPlan:
 
     Attributes:
         samples: Their number; None if only a user's generator knows it.
-        feed: Builds their loader.
+        make_loader: Builds their loader.
         sample: A few samples to try the model on, if there are any.
     """
 

@@ -23,7 +23,7 @@ class CoordinatorLink:
     """The connection of a block's master to the coordinator. Each message is a JSON object.
 
     Attributes:
-        last: The latest verdict on the current trial.
+        verdict: The latest verdict on the current trial.
     """
 
     def __init__(self, transport: Transport) -> None:

@@ -27,7 +27,7 @@ class SearchObserver:
     """Receives the events of a search. This base class ignores them.
 
     Attributes:
-        keeps: Whether the blocks are to send the weights of each new best trial.
+        needs_weights: Whether the blocks are to send the weights of each new best trial.
     """
 
     needs_weights = True

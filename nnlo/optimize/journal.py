@@ -44,7 +44,7 @@ class TrialJournal:
     """The journal, open for appending. A line that cannot be written is kept and written with the next one.
 
     Attributes:
-        unwritten: The error, if lines are missing from the file.
+        write_error: The error, if lines are missing from the file.
     """
 
     write_error: WriteError | None = None
@@ -121,7 +121,7 @@ class JournalContents:
     """The contents of a journal.
 
     Attributes:
-        search: The settings of the search.
+        settings: The settings of the search.
         lines: The state of a trial for each line after the first.
         size: The number of bytes in all intact lines.
     """

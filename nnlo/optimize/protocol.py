@@ -42,7 +42,7 @@ class TrialAssignment:
     """The task of a block: train trial `number` until the end of epoch `until`.
 
     Attributes:
-        known: The number of epochs that were reported before, if the trial is resumed.
+        reported_epochs: The number of epochs that were reported before, if the trial is resumed.
     """
 
     number: int

@@ -42,11 +42,11 @@ class Job:
         val_data: Reads the validation files; it is the object `data` itself only if the user has given none.
         optimizer: The master's; None if the mode has none.
         topology: The roles of the ranks.
-        span: The length of `rounds` in epochs, with a fraction; None without `rounds`.
-        survival: What to do if workers are lost or files cannot be read.
+        rounds_in_epochs: The length of `rounds` in epochs, with a fraction; None without `rounds`.
+        fault_tolerance: What to do if workers are lost or files cannot be read.
         checkpoints: Which checkpoints to keep, and which one to resume from.
         replay: The file to record the run in, or the recorded run to repeat.
-        built: The modules that ranks of this process have built, each of which needs one of its own.
+        built_modules: The modules that ranks of this process have built, each of which needs one of its own.
     """
 
     data: Data

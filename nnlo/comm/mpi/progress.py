@@ -88,7 +88,7 @@ class ProgressEngine:
         uses_mpi: Whether there may be such other ranks.
         liveness: Knows the lost ranks, from `failures` if this rank can survive them.
         has_stray_rank: Whether an evicted rank may still be running.
-        direct: See `Transport`.
+        prefers_shared_store: See `Transport`.
         has_own_core: Whether no other rank needs the core of this one.
     """
 

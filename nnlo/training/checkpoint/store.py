@@ -50,8 +50,8 @@ class CheckpointDraft:
 
     Attributes:
         folder: The temporary folder.
-        fault: The message of that error, or None.
-        finished: The folder of the complete checkpoint, or None.
+        error: The message of that error, or None.
+        final_folder: The folder of the complete checkpoint, or None.
     """
 
     def __init__(self, base: Path) -> None:
