@@ -44,6 +44,8 @@ from nnlo.training.replay import ReplayArguments
 from nnlo.training.signals import SignalCatcher
 from nnlo.training.stopping import EarlyStopping, TargetMetric
 
+_DEFAULT_OUTPUT = str(OutputArguments.output)
+
 
 class MPIManager:
     """One training job over the ranks of `comm`. Every rank creates a manager and calls its `train()`.
@@ -137,7 +139,7 @@ class MPIManager:
         target_metric: str | TargetMetric | None = None,
         seed: int = TrainingArguments.seed,
         schedule: str | Schedule | ScheduleFunction | None = None,
-        output: str | Path | None = OutputArguments.output,
+        output: str | Path | None = _DEFAULT_OUTPUT,
         trial_name: str | None = None,
         overwrite: bool = False,
         save_model: bool = OutputArguments.save_model,

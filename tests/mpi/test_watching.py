@@ -83,7 +83,7 @@ FAILING = """
 from pathlib import Path
 from mpi4py import MPI
 from nnlo.comm.mpi.world import MpiWorld
-from nnlo.logs import set_up
+from nnlo.logs import configure_logging
 
 async def main(transport):
     await transport.allgather(b"")
@@ -91,7 +91,7 @@ async def main(transport):
         raise KeyError("on purpose")
     await transport.allgather(b"")
 
-set_up("error", Path("log"), MPI.COMM_WORLD.rank)
+configure_logging("error", Path("log"), MPI.COMM_WORLD.rank)
 MpiWorld(MPI.COMM_WORLD).run(main)
 """
 

@@ -161,7 +161,7 @@ def test_wrong_import_is_noticed(module: str, line: str) -> None:
         ("nnlo.comm.mpi.lifecycle", "from .. import messages"),
         ("nnlo.comm.mpi.lifecycle", "from nnlo.comm.base import Transport"),
         ("nnlo.optim.build", "from nnlo import errors"),
-        ("nnlo.optim.build", "from nnlo.tensors.flat import Flat"),
+        ("nnlo.optim.build", "from nnlo.tensors.flat import FlatModel"),
         ("nnlo.__init__", "from nnlo.manager import MPIManager"),
         ("nnlo.drivers.GetData", "import numpy, nnlo.data.digits"),
     ],

@@ -169,7 +169,7 @@ def test_a_file_of_something_else_is_refused_and_stays(tmp_path: Path) -> None:
 
 
 def test_a_folder_is_refused_without_a_word_at_the_end(tmp_path: Path) -> None:
-    program = f"from nnlo.logs import set_up; from pathlib import Path; set_up('info', Path({str(tmp_path)!r}), 0)"
+    program = f"import nnlo.logs, pathlib; nnlo.logs.configure_logging('info', pathlib.Path({str(tmp_path)!r}), 0)"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
     assert (
         done.stderr.splitlines()[-1].startswith("nnlo.errors.OptionsError: --log-file") and "atexit" not in done.stderr

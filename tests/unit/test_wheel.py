@@ -41,7 +41,7 @@ def test_wheel_holds_every_module_and_nothing_beside_nnlo(wheel: Path) -> None:
         if path.suffix in (".py", ".html", ".css")
     }
     names = {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name}
-    compiled = {name for name in names if name.startswith("nnlo/_fused")}
+    compiled = {name for name in names if name.startswith("nnlo/tensors/_fused")}
     assert names - compiled == wanted | {"nnlo/py.typed"}
     assert len(compiled) == (platform.machine() == "x86_64" and has_compiler())
 

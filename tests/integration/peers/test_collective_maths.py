@@ -366,7 +366,9 @@ def test_who_kept_a_nan_in_its_inner_optimizer_begins_that_anew(optimizer: str) 
         workers.algorithm.apply(x, delta.clone(), state)
     mine, theirs = (state["optimizer"] for state in workers.state)
     assert mine.state_dict()["state"]
-    assert not theirs.state_dict()["state"]
+    fresh = {0: {"step": 0.0, "sum": [0.0] * 4}} if optimizer == "adagrad" else {}  # as torch's constructors leave it
+    states = theirs.state_dict()["state"]
+    assert {key: {name: value.tolist() for name, value in state.items()} for key, state in states.items()} == fresh
     assert theirs.lr == 0.5 * LR
     workers.round([[], [good]])
     assert torch.isfinite(workers.w).all()

@@ -26,7 +26,7 @@ def test_an_exchange_is_what_stands_between_two_gradients(parts: dict[str, Any])
         *(one for began in (1.5, 7.5) for one in step(2, began)),
         span(0, "step", 3.0, 0.1),
     ]
-    found = parts["bandwidth"].wrap(events)
+    found = parts["bandwidth"].timed(events)
     assert found == pytest.approx({"exchange": 3.0, "epoch": 10.5, "megabytes": 2.0})
 
 

@@ -13,10 +13,10 @@ from nnlo.comm.shutdown import ULFM_VARIABLE
 
 PROGRAM = """
 import atexit, sys
-from nnlo.comm.shutdown import end_without_mpi
+from nnlo.comm.shutdown import exit_without_finalize
 atexit.register(print, "said", end="")
-end_without_mpi()
-end_without_mpi()
+exit_without_finalize()
+exit_without_finalize()
 {}
 """
 
@@ -34,9 +34,9 @@ def test_the_exit_code_is_kept(last: str, code: int) -> None:
 MAIN = """
 import sys
 import nnlo
-from nnlo.comm.shutdown import end_without_mpi
+from nnlo.comm.shutdown import exit_without_finalize
 def main():
-    end_without_mpi()
+    exit_without_finalize()
     return 3
 sys.exit(main())
 """

@@ -39,6 +39,8 @@ LAUNCHERS = {
     "--signal",
     "--batch",
     "--mca",
+    "--overlap",
+    "--pty",
     "--gpus-per-task",
     "--gpus-per-node",
 }
