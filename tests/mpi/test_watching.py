@@ -86,10 +86,10 @@ from nnlo.comm.mpi.world import MpiWorld
 from nnlo.logs import configure_logging
 
 async def main(transport):
-    await transport.allgather(b"")
+    await transport.all_gather_bytes(b"")
     if transport.rank:
         raise KeyError("on purpose")
-    await transport.allgather(b"")
+    await transport.all_gather_bytes(b"")
 
 configure_logging("error", Path("log"), MPI.COMM_WORLD.rank)
 MpiWorld(MPI.COMM_WORLD).run(main)
