@@ -13,7 +13,6 @@ from mpi4py import MPI
 from nnlo.comm import liveness
 from nnlo.comm.mpi import large_messages
 from nnlo.comm.mpi import world as mpi_node
-from nnlo.comm.mpi.ft_allgather import FaultTolerantAllGather
 from nnlo.comm.mpi.trial_world import TrialWorld
 from nnlo.comm.mpi.world import MpiWorld
 from nnlo.comm.torch_group import create_torch_group
@@ -88,7 +87,7 @@ def body_large_collectives(comm):
 
             texts = [rows[rank].numpy().tobytes() * rank for rank in ranks]
             assert await transport.all_gather_bytes(texts[transport.rank]) == texts
-            assert FaultTolerantAllGather(transport).of(texts[transport.rank]) == texts
+            assert transport._tolerant_gather.gather(texts[transport.rank]) == texts
 
     run_with_small_counts(comm, main)
 

@@ -146,7 +146,7 @@ def side_by_side() -> str:
     history = manager.train()
     assert (history is None) == (group.rank != 0)
     assert history is None or len(history["epochs"]) == EPOCHS
-    return f"groups of {sorted(set(COMM.all_gather_bytes(group.size)))} ranks"
+    return f"groups of {sorted(set(COMM.allgather(group.size)))} ranks"
 
 
 def closed_without_training() -> str:
