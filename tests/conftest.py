@@ -33,6 +33,26 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ["NNLO_DATA"] = home.name
 
 
+@pytest.hookimpl(tryfirst=True)  # before -m selects by marks
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Leaves to `make test-slow` what only varies a case of the quick tier."""
+    seen = set()
+    for item in items:
+        params = item.callspec.params if hasattr(item, "callspec") else {}
+        folder = item.path.relative_to(Path(__file__).parent).parts[0]
+        if folder == "mpi":
+            is_quick = item.get_closest_marker("quick") or ("body" in params and params["np"] == 2)
+            is_quick = is_quick and params.get("mpi", "mpich") == "mpich"
+        elif folder in ("conformance", "integration"):  # a test's first case; in the table, each mode's first
+            case = (item.path, item.originalname, params["row"].mode if folder == "conformance" and params else None)
+            is_quick = case not in seen
+            seen.add(case)
+        else:
+            continue
+        if not is_quick:
+            item.add_marker(pytest.mark.slow)
+
+
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadScopeScheduling | None:
     """Tests that launch ranks run side by side, but those whose bodies share a job one after another."""
     return Launching(config, log) if any("mpi" in Path(one).parts for one in config.args) else None

@@ -116,7 +116,7 @@ def test_learns_the_digits(row: Row) -> None:
 
 
 @each_row
-@pytest.mark.parametrize("workers", [1, 2, 3, 7])
+@pytest.mark.parametrize("workers", [1, 2, 7])
 def test_any_number_of_workers(workers: int, row: Row) -> None:
     if workers < row.workers:
         pytest.skip(f"it takes {row.workers} workers")

@@ -142,6 +142,7 @@ def failed(result: Result, error: str) -> None:
     assert result.stderr.count("Traceback") == 1 and result.stderr.count(error) == 1, result
 
 
+@pytest.mark.quick
 def test_exception_in_forward_after_some_steps(tmp_path: Path, mpi: str) -> None:
     program = script(tmp_path, forward="assert comm.rank != 2 or self.steps < 4, f'step {self.steps}'")
     result = ended(program, tmp_path, "AssertionError: step 4", mpi)

@@ -7,6 +7,7 @@ import os
 from pathlib import Path
 from typing import Any
 
+import pytest
 import torch
 
 from nnlo.comm.virtual import VirtualWorld
@@ -34,6 +35,7 @@ def history(folder: Path) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.quick
 def test_a_job_is_told_to_leave_and_goes_on_bit_for_bit_and_another_is_repeated(tmp_path: Path, mpi: str) -> None:
     """Over MPICH one worker gets the signal, over Open MPI the launcher."""
     mode = sgd(synchronous=True) if mpi == "mpich" else sgd(mode="allreduce")

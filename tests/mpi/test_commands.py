@@ -37,6 +37,7 @@ def trained(result: Result, folder: Path) -> dict:
     return history_of(folder)
 
 
+@pytest.mark.quick
 def test_the_literal_line_learns_the_digits_and_leaves_its_files(mpi: str, home: Path, tmp_path: Path) -> None:
     command = ["TrainingDriver", "--model", "mnist"]
     result = launch(3, command, mpi=mpi, timeout=110, cwd=tmp_path, env={"NNLO_DATA": str(home)})
@@ -80,6 +81,7 @@ def test_mnist_in_one_epoch(tmp_path: Path) -> None:
     assert history["epochs"][-1]["val_acc"] >= 0.95
 
 
+@pytest.mark.quick
 def test_the_example_of_a_library_user(tmp_path: Path) -> None:
     result = launch(3, str(ROOT / "examples" / "own_model.py"), mpi="mpich", timeout=60, cwd=tmp_path)
     assert result.code == 0, result

@@ -32,6 +32,7 @@ def failed(result: Result, name: str) -> str:
     return str(line)
 
 
+@pytest.mark.quick
 def test_a_job_that_is_well(mpi: str, tmp_path: Path) -> None:
     result = launch(3, ["nnlo", "doctor", "--json"], mpi=mpi, timeout=60, cwd=tmp_path)
     assert result.code == 0, result

@@ -92,6 +92,7 @@ def trials(folder: Path) -> dict[int, Trial]:
     return {} if found is None else {trial.number: trial for trial in found.trials}
 
 
+@pytest.mark.quick
 def test_the_literal_line_leaves_all_that_it_should(home: Path, tmp_path: Path) -> None:
     command = [DRIVER, "--model", "mnist", "--block-size", "3", "--epochs", "2", "--num-iterations", "4"]
     result = launch(7, command, timeout=110, cwd=tmp_path, env={"NNLO_DATA": str(home)})

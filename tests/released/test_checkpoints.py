@@ -27,6 +27,7 @@ def prepare_checkpoint(name):
 
 
 @pytest.mark.parametrize("name", CHECKPOINTS)
+@pytest.mark.slow
 def test_checkpoint_resumes_to_the_released_result(name, caplog):
     prepare_checkpoint(name)
     result = train(CHECKPOINTS[name], checkpoint="checkpoint", restore="auto")
@@ -45,6 +46,7 @@ def test_resumed_run_keeps_its_sample_order_through_a_new_checkpoint(name):
 
 
 @pytest.mark.parametrize("name", [name for name, training in CHECKPOINTS.items() if not training.wide])
+@pytest.mark.slow
 def test_expected_weights_tell_another_sample_order(name):
     prepare_checkpoint(name)
     for path in TRAIN_FILES:

@@ -15,6 +15,7 @@ PNG = b"\x89PNG"
 
 
 @needs_mpirun
+@pytest.mark.slow
 def test_preempted_training_resumes():
     unpack("folders", "run", "run")
     commands.launch("TrainingDriver", commands.TRAINING)
@@ -22,6 +23,7 @@ def test_preempted_training_resumes():
 
 
 @needs_mpirun
+@pytest.mark.slow
 def test_preempted_search_resumes():
     unpack("folders", "search", "search")
     record = Path("search/trials.jsonl")
@@ -33,6 +35,7 @@ def test_preempted_search_resumes():
     assert {line["number"] for line in added} == {1, 2, 3}, "the finished trial must not be repeated"
 
 
+@pytest.mark.slow
 def test_unfinished_experiment_resumes_in_its_folder():
     unpack("folders", "experiments", "experiments")
     (folder,) = Path("experiments").iterdir()

@@ -120,6 +120,7 @@ def parse(command, word):
 
 
 @pytest.mark.parametrize("command", FLAGS)
+@pytest.mark.slow
 def test_abbreviations_keep_their_meaning(command):
     """A switch is recognised by what it sets; any other flag by the error, which names it, for a wrong use."""
     changed = {}

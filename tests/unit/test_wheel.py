@@ -33,6 +33,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return next(target.glob("nnlo-*.whl"))
 
 
+@pytest.mark.slow
 def test_wheel_holds_every_module_and_nothing_beside_nnlo(wheel: Path) -> None:
     wanted = {
         f"{inside}/{path.relative_to(ROOT / folder)}"
@@ -46,6 +47,7 @@ def test_wheel_holds_every_module_and_nothing_beside_nnlo(wheel: Path) -> None:
     assert len(compiled) == (platform.machine() == "x86_64" and has_compiler())
 
 
+@pytest.mark.slow
 def test_installed_wheel_works_in_any_folder(wheel: Path, tmp_path: Path) -> None:
     zipfile.ZipFile(wheel).extractall(tmp_path / "site")
     scripts = configparser.ConfigParser(delimiters="=")

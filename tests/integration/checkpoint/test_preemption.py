@@ -273,6 +273,7 @@ def test_a_request_to_stop_outlives_it(options: dict[str, Any], tmp_path: Path) 
 
 @pytest.mark.parametrize("what", ["one worker", "allreduce"])
 @pytest.mark.parametrize("rule", [{}, {"early_stopping": "val_loss,<,1"}])
+@pytest.mark.slow
 def test_results_that_were_not_written_are_written_when_it_is_run_again(
     what: str, rule: dict[str, Any], tmp_path: Path
 ) -> None:

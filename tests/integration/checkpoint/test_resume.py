@@ -182,6 +182,7 @@ def test_their_clock_goes_back_with_the_epoch(mode: str, tmp_path: Path) -> None
 
 @pytest.mark.parametrize("workers", [2, 4])
 @pytest.mark.parametrize("options", [{}, {"synchronous": True}], ids=["asynchronous", "synchronous"])
+@pytest.mark.slow
 def test_an_epoch_starts_over_for_workers_with_other_parts_of_the_data(
     options: dict[str, Any], workers: int, tmp_path: Path
 ) -> None:

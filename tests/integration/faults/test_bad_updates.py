@@ -45,6 +45,7 @@ def trained(workers: int, bad: Sequence[int], options: dict[str, Any], batches: 
 
 
 @pytest.mark.parametrize("mode", [{"mode": "downpour", "synchronous": True}, {"mode": "allreduce"}], ids=str)
+@pytest.mark.slow
 def test_a_bad_worker_does_not_hurt_the_others(mode: dict[str, Any]) -> None:
     """All of worker 2's gradients are nan: what is left is training on the batches of 1 and 3, to the last bit."""
     run = trained(3, range(1, STEPS, 3), mode, max_bad_updates=2)

@@ -251,6 +251,7 @@ def exactly(nodes: Nodes) -> None:
 
 
 @pytest.mark.parametrize("graph", ["cycle", "wheel"])
+@pytest.mark.slow
 def test_nodes_with_unlike_data_come_to_the_optimum_of_their_sum(graph: str) -> None:
     """By gradient tracking and ADMM; decentralised SGD at a constant rate keeps away from it, by about that rate."""
     best = {}
@@ -315,6 +316,7 @@ def test_what_a_mode_cannot_have(mode: str, options: dict[str, Any], message: st
 
 
 @pytest.mark.parametrize("mode", ["dsgt", "dinno", "choco", "dsgd"])
+@pytest.mark.slow
 def test_after_a_loss_what_was_kept_of_others_begins_anew(mode: str) -> None:
     """The weights stay as they are, and who is left comes to where it would have come without the others."""
     nodes, rest, fresh = Nodes(mode, 7), Nodes(mode, 6), Nodes(mode, 6)

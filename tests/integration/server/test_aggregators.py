@@ -308,6 +308,7 @@ def test_bytes_do_not_depend_on_whose_updates_are_refused(mode: str, options: di
     assert sent[0] == sent[1] > 8 * 10 * 8
 
 
+@pytest.mark.slow
 def test_combined_updates_take_the_centre_as_far() -> None:
     """Eight workers of one master on a slow line: far fewer steps, and the same progress."""
     x, y = labelled(400)

@@ -126,6 +126,7 @@ def test_it_goes_with_what_is_about_late_and_compressed_updates(options: dict[st
     assert run.losses[-1] < run.losses[0]
 
 
+@pytest.mark.slow
 def test_several_masters_and_the_same_again() -> None:
     def run() -> Run:
         algo = Algo("sgd", lr=0.1, pipeline=True)

@@ -56,6 +56,7 @@ def test_another_seed_other_bits(options: dict[str, Any]) -> None:
     assert not same_bits(once(seed=0, **options).state, once(seed=1, **options).state)
 
 
+@pytest.mark.slow
 def test_other_times_other_bits_in_asynchronous_training_alone() -> None:
     assert not same_bits(once(world_seed=0).state, once(world_seed=1).state)
     assert once(world_seed=0).delays != once(world_seed=1).delays
@@ -65,6 +66,7 @@ def test_other_times_other_bits_in_asynchronous_training_alone() -> None:
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.slow
 def test_a_thousand_ranks_train_in_one_process() -> None:
     """The ready-made mlp on the digits: one epoch of small batches dealt to 999 workers, half of them slow."""
     x, y = load_digits(return_X_y=True)

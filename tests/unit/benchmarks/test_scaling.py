@@ -80,6 +80,7 @@ def test_core_times_are_told_by_the_update(parts: dict[str, Any], monkeypatch: p
 
 
 @pytest.mark.parametrize(("workers", "rate"), [(1, 500), (4, 1000), (8, 1000)])
+@pytest.mark.slow
 def test_a_master_is_busy_at_its_price(parts: dict[str, Any], workers: int, rate: float) -> None:
     """A millisecond for an update, and one for a batch."""
     forecast, ranks = parts["scaling_forecast"], parts["scaling_ranks"]

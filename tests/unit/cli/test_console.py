@@ -33,6 +33,7 @@ run("Tool", main)
         ("2>&1 > /dev/full | grep standard", "standard output cannot be written (No space left on device): "),
     ],
 )
+@pytest.mark.slow
 def test_a_command_survives_closed_and_full_streams(where: str, told: str, tmp_path: Path) -> None:
     line = f"set -o pipefail; {sys.executable} -c '{TALKS}' {where}"
     done = subprocess.run(["bash", "-c", line], cwd=tmp_path, capture_output=True, text=True, timeout=60)

@@ -50,6 +50,7 @@ def test_nothing_is_lost(text: str) -> None:
 
 
 @each_codec
+@pytest.mark.slow
 def test_the_residual_stays_bounded(text: str) -> None:
     layout = layout_of(dtype=torch.float64)
     compressor = compressor_of(text, layout)
@@ -74,6 +75,7 @@ def test_levels_with_feedback_are_shrunk_by_their_variance() -> None:
 
 
 @each_codec
+@pytest.mark.slow
 def test_differences_sent_again_and_again_come_to_nothing(text: str) -> None:
     """A copy that follows a vector by compressed differences, as in `choco`: what was left out is in the next one."""
     layout = layout_of([(40, 30)], torch.float64)

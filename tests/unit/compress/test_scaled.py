@@ -95,6 +95,7 @@ def test_stochastic_levels_are_the_neighbours(levels: int, dtype: torch.dtype) -
 
 @each_type
 @pytest.mark.parametrize("levels", [1, 5, 127])
+@pytest.mark.slow
 def test_the_mean_over_seeds_is_the_vector(levels: int, dtype: torch.dtype) -> None:
     layout, seeds = layout_of(dtype=dtype), 400
     codec, vector = codec_of(f"qsgd:levels={levels}", layout), random_vector(layout)

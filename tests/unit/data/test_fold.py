@@ -27,6 +27,7 @@ def sides(counts: Sequence[int], folds: int, seed: int = 0) -> list[tuple[SplitS
 
 
 @given(counts=COUNTS, folds=FOLDS, seed=st.integers(0, 2**63 - 1))
+@pytest.mark.slow
 def test_every_sample_validates_in_one_fold(counts: list[int], folds: int, seed: int) -> None:
     everything, made = list(range(sum(counts))), sides(counts, folds, seed)
     held = [rows(validates, counts) for _, validates in made]

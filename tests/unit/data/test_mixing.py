@@ -209,6 +209,7 @@ WAYS = {
 
 
 @pytest.mark.parametrize("way", WAYS)
+@pytest.mark.slow
 def test_sorted_samples_are_mixed(way, tmp_path, large, seen, caplog):
     kind, files, layout, options = WAYS[way]
     run = train(kind(BATCH), write(tmp_path, files, **layout), **options)
@@ -276,6 +277,7 @@ def test_classes_that_a_data_split_separates_are_no_reason_to_warn(tmp_path, lar
 
 @pytest.mark.parametrize(("labels", "warnings"), [(SORTED, 1), (np.eye(CLASSES)[SORTED], 1), (MIXED, 0)])
 @pytest.mark.parametrize("batch", [4, 100])
+@pytest.mark.slow
 def test_one_warning_for_a_generator_that_does_not_mix(labels, warnings, batch, caplog):
     train(Batches(cut(FEATURES[::5], labels[::5], [batch] * (800 // batch))), epochs=2)
     assert caplog.text.count(WARNING) == warnings

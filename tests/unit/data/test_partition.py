@@ -218,6 +218,7 @@ def test_a_share_of_some_classes_has_no_others(train_split: float | Fold) -> Non
 
 @pytest.mark.parametrize("mode", ["downpour", "allreduce", "dsgd"])
 @pytest.mark.parametrize("split", ["even", "label", "dirichlet:alpha=1", "shared"])
+@pytest.mark.slow
 def test_every_kind_of_mode_trains_on_every_split(mode: str, split: str) -> None:
     """An epoch is as many samples as there are, each of them once where workers do not begin again."""
     x, y = labelled(160, 8, 4)

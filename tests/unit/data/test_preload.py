@@ -183,6 +183,7 @@ def test_workers_read_ahead_while_they_train():
 
 @pytest.mark.parametrize("synchronous", [False, True])
 @pytest.mark.parametrize("ranks", [None, 4])
+@pytest.mark.slow
 def test_what_is_trained_stays_the_same(ranks, synchronous):
     """With one worker, or in step, to the last bit."""
 

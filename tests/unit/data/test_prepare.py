@@ -222,6 +222,7 @@ def test_an_interrupted_preparation_keeps_what_was_there(tmp_path):
     assert len(read(tmp_path / "train_x.list")[0]) == 10
 
 
+@pytest.mark.slow
 def test_what_a_killed_preparation_leaves_is_removed_by_the_next(tmp_path):
     """Also while another one is under way, whose files stay."""
     slow = (

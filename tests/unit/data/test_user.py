@@ -173,6 +173,7 @@ class ShardsItself(nnlo.Data):
 @SYNCHRONOUS
 @pytest.mark.parametrize("tau", [1, 3])
 @pytest.mark.parametrize("lengths", [(4, 4, 4), (7, 1, 3), (5, 0, 2), (1, 8, 0)])
+@pytest.mark.slow
 def test_a_generator_that_shards_itself(workers, synchronous, lengths, tau):
     lengths = lengths[:workers]
     history, logs = trained(ShardsItself(lengths), workers, synchronous=synchronous, sync_every=tau)

@@ -74,6 +74,7 @@ def test_the_example_of_a_model_file() -> None:
     assert source.get_model(dropout=0.1).dropout.p == 0.1
 
 
+@pytest.mark.slow
 def test_the_example_trains(capsys: pytest.CaptureFixture[str]) -> None:
     words = ["--model", str(EXAMPLE), "--model-params", "maps=4,dense=16", "--epochs", "6", "--trial-name", "t"]
     assert left(capsys, *words, "--lr", "0.01")[0] == 0
@@ -81,6 +82,7 @@ def test_the_example_trains(capsys: pytest.CaptureFixture[str]) -> None:
     assert epochs[-1]["val_acc"] > 0.8
 
 
+@pytest.mark.slow
 def test_the_script_of_a_checkout_runs_from_another_folder(folder: Path) -> None:
     env = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     script, flags = ROOT / "drivers" / "TrainingDriver.py", ["--epochs", "1", "--trial-name", "t", "--batch", "400"]

@@ -34,6 +34,7 @@ def test_the_help_names_the_modes_that_share_options(options: type[Options]) -> 
 
 
 @pytest.mark.parametrize("flags", settings_of_modes())
+@pytest.mark.slow
 def test_the_settings_of_the_table_of_modes_train(flags: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     prepare_folder(tmp_path, monkeypatch)
     run_driver("--epochs", "1", *flags.split())

@@ -227,6 +227,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.slow
 def test_the_site_is_built(site: Path) -> None:
     for page in PAGES:
         assert (site / page).with_suffix(".html").is_file()

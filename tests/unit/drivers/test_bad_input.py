@@ -182,6 +182,7 @@ def trained(*argv: str) -> None:
     assert left.value.code == 0
 
 
+@pytest.mark.slow
 def test_names_that_exist_are_refused_without_overwrite(refused: Driver, capsys: pytest.CaptureFixture[str]) -> None:
     trained(*OK, "--trial-name", "t")
     printed = capsys.readouterr().out
@@ -193,6 +194,7 @@ def test_names_that_exist_are_refused_without_overwrite(refused: Driver, capsys:
     assert Path("mlp_t_history.json").read_text() != before
 
 
+@pytest.mark.slow
 def test_flag_over_config_over_model_over_default() -> None:
     Path("own.py").write_text(
         "import torch\ndef get_model():\n    return torch.nn.Linear(8, 4)\n"
@@ -234,6 +236,7 @@ def test_no_weights_where_none_are_wanted(folder: Path, capsys: pytest.CaptureFi
     assert "mlp_t_history.json" in said and "weights" not in said
 
 
+@pytest.mark.slow
 def test_a_report_where_one_is_wanted(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     trained(*OK, "--trial-name", "plain")
     trained(*OK, "--trial-name", "t<b>", "--report")

@@ -135,6 +135,7 @@ def registered() -> Iterator[None]:
 
 
 @each_toy
+@pytest.mark.slow
 def test_by_the_driver(toy: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as left:
         TrainingDriver.main(

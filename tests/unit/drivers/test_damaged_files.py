@@ -101,6 +101,7 @@ print(json.dumps(list(outcomes(path, path.read_bytes(), read))))
 
 
 @pytest.mark.parametrize("options", [{}, {"chunks": (16, 8), "compression": "gzip", "fletcher32": True}])
+@pytest.mark.slow
 def test_hdf5_files(options: dict[str, object], tmp_path: Path) -> None:
     """In a process of its own: a library that crashes would take the tests with it."""
     x, y = labelled(60)

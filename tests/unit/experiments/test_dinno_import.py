@@ -158,6 +158,7 @@ def test_what_is_not_there(tmp_path: Path, content: Any, complaint: str) -> None
         experimenter(tmp_path, content)
 
 
+@pytest.mark.slow
 def test_it_runs(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     """Their figures at their points; nothing is left where nothing is to be written."""
     monkeypatch.chdir(tmp_path)

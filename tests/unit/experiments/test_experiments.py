@@ -474,6 +474,7 @@ def test_workers_alone_need_no_number_of_workers(tmp_path: Path, monkeypatch: py
     assert [run.workers for run in found.runs] == [3, 2]
 
 
+@pytest.mark.slow
 def test_masters_and_teams_take_ranks_of_their_own(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Each run has the four workers that are asked for, of which the last one is slow."""
     path = tmp_path / "trees.yaml"
@@ -593,6 +594,7 @@ def run_twice(tmp_path: Path, capsys: pytest.CaptureFixture[str], text: str) -> 
     return outcomes, out, err, again
 
 
+@pytest.mark.slow
 def test_a_run_that_fails_costs_the_others_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     text = (
         "experiment: {workers: 2, model: mlp, epochs: 1, mode: allreduce, optimizer: sgd}\n"
@@ -604,6 +606,7 @@ def test_a_run_that_fails_costs_the_others_nothing(tmp_path: Path, capsys: pytes
     assert "2 runs, 1 of them complete" in again and "a lr=0.1: val_loss" not in again
 
 
+@pytest.mark.slow
 def test_a_run_that_diverges_is_not_complete_and_one_that_a_rule_stops_is(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -618,6 +621,7 @@ def test_a_run_that_diverges_is_not_complete_and_one_that_a_rule_stops_is(
     assert "2 runs, 1 of them complete" in again and "b: val_loss" not in again
 
 
+@pytest.mark.slow
 def test_data_that_go_bad_cost_their_run_alone(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -53,6 +53,7 @@ def make_pool(left: deque[Run], kept: dict[str, RunResult]) -> RunPool:
 
 
 @pytest.mark.parametrize("way", ["fork", "spawn"])
+@pytest.mark.slow
 def test_another_process_takes_runs(way: str, kept: dict[str, RunResult], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pool, "SPAWN_CONTEXT", multiprocessing.get_context(way))
     left = runs("a", "b", "c")
@@ -109,6 +110,7 @@ def test_an_error_in_keeping_a_result_is_raised() -> None:
             time.sleep(0.01)
 
 
+@pytest.mark.slow
 def test_a_run_by_itself_is_that_of_the_experiment(tmp_path: Path) -> None:
     """The result travels between processes, with the metrics of each batch."""
     path = tmp_path / "small.yaml"

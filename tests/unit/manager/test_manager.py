@@ -52,6 +52,7 @@ def endings(folder: Path) -> set[str]:
     return {path.name.removeprefix("Built_t_") for path in folder.iterdir()} - {"curves.png"}
 
 
+@pytest.mark.slow
 def test_weights_and_report_are_written_as_asked_for(tmp_path: Path) -> None:
     manager(None, tmp_path / "a", trial_name="t", save_model=False, report=True).train()
     assert endings(tmp_path / "a") == {"history.json", "report.html"}
@@ -248,6 +249,7 @@ def test_results_take_the_room_of_those_that_they_replace(tmp_path: Path, monkey
         assert len(told(tmp_path)["epochs"]) == epochs
 
 
+@pytest.mark.slow
 def test_one_file_that_cannot_be_written_costs_no_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(history: object) -> str:
         raise OSError(errno.ENOSPC, "No space left on device")

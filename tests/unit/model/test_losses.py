@@ -294,12 +294,14 @@ print(Algo(loss=sys.argv[1]).loss.function is halved)
 
 
 @pytest.mark.parametrize("spec", ["own_script.py:halved", "own_script:halved", "__main__:halved"])
+@pytest.mark.slow
 def test_a_script_may_name_a_function_of_its_own(spec, in_folder):
     (in_folder / "own_script.py").write_text(SCRIPT)
     done = subprocess.run([sys.executable, "own_script.py", spec], stdout=subprocess.PIPE, text=True, check=True)
     assert done.stdout.split() == ["begins", "True"]
 
 
+@pytest.mark.slow
 def test_a_script_cannot_name_what_it_defines_later(in_folder):
     (in_folder / "own_script.py").write_text(SCRIPT)
     done = subprocess.run([sys.executable, "own_script.py", "own_script:later"], stderr=subprocess.PIPE, text=True)

@@ -301,6 +301,7 @@ def test_no_pickle_is_loaded(tmp_path):
     assert not (tmp_path / "touched").exists()
 
 
+@pytest.mark.slow
 def test_a_script_may_be_its_own_model_file(folder):
     path = write(
         folder,

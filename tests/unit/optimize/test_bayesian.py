@@ -141,6 +141,7 @@ def diverging(point: Parameters) -> float:
 
 
 @pytest.mark.parametrize("cost", [quadratic, diverging])
+@pytest.mark.slow
 def test_it_closes_in_on_the_minimum(cost: Cost) -> None:
     tried = points(search(BayesianSearcher(SQUARE, 2, 24), cost, 24, blocks=1))
     assert min(map(cost, tried[10:])) < min(min(map(cost, tried[:10])) / 10, 1e-2)

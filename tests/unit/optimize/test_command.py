@@ -77,6 +77,7 @@ def test_a_command_as_one_would_write_it() -> None:
 
 
 @given(params=st.dictionaries(NAMES, VALUES, min_size=1))
+@pytest.mark.slow
 def test_any_parameter_of_a_model_comes_back_as_the_same_value(params: dict[str, Any]) -> None:
     assert repr(back(params, {}, params)["model_params"]) == repr(params)
 

@@ -94,6 +94,7 @@ def search_here(
     return found
 
 
+@pytest.mark.slow
 def test_a_thousand_trials_on_64_blocks() -> None:
     """As long as it takes: 1000 trials of 3 epochs, 64 at a time; nobody waits for another's end."""
     trainer = Curves(epochs=3)
@@ -331,6 +332,7 @@ def test_a_trial_that_kills_its_ranks_has_failed() -> None:
 
 
 @pytest.mark.parametrize("searcher", ["random", "bayesian"])
+@pytest.mark.slow
 def test_a_search_resumes_as_if_it_had_not_stopped(searcher: str) -> None:
     """With one block all is the same: the points and their order."""
     whole = search_here(1, 14, Curves(), searcher=searcher)

@@ -248,6 +248,7 @@ def test_ranks_that_do_not_divide(ranks: int, size: int, said: str) -> None:
         Blocks.of(ranks, size)
 
 
+@pytest.mark.slow
 def test_weights_of_a_trial_that_is_no_longer_the_best_do_not_stay(tmp_path: Path) -> None:
     """None was trained to its end, and the best after the first epoch went on and got worse."""
     search = began(plan(None, pruner="asha"))
@@ -266,6 +267,7 @@ def test_weights_of_a_trial_that_is_no_longer_the_best_do_not_stay(tmp_path: Pat
     assert not any(path.exists() or path in files.paths for path in files.weights)
 
 
+@pytest.mark.slow
 def test_weights_that_could_not_be_written_are_not_those_of_an_earlier_best(tmp_path: Path) -> None:
     """The second trial is better, but the disk is full; or the job dies before its weights are there."""
     for lost in (False, True):
@@ -281,6 +283,7 @@ def test_weights_that_could_not_be_written_are_not_those_of_an_earlier_best(tmp_
         assert not any(path.exists() for path in (*files.weights, files.origin))
 
 
+@pytest.mark.slow
 def test_a_search_that_lacks_files_ends_with_an_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     made = plan(tmp_path)
     search = began(made)

@@ -492,6 +492,7 @@ CASES: dict[str, Callable[[], View]] = {
 
 
 @pytest.mark.parametrize("case", ["one", "mixed", "all failed"])
+@pytest.mark.slow
 def test_plots_are_drawn(case: str, tmp_path: Path) -> None:
     paths = draw(tmp_path / "new", CASES[case]())
     assert paths == [tmp_path / "new" / name for name in ("best.png", "parallel.png", "dependence.png", "blocks.png")]
@@ -518,6 +519,7 @@ def texts_of(figure: Any) -> Iterator[list[Any]]:
 
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("name", PLOTS)
+@pytest.mark.slow
 def test_nothing_is_cut_off_and_labels_are_clear_of_one_another(
     case: str, name: str, tmp_path: Path, recwarn: pytest.WarningsRecorder
 ) -> None:

@@ -252,6 +252,7 @@ def test_a_bracket_that_the_search_does_not_fill() -> None:
     ("text", "trials"),
     [("none", 200), ("median", 200), ("asha", 1000), ("asha:reduction=2,grace=3", 300), ("hyperband", 1000)],
 )
+@pytest.mark.slow
 def test_many_blocks_and_trials_that_fail(text: str, trials: int) -> None:
     """Nothing waits for ever, nothing is trained beyond the end, and the rungs are as defined."""
     draw = random.Random(trials)

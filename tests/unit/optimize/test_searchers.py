@@ -46,6 +46,7 @@ def test_points_lie_in_the_space_and_are_what_json_keeps(name: str, settings: di
 
 
 @table
+@pytest.mark.slow
 def test_an_answer_depends_on_what_is_given_alone(name: str, settings: dict[str, Any]) -> None:
     """Asked in any order, twice, or of a searcher made afresh: as of a search that goes on from its record."""
     one = make_searcher(name, settings, MIXED, TRIALS)
@@ -58,6 +59,7 @@ def test_an_answer_depends_on_what_is_given_alone(name: str, settings: dict[str,
 
 
 @table
+@pytest.mark.slow
 def test_another_seed_gives_other_points(name: str, settings: dict[str, Any]) -> None:
     if name == "grid":
         pytest.skip("a grid draws nothing")
@@ -102,6 +104,7 @@ def best_of_random(seed: int) -> float:
 @pytest.mark.parametrize(
     ("name", "settings"), [row for row in SEARCHER_CASES if row.id in ("genetic", "bayesian", "tpe")]
 )
+@pytest.mark.slow
 def test_those_that_learn_are_better_than_chance(name: str, settings: dict[str, Any], seed: int) -> None:
     chance = median(best_of_random(seed) for seed in range(25))
     assert min(map(quadratic, points(search(make_searcher(name, settings, SQUARE, 30, seed), quadratic, 30)))) < chance

@@ -216,6 +216,7 @@ def test_equal_choices_of_another_type_are_a_difference() -> None:
     assert Space([Categorical("a", (True, "x"))]).differences(before) == ['a: choices is [true, "x"] (was [1, "x"])']
 
 
+@pytest.mark.slow
 def test_a_space_loads_nothing_slow() -> None:
     program = "import sys, nnlo.optimize.space_file, nnlo.optimize.space_skopt, nnlo.optimize.searchers;"
     slow = ("skopt", "sklearn", "scipy", "optuna")

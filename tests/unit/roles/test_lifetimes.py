@@ -22,6 +22,7 @@ from tests.support.jobs import Rows, labelled, on_one_host, train_here
         (VirtualWorld, {"mode": "dsgd"}, {}),
     ],
 )
+@pytest.mark.slow
 def test_no_part_of_a_role_waits_for_the_garbage_collector(world, options, arguments, tmp_path):
     data = Rows(*labelled(24), 4)
     algo = Algo("sgd", **options)

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 NOTEBOOK = """
 import gc, sys
 def settings():
@@ -51,6 +53,7 @@ print("all of it", file=result)
 """
 
 
+@pytest.mark.slow
 def test_imports_and_a_training_leave_the_process_as_it_was(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-c", NOTEBOOK], cwd=tmp_path, check=True, timeout=120)
 
@@ -63,6 +66,7 @@ def test_the_exception_hook_is_installed_if_several_ranks_were_launched(tmp_path
         assert ended.returncode == ranks - 1
 
 
+@pytest.mark.slow
 def test_a_driver_freezes_torch_and_files_left_open_are_still_written(tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text(SCRIPT)
     subprocess.run([sys.executable, "own.py"], cwd=tmp_path, check=True, timeout=120)

@@ -36,6 +36,7 @@ def test_malloc_settings_of_the_environment_are_kept(name: str) -> None:
 
 
 @pytest.mark.skipif(not GLIBC, reason="the C library is not glibc")
+@pytest.mark.slow
 def test_what_was_freed_is_used_again() -> None:
     """Beside a process that gives back all that is large; left alone, glibc does that or not, as its heap lies."""
     environment = {**os.environ, "MALLOC_MMAP_THRESHOLD_": str(128 << 10)}

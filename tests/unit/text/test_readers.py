@@ -118,6 +118,7 @@ def test_what_the_shell_leaves_on_the_command_line(monkeypatch):
     assert given == {"output": Path("/scratch/run"), "log_file": Path("a$SCRATCH"), "val_data": None}
 
 
+@pytest.mark.slow
 def test_columns_and_weights_train_alike_from_flags_a_config_and_an_experiment(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     table = np.zeros(40, [("pt", "f4"), ("eta", "f4"), ("run", "i8"), ("kind", "i4")])

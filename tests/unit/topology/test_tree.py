@@ -49,6 +49,7 @@ def told(size: int, masters: int, processes: int) -> tuple[int, int]:
 
 
 @pytest.mark.parametrize("masters", COUNTS)
+@pytest.mark.slow
 def test_sizes_divide_or_are_refused_with_the_nearest_that_do(masters: int) -> None:
     for processes in COUNTS:
         good = sizes_that_divide(masters, processes)

@@ -60,6 +60,7 @@ def written(monkeypatch):
 
 
 @pytest.mark.parametrize("keep", [1, 2, 99])
+@pytest.mark.slow
 def test_ten_times_the_epochs_write_ten_times_the_bytes(keep, written, tmp_path):
     totals = []
     for epochs in (4, 40):

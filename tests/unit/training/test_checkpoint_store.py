@@ -631,6 +631,7 @@ WAYS = [("before", ()), ("halfway", ()), ("after", ())]
 
 
 @pytest.mark.parametrize(("moment", "lost"), [*WAYS, ("after", (CONTENTS, NAMES))])
+@pytest.mark.slow
 def test_whenever_a_writer_ends_one_checkpoint_is_whole(moment: str, lost: tuple[str, ...], tmp_path: Path) -> None:
     def second(base: Path) -> None:
         store = CheckpointStore(base, keep=1)
@@ -661,6 +662,7 @@ def test_whenever_a_writer_ends_one_checkpoint_is_whole(moment: str, lost: tuple
 
 @pytest.mark.parametrize(("moment", "lost"), [*WAYS, ("after", (CONTENTS,))])
 @pytest.mark.parametrize("name", [STATUS_FILE, BEST_FILE])
+@pytest.mark.slow
 def test_whenever_a_writer_ends_the_old_text_or_the_new_is_there(
     name: str, moment: str, lost: tuple[str, ...], tmp_path: Path
 ) -> None:

@@ -71,6 +71,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("case", CASES)
+@pytest.mark.slow
 def test_a_plot_is_drawn(case: str, tmp_path: Path, recwarn: pytest.WarningsRecorder) -> None:
     pytest.importorskip("matplotlib")
     path = tmp_path / "curves.png"
@@ -108,6 +109,7 @@ def test_metrics_are_what_is_neither_the_loss_nor_a_count() -> None:
 
 
 @pytest.mark.parametrize(("along", "metric"), [("seconds", None), ("samples", "loss"), ("samples", "acc")])
+@pytest.mark.slow
 def test_other_axes_and_a_chosen_metric(
     along: str, metric: str | None, tmp_path: Path, recwarn: pytest.WarningsRecorder
 ) -> None:
@@ -125,6 +127,7 @@ def svg_of(tmp_path: Path, make: Callable[[Path], object]) -> str:
     return (tmp_path / "x.svg").read_text()
 
 
+@pytest.mark.slow
 def test_a_plot_says_what_it_shows(tmp_path: Path) -> None:
     run = {**history(3), "arguments": {"mode": "downpour", "batch": 50, "optimizer": {"name": "adam", "lr": 0.5}}}
     text = svg_of(tmp_path, lambda path: draw_curves(run, path))
@@ -207,6 +210,7 @@ def test_levels_have_a_panel_where_votes_were_counted(tmp_path: Path) -> None:
     assert "Levels voted" not in plain
 
 
+@pytest.mark.slow
 def test_of_many_levels_nine_are_named(tmp_path: Path) -> None:
     text = svg_of(tmp_path, lambda path: draw_curves(MANY_LEVELS, path))
     named = [level for level in range(-128, 129) if f">{level:+d}<" in text and level]

@@ -82,6 +82,7 @@ def test_every_format_is_tested() -> None:
     assert set(FORMATS) == set(RUNS)
 
 
+@pytest.mark.slow
 def test_what_is_loaded_computes_the_same_for_any_number_of_samples(name: str, tmp_path: Path) -> None:
     torch.manual_seed(1)
     module = in_an_arena(Normed()).train()
@@ -114,6 +115,7 @@ class Recurrent(nn.Module):
         return list(self.inner(x))
 
 
+@pytest.mark.slow
 def test_no_warning_that_means_nothing(name: str, tmp_path: Path, recwarn: pytest.WarningsRecorder) -> None:
     exports(name, tmp_path, torch.rand(2, 6, 8)).check(Recurrent())
     assert not [one for one in recwarn if "list at the output" in str(one.message) or "_flat" in str(one.message)]
@@ -140,6 +142,7 @@ def manager(folder: Path | None, comm: Any = None, **options: Any) -> MPIManager
 
 @pytest.mark.parametrize("data", [Rows(X, Y, 10), Batches(cut(X, Y, [10, 20]))])
 @pytest.mark.parametrize("ranks", [1, 3])
+@pytest.mark.slow
 def test_a_training_leaves_the_model_that_it_trained(data: Data, ranks: int, tmp_path: Path) -> None:
     world = VirtualWorld(ranks) if ranks > 1 else None
     made = manager(tmp_path, world, data=data, export=["torchscript"])
@@ -150,6 +153,7 @@ def test_a_training_leaves_the_model_that_it_trained(data: Data, ranks: int, tmp
     assert tmp_path / "Built_t_model.torchscript.pt" in made.files.paths
 
 
+@pytest.mark.slow
 def test_exporting_does_not_change_the_training(tmp_path: Path) -> None:
     make = lambda: nn.Sequential(nn.Dropout(0.5), nn.Linear(8, 4))  # noqa: E731
     states = []
@@ -230,6 +234,7 @@ def test_a_format_that_cannot_be_written_costs_no_other(broken: str, tmp_path: P
     assert os.listdir(tmp_path) == ["b"]
 
 
+@pytest.mark.slow
 def test_a_disk_without_room_is_reported_in_one_line(name: str, tmp_path: Path) -> None:
     with small_files(2000), pytest.raises(DataError, match=r"cannot write \(File too large\): make room"):
         exports(name, tmp_path, *batch(2)).write(Normed())

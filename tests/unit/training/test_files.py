@@ -121,6 +121,7 @@ def test_weights_that_are_not_selected_are_not_written_nor_in_the_way(tmp_path: 
         OutputFiles(tmp_path, "m", "t", wanted=OutputSelection(weights=False)).check()
 
 
+@pytest.mark.slow
 def test_a_report_is_written_where_it_is_selected(tmp_path: Path) -> None:
     assert OutputFiles(tmp_path, "m", "a").report not in OutputFiles(tmp_path, "m", "a").write({"epochs": []})
     outputs = OutputFiles(tmp_path, "m", "t", wanted=OutputSelection(report=True))
