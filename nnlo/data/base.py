@@ -154,6 +154,11 @@ class Data:
             yield x, y
 
     @property
+    def feature_names(self) -> list[str]:
+        """The names of the arrays in `x`, if that is a list and the files, once inspected, have names for them."""
+        return []
+
+    @property
     def whole_files(self) -> bool:
         """Whether reading any part of a file means loading all of it."""
         return True

@@ -122,6 +122,12 @@ class H5Data(Data):
         return self._labels.name
 
     @property
+    def feature_names(self) -> list[str]:
+        """The members of the group of features, in the order of `x`; empty unless `x` is the list of just these."""
+        is_as_stored = self._features.adaptor is None and not self.whole_files
+        return self.schema.layout.members.get(self.features_name, []) if self.schema and is_as_stored else []
+
+    @property
     def whole_files(self) -> bool:
         """True only if a subclass overrides `load_data`, since all samples must then come from that method."""
         return type(self).load_data is not H5Data.load_data

@@ -23,19 +23,20 @@ from nnlo.data.buffer import ShuffleBuffer, Tensors, map_arrays, storage_dtype
 from nnlo.data.index import SampleIndex
 from nnlo.data.scheduler import UNBOUNDED, BatchSpan
 from nnlo.data.shuffle import SampleOrder, WindowSlice
+from nnlo.tensors.structure import count_samples, is_array, map_leaves
 
 __all__ = ["Batch", "BatchLoader", "GeneratorLoader", "IndexedLoader", "PendingBatch", "Tensors", "as_batch"]
 
 
 @dataclass(frozen=True)
 class Batch:
-    """A batch with its samples along axis 0 of every tensor.
+    """Features and labels with their samples along axis 0, or any other batch, whole, in `x`; `y` is then None.
 
     If the samples could not be read, `x` and `y` are empty, `samples` still counts them, and `fault` says why.
     """
 
-    x: Tensors
-    y: Tensors
+    x: Any
+    y: Any
     samples: int
     fault: str | None = None
 
@@ -203,8 +204,14 @@ class GeneratorLoader(BatchLoader):
         return islice(self._data.checked_batches(), self._shard[0], None, self._shard[1])
 
 
-def as_batch(x: Arrays, y: Arrays, dtype: torch.dtype) -> Batch:
-    """A batch with copies of the arrays, since a generator may reuse them while this batch waits."""
+def as_batch(x: Any, y: Arrays | None, dtype: torch.dtype) -> Batch:
+    """A batch with copies of the arrays, since a generator may reuse them while this batch waits.
+
+    Floats are cast to `dtype`. Without `y`, `x` is a batch of any structure, whose tensors keep their types.
+    """
+    if y is None:
+        whole = map_leaves(x, is_array, lambda a: a.clone() if isinstance(a, Tensor) else copy_to_tensor(a, dtype))
+        return Batch(whole, None, count_samples(whole))
     return Batch(
         map_arrays(x, lambda a: copy_to_tensor(a, dtype)),
         map_arrays(y, lambda a: copy_to_tensor(a, labels_dtype(dtype))),

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import copy
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 import torch
 
-from nnlo.data.base import Array, Arrays, Data, as_list, count_rows, describe_form
+from nnlo.data.base import Array, Data, as_list, count_rows, describe_form
 from nnlo.data.index import SampleIndex
-from nnlo.data.loader import Batch, BatchLoader
+from nnlo.data.loader import Batch, BatchLoader, as_batch
 from nnlo.data.scheduler import UNBOUNDED
 from nnlo.data.schema import Schema
 from nnlo.data.shuffle import WindowShuffle
+from nnlo.tensors.structure import list_arrays
 
 #: Builds a loader whose floating-point features have the given type.
 LoaderFactory = Callable[[torch.dtype], BatchLoader]
@@ -21,11 +24,21 @@ LoaderFactory = Callable[[torch.dtype], BatchLoader]
 
 @dataclass(frozen=True)
 class ProbeBatch:
-    """A few samples; `bytes_per_sample` is the size of one, `form` describes it in words, `schema` their files."""
+    """A few samples; `bytes_per_sample` is the size of one, `form` describes it in words, `schema` their files.
 
-    x: Arrays
-    y: Arrays
+    `x` and `y` are as in `Batch`. Samples of a torch dataset, which keep their types, are a `batch` already.
+    """
+
+    x: Any
+    y: Any
     schema: Schema | None = None
+    batch: Batch | None = None
+    #: The names of the arrays in `x`, if that is a list; see `Data.feature_names`.
+    feature_names: Sequence[str] = ()
+
+    def to_batch(self, dtype: torch.dtype) -> Batch:
+        """A copy of the samples as training would get them, for a model of this type."""
+        return copy.deepcopy(self.batch) if self.batch else as_batch(self.x, self.y, dtype)
 
     @property
     def arrays(self) -> list[Array]:
@@ -37,6 +50,8 @@ class ProbeBatch:
 
     @property
     def form(self) -> str:
+        if self.y is None or self.batch:
+            return ", ".join(f"{array.dtype} {tuple(array.shape[1:])}" for array in list_arrays([self.x, self.y]))
         return describe_form(self.arrays)
 
 

@@ -129,7 +129,7 @@ def _join_first(texts: Sequence[str]) -> str:
 def read_first_rows(data: Data, index: SampleIndex) -> ProbeBatch:
     """The first few samples."""
     x, y = index.read(data, 0, min(SAMPLE_ROWS, index.samples))
-    return ProbeBatch(x, y, data.schema)
+    return ProbeBatch(x, y, data.schema, feature_names=data.feature_names if isinstance(x, list) else ())
 
 
 def read_first_batch(data: Data) -> ProbeBatch | None:

@@ -1,0 +1,96 @@
+"""Batches of any structure: tensors in nested tuples, lists, mappings, dataclasses and objects with `.to()`."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+from collections.abc import Callable, Mapping, MutableMapping
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn.utils.rnn import PackedSequence
+
+
+def map_leaves(batch: Any, is_leaf: Callable[[Any], bool], function: Callable[[Any], Any]) -> Any:
+    """A batch of the same structure and classes, with `function` applied to each part for which `is_leaf` holds."""
+
+    def visit(part: Any) -> Any:
+        if is_leaf(part):
+            return function(part)
+        if isinstance(part, (tuple, list)):
+            return getattr(part, "_make", type(part))([visit(item) for item in part])
+        if isinstance(part, MutableMapping):
+            mapping = copy.copy(part)
+            for key, value in list(part.items()):
+                mapping[key] = visit(value)
+            return mapping
+        if isinstance(part, Mapping):
+            return {key: visit(value) for key, value in part.items()}
+        if names := _attribute_names(part):
+            clone = copy.copy(part)
+            for name in names:
+                object.__setattr__(clone, name, visit(getattr(clone, name)))  # a dataclass may be frozen
+            return clone
+        return part
+
+    return visit(batch)
+
+
+def _attribute_names(part: Any) -> list[str]:
+    """The attributes that may hold tensors, if `part` is a dataclass or has `.to()`."""
+    if isinstance(part, type):
+        return []
+    if dataclasses.is_dataclass(part):
+        return [field.name for field in dataclasses.fields(part)]
+    return list(getattr(part, "__dict__", ())) if hasattr(part, "to") else []
+
+
+def map_tensors(batch: Any, function: Callable[[Tensor], Any]) -> Any:
+    """A batch of the same structure and classes, with `function` applied to each tensor."""
+    return map_leaves(batch, lambda part: isinstance(part, Tensor), function)
+
+
+def to_device(batch: Any, device: torch.device | str) -> Any:
+    """The batch on a device. Objects with `.to()` move themselves, whether they return the result or not."""
+
+    def move(part: Any) -> Any:
+        moved = part.to(device)
+        return part if moved is None else moved
+
+    return map_leaves(batch, lambda part: callable(getattr(type(part), "to", None)), move)
+
+
+def is_array(part: Any) -> bool:
+    """Whether this is a tensor or a numpy array of numbers."""
+    return isinstance(part, Tensor) or (isinstance(part, np.ndarray) and part.dtype.kind in "biufc")
+
+
+def list_arrays(batch: Any) -> list[Any]:
+    """The tensors and numpy arrays of numbers in a batch, in order."""
+    arrays: list[Any] = []
+
+    def collect(array: Any) -> Any:
+        arrays.append(array)
+        return array
+
+    map_leaves(batch, is_array, collect)
+    return arrays
+
+
+def count_samples(batch: Any) -> int:
+    """The number of samples in a batch, as far as its structure tells; 1 if it does not.
+
+    That is its number of graphs or packed sequences, or the length of the labels of a pair, or that of its first array.
+    """
+    if isinstance(batch, PackedSequence):
+        return int(batch.batch_sizes[0])
+    if isinstance(graphs := getattr(batch, "num_graphs", None), int):
+        return graphs
+    if isinstance(batch, (tuple, list)) and batch:
+        if isinstance(batch[0], PackedSequence) or hasattr(batch[0], "num_graphs"):
+            return count_samples(batch[0])
+        if len(batch) == 2 and is_array(batch[1]) and batch[1].ndim:
+            return len(batch[1])
+    return next((len(array) for array in list_arrays(batch) if array.ndim), 1)
