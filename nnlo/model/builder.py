@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
 from torch import nn
 
-from nnlo.model.source import ModelSource, load_model
+from nnlo.model.source import HOOKS, ModelSource, load_model
 from nnlo.model.weight_files import load_weights
 
 
@@ -17,10 +17,23 @@ class ModelBuilder:
     """Base of all builders: subclass it and override `build_model`.
 
     The names of a run's files begin with `name`: the name of the class, unless the class or an instance sets another.
+
+    Four hooks are optional. Define one as a method of the subclass, or give an instance a function.
+
+    Attributes:
+        training_step: `(model, batch)` returns the loss, or a dict with "loss", further numbers to record and
+            optionally "samples", the weight of the batch in means.
+        validation_step: the same for validation.
+        get_optimizer: `(model)` returns a torch optimizer.
+        get_scheduler: `(optimizer)` returns a torch learning rate scheduler.
     """
 
     name: str = "model"
     comm: object = None
+    training_step: Callable[..., Any] | None = None
+    validation_step: Callable[..., Any] | None = None
+    get_optimizer: Callable[..., Any] | None = None
+    get_scheduler: Callable[..., Any] | None = None
 
     def __init__(self, comm: object = None) -> None:
         self.comm = comm
@@ -68,6 +81,9 @@ class ModelPytorch(ModelBuilder):
         self.weights = None if weights is None else Path(weights)
         self.params = params
         self.name = self.source.name
+        for hook in HOOKS:
+            if getattr(self, hook) is None:  # a method of a subclass wins over the file
+                setattr(self, hook, self.source.get_hook(hook))
 
     def build_model(self) -> nn.Module:
         model = self.source.get_model(**self.params)

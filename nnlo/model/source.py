@@ -7,6 +7,7 @@ import inspect
 import os
 import pkgutil
 from collections.abc import Callable, Iterable
+from functools import cached_property
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -17,12 +18,15 @@ from nnlo.errors import OptionsError
 from nnlo.model.user_code import find_running_script, load_file, user_code
 from nnlo.registry import closest_names
 
+HOOKS = ("training_step", "validation_step", "get_optimizer", "get_scheduler")
+
 
 class ModelSource:
     """A model file: a Python module that defines `get_model(**params)`.
 
     It may also define `get_name()`, `get_train()`, `get_val()`, `get_features()`, `get_labels()`,
-    `param_groups(model)`, `get_model.defaults`, `get_model.data_sets` and `get_model.parameter_range`.
+    `get_datasets()`, `param_groups(model)`, the hooks of `ModelBuilder`, `get_model.defaults`, `get_model.data_sets` and
+    `get_model.parameter_range`.
 
     Args:
         module: the imported file.
@@ -113,6 +117,18 @@ class ModelSource:
     def labels(self) -> Any:
         """What get_labels() returns: a dataset's name, or (name, adaptor); None where the model names none."""
         return self._call_optional("get_labels")
+
+    @cached_property
+    def datasets(self) -> Any:
+        """What get_datasets() returns: the training and the validation data; None where the model has none."""
+        return self._call_optional("get_datasets")
+
+    def get_hook(self, name: str) -> Callable[..., Any] | None:
+        """The function `name` of the module, or None. Raises OptionsError if the name is not that of a function."""
+        hook = getattr(self._module, name, None)
+        if hook is not None and not callable(hook):
+            raise OptionsError(f"{self._description}: {name} must be a function, not {type(hook).__name__}")
+        return hook
 
     def param_groups(self, model: nn.Module) -> Any:
         """What param_groups(model) returns: the optimizer's parameter groups; None where the module has none."""
