@@ -25,8 +25,8 @@ class ModelSource:
     """A model file: a Python module that defines `get_model(**params)`.
 
     It may also define `get_name()`, `get_train()`, `get_val()`, `get_features()`, `get_labels()`,
-    `get_datasets()`, `param_groups(model)`, the hooks of `ModelBuilder`, `get_model.defaults`, `get_model.data_sets` and
-    `get_model.parameter_range`.
+    `get_datasets()`, `param_groups(model)`, the hooks of `ModelBuilder`, `get_model.defaults`,
+    `get_model.data_sets` and `get_model.parameter_range`.
 
     Args:
         module: the imported file.
