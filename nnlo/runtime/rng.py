@@ -1,0 +1,63 @@
+"""Random streams for a user's code that must not draw from the stream of training: validation and data augmentation.
+
+The global generators of torch, numpy and Python belong to all threads, and user code may seed them or hold their
+methods. So they are swapped as a whole, and code that draws must not run while another thread trains.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+import numpy as np
+import torch
+
+#: Held while the global generators are swapped. A background thread holds it to draw from the stream of training.
+RNG_LOCK = threading.RLock()
+#: Unlikely to be a seed that the probed code sets itself.
+_PROBE_SEED = 0x5EED_0F_9A0BE
+
+
+@contextmanager
+def isolated_rng(seed: int) -> Iterator[None]:
+    """A context in which the global generators start from `seed`; afterwards they go on as if it had not been."""
+    with RNG_LOCK:
+        generators = _torch_generators()
+        torch_states = [generator.get_state() for generator in generators]
+        numpy_state = np.random.get_state(legacy=False)
+        python_state = random.getstate()
+        try:
+            for generator in generators:
+                generator.manual_seed(seed)
+            np.random.seed(seed % 2**32)
+            random.seed(seed)
+            yield
+        finally:
+            for generator, state in zip(generators, torch_states, strict=True):
+                generator.set_state(state)
+            np.random.set_state(numpy_state)
+            random.setstate(python_state)
+
+
+def has_random_draws(work: Callable[[], object]) -> bool:
+    """Whether `work` draws from a global generator, or seeds one. It is called once, within `isolated_rng`."""
+    with isolated_rng(_PROBE_SEED):
+        before = _fingerprint()
+        work()
+        return _fingerprint() != before
+
+
+def _torch_generators() -> list[torch.Generator]:
+    """The generators of the CPU and of the GPU in use."""
+    gpu = [torch.cuda.default_generators[torch.cuda.current_device()]] if torch.cuda.is_initialized() else []  # type: ignore[no-untyped-call]
+    return [torch.default_generator, *gpu]
+
+
+def _fingerprint() -> tuple[object, ...]:
+    """A value that differs if the state of a global generator does."""
+    numpy_state = np.random.get_state(legacy=False)
+    numpy_draw = np.random.bytes(16)
+    np.random.set_state(numpy_state)
+    return [generator.get_state().tolist() for generator in _torch_generators()], numpy_draw, random.getstate()
