@@ -2,5 +2,6 @@
 
 from nnlo.data.base import Data
 from nnlo.data.h5 import H5Data
+from nnlo.data.sources import as_data, names_files
 
-__all__ = ["Data", "H5Data"]
+__all__ = ["Data", "H5Data", "as_data", "names_files"]

@@ -6,15 +6,18 @@ import math
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice, starmap
+from numbers import Number
 from pathlib import Path
 from typing import Any, TypeAlias
 
 import numpy as np
+from torch import Tensor
 
 from nnlo.data.cache import CacheSettings
 from nnlo.data.schema import FileLayout, Schema
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
+from nnlo.tensors.structure import count_samples, list_arrays
 
 Array: TypeAlias = "np.ndarray[Any, Any]"
 Arrays: TypeAlias = "Array | list[Array]"
@@ -33,10 +36,12 @@ class Data:
     generator but trains only on its share of the batches: batch k belongs to worker k mod `num_workers`.
     With `shards_itself = True` each worker trains on everything that its own copy yields. A run that
     resumes within an epoch runs the generator from the start of that epoch and skips the batches that
-    were already trained on; with another number of workers, the epoch starts over.
+    were already trained on; with another number of workers, the epoch starts over. Its batches may have
+    any structure. If it shuffles with the global generators of torch, numpy or Python, these are seeded for
+    it in each epoch, alike on all workers; workers that see different orders all the same are refused.
 
-    Draw random numbers in these methods from numpy or from a random generator of your own, not from
-    torch's global one: the methods run concurrently with training, which draws dropout masks from it.
+    Draw random numbers in `load_data` from numpy or from a random generator of your own, not from
+    torch's global one: it runs concurrently with training, which draws dropout masks from it.
     Files that fit into memory are read once, so `load_data` augments them once: do that in the model's
     `forward()` if each epoch should have samples of its own.
 
@@ -55,6 +60,8 @@ class Data:
     """
 
     shards_itself = False
+    #: Whether batches reach the model as they are; otherwise arrays become tensors, with floats of the model's type.
+    keeps_types = False
     #: Whether `y` is a list whose last element holds a weight for each sample: floats of shape (N,).
     has_sample_weights = False
     #: The weights of the classes in the loss and the metrics: a number for each class, or "balanced".
@@ -107,25 +114,11 @@ class Data:
     def count_data(self) -> int:
         """The number of samples in an epoch of `generate_data`. Override it if counting is cheaper than reading."""
         if self.makes_batches:
-            return self._count_batches()
+            return count_epoch_samples(self.checked_batches())
         return sum(self.count_file(file) for file in self.file_names)
 
-    def _count_batches(self) -> int:
-        samples = 0
-        warn_at = time.monotonic() + _COUNT_WARNING_SECONDS
-        for _, y in self.checked_batches():
-            samples += count_rows(y)
-            if time.monotonic() > warn_at:
-                warn_at = math.inf
-                LOG.warning(
-                    "counting the samples of generate_data() takes long, %d so far: it must return after one epoch; "
-                    "with a count_data(), they need not be counted",
-                    samples,
-                )
-        return samples
-
-    def generate_data(self) -> Iterator[tuple[Arrays, Arrays]]:
-        """Yield one epoch of (x, y) batches; by default the samples of `file_names`, in order."""
+    def generate_data(self) -> Iterator[Any]:
+        """Yield one epoch of batches, (x, y) or of any structure; by default the samples of `file_names`, in order."""
         rest: tuple[Arrays, Arrays] | None = None
         for file in self.file_names:
             loaded = self._load(file)
@@ -142,19 +135,21 @@ class Data:
         """Whether a subclass overrides `generate_data`, so that batches cannot be assigned to workers by number."""
         return type(self).generate_data is not Data.generate_data
 
-    def checked_batches(self) -> Iterator[tuple[Arrays, Arrays]]:
-        """One epoch of `generate_data`. Raises DataError for anything that is not an (x, y) batch."""
+    def checked_batches(self) -> Iterator[tuple[Any, Any]]:
+        """One epoch of `generate_data`, as `split_batch` gives it. Raises DataError for anything that is no batch."""
         source = f"generate_data() of {type(self).__name__}"
         batches = self.generate_data()
         if not isinstance(batches, Iterable):
             raise DataError(f"{source} returns {type(batches).__name__}: it must yield (x, y) batches")
+        needs_labels = self.has_sample_weights or self.class_weights is not None or self.ignore_label is not None
         for batch in batches:
-            x, y = check_pair(source, batch)
+            x, y = split_batch(batch)
+            if y is None and (needs_labels or not (self.keeps_types or hasattr(x, "to") or list_arrays(x))):
+                x, y = check_pair(source, batch)
             self._check_weights(source, y)
             yield x, y
 
-    @property
-    def feature_names(self) -> list[str]:
+    def list_feature_members(self) -> list[str]:
         """The names of the arrays in `x`, if that is a list and the files, once inspected, have names for them."""
         return []
 
@@ -245,6 +240,50 @@ class Data:
         if len(types) != inputs + len(as_list(y)):
             return x, y
         return convert_types(file, x, types[:inputs]), convert_types(file, y, types[inputs:])
+
+
+def count_epoch_samples(batches: Iterable[tuple[Any, Any]]) -> int:
+    """The number of samples in the batches of a generator; warns if that takes long."""
+    samples = 0
+    warn_at = time.monotonic() + _COUNT_WARNING_SECONDS
+    for x, y in batches:
+        samples += count_batch(x, y)
+        if time.monotonic() > warn_at:
+            warn_at = math.inf
+            LOG.warning(
+                "counting the samples of generate_data() takes long, %d so far: it must return after one epoch; "
+                "with a count_data(), they need not be counted",
+                samples,
+            )
+    return samples
+
+
+def is_pair(batch: Any) -> bool:
+    """Whether a batch is (x, y): two arrays or lists of arrays, all of the same length."""
+    if type(batch) not in (tuple, list) or len(batch) != 2:
+        return False
+    sides = [side if type(side) in (tuple, list) else [side] for side in batch]
+    lengths = {_count_array_rows(array) for side in sides for array in side}
+    return all(sides) and len(lengths) == 1 and None not in lengths
+
+
+def _count_array_rows(array: Any) -> int | None:
+    """The length of an array, or of a list of numbers that stands for one; None for anything else."""
+    if type(array) in (tuple, list):
+        is_numeric = all(isinstance(item, Number) or _count_array_rows(item) is not None for item in array)
+        has_tensors = any(isinstance(item, Tensor) for item in array)
+        return len(array) if is_numeric and not has_tensors else None
+    return len(array) if len(getattr(array, "shape", ())) and hasattr(array, "__array__") else None
+
+
+def split_batch(batch: Any) -> tuple[Any, Any]:
+    """(x, y) of a pair; (batch, None) of any other batch."""
+    return (batch[0], batch[1]) if is_pair(batch) else (batch, None)
+
+
+def count_batch(x: Any, y: Arrays | None) -> int:
+    """The number of samples in what `split_batch` returns."""
+    return count_samples(x) if y is None else count_rows(y)
 
 
 def convert_types(file: str, arrays: Arrays, types: Sequence[np.dtype[Any]]) -> Arrays:

@@ -121,8 +121,7 @@ class H5Data(Data):
     def labels_name(self) -> str:
         return self._labels.name
 
-    @property
-    def feature_names(self) -> list[str]:
+    def list_feature_members(self) -> list[str]:
         """The members of the group of features, in the order of `x`; empty unless `x` is the list of just these."""
         is_as_stored = self._features.adaptor is None and not self.whole_files
         return self.schema.layout.members.get(self.features_name, []) if self.schema and is_as_stored else []

@@ -5,9 +5,10 @@ A background thread can read them ahead of training.
 
 from __future__ import annotations
 
+import random
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import chain, islice
@@ -18,11 +19,12 @@ import torch
 from torch import Tensor
 
 from nnlo.data.balance import BalanceMonitor
-from nnlo.data.base import Arrays, Data, count_rows
+from nnlo.data.base import Arrays, Data, as_list, count_batch, count_rows, split_batch
 from nnlo.data.buffer import ShuffleBuffer, Tensors, map_arrays, storage_dtype
 from nnlo.data.index import SampleIndex
 from nnlo.data.scheduler import UNBOUNDED, BatchSpan
 from nnlo.data.shuffle import SampleOrder, WindowSlice
+from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.structure import count_samples, is_array, map_leaves
 
 __all__ = ["Batch", "BatchLoader", "GeneratorLoader", "IndexedLoader", "PendingBatch", "Tensors", "as_batch"]
@@ -174,11 +176,19 @@ class GeneratorLoader(BatchLoader):
         dtype: The model's type.
         turn: With (i, n), only the batches i, i + n, ... are taken.
         monitor: Is shown the labels.
+        epoch_seed: The seed of the generator's random stream in an epoch; None if it needs no stream of its own.
     """
 
     def __init__(
-        self, data: Data, dtype: torch.dtype, turn: tuple[int, int] = (0, 1), monitor: BalanceMonitor | None = None
+        self,
+        data: Data,
+        dtype: torch.dtype,
+        turn: tuple[int, int] = (0, 1),
+        monitor: BalanceMonitor | None = None,
+        epoch_seed: Callable[[int], int] | None = None,
     ) -> None:
+        self.draws_random_numbers = epoch_seed is not None
+        self._epoch_seed = epoch_seed
         self._monitor = monitor
         self._data = data
         self._dtype = dtype
@@ -189,11 +199,13 @@ class GeneratorLoader(BatchLoader):
     def read(self, epoch: int, k: int) -> Batch | None:
         if epoch != self._epoch:
             self._epoch = epoch
-            self._batches = filter(lambda batch: count_rows(batch[1]) > 0, self._own_batches())
+            self._batches = filter(lambda batch: count_batch(*batch) > 0, self._own_batches())
+            if self._epoch_seed:
+                self._batches = iterate_isolated(self._batches, self._epoch_seed(epoch))
             deque(islice(self._batches, k), maxlen=0)  # when training resumes within an epoch
         for x, y in self._batches:
-            batch = as_batch(x, y, self._dtype)
-            if self._monitor:
+            batch = adopt_batch(x if y is None else (x, y)) if self._data.keeps_types else as_batch(x, y, self._dtype)
+            if self._monitor and batch.y is not None:
                 self._monitor.observe(map_arrays(batch.y, Tensor.cpu))
             return batch
         if self._monitor:
@@ -217,6 +229,36 @@ def as_batch(x: Any, y: Arrays | None, dtype: torch.dtype) -> Batch:
         map_arrays(y, lambda a: copy_to_tensor(a, labels_dtype(dtype))),
         count_rows(y),
     )
+
+
+def adopt_batch(batch: Any, samples: int | None = None) -> Batch:
+    """The batch that a collate function has made, unchanged; `samples` is their number, if that is known."""
+    x, y = split_batch(batch)
+    if y is not None and not all(isinstance(array, Tensor) for array in (*as_list(x), *as_list(y))):
+        return Batch(batch, None, samples or count_rows(y))
+    return Batch(x, y, samples or count_batch(x, y))
+
+
+def iterate_isolated(batches: Iterable[Any], seed: int) -> Iterator[Any]:
+    """Iterate with a random stream that starts from `seed`, and that neither disturbs the caller's nor depends on it."""
+    with isolated_rng(seed):
+        iterator = iter(batches)
+        states = torch.get_rng_state(), np.random.get_state(legacy=False), random.getstate()
+    while True:
+        with isolated_rng(seed):
+            torch.set_rng_state(states[0])
+            np.random.set_state(states[1])
+            random.setstate(states[2])
+            taken = list(islice(iterator, 1))
+            states = torch.get_rng_state(), np.random.get_state(legacy=False), random.getstate()
+        if not taken:
+            return
+        yield taken[0]
+
+
+def mix_seed(*numbers: int) -> int:
+    """A 63-bit seed that depends on all of these numbers."""
+    return int(np.random.SeedSequence(numbers).generate_state(1, np.uint64)[0]) >> 1
 
 
 def labels_dtype(model_dtype: torch.dtype) -> torch.dtype:

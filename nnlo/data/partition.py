@@ -48,7 +48,9 @@ class SampleSubset(SampleIndex):
         return cls.within(whole, [_true_runs(mask[begin:end]) for begin, end in pairwise((0, *whole.ends))])
 
     def spans(self, file_number: int) -> list[Span]:
-        chosen = ((low, high) for low, high in self.chosen[file_number] if low < high)
+        chosen = [(low, high) for low, high in self.chosen[file_number] if low < high]
+        if type(self.whole) is SampleIndex:
+            return chosen
         return [span for low, high in chosen for span in self.whole.span_table(file_number).between(low, high)]
 
 

@@ -33,7 +33,7 @@ class ProbeBatch:
     y: Any
     schema: Schema | None = None
     batch: Batch | None = None
-    #: The names of the arrays in `x`, if that is a list; see `Data.feature_names`.
+    #: The names of the arrays in `x`, if that is a list; see `Data.list_feature_members`.
     feature_names: Sequence[str] = ()
 
     def to_batch(self, dtype: torch.dtype) -> Batch:

@@ -8,17 +8,24 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
+from typing import Any
+
+import numpy as np
 
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
-from nnlo.data.base import Data, count_rows
+from nnlo.data.base import Data, count_batch, split_batch
+from nnlo.data.datasets import DatasetData, rows_of
 from nnlo.data.hdf5.missing import MissingDatasetError, common_missing_error
 from nnlo.data.index import SampleIndex
+from nnlo.data.loader import adopt_batch
 from nnlo.data.plan import ProbeBatch
 from nnlo.data.schema import FileLayout, Schema, describe_repeated_source
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.file_consistency import check_same_files
+from nnlo.model import user_code
+from nnlo.training.job import Job
 
 #: The number of bad files that an error message names.
 _NAMED_FILES = 10
@@ -127,14 +134,46 @@ def _join_first(texts: Sequence[str]) -> str:
 
 
 def read_first_rows(data: Data, index: SampleIndex) -> ProbeBatch:
-    """The first few samples."""
+    """The first few samples; of a dataset a whole batch, since its code may count on that size."""
+    if isinstance(data, DatasetData):
+        rows = rows_of([span[1:] for span in index.parts(0, min(data.batch_size, index.samples))])
+        with user_code(f"reading a batch of {type(data.dataset).__name__}"):
+            return _make_probe(data, *split_batch(data.read_batch(rows, 0)), len(rows))
     x, y = index.read(data, 0, min(SAMPLE_ROWS, index.samples))
-    return ProbeBatch(x, y, data.schema, feature_names=data.feature_names if isinstance(x, list) else ())
+    return ProbeBatch(x, y, data.schema, feature_names=data.list_feature_members() if isinstance(x, list) else ())
 
 
 def read_first_batch(data: Data) -> ProbeBatch | None:
     """The first batch of a user's generator that is not empty; None if there is none."""
-    return next((ProbeBatch(x, y) for x, y in data.checked_batches() if count_rows(y)), None)
+    return next((_make_probe(data, x, y) for x, y in data.checked_batches() if count_batch(x, y)), None)
+
+
+def _make_probe(data: Data, x: Any, y: Any, samples: int | None = None) -> ProbeBatch:
+    if not data.keeps_types:
+        return ProbeBatch(x, y)
+    batch = adopt_batch(x if y is None else (x, y), samples)
+    return ProbeBatch(batch.x, batch.y, batch=batch)
+
+
+async def count_dataset(transport: Transport, data: DatasetData, flag: str) -> SampleIndex:
+    """The index of a dataset's samples. Raises DataError on every rank if it is empty or differs between ranks."""
+    first, *others = await all_gather_object(transport, await run_on_all(transport, data.summarize))
+    name = type(data.dataset).__name__
+    fault = "" if first[0] else f"{flag}: the {name} has no sample"
+    for peer, other in zip(transport.peers[1:], others, strict=True):
+        if len(other) != len(first) or other[0] != first[0] or not np.allclose(other, first, 1e-4, 1e-5, True):
+            fault = (
+                f"{flag}: rank {peer} has other samples than rank 0, and nnlo shards them itself: give every rank all "
+                "of them, and seed what makes or splits them, as with torch.manual_seed(0) before random_split"
+            )
+    await raise_on_all(transport, DataError(fault) if fault else None)
+    return SampleIndex.of([f"{name}, {'shuffled' if data.shuffles else 'in order'}"], [len(data.dataset)])
+
+
+def require_pairs_for_teams(job: Job, sample: ProbeBatch | None) -> None:
+    """Raises OptionsError if the ranks of a team would have to divide a batch that has no rows."""
+    if job.topology.processes > 1 and sample is not None and sample.y is None:
+        raise OptionsError("--n-processes divides only batches that are pairs (x, y) of arrays of one length: drop it")
 
 
 @contextmanager

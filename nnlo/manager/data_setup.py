@@ -1,26 +1,37 @@
-"""Plans the batches for training and validation: numbered samples of files, or a user's generator."""
+"""Plans the batches for training and validation: numbered samples of files or a dataset, or a user's generator."""
 
 from __future__ import annotations
 
 import copy
 from functools import partial
 
+import numpy as np
+
 from nnlo.algos import Pattern
-from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
+from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport
-from nnlo.data.balance import BalanceMonitor, has_simple_labels, label_skew, read_label_groups
+from nnlo.data.balance import has_simple_labels, label_skew, read_label_groups
 from nnlo.data.base import Data
+from nnlo.data.dataset_loader import DatasetLoader, DatasetOrder, count_epoch
+from nnlo.data.datasets import DatasetData, rows_of
 from nnlo.data.fold import Fold
 from nnlo.data.index import SampleIndex
-from nnlo.data.loader import GeneratorLoader, IndexedLoader
-from nnlo.data.partition import DataSplit, restrict_split, select_classes
+from nnlo.data.loader import IndexedLoader
+from nnlo.data.partition import DataSplit, SampleSubset, restrict_split, select_classes
 from nnlo.data.plan import BatchRange, FileSource, ProbeBatch, TrainingDataPlan, ValidationDataPlan
-from nnlo.data.scheduler import UNBOUNDED
+from nnlo.data.scheduler import even_share
 from nnlo.data.shuffle import SequentialOrder, WindowShuffle, count_training_batches
 from nnlo.data.split import split_index
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
-from nnlo.manager.data_probe import count_files, read_first_batch, read_first_rows
+from nnlo.manager.data_probe import (
+    count_dataset,
+    count_files,
+    read_first_rows,
+    require_pairs_for_teams,
+)
+from nnlo.manager.generator_setup import plan_generator, plan_generator_validation
+from nnlo.runtime.rng import has_random_draws
 from nnlo.topology import Node
 from nnlo.training.job import BUFFER_BYTES, Job
 from nnlo.training.seeds import SeedPurpose, derive_seed
@@ -33,6 +44,8 @@ _VALIDATION_BYTES = 1 << 20
 _SPLIT_FILES = 16
 _SPLIT_SAMPLES = 4096
 _SPLIT_SKEW = 0.1
+#: Checkpoints name the order of a dataset by this, followed by the `stride` of its loader.
+DATASET_ORDER = "dataset, stride "
 
 
 async def plan_training_data(transport: Transport, job: Job) -> TrainingDataPlan:
@@ -42,7 +55,9 @@ async def plan_training_data(transport: Transport, job: Job) -> TrainingDataPlan
     data.worker = max(0, job.topology.nodes[transport.rank].worker - 1)
     data.num_workers = job.topology.workers
     if data.makes_batches:
-        return await _plan_generator(transport, job, data)
+        return await plan_generator(transport, job, data, unsharded_copy(job, data), is_classification(job))
+    if isinstance(data, DatasetData):
+        return await _plan_dataset(transport, job, data)
     data.file_names = job.train_files
     return await _plan_files(transport, job, data)
 
@@ -51,14 +66,81 @@ async def index_training_data(
     transport: Transport, job: Job, data: Data, warns: bool = True
 ) -> tuple[SampleIndex, SampleIndex | None]:
     """The samples to train on, and those that a split holds out. Raises the same DataError on every rank."""
-    index = await count_files(transport, data, job.train_files, "--train-data", warns)
+    if isinstance(data, DatasetData):
+        index = await count_dataset(transport, data, "--train-data")
+    else:
+        index = await count_files(transport, data, job.train_files, "--train-data", warns)
     if job.classes is not None and index.samples:
         index = await run_on_all(transport, partial(select_classes, data, index, job.classes))
     held_out = None
     if job.train_split is not None:
         shares = await run_on_all(transport, partial(_split_samples, job, index))
+        if isinstance(data, DatasetData):
+            return _scatter_split(job, index, shares[1])
         index, held_out = (restrict_split(index, share) for share in shares)
     return index, held_out
+
+
+def _scatter_split(job: Job, index: SampleIndex, held_out: SampleIndex) -> tuple[SampleIndex, SampleIndex]:
+    """A split of single samples in place of runs, for a dataset: it may be sorted, and reads any sample as fast."""
+    shuffled = np.random.default_rng(derive_seed(job.seed, SeedPurpose.SPLIT)).permutation(index.samples)
+    is_held_out = np.isin(shuffled, rows_of(held_out.spans(0)))
+    return SampleSubset.where(index, ~is_held_out), SampleSubset.where(index, is_held_out)
+
+
+async def _plan_dataset(transport: Transport, job: Job, data: DatasetData) -> TrainingDataPlan:
+    """The plan for a map-style dataset: its batches are numbered like those of files."""
+    await run_on_all(transport, partial(_refuse_file_options, job))
+    index, held_out = await index_training_data(transport, job, data)
+    sample = await run_on_all(transport, partial(read_first_rows, data, index))
+    await run_on_all(transport, partial(require_pairs_for_teams, job, sample))
+    await run_on_all(transport, partial(require_samples, index, data.num_workers, "--train-data"))
+    parts = await run_on_all(transport, partial(_partition_samples, job, data, index))
+    pools, samples = zip(*(count_epoch(data, part.samples) for part in parts or [index]), strict=True)
+    await run_on_all(transport, partial(_require_full_batch, data, min(pools), "--train-data"))
+    own_index = parts[data.worker] if parts else index
+    seed = derive_seed(job.seed, SeedPurpose.SHUFFLE, data.worker if parts else 0)
+    is_lockstep = job.algorithm.synchronous or job.algorithm.pattern is Pattern.COLLECTIVE
+    stride = data.num_workers if is_lockstep and not parts else 1
+    make_loader = partial(DatasetLoader, data, DatasetOrder(data, own_index, seed), stride=stride)
+    is_worker = job.topology.nodes[transport.rank].worker
+    order = DatasetOrder(data, own_index if is_worker else index, seed, trains=False)
+    share = even_share(order.batches, data.worker, data.num_workers) if is_worker and not parts else (0, order.batches)
+    return TrainingDataPlan(
+        samples=min(sum(samples), index.samples),
+        epoch_batches=pools,
+        batches_per_assignment=max(1, index.samples // data.batch_size),
+        sample=sample,
+        make_loader=make_loader,
+        accuracy_batches=BatchRange(partial(DatasetLoader, data, order), *share),
+        held_out=held_out,
+        files_digest=index.digest,
+        order=f"{DATASET_ORDER}{stride}",
+    )
+
+
+def _refuse_file_options(job: Job) -> None:
+    options = {
+        "--train-data": bool(job.train_files),
+        "--shuffle-buffer": job.shuffle_buffer is not None,
+        "--on-bad-file skip": job.fault_tolerance.on_bad_file == "skip",
+    }
+    for flag, is_set in options.items():
+        if is_set:
+            raise OptionsError(f"{flag} is for files, and the training data are a dataset: drop it")
+
+
+def _require_full_batch(data: Data, batches: int, flag: str) -> None:
+    if not batches:
+        raise DataError(f"{flag}: drop_last leaves no batch of {data.batch_size} samples: lower the batch size")
+
+
+def _plan_dataset_validation(job: Job, data: DatasetData, index: SampleIndex) -> ValidationDataPlan:
+    order = DatasetOrder(data, index, derive_seed(job.seed, SeedPurpose.SPLIT), trains=False)
+    _require_full_batch(data, order.batches, "--val-data")
+    sample = read_first_rows(data, index)
+    may_draw = has_random_draws(partial(data.read_batch, order.rows(0, 0)))
+    return ValidationDataPlan(order.samples, partial(DatasetLoader, data, order, may_draw=may_draw), sample)
 
 
 async def _plan_files(transport: Transport, job: Job, data: Data) -> TrainingDataPlan:
@@ -186,30 +268,6 @@ def require_samples(index: SampleIndex, workers: int, flag: str) -> SampleIndex:
     return index
 
 
-async def _plan_generator(transport: Transport, job: Job, data: Data) -> TrainingDataPlan:
-    """The plan for a user's generator: each worker makes its own batches; the samples of an epoch are counted here."""
-    await raise_on_all(transport, _unsupported_option_error(job, data))
-    data.file_names = job.train_files[data.worker :: data.num_workers]
-    is_worker = job.topology.nodes[transport.rank].worker
-    probe = partial(_probe_generator, data, bool(job.train_files))
-    sample, in_turn, count = await run_on_all(transport, probe if is_worker else lambda: (None, False, 0))
-    by_rank: list[tuple[bool, int]] = await all_gather_object(transport, [in_turn, count])
-    by_worker = [by_rank[lead] for lead in job.topology.leads]
-    first_in_turn, first_count = by_worker[0]
-    samples = first_count if first_in_turn else sum(count for _, count in by_worker)
-    if samples < 1:
-        fault = f"generate_data() of {type(data).__name__} yields no sample: it must yield (x, y) batches"
-        await raise_on_all(transport, DataError(fault))
-    turn = (data.worker, data.num_workers) if in_turn else (0, 1)
-    own_loader = partial(GeneratorLoader, copy.copy(data), turn=turn)
-    measured = BatchRange(own_loader if is_worker else partial(GeneratorLoader, unsharded_copy(job, data)))
-    checks_balance = is_classification(job) and transport.rank == job.topology.leads[0]
-    make_loader = partial(
-        GeneratorLoader, data, turn=turn, monitor=BalanceMonitor(type(data).__name__) if checks_balance else None
-    )
-    return TrainingDataPlan(samples, (UNBOUNDED,) * len(by_worker), 1, sample, make_loader, measured)
-
-
 def unsharded_copy(job: Job, data: Data | None = None) -> Data:
     """A copy of `data`, by default the job's training data, as a single worker would read it: over all files."""
     return copy_for_worker(job.data if data is None else data, 0, 1, job.train_files)
@@ -222,40 +280,6 @@ def copy_for_worker(data: Data, worker: int, num_workers: int, files: list[str])
     shard.num_workers = num_workers
     shard.file_names = files[worker::num_workers]
     return shard
-
-
-def _unsupported_option_error(job: Job, data: Data) -> OptionsError | None:
-    """The error for an option that has no effect on a user's own generator; None if none is given."""
-    options = {
-        "--n-fold" if isinstance(job.train_split, Fold) else "--train-split": job.train_split is not None,
-        "--preload-data": data.preloading > 0,
-        "--data-split": job.data_split is not None,
-        "--classes": job.classes is not None,
-        "--on-bad-file skip": job.fault_tolerance.on_bad_file == "skip",
-    }
-    for flag, is_set in options.items():
-        if is_set:
-            what = f"generate_data() of {type(data).__name__} makes its own batches"
-            return OptionsError(f"{flag} is not for it: {what}: drop it, or override load_data() instead")
-    return None
-
-
-def _probe_generator(data: Data, has_files: bool) -> tuple[ProbeBatch | None, bool, int]:
-    """Its first batch (None if there is none), whether workers take its batches in turn, and its samples per epoch."""
-    data.reads_files = False
-    data.reads_worker = False
-    sample = read_first_batch(data)
-    reads_files = data.reads_files
-    in_turn = not (reads_files or data.shards_itself)
-    if in_turn and data.reads_worker and data.num_workers > 1 and data.worker == 0:
-        LOG.warning(
-            "generate_data() of %s looks at self.worker, but each worker trains only on its share of what it yields: "
-            "if that is its share already, set shards_itself = True",
-            type(data).__name__,
-        )
-    if sample is None and reads_files and has_files and not data.file_names:
-        raise DataError(f"worker {data.worker + 1} of {data.num_workers} has no file: list at least one file a worker")
-    return sample, in_turn, int(data.count_data())
 
 
 async def plan_validation_data(
@@ -273,8 +297,17 @@ async def plan_validation_data(
     if data.makes_batches:
         if not job.val_files and job.val_data is job.data:
             return None
-        await run_on_all(transport, partial(_require_validation_batch, data) if transport.rank == 0 else lambda: None)
-        return ValidationDataPlan(None, partial(GeneratorLoader, data))
+        return await plan_generator_validation(transport, job, data)
+    if isinstance(data, DatasetData):
+        if job.val_files:
+            raise OptionsError("--val-data names files, and the data are a dataset: give one to validate on instead")
+        if held_out is None and job.val_data is job.data:
+            return None
+        data.drop_last = data.drop_last and held_out is None
+        index = held_out or await count_dataset(transport, data, "--val-data")
+        if job.classes is not None and held_out is None:
+            index = await run_on_all(transport, partial(select_classes, data, index, job.classes))
+        return await run_on_all(transport, partial(_plan_dataset_validation, job, data, index))
     if not job.val_files and held_out is None:
         if job.val_data is not job.data:
             raise OptionsError(f"val_data: the {type(data).__name__} reads files, and there are none: give a val_list")
@@ -287,9 +320,3 @@ async def plan_validation_data(
     batch = max(data.batch_size, min(_VALIDATION_SAMPLES, _VALIDATION_BYTES // max(1, sample.bytes_per_sample)))
     order = SequentialOrder.of(index.samples, batch, _buffer_capacity(data, index, sample))
     return ValidationDataPlan(index.samples, partial(IndexedLoader, data, index, order), sample)
-
-
-def _require_validation_batch(data: Data) -> None:
-    """Raises DataError if a generator yields no sample to validate on."""
-    if read_first_batch(data) is None:
-        raise DataError(f"generate_data() of {type(data).__name__} yields no sample to validate on")

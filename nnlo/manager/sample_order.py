@@ -20,7 +20,7 @@ from nnlo.data.shuffle import StratifiedShuffle, WindowShuffle
 from nnlo.data.stretches import MIXING_LEVELS, MixingLevel, stretch_edges
 from nnlo.errors import DataError
 from nnlo.logs import LOG
-from nnlo.manager.data_setup import is_classification
+from nnlo.manager.data_setup import DATASET_ORDER, is_classification
 from nnlo.roles.context import RankContext
 from nnlo.training.job import Job
 from nnlo.training.replay import read_recorded_run
@@ -44,12 +44,14 @@ async def choose_order(transport: Transport, job: Job, context: RankContext) -> 
         DataError: On every rank, if a file or the record to replay cannot be read.
     """
     source = context.train_data.source
-    if source is None:
+    if source is None and context.train_data.order is None:
         return context
     stored = []
     if context.resuming or job.replay.replay is not None:
         stored_on_rank = await run_on_all(transport, lambda: [] if transport.rank else _stored_order(job, context))
         stored = (await all_gather_object(transport, stored_on_rank))[0]
+    if source is None:
+        return _keep_stride(context, stored[0] if stored else None)
     if stored == [None]:
         if source.largest_part > source.buffer and await _measure_skew(transport, job, context, None) > HARMFUL_SKEW:
             _warn(transport, job, "this run goes on in the order it began in: train anew to have the samples mixed")
@@ -58,6 +60,14 @@ async def choose_order(transport: Transport, job: Job, context: RankContext) -> 
     if stored and stored != [plan.order] and context.restored and len(plan.epoch_batches) == 1:
         LOG.warning("--restore: the training files have other chunks or labels: samples of this epoch may count twice")
     return replace(context, train_data=plan)
+
+
+def _keep_stride(context: RankContext, stored: str | None) -> RankContext:
+    """A dataset's batches keep the numbers that they had when the run began, however many workers there are."""
+    if stored is None or not stored.startswith(DATASET_ORDER):
+        return context
+    make_loader = partial(context.train_data.make_loader, stride=int(stored.removeprefix(DATASET_ORDER)))  # type: ignore[call-arg]
+    return replace(context, train_data=replace(context.train_data, make_loader=make_loader, order=stored))
 
 
 def _stored_order(job: Job, context: RankContext) -> list[str | None]:

@@ -1,0 +1,106 @@
+"""Turns whatever a user gives as data into a `Data`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import Any
+
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+    Subset,
+    SubsetRandomSampler,
+)
+
+from nnlo.data.base import Data, is_pair
+from nnlo.data.datasets import ArrayDataset, DatasetData, IterableData
+from nnlo.data.h5 import H5Data
+from nnlo.errors import OptionsError
+from nnlo.tensors.structure import is_array, list_arrays
+
+DEFAULT_BATCH_SIZE = 100
+
+
+def as_data(source: Any, batch_size: int | None = None, name: str = "data") -> Data:
+    """The `Data` that reads a source.
+
+    Args:
+        source: A map-style dataset, an IterableDataset, a DataLoader, arrays or tensors of one length (one, a pair, a
+            tuple or a dict), or a `Data`, which is returned as it is. For HDF5 files (see `names_files`) the result is
+            an `H5Data`, and `source` is its file list.
+        batch_size: The samples in a batch of one worker; None for those of a DataLoader, or else 100.
+        name: What the source is called in messages.
+
+    Raises:
+        OptionsError: If the source is none of these, or a DataLoader whose batches nnlo cannot reproduce.
+    """
+    if isinstance(source, Data):
+        return source
+    if isinstance(source, DataLoader):
+        return _wrap_loader(source, batch_size, name)
+    size = DEFAULT_BATCH_SIZE if batch_size is None else batch_size
+    if names_files(source):
+        return H5Data(size)
+    if isinstance(source, IterableDataset):
+        return IterableData(DataLoader(source), size)
+    if _holds_arrays(source):
+        lengths = sorted({len(array) if array.ndim else 0 for array in list_arrays(source)})
+        if len(lengths) > 1:
+            raise OptionsError(f"{name}: the arrays have the lengths {lengths}: give each a row for every sample")
+        return DatasetData(ArrayDataset(source), size)
+    if isinstance(source, (type, Mapping)) or not (hasattr(source, "__getitem__") and hasattr(source, "__len__")):
+        actual = f"the class {source.__name__}" if isinstance(source, type) else type(source).__name__
+        kinds = "a Dataset with a length, an IterableDataset, a DataLoader, arrays or HDF5 files"
+        raise OptionsError(f"{name} must be a nnlo.Data, {kinds}, not {actual}")
+    return DatasetData(source, size)
+
+
+def names_files(source: Any) -> bool:
+    """Whether a source is a path, or a list or tuple of paths."""
+    paths = source if isinstance(source, (list, tuple)) and source else [source]
+    return all(isinstance(path, (str, os.PathLike)) for path in paths)
+
+
+def _holds_arrays(source: Any) -> bool:
+    """Whether a source consists of arrays with a row for each sample; a list is one of samples, unless it is a pair."""
+    if isinstance(source, list) and not is_pair(source):
+        return False
+    return _has_only_arrays(source)
+
+
+def _has_only_arrays(part: Any) -> bool:
+    if isinstance(part, (tuple, list, Mapping)):
+        return bool(part) and all(map(_has_only_arrays, part.values() if isinstance(part, Mapping) else part))
+    return is_array(part)
+
+
+def _wrap_loader(loader: DataLoader[Any], batch_size: int | None, name: str) -> Data:
+    own_batches = "or yield its batches from generate_data() of a nnlo.Data"
+    if type(loader).__iter__ is not DataLoader.__iter__:
+        raise OptionsError(f"{name}: {type(loader).__name__} has its own __iter__: give a DataLoader, {own_batches}")
+    if isinstance(loader.dataset, IterableDataset):
+        return IterableData(loader, (loader.batch_size or 1) if batch_size is None else batch_size)
+    batches = loader.batch_sampler
+    if type(batches) is not BatchSampler:
+        what = "batch_size=None" if batches is None else f"the batch_sampler {type(batches).__name__}"
+        raise OptionsError(f"{name}: nnlo cannot follow {what}: give the DataLoader a batch_size, {own_batches}")
+    dataset = loader.dataset
+    sampler: Any = batches.sampler
+    kind = type(sampler)
+    if kind in (SubsetRandomSampler, list, range):
+        dataset = Subset(dataset, getattr(sampler, "indices", sampler))
+    elif (
+        kind not in (SequentialSampler, RandomSampler)
+        or getattr(sampler, "replacement", False)
+        or not len(sampler) == len(sampler.data_source) == len(dataset)  # type: ignore[arg-type]
+    ):
+        raise OptionsError(
+            f"{name}: nnlo orders and shards the samples itself, and cannot follow this {kind.__name__}: "
+            f"give the DataLoader shuffle= in place of the sampler, {own_batches}"
+        )
+    size = batches.batch_size if batch_size is None else batch_size
+    return DatasetData(dataset, size, loader, kind in (RandomSampler, SubsetRandomSampler), batches.drop_last)

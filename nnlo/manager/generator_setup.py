@@ -1,0 +1,166 @@
+"""Plans the batches of a user's generator or IterableDataset, which each worker runs itself."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import torch
+
+from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
+from nnlo.comm.base import Transport
+from nnlo.data.balance import BalanceMonitor
+from nnlo.data.base import Data, count_epoch_samples
+from nnlo.data.fold import Fold
+from nnlo.data.loader import GeneratorLoader, mix_seed
+from nnlo.data.order_digest import OrderDigest
+from nnlo.data.plan import BatchRange, ProbeBatch, TrainingDataPlan, ValidationDataPlan
+from nnlo.data.scheduler import UNBOUNDED
+from nnlo.errors import DataError, OptionsError
+from nnlo.logs import LOG
+from nnlo.manager.data_probe import read_first_batch, require_pairs_for_teams
+from nnlo.runtime.rng import has_random_draws
+from nnlo.training.job import Job
+from nnlo.training.seeds import SeedPurpose, derive_seed
+
+
+@dataclass
+class _GeneratorProbe:
+    """What a worker finds out about its generator before training.
+
+    Attributes:
+        sample: The first batch; None if there is none.
+        in_turn: Whether workers take its batches in turn.
+        samples: The samples of an epoch.
+        order: A digest of their order, if that has to be the same on all workers.
+        needs_stream: Whether it needs a random stream of its own: it shares torch's with training, or draws an order
+            that all workers need.
+    """
+
+    sample: ProbeBatch | None = None
+    in_turn: bool = False
+    samples: int = 0
+    order: int | None = None
+    needs_stream: bool = False
+
+
+async def plan_generator(
+    transport: Transport, job: Job, data: Data, unsharded: Data, checks_balance: bool
+) -> TrainingDataPlan:
+    """The plan for a user's generator: each worker makes its own batches; the samples of an epoch are counted here.
+
+    Args:
+        transport: All ranks of the job.
+        job: The job, with its files.
+        data: This rank's copy of the generator's object.
+        unsharded: A copy that reads all files.
+        checks_balance: Whether to warn of batches whose classes are not mixed.
+
+    Raises:
+        DataError, OptionsError: On every rank.
+    """
+    await raise_on_all(transport, _unsupported_option_error(job, data))
+    data.file_names = job.train_files[data.worker :: data.num_workers]
+    is_worker = job.topology.nodes[transport.rank].worker
+    probe = await run_on_all(transport, partial(_probe_generator, job, data) if is_worker else _GeneratorProbe)
+    by_rank = await all_gather_object(transport, [probe.in_turn, probe.samples, probe.order, probe.needs_stream])
+    in_turn, counts, orders, need_streams = zip(*(by_rank[lead] for lead in job.topology.leads), strict=True)
+    samples = counts[0] if in_turn[0] else sum(counts)
+    if samples < 1:
+        fault = f"generate_data() of {type(data).__name__} yields no sample: it must yield (x, y) batches"
+        await raise_on_all(transport, DataError(fault))
+    if len(set(orders) - {None}) > 1:
+        fault = (
+            f"{type(data).__name__} yields other batches on each worker, so taking them in turn would lose samples: "
+            "shuffle with the global generator of torch, numpy or random, or with one seed on all ranks; "
+            "if each worker yields samples of its own, set shards_itself = True"
+        )
+        await raise_on_all(transport, DataError(fault))
+    turn = (data.worker, data.num_workers) if probe.in_turn else (0, 1)
+    seed = derive_seed(job.seed, SeedPurpose.SHUFFLE, 0 if probe.in_turn else data.worker)
+    loader = partial(GeneratorLoader, turn=turn, epoch_seed=partial(mix_seed, seed) if any(need_streams) else None)
+    measured = BatchRange(partial(loader, copy.copy(data) if is_worker else unsharded))
+    is_monitored = checks_balance and transport.rank == job.topology.leads[0]
+    make_loader = partial(loader, data, monitor=BalanceMonitor(type(data).__name__) if is_monitored else None)
+    return TrainingDataPlan(samples, (UNBOUNDED,) * len(counts), 1, probe.sample, make_loader, measured)
+
+
+def _unsupported_option_error(job: Job, data: Data) -> OptionsError | None:
+    """The error for an option that has no effect on a user's own generator; None if none is given."""
+    options = {
+        "--n-fold" if isinstance(job.train_split, Fold) else "--train-split": job.train_split is not None,
+        "--preload-data": data.preloading > 0,
+        "--data-split": job.data_split is not None,
+        "--classes": job.classes is not None,
+        "--on-bad-file skip": job.fault_tolerance.on_bad_file == "skip",
+    }
+    for flag, is_set in options.items():
+        if is_set:
+            what = f"generate_data() of {type(data).__name__} makes its own batches"
+            return OptionsError(f"{flag} is not for it: {what}: drop it, or override load_data() instead")
+    return None
+
+
+def _probe_generator(job: Job, data: Data) -> _GeneratorProbe:
+    """Run the generator, from the same random state on every worker."""
+    probe = _GeneratorProbe()
+
+    def run() -> None:
+        before = torch.get_rng_state()
+        _inspect_generator(job, data, probe)
+        probe.needs_stream = not torch.equal(before, torch.get_rng_state())
+
+    if has_random_draws(run) and probe.in_turn:
+        probe.needs_stream = True
+    return probe
+
+
+def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
+    data.reads_files = False
+    data.reads_worker = False
+    probe.sample = read_first_batch(data)
+    probe.in_turn = not (data.reads_files or data.shards_itself)
+    is_shared = probe.in_turn and data.num_workers > 1
+    compares_order = is_shared and not data.reads_worker
+    if is_shared and data.reads_worker and data.worker == 0:
+        LOG.warning(
+            "generate_data() of %s looks at self.worker, but each worker trains only on its share of what it yields: "
+            "if that is its share already, set shards_itself = True",
+            type(data).__name__,
+        )
+    if probe.sample is None and data.reads_files and job.train_files and not data.file_names:
+        raise DataError(f"worker {data.worker + 1} of {data.num_workers} has no file: list at least one file a worker")
+    require_pairs_for_teams(job, probe.sample)
+    digest = OrderDigest()
+
+    def digest_batches() -> Iterator[tuple[Any, Any]]:
+        for batch in data.checked_batches():
+            digest.update(*batch)
+            yield batch
+
+    if compares_order and type(data).count_data is Data.count_data:
+        probe.samples = count_epoch_samples(digest_batches())
+    else:
+        if compares_order and probe.sample:
+            digest.update(probe.sample.x, probe.sample.y)
+        probe.samples = int(data.count_data())
+    probe.order = digest.value if compares_order else None
+
+
+async def plan_generator_validation(transport: Transport, job: Job, data: Data) -> ValidationDataPlan:
+    """The plan for a generator of validation data, whose random draws are the same in each pass.
+
+    Raises:
+        DataError: On every rank, if it yields no sample.
+    """
+
+    def require_batch() -> None:
+        if read_first_batch(data) is None:
+            raise DataError(f"generate_data() of {type(data).__name__} yields no sample to validate on")
+
+    draws = await run_on_all(transport, lambda: transport.rank == 0 and has_random_draws(require_batch))
+    seed = derive_seed(job.seed, SeedPurpose.SPLIT)
+    return ValidationDataPlan(None, partial(GeneratorLoader, data, epoch_seed=(lambda _: seed) if draws else None))
