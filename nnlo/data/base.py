@@ -269,7 +269,7 @@ def is_pair(batch: Any) -> bool:
 
 def _count_array_rows(array: Any) -> int | None:
     """The length of an array, or of a list of numbers that stands for one; None for anything else."""
-    if type(array) in (tuple, list):
+    if type(array) in (tuple, list, range):
         is_numeric = all(isinstance(item, Number) or _count_array_rows(item) is not None for item in array)
         has_tensors = any(isinstance(item, Tensor) for item in array)
         return len(array) if is_numeric and not has_tensors else None

@@ -240,7 +240,7 @@ def adopt_batch(batch: Any, samples: int | None = None) -> Batch:
 
 
 def iterate_isolated(batches: Iterable[Any], seed: int) -> Iterator[Any]:
-    """Iterate with a random stream that starts from `seed`, and that neither disturbs the caller's nor depends on it."""
+    """Iterate with a random stream that starts from `seed`, and neither disturbs the caller's nor depends on it."""
     with isolated_rng(seed):
         iterator = iter(batches)
         states = torch.get_rng_state(), np.random.get_state(legacy=False), random.getstate()

@@ -242,8 +242,10 @@ def test_generated_batches_in_turn():
         (([0, 1], [0, 1]), "x and y must be arrays with the samples along axis 0"),
     ],
 )
-def test_what_is_no_batch(batch, said):
+def test_what_is_no_pair(batch, said):
     class Wrong(Data):
+        has_sample_weights = True  # which are part of y, so that a generator too must yield pairs
+
         def generate_data(self):
             yield batch
 
