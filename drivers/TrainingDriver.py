@@ -9,11 +9,13 @@ from typing import NoReturn
 import nnlo.runtime.fast_import  # noqa: F401  (before anything imports torch)
 from nnlo import MPIManager
 from nnlo.cli.command import Command, run
+from nnlo.cli.predict import write_predictions
 from nnlo.cli.resolve import PROG, Values, build_manager, command
 from nnlo.comm import world_comm
 from nnlo.comm.agreement import run_on_all_sync
+from nnlo.errors import OptionsError
 from nnlo.logs import configure_logging
-from nnlo.options import build_options
+from nnlo.options import build_options, flag_of
 from nnlo.runtime.launcher import launched_rank
 from nnlo.training.config.core import (
     OutputArguments,
@@ -29,11 +31,16 @@ _UNTRAINED = {
 """Why samples were not trained on, by the names of their counts in the history, and what is counted."""
 
 
-def make_manager(command_line: Command, user_options: Values) -> MPIManager:
-    """Set up logging, and build the manager of a training on all ranks."""
+def start_log(user_options: Values) -> None:
+    """Set up logging, and log the command line."""
     output = build_options(OutputArguments, user_options)
     configure_logging(output.level, output.log_file, launched_rank())
     log_command()
+
+
+def make_manager(command_line: Command, user_options: Values) -> MPIManager:
+    """Set up logging, and build the manager of a training on all ranks."""
+    start_log(user_options)
     return build_manager(command_line, user_options, world_comm())
 
 
@@ -62,10 +69,23 @@ def evaluate(manager: MPIManager, weights: Path) -> None:
         print(f"{manager.job.builder.name}: {text} ({weights})", flush=True)
 
 
+def predict(command_line: Command, user_options: Values) -> None:
+    """Write the predictions for the files of --predict, and print where."""
+    for name in ("check_data", "dry_run"):
+        if user_options.get(name):
+            raise OptionsError(f"{flag_of(name)} is for a training: drop it or --predict")
+    run_on_all_sync(lambda: start_log(user_options), undo=lambda _: None)
+    if paths := write_predictions(command_line, user_options, world_comm()):
+        print(f"predictions for {pluralize(len(paths), 'file')}:", *paths, sep="\n  ", flush=True)
+
+
 def train(argv: Sequence[str] | None = None) -> None:
-    """Do what the command line asks for: train, or else check the data, make a dry run or evaluate."""
+    """Do what the command line asks for: train, or else check the data, make a dry run, evaluate or predict."""
     command_line = command()
     user_options = run_on_all_sync(lambda: command_line.parse(argv), undo=lambda _: None)
+    if user_options.get("predict") is not None:
+        predict(command_line, user_options)
+        return
     manager = run_on_all_sync(lambda: make_manager(command_line, user_options), undo=MPIManager.close)
     if user_options.get("check_data"):
         manager.check_data()

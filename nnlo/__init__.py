@@ -11,15 +11,27 @@ from nnlo.runtime.launcher import launched_size
 from nnlo.version import __version__
 
 if TYPE_CHECKING:
+    from nnlo.api import fit, predict
     from nnlo.data import Data, H5Data
     from nnlo.manager import MPIManager
     from nnlo.model import ModelBuilder, ModelPytorch
     from nnlo.training.algo import Algo
     from nnlo.training.callbacks import Callback
 
-__all__ = ["Algo", "Callback", "Data", "H5Data", "MPIManager", "ModelBuilder", "ModelPytorch", "__version__"]
+__all__ = [
+    "Algo",
+    "Callback",
+    "Data",
+    "H5Data",
+    "MPIManager",
+    "ModelBuilder",
+    "ModelPytorch",
+    "__version__",
+    "fit",
+    "predict",
+]
 
-#: The module of each public class, which is imported on first use.
+#: The module of each public class and function, which is imported on first use.
 _MODULES = {
     "Algo": "nnlo.training.algo",
     "Callback": "nnlo.training.callbacks",
@@ -28,6 +40,8 @@ _MODULES = {
     "MPIManager": "nnlo.manager",
     "ModelBuilder": "nnlo.model",
     "ModelPytorch": "nnlo.model",
+    "fit": "nnlo.api",
+    "predict": "nnlo.api",
 }
 
 if launched_size() > 1:

@@ -283,8 +283,8 @@ def make_data(
     """The reader of the files. `warns`: whether this rank logs that a function of the model file is not used."""
     return H5Data(
         data.batch,
-        _choose_dataset("features", data.features_name, source.features, user_options, warns),
-        _choose_dataset("labels", data.labels_name, source.labels, user_options, warns),
+        choose_dataset("features", data.features_name, source.features, user_options, warns),
+        choose_dataset("labels", data.labels_name, source.labels, user_options, warns),
         reading.preload_data,
         cache=reading.cache_data,
         copy_command=reading.copy_command,
@@ -297,7 +297,7 @@ def make_data(
     )
 
 
-def _choose_dataset(kind: str, name: str, of_model: Any, user_options: Values, warns: bool) -> Any:
+def choose_dataset(kind: str, name: str, of_model: Any, user_options: Values, warns: bool) -> Any:
     """The dataset that an option names, else the model's. The model's function stays with the model's dataset."""
     if f"{kind}_name" not in user_options:
         return of_model or name

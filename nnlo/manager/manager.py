@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import atexit
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, cast
 
 from torch import nn
 
+from nnlo.comm.base import Transport
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.base import Data
 from nnlo.data.fold import Fold
@@ -20,6 +22,7 @@ from nnlo.manager.checks import check_split, check_types, choose_world, make_top
 from nnlo.manager.coordinator import Reporting
 from nnlo.manager.dry_run import DryRun, format_report
 from nnlo.manager.session import Session, TrainingResult
+from nnlo.manager.sharing import all_gather_tensors, broadcast_model, get_model_state, set_model_state
 from nnlo.manager.weighting import weighted_loss, weighting_of
 from nnlo.model import ModelBuilder
 from nnlo.optim import Schedule
@@ -43,6 +46,8 @@ from nnlo.training.recorder import EpochRecorder
 from nnlo.training.replay import ReplayArguments
 from nnlo.training.signals import SignalCatcher
 from nnlo.training.stopping import EarlyStopping, TargetMetric
+
+_RankMain = Callable[[Session, Transport], Coroutine[Any, Any, TrainingResult | None]]
 
 
 class MPIManager:
@@ -257,7 +262,29 @@ class MPIManager:
         self._train()
         return self.history
 
-    def _train(self) -> TrainingResult | None:
+    def train_in_place(self, model: nn.Module) -> History:
+        """Like `train`, for a builder that makes copies of `model`; returns the history on every rank.
+
+        On every rank, `model` gets the state that it has on rank 0 before the training, and the trained one after it.
+        """
+        histories = []
+
+        async def run(session: Session, transport: Transport) -> TrainingResult | None:
+            await broadcast_model(transport, model, model)
+            result = await session.train(transport)
+            await broadcast_model(transport, self.model, model)
+            histories.append((await all_gather_tensors(transport, result and result.history))[0])
+            return result
+
+        if not isinstance(self.world, VirtualWorld):
+            self._train(run)
+            return cast(History, histories[0])
+        self._train()
+        assert self.model is not None and self.history is not None
+        set_model_state(model, get_model_state(self.model))
+        return self.history
+
+    def _train(self, run: _RankMain = Session.train) -> TrainingResult | None:
         signal_handlers = self.signals if self.job.checkpoints.checkpoint is not None else nullcontext()
         with self._exclusive_call("train()"), self._observation, signal_handlers, self.job.release_on_exit():
             self.stop_training = False
@@ -266,7 +293,7 @@ class MPIManager:
             CallbackList(self.callbacks).set_manager(self)
             keep_freed_memory()
             with freeze_heap(), skip_compiler_import():
-                result = self.world.run(self._make_session().train)
+                result = self.world.run(partial(run, self._make_session()))
         self.history = result.history if result else None
         return result
 

@@ -31,8 +31,10 @@ class Launcher:
         return _first_number((self.size_variable,), 1)
 
 
+TORCHRUN = Launcher("torchrun", "", "TORCHELASTIC_RUN_ID", "WORLD_SIZE")
 #: The first match counts, so launchers that may run inside another one come first.
 LAUNCHERS = (
+    TORCHRUN,
     Launcher("jsrun", "", "JSM_NAMESPACE_SIZE", "JSM_NAMESPACE_SIZE"),
     Launcher("Open MPI's mpirun", OPEN_MPI, "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_SIZE"),
     Launcher("PALS' mpiexec", "", "PALS_RANKID", "PMI_SIZE"),
@@ -86,13 +88,18 @@ def launched_size() -> int:
     return current.size if current else 1
 
 
+def is_launched() -> bool:
+    """Whether this process may be one of several ranks; a launcher that is not known shows by its use of PMIx."""
+    return launched_size() > 1 or (_innermost_launcher() is None and "PMIX_RANK" in os.environ)
+
+
 def _first_number(names: tuple[str, ...], default: int) -> int:
     return next((int(os.environ[name]) for name in names if os.environ.get(name, "").isdigit()), default)
 
 
 def launched_rank() -> int:
     """The rank of this process according to its launcher; 0 without a launcher."""
-    return _first_number(RANK_VARIABLES, 0)
+    return _first_number(("RANK",) if TORCHRUN.mark in os.environ else RANK_VARIABLES, 0)
 
 
 def check_single_process() -> None:

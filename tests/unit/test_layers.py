@@ -23,7 +23,7 @@ LAYERS = (
     ("manager",),
     ("optimize", "experiments"),
     ("cli", "doctor"),
-    ("main", "__main__", "drivers", "models"),
+    ("api", "main", "__main__", "drivers", "models"),
 )
 """The parts of nnlo, lowest first: a part imports from its own layer and from those before it."""
 

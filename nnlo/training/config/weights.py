@@ -1,9 +1,10 @@
-"""The options for the weights to start from or evaluate, and for export formats."""
+"""The options for the weights to start from, evaluate or predict with, and for export formats."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from nnlo.errors import OptionsError
 from nnlo.options import Options, option
@@ -22,6 +23,13 @@ class WeightsArguments(Options):
         help="load these weights, print their metrics on the validation data, and exit",
         metavar="FILE",
     )
+    predict: Path | None = option(
+        None,
+        help="write the outputs of the model with --weights for each of these HDF5 files, which need no labels, to "
+        "NAME_predictions.h5 in --output, and exit",
+        metavar="FILES",
+        several=True,
+    )
     export: tuple[str, ...] = option(
         (),
         help=f"also save the trained model in these formats, for use without its source: {', '.join(FORMATS)}",
@@ -29,10 +37,16 @@ class WeightsArguments(Options):
     )
 
     def check(self) -> None:
+        if self.predict is not None and (self.evaluate is not None or self.export):
+            raise OptionsError("--predict does nothing else: drop --evaluate and --export, and name --weights")
         if self.evaluate is not None and self.weights is not None:
             raise OptionsError("--weights and --evaluate both name weights: give --evaluate alone to train nothing")
         if self.evaluate is not None and self.export:
             raise OptionsError("--export keeps a model that was trained: drop it or --evaluate")
+
+    def recorded(self) -> dict[str, Any]:
+        """Without `predict`: a run with that option trains nothing, so it has no history."""
+        return {name: value for name, value in super().recorded().items() if name != "predict"}
 
     @property
     def initial(self) -> Path | None:

@@ -1,0 +1,190 @@
+"""`fit` and `predict`: a model and its data in one call, in a single process or on all ranks of a job."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from types import ModuleType
+from typing import Any
+
+from torch import Tensor, nn
+
+from nnlo.cli.predict import open_inputs, prediction_world
+from nnlo.cli.resolve import ResolvedConfig, Values, build_manager, command, is_file_list
+from nnlo.comm import world_comm
+from nnlo.comm.agreement import run_on_all
+from nnlo.comm.base import Transport
+from nnlo.comm.virtual.world import VirtualWorld
+from nnlo.data.unlabelled import DatasetInputs
+from nnlo.errors import OptionsError
+from nnlo.logs import configure_logging
+from nnlo.manager.prediction import Predictor
+from nnlo.manager.sharing import broadcast_model
+from nnlo.model import ModelSource, user_code
+from nnlo.options import build_options
+from nnlo.runtime.launcher import is_launched, launched_rank
+from nnlo.training.callbacks import Callback
+from nnlo.training.config.core import DataArguments, OutputArguments
+from nnlo.training.config.devices import DeviceArguments
+from nnlo.training.config.reading import DataLoadingArguments
+from nnlo.training.history import History
+from nnlo.training.seeds import get_random_state, set_random_state
+
+#: Options of TrainingDriver that name a model or data, or that make it do something other than train.
+_DRIVER_OPTIONS = ("model_params", "data", "evaluate", "predict", "dry_run", "check_data")
+#: Options for which `Algo` and `MPIManager` take objects too.
+_ALGO_OBJECTS = ("loss", "optimizer", "metrics")
+_MANAGER_OBJECTS = ("schedule", "early_stopping", "target_metric", "train_split")
+_PREDICTION_OPTIONS = ("batch", "device", "max_gpus", "features_name", "feature_columns", "sample_axis")
+
+
+def fit(
+    model: nn.Module,
+    train_data: Any,
+    val_data: Any = None,
+    *,
+    step: Callable[..., Any] | None = None,
+    validation_step: Callable[..., Any] | None = None,
+    scheduler: Callable[..., Any] | None = None,
+    callbacks: Sequence[Callback] = (),
+    verbose: bool = True,
+    comm: Any = None,
+    **options: Any,
+) -> History:
+    """Train a model in this process or, under mpirun, on all ranks, each of which calls this.
+
+    Training starts from the weights and buffers that `model` has on rank 0, and works on copies of it. At the end,
+    `model` has the trained ones on every rank. No file is written unless an option such as `output` names one.
+
+    Args:
+        model: The model.
+        train_data: A torch `Dataset`, `IterableDataset` or `DataLoader`, a pair of arrays (x, y), or HDF5 files: a
+            path, a glob or a list of paths. It has to be the same on all ranks.
+        val_data: The validation data, in the same forms.
+        step: `step(model, batch)` returns the loss, or a dict with "loss", further numbers to record and optionally
+            "samples", the weight of the batch in means.
+        validation_step: The same for validation; `step` by default.
+        scheduler: A function from the optimizer to a torch learning rate scheduler.
+        callbacks: Called on rank 0 during training.
+        verbose: Shows progress.
+        comm: An mpi4py communicator or a `VirtualWorld`; by default all ranks that the launcher has started.
+        **options: The options of `TrainingDriver` by their names, with its defaults: `epochs=3`, `mode="easgd"`.
+            `loss`, `optimizer` and `metrics` take objects too, as in `Algo`.
+
+    Returns:
+        The history, on every rank.
+
+    Raises:
+        OptionsError: Before training, if the settings cannot work.
+        DataError: If the data cannot be read or the results cannot be written.
+        TrainingError: If training fails.
+    """
+    _check_model(model)
+    if refused := [name for name in _DRIVER_OPTIONS if name in options]:
+        raise OptionsError(f"{refused[0]} is an option of TrainingDriver that fit() does not have: drop it")
+    options = {name: value for name, value in options.items() if value is not None}
+    algo_objects = _pop_objects(options, _ALGO_OBJECTS)
+    changes = _pop_objects(options, _MANAGER_OBJECTS)
+    command_line = command()
+    options = command_line.checked(options)
+    if options.keys() & {"log_level", "log_file"}:
+        output = build_options(OutputArguments, options)
+        configure_logging(output.level, output.log_file, launched_rank())
+    changes |= {"output": options.get("output"), "callbacks": callbacks, "verbose": verbose}
+    module = ModuleType(type(model).__name__)
+    vars(module).update(
+        get_model=partial(_copy_model, model),
+        get_datasets=lambda: (train_data, val_data),
+        training_step=step,
+        validation_step=validation_step,
+        get_scheduler=scheduler,
+    )
+    with _keep_random_state():
+        resolved = ResolvedConfig.of(command_line, options, ModelSource(module, module.__name__, "fit()"), algo_objects)
+        return build_manager(command_line, options, _choose_comm(comm), resolved, **changes).train_in_place(model)
+
+
+def predict(
+    model: nn.Module, data: Any, *, verbose: bool = False, comm: Any = None, **options: Any
+) -> Tensor | dict[str, Tensor]:
+    """Compute a model's outputs in eval mode, in this process or, under mpirun, on all ranks, each of which calls this.
+
+    Args:
+        model: The model; on every rank it gets the weights and buffers that it has on rank 0.
+        data: An array of inputs, or any kind of data that `fit` takes. Labels are not needed, and nothing is shuffled.
+        verbose: Shows progress.
+        comm: As for `fit`.
+        **options: `batch`, `device`, `max_gpus`, `features_name`, `feature_columns` and `sample_axis`, as for `fit`.
+
+    Returns:
+        On every rank, a tensor on the CPU with the rows in the order of the data. If the output is not one tensor, a
+        dict with its tensors by name or position: {"logits": ...}, {"0": ..., "1": ...}.
+
+    Raises:
+        OptionsError: If the model does not fit the data.
+        DataError: If the data cannot be read.
+    """
+    _check_model(model)
+    if unknown := sorted(options.keys() - _PREDICTION_OPTIONS):
+        raise OptionsError(f"predict() has no option '{unknown[0]}': it has {', '.join(_PREDICTION_OPTIONS)}")
+    options = command().checked({"batch": getattr(data, "batch_size", None) or DataArguments.batch, **options})
+    world = prediction_world(_choose_comm(comm))
+    results = []
+
+    async def run(transport: Transport) -> None:
+        if not isinstance(world, VirtualWorld):
+            await broadcast_model(transport, model, model)
+        predictor = await run_on_all(transport, partial(_make_predictor, model, data, options, verbose))
+        results[:] = [await predictor.collect(transport)]
+
+    with _keep_random_state():
+        world.run(run)
+    return results[0]
+
+
+def _make_predictor(model: nn.Module, data: Any, options: Values, verbose: bool) -> Predictor:
+    settings = build_options(DataArguments, options)
+    reading = build_options(DataLoadingArguments, options)
+    sources = open_inputs(data, settings.features_name, reading) if is_file_list(data) else [DatasetInputs(data)]
+    return Predictor(model, sources, settings.batch, build_options(DeviceArguments, options), verbose)
+
+
+def _check_model(model: object) -> None:
+    if not isinstance(model, nn.Module):
+        raise OptionsError(f"model must be a torch.nn.Module, not {model!r:.60}")
+    if isinstance(model, (nn.DataParallel, nn.parallel.DistributedDataParallel)):
+        raise OptionsError(f"nnlo distributes the model itself: give model.module, without {type(model).__name__}")
+
+
+def _choose_comm(comm: Any) -> Any:
+    """A process that no launcher has started does not load MPI."""
+    return world_comm() if comm is None and is_launched() else comm
+
+
+def _copy_model(model: nn.Module) -> nn.Module:
+    """Ranks move the parameters of their models into memory that lasts only as long as the training."""
+    with user_code("fit() trains a copy of the model, and copy.deepcopy(model) fails"):
+        return copy.deepcopy(model).cpu()
+
+
+def _pop_objects(options: dict[str, Any], names: Collection[str]) -> dict[str, Any]:
+    """Remove and return those of the named options whose values a command line cannot express."""
+    return {name: options.pop(name) for name in names if name in options and not _is_plain(options[name])}
+
+
+def _is_plain(value: object) -> bool:
+    if isinstance(value, (list, tuple)):
+        return bool(value) and all(isinstance(item, str) for item in value)
+    return isinstance(value, (str, int, float))
+
+
+@contextmanager
+def _keep_random_state() -> Iterator[None]:
+    """Afterwards, the caller's random numbers go on as if nothing had been seeded or drawn."""
+    state = get_random_state()
+    try:
+        yield
+    finally:
+        set_random_state(state)

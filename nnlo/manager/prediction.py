@@ -1,0 +1,200 @@
+"""Prediction: all ranks run the model on chunks of the inputs, and the outputs arrive in the order of the rows."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import os
+import sys
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import ExitStack
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import h5py
+import torch
+from torch import Tensor, nn
+
+from nnlo.comm.agreement import run_on_all
+from nnlo.comm.base import Transport
+from nnlo.data.unlabelled import Chunk, DatasetInputs, FileInputs, split_into_chunks
+from nnlo.errors import DataError, OptionsError
+from nnlo.manager.devices import assign_devices
+from nnlo.manager.preflight import parameter_dtype
+from nnlo.manager.sharing import all_gather_tensors
+from nnlo.model import user_code
+from nnlo.model.step import eval_without_grad, forward
+from nnlo.runtime.threads import own_placement, set_threads
+from nnlo.tensors.structure import to_device
+from nnlo.training.config.devices import DeviceArguments
+from nnlo.training.io.atomic import atomic_write, catch_write_errors
+from nnlo.training.loggers.progress import QuietTqdm
+
+PREDICTIONS = "predictions"
+#: The tensors in a model's output, by their paths in a file: "predictions", or "predictions/logits" and so on.
+Outputs: TypeAlias = dict[str, Tensor]
+
+
+class Predictor:
+    """Runs a model on one rank's share of the inputs. Every rank creates one, and calls the same method.
+
+    Args:
+        model: Has the same weights on all ranks. Its device and its modes stay as they are.
+        sources: The inputs.
+        batch: The rows that the model gets at once.
+        devices: What to compute on.
+        verbose: Whether rank 0 shows progress.
+
+    Raises:
+        DataError: If the features are groups with different members.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        sources: Sequence[FileInputs | DatasetInputs],
+        batch: int,
+        devices: DeviceArguments,
+        verbose: bool,
+    ) -> None:
+        if len({source.members for source in sources}) > 1:
+            raise DataError("--predict: the groups of features have other members in some files: predict for each kind")
+        self._model = model
+        self._sources = sources
+        self._batch = batch
+        self._devices = devices
+        self._verbose = verbose
+
+    async def collect(self, transport: Transport) -> Tensor | dict[str, Tensor]:
+        """The outputs for all rows: a tensor, or several by their names or positions. Raises NnloError on all ranks."""
+        parts = [outputs async for _, outputs in self._predict(transport) if outputs]
+        joined = await run_on_all(transport, partial(_concatenate, parts))
+        if PREDICTIONS in joined:
+            return joined[PREDICTIONS]
+        return {name.partition("/")[2]: tensor for name, tensor in joined.items()}
+
+    async def write(self, transport: Transport, paths: Sequence[Path]) -> None:
+        """Have rank 0 write the outputs for each source to its path. Raises NnloError on all ranks."""
+        with _PredictionWriter(paths, [len(source) for source in self._sources]) as writer:
+            pending: list[tuple[Chunk, Outputs]] = []
+
+            def write_pending() -> None:
+                while pending:
+                    writer.add(*pending.pop(0))
+
+            async for chunk, outputs in self._predict(transport, write_pending):
+                pending += [(chunk, outputs)] if transport.rank == 0 else []
+            await run_on_all(transport, write_pending)
+
+    async def _predict(self, transport: Transport, between: Any = lambda: None) -> AsyncIterator[tuple[Chunk, Outputs]]:
+        """Yield each chunk with its outputs, in order. In each round, every rank calls `between` and computes one."""
+        device = (await assign_devices(transport, self._devices, range(transport.size))).devices[transport.rank]
+        if transport.size > 1:
+            set_threads(transport.rank, await all_gather_tensors(transport, own_placement()), ())
+        is_there = all(str(parameter.device) == device for parameter in self._model.parameters())
+        model = self._model if is_there else copy.deepcopy(self._model).to(device)
+        lengths = [len(source) for source in self._sources]
+        chunks = split_into_chunks(lengths, self._batch, transport.size)
+        is_quiet = transport.rank > 0 or not self._verbose
+        interval = 0.1 if sys.stderr.isatty() else 10.0
+        with QuietTqdm(
+            desc="predicting", total=sum(lengths), unit="row", mininterval=interval, disable=is_quiet
+        ) as bar:
+            while turn := list(islice(chunks, transport.size)):
+
+                def compute(own: Sequence[Chunk] = turn[transport.rank : transport.rank + 1]) -> Outputs:
+                    between()
+                    return self._compute(model, device, own[0]) if own else {}
+
+                gathered = await all_gather_tensors(transport, await run_on_all(transport, compute))
+                for chunk, outputs in zip(turn, gathered[: len(turn)], strict=True):
+                    bar.update(chunk.stop - chunk.start)
+                    yield chunk, outputs
+
+    def _compute(self, model: nn.Module, device: str, chunk: Chunk) -> Outputs:
+        source = self._sources[chunk.source]
+        parts = []
+        with user_code(f"predicting for {getattr(source, 'file', 'the data')}"), eval_without_grad(model):
+            for x in source.read(chunk.start, chunk.stop, self._batch, parameter_dtype(model)):
+                parts.append(_name_tensors(forward(model, to_device(x, device)), PREDICTIONS))
+                if not parts[-1]:
+                    raise OptionsError("the output of the model has no tensor with a row for each sample: return one")
+        return _concatenate(parts) if parts else {}
+
+
+def _name_tensors(output: Any, name: str) -> Outputs:
+    """The tensors in an output of any structure, on the CPU, without single numbers such as a loss."""
+    if isinstance(output, Tensor):
+        return {name: output.cpu()} if output.ndim else {}
+    if dataclasses.is_dataclass(output) and not isinstance(output, Mapping):
+        output = {field.name: getattr(output, field.name) for field in dataclasses.fields(output)}
+    if isinstance(output, (tuple, list)):
+        output = dict(zip(getattr(output, "_fields", range(len(output))), output, strict=True))
+    members = output.items() if isinstance(output, Mapping) else ()
+    return {path: tensor for key, item in members for path, tensor in _name_tensors(item, f"{name}/{key}").items()}
+
+
+def _concatenate(parts: Sequence[Outputs]) -> Outputs:
+    if not parts:
+        raise DataError("there is no sample to predict for: give data that have some")
+    for part in parts:
+        _check_shapes(part, _row_shapes(parts[0]))
+    return {name: torch.cat([part[name] for part in parts]) for name in parts[0]}
+
+
+def _row_shapes(outputs: Outputs) -> dict[str, tuple[int, ...]]:
+    return {name: tuple(tensor.shape[1:]) for name, tensor in outputs.items()}
+
+
+def _check_shapes(outputs: Outputs, expected: Mapping[str, tuple[int, ...]]) -> None:
+    if _row_shapes(outputs) != expected:
+        shapes = f"{expected} in one batch and {_row_shapes(outputs)} in another"
+        raise DataError(f"the rows of the model's output have the shapes {shapes}: pad them to one length")
+
+
+class _PredictionWriter(ExitStack):
+    """Writes chunks, which arrive in order. A file gets its name once it is complete."""
+
+    def __init__(self, paths: Sequence[Path], lengths: Sequence[int]) -> None:
+        super().__init__()
+        self._paths = paths
+        self._lengths = lengths
+
+    def add(self, chunk: Chunk, outputs: Outputs) -> None:
+        path = self._paths[chunk.source]
+        length = self._lengths[chunk.source]
+        with catch_write_errors(path):
+            if chunk.start == 0:
+                self._file = self.enter_context(h5py.File(self.enter_context(atomic_write(path)), "w", locking=False))
+                self._shapes = _row_shapes(outputs)
+            _check_shapes(outputs, self._shapes)
+            for name, tensor in (outputs or {PREDICTIONS: torch.empty(0)}).items():
+                if len(tensor) != chunk.stop - chunk.start:
+                    counts = f"{len(tensor)} rows for {chunk.stop - chunk.start} samples"
+                    raise OptionsError(f"--predict: '{name}' has {counts}: return the samples along axis 0")
+                values = (tensor.float() if tensor.dtype is torch.bfloat16 else tensor).numpy()
+                dataset = self._file.require_dataset(name, (length, *values.shape[1:]), values.dtype)
+                dataset[chunk.start : chunk.stop] = values
+            if chunk.stop == length:
+                self.close()
+
+
+def prediction_paths(files: Sequence[str], folder: Path, overwrite: bool) -> list[Path]:
+    """The file of predictions for each input file; inputs from several folders get subfolders of those names.
+
+    Raises:
+        OptionsError: If two inputs would get the same file, or one exists that may not be overwritten.
+    """
+    inputs = [Path(os.path.abspath(file)) for file in files]
+    common = os.path.commonpath([path.parent for path in inputs])
+    paths = [folder / path.parent.relative_to(common) / f"{path.stem}_{PREDICTIONS}.h5" for path in inputs]
+    seen: set[Path] = set()
+    for path in paths:
+        if path in seen:
+            raise OptionsError(f"--predict: two files would both be written to {path}: name each once, or rename one")
+        if path.exists() and not overwrite:
+            raise OptionsError(f"{path} is there: give --overwrite, or name another --output")
+        seen.add(path)
+    return paths
