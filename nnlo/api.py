@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from types import ModuleType
 from typing import Any
@@ -23,6 +24,7 @@ from nnlo.logs import configure_logging
 from nnlo.manager.prediction import Predictor
 from nnlo.manager.sharing import broadcast_model
 from nnlo.model import ModelSource, user_code
+from nnlo.optim import name_optimizer
 from nnlo.options import build_options
 from nnlo.runtime.launcher import is_launched, launched_rank
 from nnlo.training.callbacks import Callback
@@ -35,7 +37,7 @@ from nnlo.training.seeds import get_random_state, set_random_state
 #: Options of TrainingDriver that name a model or data, or that make it do something other than train.
 _DRIVER_OPTIONS = ("model_params", "data", "evaluate", "predict", "dry_run", "check_data")
 #: Options for which `Algo` and `MPIManager` take objects too.
-_ALGO_OBJECTS = ("loss", "optimizer", "metrics")
+_ALGO_OBJECTS = ("loss", "metrics")
 _MANAGER_OBJECTS = ("schedule", "early_stopping", "target_metric", "train_split")
 _PREDICTION_OPTIONS = ("batch", "device", "max_gpus", "features_name", "feature_columns", "sample_axis")
 
@@ -87,8 +89,9 @@ def fit(
     options = {name: value for name, value in options.items() if value is not None}
     algo_objects = _pop_objects(options, _ALGO_OBJECTS)
     changes = _pop_objects(options, _MANAGER_OBJECTS)
+    optimizers = _pop_objects(options, ("optimizer", "worker_optimizer"))
     command_line = command()
-    options = command_line.checked(options)
+    options = command_line.checked(options) | {name: name_optimizer(value) for name, value in optimizers.items()}
     if options.keys() & {"log_level", "log_file"}:
         output = build_options(OutputArguments, options)
         configure_logging(output.level, output.log_file, launched_rank())
@@ -102,7 +105,8 @@ def fit(
         get_scheduler=scheduler,
     )
     with _keep_random_state():
-        resolved = ResolvedConfig.of(command_line, options, ModelSource(module, module.__name__, "fit()"), algo_objects)
+        resolved = ResolvedConfig.of(command_line, options, ModelSource(module, module.__name__, "fit()"))
+        resolved = replace(resolved, algo_objects=algo_objects)
         return build_manager(command_line, options, _choose_comm(comm), resolved, **changes).train_in_place(model)
 
 

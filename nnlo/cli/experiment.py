@@ -28,7 +28,7 @@ from nnlo.training.config.core import OptimizerArguments, modes_with_option
 
 EXCLUDED_OPTIONS = (
     "output", "trial_name", "overwrite", "checkpoint", "restore", "record", "replay", "config", "evaluate", "csv",
-    "jsonl", "save_best", "dry_run", "check_data",
+    "jsonl", "save_best", "dry_run", "check_data", "predict",
 )  # fmt: skip
 """Options of training that an experiment's runs cannot have, since their results go to the experiment's own folder."""
 

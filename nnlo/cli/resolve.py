@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
+
+from torch.utils.data import DataLoader
 
 from nnlo.algos import MODES, SHARED
 from nnlo.cli.command import Command
-from nnlo.data.h5 import H5Data
+from nnlo.data import Data, H5Data, as_data
 from nnlo.data.prepare import prepare, preparers, ready
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
@@ -18,6 +21,7 @@ from nnlo.optim.flat_optimizer import SETTING_ALIASES
 from nnlo.options import Options, build_options, flag_of
 from nnlo.runtime.launcher import launched_rank
 from nnlo.training.algo import Algo
+from nnlo.training.callbacks import Callback
 from nnlo.training.config.applicable import drop_conflicting_defaults, drop_inapplicable
 from nnlo.training.config.callbacks import CallbackArguments
 from nnlo.training.config.checkpoint import CheckpointArguments
@@ -41,6 +45,7 @@ from nnlo.training.config.run_config import RunConfig
 from nnlo.training.config.weights import WeightsArguments
 from nnlo.training.profiling.session import MonitoringArguments
 from nnlo.training.replay import ReplayArguments
+from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
 from nnlo.version import __version__
 
 PROG = "TrainingDriver"
@@ -163,6 +168,24 @@ def _find_data_lists(
     return lists.train_list, None if splits else lists.test_list, preparers[name].suits
 
 
+def is_file_list(data: object) -> bool:
+    """Whether `data` names files: by a path, a glob, or a list of them."""
+    names = data if isinstance(data, (list, tuple)) and data else [data]
+    return all(isinstance(name, (str, os.PathLike)) for name in names)
+
+
+def _find_datasets(data: DataArguments, source: ModelSource, seed: int) -> tuple[Any, Any] | None:
+    """The training and validation data of get_datasets(); None without it, or if the options name training data.
+
+    All ranks call it with the same random numbers, so that they agree on a random split.
+    """
+    if data.data is not None or data.train_data is not None or source.get_hook("get_datasets") is None:
+        return None
+    seed_everything(derive_seed(seed, SeedPurpose.SPLIT))
+    train, val = source.datasets
+    return train, data.val_data or val
+
+
 def _no_data_error(source: ModelSource) -> OptionsError:
     """The error if no training data were given and none are at hand for the model."""
     names = source.data_sets
@@ -183,6 +206,9 @@ class ResolvedConfig:
 
     Attributes:
         dataset_defaults: The default options of the data set.
+        train_set: The training data, if they are not a list of files.
+        val_set: The same for validation.
+        algo_objects: Arguments of `Algo` that take the place of options.
     """
 
     source: ModelSource
@@ -190,14 +216,22 @@ class ResolvedConfig:
     val_list: Any
     dataset_defaults: Values
     layers: Sequence[Values]
+    train_set: Any = None
+    val_set: Any = None
+    algo_objects: Values = field(default_factory=dict)
 
     @classmethod
-    def of(cls, command_line: Command, user_options: Values) -> ResolvedConfig:
-        """Load the model, find its data, and add their defaults to the options. Raises OptionsError."""
-        source = load_model(build_options(ModelArguments, user_options).model)
+    def of(cls, command_line: Command, user_options: Values, source: ModelSource | None = None) -> ResolvedConfig:
+        """Load the model unless it is given, find its data, and add their defaults. Raises OptionsError."""
+        source = source or load_model(build_options(ModelArguments, user_options).model)
         evaluates = build_options(WeightsArguments, user_options).evaluate is not None
         splits = build_options(DataLoadingArguments, user_options).train_split is not None
         data = build_options(DataArguments, user_options)
+        if datasets := _find_datasets(data, source, build_options(TrainingArguments, user_options).seed):
+            train_list, val_list = (part if is_file_list(part) else None for part in datasets)
+            train_set, val_set = (None if is_file_list(part) else part for part in datasets)
+            layers = resolve_layers(command_line, source, {}, user_options)
+            return cls(source, train_list, val_list, {}, layers, train_set, val_set)
         train_list, val_list, dataset_defaults = _find_data_lists(data, source, splits, evaluates)
         layers = resolve_layers(command_line, source, dataset_defaults, user_options)
         return cls(source, train_list, val_list, dataset_defaults, layers)
@@ -211,17 +245,33 @@ class ResolvedConfig:
         return build_options(TrainingArguments, *self.layers)
 
     def algo(self) -> Algo:
-        return make_algo(build_options(ModelArguments, *self.layers), self.training, self.layers)
+        return make_algo(build_options(ModelArguments, *self.layers), self.training, self.layers, self.algo_objects)
+
+    def readers(self, files: H5Data) -> tuple[Data, Data | None]:
+        """The manager's `data` and `val_data`; `files` reads lists of files. Raises OptionsError and DataError."""
+        is_batch_chosen = any("batch" in layer for layer in self.layers)
+
+        def reader(dataset: Any, default_batch: int) -> Data:
+            has_own_batch = isinstance(dataset, (Data, DataLoader)) and not is_batch_chosen
+            return as_data(dataset, None if has_own_batch else default_batch)
+
+        data = files if self.train_set is None else reader(self.train_set, files.batch_size)
+        if self.val_set is not None:
+            return data, reader(self.val_set, data.batch_size)
+        return data, None if data is files or self.val_list is None else files
 
 
-def build_manager(command_line: Command, user_options: Values, comm: Any, **changes: Any) -> MPIManager:
+def build_manager(
+    command_line: Command, user_options: Values, comm: Any, resolved: ResolvedConfig | None = None, **changes: Any
+) -> MPIManager:
     """Build the manager of a training.
 
     Args:
-        line: The command line, which checks the model's defaults.
-        given: The options that the user has given.
+        command_line: Checks the model's defaults.
+        user_options: The options that the user has given.
         comm: The communicator to train on.
-        changes: Arguments of `MPIManager` that override the options.
+        resolved: The model and its data, if the options do not name them.
+        changes: Arguments of `MPIManager` that override the options; `callbacks` add to them.
 
     Raises:
         OptionsError: If the options cannot work.
@@ -230,10 +280,10 @@ def build_manager(command_line: Command, user_options: Values, comm: Any, **chan
         build_options(
             section, user_options
         )  # a wrong option is reported before the model is loaded or data are prepared
-    resolved = ResolvedConfig.of(command_line, user_options)
+    resolved = resolved or ResolvedConfig.of(command_line, user_options)
     layers = resolved.layers
     is_rank_zero = getattr(comm, "rank", 0) == 0
-    data = make_data(
+    files = make_data(
         build_options(DataArguments, *layers),
         build_options(DataLoadingArguments, user_options),
         resolved.source,
@@ -243,30 +293,36 @@ def build_manager(command_line: Command, user_options: Values, comm: Any, **chan
     arguments = {
         name: value for section in _RECORDED for name, value in build_options(section, *layers).recorded().items()
     }
-    arguments |= {"features_name": data.features_name, "labels_name": data.labels_name}
+    arguments |= {"features_name": files.features_name, "labels_name": files.labels_name}
     train_list = changes.pop("train_list", resolved.train_list)
     val_list = changes.pop("val_list", resolved.val_list)
+    callbacks = changes.pop("callbacks", ())
+    callbacks = [callbacks] if isinstance(callbacks, Callback) else callbacks
     keywords = {
-        "callbacks": build_options(CallbackArguments, user_options).build(),
+        "callbacks": [*build_options(CallbackArguments, user_options).build(), *callbacks],
         "verbose": True,
         "arguments": arguments,
     }
     config = RunConfig.of(*layers, **{**keywords, **changes})
     weights = build_options(WeightsArguments, user_options).initial
     builder = ModelPytorch(comm, resolved.source, weights, **build_options(ModelArguments, *layers).model_params)
-    return MPIManager.from_config(config, comm, data, resolved.algo(), builder, train_list, val_list)
+    data, val_data = resolved.readers(files)
+    return MPIManager.from_config(config, comm, data, resolved.algo(), builder, train_list, val_list, val_data)
 
 
-def make_algo(model: ModelArguments, training: TrainingArguments, layers: Sequence[Values]) -> Algo:
+def make_algo(
+    model: ModelArguments, training: TrainingArguments, layers: Sequence[Values], objects: Values | None = None
+) -> Algo:
     """Build the algorithm. Raises OptionsError, also for an option of the user that the mode does not read."""
     check_mode_options(training.mode, layers[0])
     optimizer = build_options(OptimizerArguments, *layers)
+    objects = objects or {}
     has_optimizer = MODES[training.mode].needs_optimizer
     return Algo(
         optimizer.optimizer if has_optimizer else None,
         mode=training.mode,
-        loss=model.loss,
-        metrics=model.metrics or None,
+        loss=objects.get("loss", model.loss),
+        metrics=objects.get("metrics", model.metrics or None),
         validate_every=training.validate_every,
         amp=training.amp,
         clip_norm=optimizer.clip_norm if has_optimizer else None,

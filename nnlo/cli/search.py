@@ -161,7 +161,9 @@ class SearchConfig:
         train_split = build_options(DataLoadingArguments, self._options).train_split
         if self.search.n_fold > 1 and train_split is not None:
             raise OptionsError("--n-fold splits the data by itself: drop --train-split")
-        check_split(train_split, self.resolved.val_list, None)
+        check_split(train_split, self.resolved.val_list, self.resolved.val_set)
+        if self.search.fold_by == "files" and self.resolved.train_set is not None:
+            raise OptionsError("--fold-by files: get_datasets() returns no files: give --fold-by samples")
         if self.search.fold_by == "files":
             self._file_folds()
 
@@ -175,6 +177,8 @@ class SearchConfig:
         if self.search.fold_by == "files":
             files = self._file_folds()[fold.number]
             return {"train_list": list(files.train_files), "val_list": list(files.val_files), "train_split": None}
+        if self.resolved.train_set is not None:
+            return {"val_list": None}
         return {"train_list": pool_files(self.resolved.train_list, self.resolved.val_list), "val_list": None}
 
     def _metric_names(self) -> list[str]:
@@ -183,7 +187,7 @@ class SearchConfig:
         splits_data = (
             self.search.n_fold > 1 or build_options(DataLoadingArguments, self._options).train_split is not None
         )
-        validates = splits_data or self.resolved.val_list is not None
+        validates = splits_data or self.resolved.val_list is not None or self.resolved.val_set is not None
         return [*names, *(f"val_{name}" for name in names if validates)]
 
     # A single trial.
@@ -207,9 +211,14 @@ class SearchConfig:
         """Build the manager of a trial, or of one of its folds, on the ranks of `comm`."""
         overrides = {"output": None, "verbose": False, "report": False, "checkpoint": None, **self.device_options}
         overrides |= options
+        trial_options = self.trial_options(parameters)
+        resolved = None
+        if self.resolved.train_set is not None or self.resolved.val_set is not None:  # loaded once for all trials
+            resolved = self.resolved.with_options(self._parser, trial_options)
         if self.search.n_fold > 1:
             overrides |= self._fold_data(options["train_split"])
-        return build_manager(self._parser, self.trial_options(parameters), comm, **overrides)
+            resolved = resolved and replace(resolved, val_set=None)
+        return build_manager(self._parser, trial_options, comm, resolved, **overrides)
 
     def trial_command(self, trial: Trial) -> str:
         """The shell command that trains a trial again, on as many ranks as trained it or one of its folds."""

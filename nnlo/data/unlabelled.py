@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -118,14 +118,13 @@ class DatasetInputs:
         return 1 if isinstance(self._data, IterableDataset) else len(self._data)
 
     def read(self, start: int, stop: int, batch: int, dtype: torch.dtype) -> Iterator[Any]:
-        """The inputs of the model for the rows [start, stop), batch by batch; the second of a pair is the labels."""
+        """The batches of the rows [start, stop), with their labels if the samples have any."""
         data = self._data
         if isinstance(data, (Tensor, np.ndarray)):
             return (_copy_rows(data, slice(first, first + batch), dtype) for first in range(start, stop, batch))
         rows = None if isinstance(data, IterableDataset) else range(start, stop)
         size = None if self._is_batched else batch
-        batches: Iterable[Any] = DataLoader(data, size, sampler=rows, collate_fn=self._collate)
-        return (item[0] if type(item) in (list, tuple) and len(item) <= 2 else item for item in batches)
+        return iter(DataLoader(data, size, sampler=rows, collate_fn=self._collate))
 
 
 def _takes_all_samples(loader: DataLoader[Any]) -> bool:

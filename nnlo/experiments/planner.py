@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -107,7 +108,9 @@ class ExperimentPlanner:
     def _metric_names(self, run: Run) -> set[str]:
         """The names of the metrics that the run will have."""
         manager = self._check_run(run)
-        return expected_metrics(manager.job, manager.val_list is not None or manager.job.train_split is not None)
+        job = manager.job
+        validates = manager.val_list is not None or job.train_split is not None or job.val_data is not job.data
+        return expected_metrics(job, validates)
 
     def _check_and_add_graph(self, run: Run) -> None:
         """Check the run, and add its graph to `graphs`, with its size in the name if one of another size has that."""
@@ -170,6 +173,7 @@ class ExperimentPlanner:
             if manager.job.train_split is not None:
                 raise OptionsError("train_split has no effect with 'evaluate_on: train': drop one of them")
             manager.val_list = manager.train_list
+            manager.job = replace(manager.job, val_data=copy.copy(manager.job.data))
         if "validate_every" not in run.options:
             interval = options.batches_between(manager.job.round_batches)
             manager.job = replace(manager.job, validate_every=interval)

@@ -119,9 +119,16 @@ class ModelSource:
         return self._call_optional("get_labels")
 
     @cached_property
-    def datasets(self) -> Any:
-        """What get_datasets() returns: the training and the validation data; None where the model has none."""
-        return self._call_optional("get_datasets")
+    def datasets(self) -> tuple[Any, Any]:
+        """The training and the validation data of get_datasets(), the latter perhaps None. Raises OptionsError."""
+        result = self._call_optional("get_datasets")
+        train, val = result if isinstance(result, (tuple, list)) and len(result) == 2 else (result, None)
+        if train is None or hasattr(train, "shape") or hasattr(val, "shape"):
+            raise OptionsError(
+                f"{self._description}: the training data and the validation data must each be a Dataset, a DataLoader, "
+                "HDF5 files or a pair of arrays: give (x, y), or TensorDataset(x) for no labels"
+            )
+        return train, val
 
     def get_hook(self, name: str) -> Callable[..., Any] | None:
         """The function `name` of the module, or None. Raises OptionsError if the name is not that of a function."""
