@@ -23,6 +23,7 @@ from workloads import ENDLESS, WORKLOADS, Workload
 SCRIPTS = Path(__file__).parent / "contenders"
 LIMIT, MEETING, DDP = "two loops", "two loops that meet", "DDP, gloo, 2 processes"
 BASES = (LIMIT, MEETING, DDP)
+FIT = "fit on a TensorDataset, allreduce"
 SGD = "--optimizer sgd --lr 0.01"
 
 #: The script in `contenders` with its flags, and the number of processes that count samples.
@@ -61,6 +62,8 @@ def commands(workload: Workload, listed: Path, wanted: Sequence[str]) -> dict[st
         found[name] = [sys.executable, str(SCRIPTS / script), workload.model, str(listed), *flags], processes
     for name, (line, workers) in MODES.items():
         found[name] = training(workload, listed, line, workers), 1 + workers
+    fitting = [sys.executable, str(SCRIPTS / "fitting.py"), workload.model, str(listed)]
+    found[FIT] = ["mpirun", "-np", "3", *fitting], 3
     return {name: run for name, run in found.items() if not wanted or name in (*wanted, *BASES)}
 
 
@@ -87,7 +90,9 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=2.0, help="that each contender computes in a round")
     parser.add_argument("--long-turns", action="store_true", help="one in a round, instead of many of 0.1 s")
     parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
-    parser.add_argument("--only", nargs="+", default=[], choices=[*PEERS, *MODES], help="beside what is compared with")
+    parser.add_argument(
+        "--only", nargs="+", default=[], choices=[*PEERS, *MODES, FIT], help="beside what is compared with"
+    )
     parser.add_argument("--out", type=Path, help="folder for throughput.json")
     arguments = parser.parse_args()
     everything, kind = {}, long_turns if arguments.long_turns else short_turns

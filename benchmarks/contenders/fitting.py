@@ -1,0 +1,40 @@
+"""One rank of `nnlo.fit` on a TensorDataset, without end; it averages gradients in every step, as DDP does.
+
+mpirun -np 3 python benchmarks/contenders/fitting.py mnist LIST FOLDER
+"""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
+from torch import nn
+from torch.utils.data import TensorDataset
+from training import Counting
+from workloads import ENDLESS, RATE, WORKLOADS, in_memory
+
+import nnlo
+from nnlo.comm.base import Transport
+
+
+def main() -> None:
+    name, listed, folder = sys.argv[1:]
+    workload = WORKLOADS[name]
+    Transport.trace = Counting(Path(folder))
+    nnlo.fit(
+        workload.build(),
+        TensorDataset(*in_memory(Path(listed))),
+        loss=nn.CrossEntropyLoss(),
+        optimizer=workload.optimizer,
+        lr=RATE,
+        batch=workload.batch,
+        epochs=ENDLESS,
+        mode="allreduce",
+        verbose=False,
+    )
+
+
+if __name__ == "__main__":
+    main()

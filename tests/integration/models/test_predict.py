@@ -1,0 +1,116 @@
+"""Predictions are the model's outputs in eval mode, in the order of the rows, however many ranks compute them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import h5py
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, IterableDataset, SubsetRandomSampler, TensorDataset
+
+import nnlo
+from nnlo.cli.predict import write_predictions
+from nnlo.cli.resolve import command
+from nnlo.comm.virtual import VirtualWorld
+from nnlo.errors import DataError, OptionsError
+from tests.support.driving import write_h5
+
+X = torch.randn(103, 5, generator=torch.Generator().manual_seed(0))
+Y = X.argmax(1)
+MODEL_FILE = """
+import torch
+
+class Difference(torch.nn.Linear):
+    def forward(self, right, left):
+        return super().forward(right - left)
+
+def get_model(kind="linear"):
+    return {"linear": torch.nn.Linear, "difference": Difference}[kind](5, 2)
+"""
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(X)
+
+
+class TwoHeads(nn.Linear):
+    def forward(self, x, labels=None):
+        return {"loss": x.sum(), "logits": super().forward(x), "features": (x, None)}
+
+
+DATA = {
+    "tensor": X,
+    "array": X.double().numpy(),
+    "pair": (X, Y),
+    "no labels": TensorDataset(X),
+    "shuffled": DataLoader(TensorDataset(X, Y), 7, shuffle=True, drop_last=True),
+    "dicts": [{"input": x, "label": y} for x, y in zip(X, Y, strict=True)],
+    "stream": Stream(),
+}
+
+
+@pytest.mark.parametrize("ranks", [1, 3])
+@pytest.mark.parametrize("kind", DATA)
+def test_rows_are_in_order(kind, ranks):
+    model = nn.Sequential(nn.Linear(5, 2), nn.Dropout())
+    predictions = nnlo.predict(model, DATA[kind], batch=4, comm=VirtualWorld(ranks) if ranks > 1 else None)
+    torch.testing.assert_close(predictions, model[0](X))
+    assert model.training
+
+
+def test_several_outputs_are_named():
+    model = TwoHeads(5, 2)
+    torch.testing.assert_close(nnlo.predict(model, X, batch=10), {"logits": model(X)["logits"], "features/0": X})
+
+
+def test_a_sampler_is_refused():
+    with pytest.raises(DataError, match="has no order of rows"):
+        nnlo.predict(nn.Linear(5, 2), DataLoader(X, sampler=SubsetRandomSampler([1, 2])))
+
+
+@pytest.fixture
+def model(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("net.py").write_text(MODEL_FILE)
+    model = nn.Linear(5, 2)
+    torch.save(model.state_dict(), "w.pt")
+    return model
+
+
+def write(*flags):
+    options = command().parse(["--model", "net.py", "--weights", "w.pt", "--batch", "3", "--output", "out", *flags])
+    return write_predictions(command(), options, VirtualWorld(3))
+
+
+def read(path):
+    with h5py.File(path) as file:
+        return torch.from_numpy(file["predictions"][:])
+
+
+def test_each_file_gets_a_file_of_predictions(model):
+    Path("more").mkdir()
+    parts = {"a.h5": X[:90], "empty.h5": X[:0], "more/a.h5": X[90:]}
+    for name, x in parts.items():
+        write_h5(name, features=x.numpy())
+    paths = write("--predict", *parts)
+    assert list(map(str, paths)) == ["out/a_predictions.h5", "out/empty_predictions.h5", "out/more/a_predictions.h5"]
+    assert len(read(paths[1])) == 0
+    torch.testing.assert_close(torch.cat([read(paths[0]), read(paths[2])]), model(X))
+    with pytest.raises(OptionsError, match="give --overwrite"):
+        write("--predict", "a.h5")
+
+
+def test_the_members_of_a_group_go_to_forward_by_name(model):
+    write_h5("a.h5", **{"features/left": X.numpy(), "features/right": 3 * X.numpy()})
+    [path] = write("--predict", "a.h5", "--model-params", "kind=difference")
+    torch.testing.assert_close(read(path), model(2 * X))
+
+
+def test_features_that_do_not_fit_leave_no_file(model):
+    write_h5("a.h5", features=X[:, :4].numpy())
+    with pytest.raises(OptionsError, match=r"predicting for a\.h5: .*shapes"):
+        write("--predict", "a.h5")
+    assert not list(Path().glob("out/*"))

@@ -1,0 +1,83 @@
+"""`nnlo.fit`, `nnlo.predict` and `--predict` over real mpirun, and the examples that use them."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import h5py
+import pytest
+import torch
+
+from nnlo.model import load_model
+from tests.mpi.launch import environment, launch
+from tests.support.driving import write_h5
+
+pytestmark = pytest.mark.slow
+
+EXAMPLES = Path(__file__).parents[2] / "examples"
+PROGRAM = """
+import torch
+import nnlo
+from nnlo.comm import world_comm
+
+def build(seed):
+    torch.manual_seed(seed)
+    model = torch.nn.Sequential(torch.nn.Linear(5, 3), torch.nn.Linear(3, 3).requires_grad_(False))
+    model.register_buffer("offset", torch.randn(3), persistent=False)
+    return model
+
+x = torch.randn(40, 5, generator=torch.Generator().manual_seed(9))
+y = x[:, :3].argmax(1)
+expected = build(0)
+optimizer = torch.optim.SGD(expected[0].parameters(), lr=0.1)
+model = build(world_comm().rank)
+for options in ({"synchronous": True}, {"mode": "allreduce"}):
+    history = nnlo.fit(model, (x, y), optimizer=torch.optim.SGD, lr=0.1, batch=20, epochs=3, **options)
+    for _ in range(3):
+        optimizer.zero_grad()
+        torch.nn.functional.cross_entropy(expected(x), y).backward()
+        optimizer.step()
+    assert len(history["epochs"]) == 3
+    torch.testing.assert_close(model.state_dict(), expected.state_dict())
+    assert torch.equal(model.offset, expected.offset)
+torch.testing.assert_close(nnlo.predict(model, x, batch=3), expected(x))
+print("agrees")
+"""
+
+
+def test_all_ranks_start_from_rank_0_and_end_with_the_trained_model(tmp_path):
+    (tmp_path / "program.py").write_text(PROGRAM)
+    result = launch(3, tmp_path / "program.py", cwd=tmp_path)
+    assert (result.code, result.stdout.count("agrees")) == (0, 3), result
+    assert [path.name for path in tmp_path.iterdir()] == ["program.py"]
+
+
+def test_ranks_share_a_prediction(tmp_path):
+    model = load_model("mlp").get_model(inputs=8, hidden=4).eval()
+    torch.save(model.state_dict(), tmp_path / "w.pt")
+    x = torch.randn(1234, 8)
+    write_h5(tmp_path / "a.h5", features=x.numpy())
+    flags = "--model mlp --model-params inputs=8,hidden=4 --weights w.pt --batch 10 --predict a.h5"
+    result = launch(3, ["TrainingDriver", *flags.split()], cwd=tmp_path)
+    assert result.code == 0 and "1234/1234" in result.stderr, result
+    with h5py.File(tmp_path / "a_predictions.h5") as file:
+        torch.testing.assert_close(torch.from_numpy(file["predictions"][:]), model(x))
+
+
+@pytest.mark.parametrize("example", ["language_model.py", "vae.py"])
+def test_an_example_learns(example, tmp_path):
+    result = launch(3, EXAMPLES / example, cwd=tmp_path, timeout=100)
+    assert result.code == 0, result
+    first, last = map(float, result.stdout.split("validation loss from ")[1].split()[0:3:2])
+    assert last < 0.9 * first
+
+
+def test_torchrun_is_refused_with_the_line_for_mpirun(tmp_path):
+    variables = {**environment(), "TORCHELASTIC_RUN_ID": "none", "WORLD_SIZE": "2", "RANK": "0"}
+    driver = os.path.join(sys.prefix, "bin", "TrainingDriver")
+    result = subprocess.run([driver, "--epochs", "1"], env=variables, cwd=tmp_path, capture_output=True, timeout=120)
+    [line] = result.stderr.decode().splitlines()
+    assert result.returncode == 2 and "torchrun" in line and line.endswith("mpirun -np 3 TrainingDriver --epochs 1")
