@@ -264,6 +264,10 @@ class Transport(ABC):
     def offload(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
         """Run `work` in the background, one task at a time per `name`. Gradients need the caller's own thread."""
 
+    def run_exclusive(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
+        """Like `offload`, but no other rank of this process runs meanwhile."""
+        return self.offload(work, name, samples)
+
     @abstractmethod
     async def wait(self, sources: Sequence[Waitable], deadline: float | None = None) -> list[Waitable]:
         """Wait until a source is ready.

@@ -7,6 +7,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import TypeVar
@@ -94,6 +95,11 @@ class LocalTransport(VirtualTransport):
 
     def offload(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
         return self.world.start(self.trace.wrap(work, name, samples), name, self.process)
+
+    def run_exclusive(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
+        future: Future[T] = Future()
+        future.set_result(self.trace.wrap(work, name, samples)())
+        return ThreadTask(future)
 
 
 def has_virtual_clock(world: World) -> bool:
