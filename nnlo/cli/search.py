@@ -42,6 +42,7 @@ from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.io.atomic import merge_write_errors
+from nnlo.training.metric_monitor import MeasuredNames
 
 #: Options that no trial's result depends on. They are not stored, and may differ when a search is resumed.
 JOB_OPTIONS = {
@@ -179,12 +180,11 @@ class SearchConfig:
 
     def _metric_names(self) -> list[str]:
         """The names of the losses and metrics that a trial reports."""
-        names = ["loss", *(metric.name for metric in self.resolved.algo().metrics)]
         splits_data = (
             self.search.n_fold > 1 or build_options(DataLoadingArguments, self._options).train_split is not None
         )
         validates = splits_data or self.resolved.val_list is not None
-        return [*names, *(f"val_{name}" for name in names if validates)]
+        return MeasuredNames(self.resolved.algo().metrics, validates)
 
     # A single trial.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -48,6 +48,7 @@ class RunResult:
         points: The metrics over time; on a graph, `nodes` in a point holds those of each worker.
         epochs: The epochs of the history, without the entries of single ranks.
         virtual: Whether the run was on the virtual clock.
+        metric_modes: "min", "max" or None for the user's metrics whose names do not tell; not in the file if empty.
     """
 
     name: str
@@ -58,6 +59,7 @@ class RunResult:
     points: Sequence[Point]
     epochs: Sequence[Point]
     virtual: bool = False
+    metric_modes: Mapping[str, str | None] = field(default_factory=dict)
 
     @property
     def is_complete(self) -> bool:
@@ -80,18 +82,21 @@ class RunResult:
     def best(self, metric: str) -> float:
         """The best value of the run, which is the smallest for a loss or a distance.
 
-        For NODE_COUNTERS it is the last value, and for a user's own metric NaN.
+        For NODE_COUNTERS it is the last value, and NaN for a user's own metric of unknown direction.
         """
         if metric in NODE_COUNTERS:
             return metric_value(self.last, metric)
         values = [value for point in self.points if math.isfinite(value := metric_value(point, metric))]
-        if not values or ":" in metric:  # the direction of a user's own metric is unknown
+        mode_by_name = None if ":" in metric else "max" if is_higher_better(metric) else "min"
+        mode = self.metric_modes.get(metric.removeprefix("val_"), mode_by_name)
+        if not values or mode is None:
             return math.nan
-        return float(max(values) if is_higher_better(metric) else min(values))
+        return float(max(values) if mode == "max" else min(values))
 
     def write(self, path: Path) -> None:
+        fields = {name: value for name, value in vars(self).items() if value or name != "metric_modes"}
         with atomic_write(path) as scratch:
-            scratch.write_text(json.dumps(_to_strict_json(vars(self)), indent=1) + "\n", encoding="utf-8")
+            scratch.write_text(json.dumps(_to_strict_json(fields), indent=1) + "\n", encoding="utf-8")
 
 
 def read_result(path: Path) -> RunResult:
@@ -124,6 +129,7 @@ def result_from_history(run: Run, history: Mapping[str, Any], virtual: bool) -> 
         add_running_totals(points, epochs),
         epochs,
         virtual,
+        history["arguments"].get("metric_modes", {}),
     )
 
 

@@ -16,11 +16,11 @@ from typing import Any
 
 from nnlo.errors import OptionsError
 from nnlo.training.metric_monitor import (
-    LESS_IS_BETTER,
-    MORE_IS_BETTER,
     canonical_metric_name,
     check_mode,
+    find_metric_name,
     infer_mode,
+    known_mode,
     resolve_metric_name,
 )
 
@@ -50,21 +50,23 @@ class FigureOfMerit:
     def __post_init__(self) -> None:
         """Raises OptionsError if a metric has the wrong direction, such as the largest loss."""
         check_mode(self.mode, FLAG)
-        metric = self.name.removeprefix("val_")
-        if metric in (*LESS_IS_BETTER, *MORE_IS_BETTER) and self.mode != infer_mode(self.name, FLAG):
-            corrected = f"{self.name},{infer_mode(self.name, FLAG)}"
+        self._check_direction(known_mode(self.name))
+
+    def _check_direction(self, expected: str | None) -> None:
+        if expected not in (None, self.mode):
+            corrected = f"{self.name},{expected}"
             raise OptionsError(f"{FLAG} {self}: {self.mode} looks for the worst {self.name}: write '{corrected}'")
 
     def __str__(self) -> str:
         return f"{self.name},{self.mode}"
 
     def check(self, measured: Collection[str]) -> None:
-        """Raises OptionsError if this metric is not among those that a run records, `measured`."""
-        resolve_metric_name(self.name, measured, FLAG)
+        """Raises OptionsError if this metric is not among those that a run records, or has the wrong direction."""
+        self._check_direction(known_mode(resolve_metric_name(self.name, measured, FLAG), measured))
 
     def value_of(self, entry: Mapping[str, Any]) -> float:
         """The metric's value in the history entry of an epoch; NaN if it is missing."""
-        value = entry.get(self.name)
+        value = entry.get(find_metric_name(self.name, entry) or self.name)
         return math.nan if value is None else float(value)
 
     def cost(self, value: float) -> float:

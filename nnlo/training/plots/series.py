@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from nnlo.training.formatting import is_finite_number
-from nnlo.training.metric_monitor import MORE_IS_BETTER
+from nnlo.training.metric_monitor import known_mode
 from nnlo.training.recorder import split_metrics
 
 History = Mapping[str, Any]
@@ -55,11 +55,12 @@ class VoteShares(NamedTuple):
 
 
 class Curve(NamedTuple):
-    """Values at positions on the horizontal axis; NaN is a gap."""
+    """Values at positions on the horizontal axis; NaN is a gap. `mode` is that of a user's metric."""
 
     name: str
     positions: list[float]
     values: list[float]
+    mode: str | None = None
 
     @property
     def finite_values(self) -> list[float]:
@@ -117,13 +118,14 @@ def metric_curve(history: History, name: str, axis: XAxis = EPOCHS) -> Curve:
 
 def train_val_curves(history: History, name: str, axis: XAxis = EPOCHS) -> tuple[Curve, Curve]:
     """A loss or metric in training and in validation; the latter at every validation if there are more than epochs."""
-    train_curve = metric_curve(history, name, axis)
+    mode = (history.get("arguments") or {}).get("metric_modes", {}).get(name)
+    train_curve = metric_curve(history, name, axis)._replace(mode=mode)
     key = f"val_{name}"
     points = history.get("validations") or ()
     if len(points) <= len(history["epochs"]):
-        return train_curve, metric_curve(history, key, axis)
+        return train_curve, metric_curve(history, key, axis)._replace(mode=mode)
     values = [read_number(point, lambda point: point[key]) for point in points]
-    return train_curve, Curve(key, [_position_of(point, axis) for point in points], values)
+    return train_curve, Curve(key, [_position_of(point, axis) for point in points], values, mode)
 
 
 def training_set_curve(history: History, name: str, axis: XAxis = EPOCHS) -> Curve:
@@ -142,7 +144,7 @@ def metric_names(history: History) -> list[str]:
 
 def find_best_point(curve: Curve) -> tuple[float, float] | None:
     """The position and the value at which a curve is best, for unknown metrics the lowest; None if it has no values."""
-    sign = -1 if curve.name.removeprefix("val_") in MORE_IS_BETTER else 1
+    sign = -1 if (curve.mode or known_mode(curve.name)) == "max" else 1
     candidates = [
         (sign * value, x, value) for x, value in zip(curve.positions, curve.values, strict=True) if value == value
     ]
