@@ -1,27 +1,65 @@
-"""Metrics, which are measured along with the loss. Each is a sum over samples, reported as sum / samples."""
+"""Metrics: sums over samples, reported as sum / samples, and metrics that only a whole data set has."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import copy
+import re
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
+from itertools import repeat
+from numbers import Real
+from typing import Any
 
+import torch
 import torch.nn.functional as F
-from torch import Tensor
+from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
+from nnlo.model.class_scores import F1, Auc
 from nnlo.model.labels import (
     AccuracyLabels,
     ElementLabels,
     LabelRule,
     LabelsError,
+    ProbabilityLabels,
     Tensors,
     TopKLabels,
     first_tensor,
     is_single_logit,
 )
 from nnlo.model.losses import Loss
-from nnlo.model.user_code import check_name, load_function
+from nnlo.model.user_code import check_name, load_object, user_code
 from nnlo.registry import Registry
+
+#: The keys of an epoch or a validation in the history that no metric may take.
+RESERVED_NAMES = frozenset(
+    [
+        "loss",
+        "epoch",
+        "seconds",
+        "samples",
+        "updates",
+        "bytes",
+        "bytes_up",
+        "bytes_down",
+        "refused",
+        "refused_samples",
+        "late",
+        "late_samples",
+        "skipped",
+        "skipped_samples",
+        "staleness",
+        "samples_per_second",
+        "lr",
+        "ranks",
+        "training_set",
+        "nodes",
+        "consensus",
+        "consensus_max",
+        "distances",
+    ]
+)
 
 
 @dataclass(frozen=True)
@@ -29,13 +67,17 @@ class Metric:
     """A metric: (output, labels) -> scalar tensor, the sum over the samples of the batch.
 
     If there are several outputs, it is that of the first. A sample with several positions, such as pixels, counts with
-    their mean. A single output above `threshold`, which is 0 for logits, means the second of two classes.
+    their mean. A single output above `threshold`, which is 0 for logits, means the second of two classes;
+    with `is_multilabel`, each of several outputs is such a decision. `mode` is "min" or "max" if it is known which is
+    better.
     """
 
     name: str
-    function: Callable[..., Tensor]
+    function: Callable[..., Any]
     labels: LabelRule
     threshold: float = 0.0
+    is_multilabel: bool = False
+    mode: str | None = None
 
     def __call__(self, output: Tensors, target: Tensors) -> Tensor:
         labels = first_tensor(target)
@@ -51,14 +93,38 @@ class Metric:
         except LabelsError as error:
             error.fix = f"choose other --metrics: {format_other_metrics(self)} (metric '{self.name}')"
             raise
-        return self.function(output, prepared, self.threshold)
+        scores: Tensor = self.function(output, prepared, self.threshold)
+        return scores
 
 
 class CustomMetric(Metric):
-    """A user's function: (all outputs, all labels) -> scalar tensor, the mean over the samples."""
+    """A user's function: (all outputs, all labels) -> number or scalar tensor, the mean over the samples."""
 
     def __call__(self, output: Tensors, target: Tensors) -> Tensor:
-        return self.function(output, target) * first_tensor(target).shape[0]
+        value = self.function(output, target)
+        mean: Tensor = torch.tensor(value, dtype=torch.float64) if isinstance(value, Real) else value
+        return mean * first_tensor(target).shape[0]
+
+
+class DatasetMetric(Metric):
+    """A metric that is no mean over samples, such as AUC. `function` is its subclass of `ClassScore`."""
+
+    def make_accumulator(self, output: Tensors) -> Any:
+        """A new object with `update` and `compute`, for one pass over data; `output` is that of the first batch."""
+        return self.function(self.threshold, self.is_multilabel)
+
+
+class ObjectMetric(DatasetMetric):
+    """A user's object with `update(all outputs, all labels)`, `compute()` and `reset()`. Only copies are used."""
+
+    def make_accumulator(self, output: Tensors) -> Any:
+        accumulator: Any = copy.deepcopy(self.function)
+        if isinstance(accumulator, nn.Module):
+            for module in accumulator.to(first_tensor(output).device).modules():
+                if hasattr(module, "distributed_available_fn"):  # torchmetrics would wait for ranks that never compute
+                    vars(module)["distributed_available_fn"] = lambda: False
+        accumulator.reset()
+        return accumulator
 
 
 class _UncheckedLabels:
@@ -98,15 +164,17 @@ def _squared_error(output: Tensor, target: Tensor, threshold: float) -> Tensor:
     return F.mse_loss(output, target, reduction="none")
 
 
-def _register(name: str, function: Callable[[Tensor, Tensor, float], Tensor], labels: LabelRule, *aliases: str) -> None:
-    METRICS.register(name, Metric(name, function, labels), aliases)
+def _register(metric: Metric, *aliases: str) -> None:
+    METRICS.register(metric.name, metric, aliases)
 
 
-_register("acc", _accuracy, AccuracyLabels(), "accuracy")
-_register("binary_acc", _binary_accuracy, ElementLabels(), "binary_accuracy")
-_register("top5", _top5, TopKLabels(5), "top_k_categorical_accuracy")
-_register("mae", _absolute_error, ElementLabels(), "mean_absolute_error")
-_register("mse", _squared_error, ElementLabels(), "mean_squared_error")
+_register(Metric("acc", _accuracy, AccuracyLabels(), mode="max"), "accuracy")
+_register(Metric("binary_acc", _binary_accuracy, ElementLabels(), mode="max"), "binary_accuracy")
+_register(Metric("top5", _top5, TopKLabels(5), mode="max"), "top_k_categorical_accuracy")
+_register(Metric("mae", _absolute_error, ElementLabels(), mode="min"), "mean_absolute_error")
+_register(Metric("mse", _squared_error, ElementLabels(), mode="min"), "mean_squared_error")
+_register(DatasetMetric("auc", Auc, _UncheckedLabels(), mode="max"))
+_register(DatasetMetric("f1", F1, _UncheckedLabels(), mode="max"))
 
 
 def get_metric(name: str, threshold: float = 0.0) -> Metric:
@@ -116,7 +184,7 @@ def get_metric(name: str, threshold: float = 0.0) -> Metric:
     """
     check_name("metrics", name)
     if ":" in name:
-        return _load_custom_metric(name)
+        return _wrap(name, _load(name))
     return replace(METRICS[name], threshold=threshold)
 
 
@@ -125,14 +193,106 @@ def format_other_metrics(metric: Metric) -> str:
     return f"{', '.join(name for name in METRICS if name != metric.name)} or module:function"
 
 
-def _load_custom_metric(spec: str) -> Metric:
-    """The metric that 'package.module:callable' or 'file.py:callable' names, which is also its name in histories."""
+def get_metrics(specs: Iterable[Any] | Mapping[str, Any], loss: Loss) -> tuple[Metric, ...]:
+    """The metrics that a user asks for, each once, in the order given.
+
+    Args:
+        specs: Names, 'module:callable', functions of (output, labels), objects with `update`, `compute` and `reset`,
+            or collections of such objects; as a dict, with their names in histories as its keys.
+        loss: Tells how outputs stand for classes.
+
+    Raises:
+        OptionsError: If one is none of these, or if its name cannot be used.
+    """
+    if isinstance(specs, str):
+        raise OptionsError(f"metrics must be a list of names: give ['{specs}']")
+    if callable(specs) or _is_accumulator(specs):
+        specs = [specs]
+    if not isinstance(specs, Iterable):
+        raise OptionsError(f"metrics must be a list or a dict, not {specs!r}")
+    metrics: dict[str, Metric] = {}
+    for position, (name, spec) in enumerate(specs.items() if isinstance(specs, Mapping) else zip(repeat(None), specs)):
+        for metric in _expand(name, spec, position + 1, loss):
+            _check_metric_name(metric.name)
+            is_loaded_again = ":" in metric.name and spec == metric.name
+            if metrics.setdefault(metric.name, metric).function is not metric.function and not is_loaded_again:
+                raise OptionsError(f"two metrics are called '{metric.name}': give metrics as a dict, {{name: metric}}")
+    return tuple(metrics.values())
+
+
+def batch_metrics(metrics: Iterable[Metric]) -> tuple[Metric, ...]:
+    """Those of the metrics that are sums over batches: the only ones that training measures."""
+    return tuple(metric for metric in metrics if not isinstance(metric, DatasetMetric))
+
+
+def _expand(name: str | None, spec: Any, position: int, loss: Loss) -> list[Metric]:
+    """The metrics that one item stands for: several if it is a collection, such as torchmetrics' MetricCollection."""
+    if isinstance(spec, str) and ":" not in spec:
+        metric = replace(get_metric(spec, loss.threshold), is_multilabel=_is_multilabel(loss))
+        return [metric if name is None else replace(metric, name=name)]
+    target = _load(spec) if isinstance(spec, str) else _instantiate(spec, f"metric {position}")
+    if _is_accumulator(target) and hasattr(target, "items"):
+        prefix = "" if name is None else f"{name}_"
+        return [_wrap(prefix + key, member) for key, member in target.items()]
+    if name is None:
+        name = spec if isinstance(spec, str) else _default_name(target, position)
+    return [_wrap(name, target)]
+
+
+def _is_multilabel(loss: Loss) -> bool:
+    """Whether the loss takes each output for a decision of its own."""
+    classes = (nn.BCELoss, nn.BCEWithLogitsLoss, nn.MultiLabelSoftMarginLoss)
+    functions = (F.binary_cross_entropy, F.binary_cross_entropy_with_logits)
+    return (
+        isinstance(loss.labels, ProbabilityLabels) or isinstance(loss.function, classes) or loss.function in functions
+    )
+
+
+def _is_accumulator(target: object) -> bool:
+    return all(callable(getattr(target, method, None)) for method in ("update", "compute", "reset"))
+
+
+def _is_metric(target: object) -> bool:
+    return callable(target) or _is_accumulator(target)
+
+
+def _load(spec: str) -> Any:
+    """What 'package.module:callable' or 'file.py:callable' names."""
+    what = f"metric '{spec}'"
     if spec.startswith("val_"):
-        raise OptionsError(f"metric '{spec}': val_ is for validation metrics: rename it, or give ./{spec}")
-    return CustomMetric(spec, load_function(spec, f"metric '{spec}'"), _UncheckedLabels())
+        raise OptionsError(f"{what}: val_ is for validation metrics: rename it, or give ./{spec}")
+    return _instantiate(load_object(spec, what, "callable", fits=_is_metric), what)
 
 
-def get_metrics(names: Iterable[str], loss: Loss) -> tuple[Metric, ...]:
-    """The metrics of these names, each once, in the order given, with the loss's threshold. Raises OptionsError."""
-    metrics = [get_metric(name, loss.threshold) for name in names]
-    return tuple({metric.name: metric for metric in metrics}.values())
+def _instantiate(target: Any, what: str) -> Any:
+    """The user's function or object; for a class, an instance."""
+    with user_code(what):
+        instance = target() if isinstance(target, type) else target
+    if _is_metric(instance):
+        return instance
+    if isinstance(target, type):
+        raise OptionsError(f"{what}: a {target.__name__} cannot be called, give its class __call__(output, labels)")
+    raise OptionsError(
+        f"{what} is {target!r}: give a name, a function of (output, labels), or an object with update, compute and reset"
+    )
+
+
+def _wrap(name: str, target: Any) -> Metric:
+    """The metric that a user's function or object computes."""
+    mode = {True: "max", False: "min", None: None}.get(getattr(target, "higher_is_better", None))
+    kind = ObjectMetric if _is_accumulator(target) else CustomMetric
+    return kind(name, target, _UncheckedLabels(), mode=mode)
+
+
+def _default_name(target: Any, position: int) -> str:
+    """A function's name, an object's class in snake case, or for a lambda "metric_" and its position."""
+    target = target.func if isinstance(target, partial) else target
+    name = getattr(target, "__name__", None)
+    if name is None:
+        return re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "_", type(target).__name__).lower()
+    return f"metric_{position}" if name == "<lambda>" else str(name)
+
+
+def _check_metric_name(name: object) -> None:
+    if not isinstance(name, str) or not name or name.startswith("val_") or name in RESERVED_NAMES:
+        raise OptionsError(f"a metric cannot be called {name!r} in the history: give metrics as {{other name: metric}}")

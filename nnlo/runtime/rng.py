@@ -50,9 +50,8 @@ def has_random_draws(work: Callable[[], object]) -> bool:
 
 
 def _torch_generators() -> list[torch.Generator]:
-    """The generators of the CPU and of the GPU in use."""
-    gpu = [torch.cuda.default_generators[torch.cuda.current_device()]] if torch.cuda.is_initialized() else []  # type: ignore[no-untyped-call]
-    return [torch.default_generator, *gpu]
+    """The generators of the CPU and, once one is in use, of the GPUs."""
+    return [torch.default_generator, *torch.cuda.default_generators]
 
 
 def _fingerprint() -> tuple[object, ...]:

@@ -3,15 +3,32 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from nnlo.errors import OptionsError
-from nnlo.model import METRICS
+from nnlo.model import METRICS, Metric
+from nnlo.model.metrics import DatasetMetric, batch_metrics
 
-LESS_IS_BETTER = ("loss", "mae", "mse")
-MORE_IS_BETTER = ("acc", "binary_acc", "top5")
 _MODES = ("min", "max")
+
+
+class MeasuredNames(list[str]):
+    """The names of the losses and metrics that a run measures, as in histories.
+
+    Args:
+        metrics: The run's metrics.
+        validates: Whether it has validation data.
+
+    Attributes:
+        metrics: The metrics, by their names without val_.
+    """
+
+    def __init__(self, metrics: Sequence[Metric], validates: bool) -> None:
+        self.metrics = {metric.name: metric for metric in metrics}
+        super().__init__(["loss", *(metric.name for metric in batch_metrics(metrics))])
+        if validates:
+            self.extend(f"val_{name}" for name in ("loss", *self.metrics))
 
 
 @dataclass(frozen=True)
@@ -50,23 +67,47 @@ def make_monitor(name: str, mode: str | None, measured: Collection[str], flag: s
         OptionsError: If it is not measured, or if its kind does not determine the mode.
     """
     canonical_name = resolve_metric_name(name, measured, flag)
-    return MetricMonitor(canonical_name, mode or infer_mode(canonical_name, flag))
+    return MetricMonitor(canonical_name, mode or infer_mode(canonical_name, flag, measured))
 
 
 def resolve_metric_name(name: str, measured: Collection[str], flag: str) -> str:
     """The name of a loss or metric in histories. Raises OptionsError, naming `flag`, if it is not measured."""
+    if (key := find_metric_name(name, measured)) is not None:
+        return key
+    hint = "; val_ metrics need --val-data" if not any(key.startswith("val_") for key in measured) else ""
+    if isinstance(measured, MeasuredNames) and isinstance(measured.metrics.get(name), DatasetMetric):
+        hint += f"; only validation measures {name}"
+    raise OptionsError(f"{flag} {name}: not measured: choose one of {', '.join(measured)}{hint}")
+
+
+def find_metric_name(name: str, names: Collection[str]) -> str | None:
+    """`name` if it is among `names`, else the one that is an alias of it, as a user's "accuracy" is of "acc"."""
     canonical_name = canonical_metric_name(name)
-    if canonical_name not in measured:
-        hint = "; val_ metrics need --val-data" if not any(key.startswith("val_") for key in measured) else ""
-        raise OptionsError(f"{flag} {name}: not measured: choose one of {', '.join(measured)}{hint}")
-    return canonical_name
+    aliases = (key for key in names if canonical_metric_name(key) == canonical_name)
+    return name if name in names else next(aliases, None)
 
 
-def infer_mode(name: str, flag: str) -> str:
-    """The mode, "min" or "max", of a built-in metric. Raises OptionsError, naming `flag`, for any other."""
+def known_mode(name: str, measured: Collection[str] = ()) -> str | None:
+    """Which is better for a loss or metric, "min" or "max": as its object says, else by its name; None if unknown."""
     kind = name.removeprefix("val_")
-    if kind in (*LESS_IS_BETTER, *MORE_IS_BETTER):
-        return "min" if kind in LESS_IS_BETTER else "max"
+    metric = measured.metrics.get(kind) if isinstance(measured, MeasuredNames) else None
+    if metric is not None and metric.mode is not None:
+        return metric.mode
+    return METRICS[kind].mode if kind in METRICS else "min" if kind == "loss" else None
+
+
+def custom_modes(metrics: Sequence[Metric]) -> dict[str, str | None]:
+    """The modes that the metrics' names do not tell; a name 'module:callable' stands for an unknown one."""
+    modes = {metric.name: metric.mode or known_mode(metric.name) for metric in metrics}
+    return {
+        name: mode for name, mode in modes.items() if mode != known_mode(name) or (mode is None and ":" not in name)
+    }
+
+
+def infer_mode(name: str, flag: str, measured: Collection[str] = ()) -> str:
+    """The `known_mode` of a loss or metric. Raises OptionsError, naming `flag`, if there is none."""
+    if mode := known_mode(name, measured):
+        return mode
     raise OptionsError(f"{flag} {name}: is less of it better, or more? give {name},min or {name},max")
 
 

@@ -18,6 +18,7 @@ class SeedPurpose(IntEnum):
     SPLIT = 3  # which samples are held out for validation: the same on every rank
     ALGORITHM = 4  # random choices of modes and codecs: one stream per rank, and one common to all
     PARTS = 5  # which samples belong to which worker, if they are split: the same on every rank
+    VALIDATION = 6  # whatever user code draws in a validation: the same in each, so that they can be compared
 
 
 def derive_seed(seed: int, purpose: SeedPurpose, peer: int = 0) -> int:

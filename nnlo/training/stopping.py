@@ -18,7 +18,7 @@ from typing import Any, ClassVar
 
 from nnlo.errors import OptionsError
 from nnlo.training.callbacks import Callback, Logs
-from nnlo.training.metric_monitor import LESS_IS_BETTER, MORE_IS_BETTER, canonical_metric_name, resolve_metric_name
+from nnlo.training.metric_monitor import canonical_metric_name, known_mode, resolve_metric_name
 
 Compare = Callable[[float, float], bool]
 _COMPARISONS: dict[str, Compare] = {"<": operator.lt, ">": operator.gt, "<=": operator.le, ">=": operator.ge}
@@ -46,7 +46,7 @@ class StoppingRule(Callback):
         self.reset()
 
     def check(self, measured: Collection[str]) -> None:
-        resolve_metric_name(self.metric, measured, self.flag)
+        self.metric = resolve_metric_name(self.metric, measured, self.flag)
 
     def on_test_end(self, logs: Logs) -> None:
         if self.metric.startswith("val_"):
@@ -87,11 +87,14 @@ class EarlyStopping(StoppingRule):
         self._check_direction()
         self.reset()
 
-    def _check_direction(self) -> None:
+    def check(self, measured: Collection[str]) -> None:
+        super().check(measured)
+        self._check_direction(measured)
+
+    def _check_direction(self, measured: Collection[str] = ()) -> None:
         """Raises OptionsError if the comparison has the wrong direction, such as > for a loss."""
-        kind = self.metric.removeprefix("val_")
         sign = self.comparison.removeprefix("~")
-        expected = "<" if kind in LESS_IS_BETTER else ">" if kind in MORE_IS_BETTER else sign
+        expected = {"min": "<", "max": ">", None: sign}[known_mode(self.metric, measured)]
         if sign != expected:
             size = "smaller" if expected == "<" else "larger"
             corrected = f"{self.metric},{self.comparison.replace(sign, expected)},{self.patience}"

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import copy
 import math
+import warnings
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import takewhile
+from itertools import islice, takewhile
 from typing import Any, Protocol, TypeAlias
 
 import torch
@@ -18,12 +21,14 @@ from nnlo.logs import LOG
 from nnlo.model import Loss, Metric, Replica, evaluate
 from nnlo.roles.context import RankContext
 from nnlo.roles.sync_points import SyncPointSchedule
+from nnlo.runtime.rng import has_random_draws, isolated_rng
 from nnlo.tensors.flat import Arena, FlatModel, Layout
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.checkpoint.serialize import Tree
 from nnlo.training.history import History
 from nnlo.training.job import Job
 from nnlo.training.recorder import EpochRecorder
+from nnlo.training.seeds import SeedPurpose, derive_seed
 
 #: Computes the loss and metrics of a module on the validation data.
 Evaluate: TypeAlias = Callable[[nn.Module], "dict[str, float]"]
@@ -39,6 +44,9 @@ _PREEMPTION_POLL_SECONDS = 1.0
 class Validator:
     """Evaluates a module, which holds one snapshot at a time.
 
+    It works with copies of the loss and the metrics. If a first batch shows that it draws random numbers, each pass
+    gets the same ones, from a stream of its own.
+
     Args:
         module: The module.
         loss: Its loss.
@@ -46,10 +54,12 @@ class Validator:
         val_loader: The validation data, if there are any.
         train_loader: The training data, if they are to be evaluated at the ends of epochs.
         replica: The module's copy on a GPU, if it is to be evaluated there.
+        seed: The job's seed.
 
     Attributes:
         extra_metrics: Adds further results to a validation, given a function that evaluates any module.
         cancelled: Set to end an evaluation early whose result is no longer needed.
+        is_exclusive: Whether the process must not train meanwhile, since they would share generators or objects.
     """
 
     def __init__(
@@ -60,16 +70,39 @@ class Validator:
         val_loader: BatchLoader | None,
         train_loader: BatchLoader | None = None,
         replica: Replica | None = None,
+        seed: int = 0,
     ) -> None:
         self._module = module
+        self._originals = (loss, metrics)
         self._loss = loss
         self._metrics = metrics
+        self._seed = derive_seed(seed, SeedPurpose.VALIDATION)
         self._val_loader = val_loader
         self._train_loader = train_loader
         self._evaluate = replica.evaluate if replica else evaluate
         self._passes = 0
         self.extra_metrics: Callable[[Evaluate], dict[str, Any]] | None = None
         self.cancelled = False
+        self.is_exclusive = False
+        loaders = [loader for loader in (val_loader, train_loader) if loader is not None]
+        if loaders:
+            self.copy_objects()
+        self._draws = any(
+            loader.draws_random_numbers or has_random_draws(partial(self._probe, loader)) for loader in loaders
+        )
+        self.is_exclusive |= self._draws
+
+    def copy_objects(self) -> None:
+        """Copy the loss and the metrics in their present state; to be called on the thread that trains with them."""
+        try:
+            self._loss, self._metrics = copy.deepcopy(self._originals)
+        except Exception:  # such as an object with an open file
+            self.is_exclusive = True
+
+    def _probe(self, loader: BatchLoader) -> None:
+        with suppress(Exception), warnings.catch_warnings(action="ignore"):  # a validation reports what is wrong
+            batches = ((batch.x, batch.y) for batch in islice(loader.iter_batches(0), 1))
+            self._evaluate(self._module, batches, self._loss, self._metrics)
 
     def has_data(self, epoch_end: bool) -> bool:
         """Whether there is anything to evaluate at a sync point."""
@@ -94,7 +127,8 @@ class Validator:
         self._passes += 1  # a new epoch, so that a user's generator starts over
         wanted = takewhile(lambda _: not self.cancelled, loader.iter_batches(self._passes))
         batches = ((batch.x, batch.y) for batch in wanted)
-        return self._evaluate(module, batches, self._loss, self._metrics)
+        with isolated_rng(self._seed) if self._draws else nullcontext():
+            return self._evaluate(module, batches, self._loss, self._metrics)
 
 
 class Snapshot:
@@ -192,7 +226,9 @@ class ValidationScheduler:
         dtype = context.layout.dtype
         val_loader = context.val_data.make_loader(dtype) if context.val_data else None
         train_loader = context.train_data.accuracy_batches.make_loader(dtype) if job.model_accuracy else None
-        self.validator = Validator(context.module, job.loss, job.metrics, val_loader, train_loader, context.replica)
+        self.validator = Validator(
+            context.module, job.loss, job.metrics, val_loader, train_loader, context.replica, job.seed
+        )
         self.on_finished: Callable[[], None] | None = None
         self._has_val_data = val_loader is not None
         self._val_samples = (context.val_data.samples or 0) if context.val_data else 0
@@ -276,7 +312,9 @@ class ValidationScheduler:
             self._callbacks.on_test_begin({})
         seconds = entry["seconds"] if entry else self._recorder.seconds()
         cost = self._val_samples + (self.epoch_samples if epoch_end and self._evaluates_training_set else 0)
-        task = self._transport.offload(partial(self.validator.evaluate, epoch_end), "validation", cost)
+        self.validator.copy_objects()
+        start = self._transport.run_exclusive if self.validator.is_exclusive else self._transport.offload
+        task = start(partial(self.validator.evaluate, epoch_end), "validation", cost)
         self._pending = PendingValidation(task, entry, samples, seconds)
 
     @property

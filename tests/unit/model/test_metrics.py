@@ -112,7 +112,7 @@ def test_names_are_known_by_their_aliases_and_kept_once():
     assert get_metric("accuracy").name == "acc"
     names = [metric.name for metric in get_metrics(["top5", "accuracy", "acc"], get_loss("mse"))]
     assert names == ["top5", "acc"]
-    known = "choose one of acc, binary_acc, mae, mse, top5"
+    known = "choose one of acc, auc, binary_acc, f1, mae, mse, top5"
     with pytest.raises(OptionsError, match=rf"^--metrics: unknown metric 'speed': {known}$"):
         get_metric("speed")
     with pytest.raises(OptionsError, match=rf"'Accurracy': {known} \(did you mean accuracy\?\)$"):
@@ -166,8 +166,10 @@ def both(output, labels):
 @pytest.mark.parametrize(
     ("metrics", "message"),
     [
-        (error, "metrics must be a name: give 'FILE.py:error' or 'module:error', not the function itself"),
-        ([error], "metrics must be a name: give 'FILE.py:error' or 'module:error', not the function itself"),
+        ([3], "metric 1 is 3: give a name, a function of (output, labels), or an object with update, compute and "),
+        ({"lr": error}, "a metric cannot be called 'lr' in the history"),
+        ({"val_error": error}, "a metric cannot be called 'val_error' in the history"),
+        ([nn.L1Loss(), nn.L1Loss()], "two metrics are called 'l1_loss': give metrics as a dict"),
         (["math:no_such"], "metric 'math:no_such': 'math' has no callable 'no_such', "),
         (["val_own.py:error"], "metric 'val_own.py:error': val_ is for validation metrics: rename it, or give ./"),
     ],

@@ -1,0 +1,77 @@
+"""Computes the metrics that only a whole data set has, in one pass over its batches."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+
+from nnlo.errors import OptionsError
+from nnlo.model.labels import LabelsError, Tensors, first_tensor
+from nnlo.model.losses import Loss
+from nnlo.model.metrics import DatasetMetric, Metric, ObjectMetric, format_other_metrics
+from nnlo.model.user_code import user_code
+from nnlo.model.weighted_loss import WeightedLoss
+
+
+class MetricAccumulators:
+    """The state of each `DatasetMetric` among `metrics` during one pass; `loss` gives the weights of the labels."""
+
+    def __init__(self, metrics: Sequence[Metric], loss: Loss) -> None:
+        self._metrics = [metric for metric in metrics if isinstance(metric, DatasetMetric)]
+        self._loss = loss
+        self._accumulators: dict[str, Any] = {}
+
+    def update(self, output: Tensors, target: Tensors) -> None:
+        """Add a batch. Raises OptionsError if a metric cannot take it."""
+        for metric in self._metrics:
+            with user_code(f"metric '{metric.name}'"):
+                if metric.name not in self._accumulators:
+                    self._accumulators[metric.name] = metric.make_accumulator(output)
+                self._update(metric, output, target)
+
+    def _update(self, metric: DatasetMetric, output: Tensors, target: Tensors) -> None:
+        accumulator = self._accumulators[metric.name]
+        try:
+            if isinstance(metric, ObjectMetric):
+                accumulator.update(output, target)
+            elif isinstance(self._loss, WeightedLoss):
+                accumulator.update(first_tensor(output), *self._loss.weighted_labels(output, target))
+            else:
+                accumulator.update(first_tensor(output), first_tensor(target))
+        except LabelsError as error:
+            error.fix = f"choose other --metrics: {format_other_metrics(metric)} (metric '{metric.name}')"
+            raise
+
+    def compute(self) -> dict[str, float]:
+        """The values by name. Raises OptionsError if a metric fails, or does not give one number."""
+        values = {}
+        for name, accumulator in self._accumulators.items():
+            with user_code(f"metric '{name}'"):
+                values[name] = _as_number(name, accumulator.compute())
+        return values
+
+    def check(self, output: Tensors, target: Tensors) -> None:
+        """Try the metrics on a small batch. Raises OptionsError if one cannot take it, or does not give one number."""
+        self.update(output, target)
+        for name, accumulator in self._accumulators.items():
+            value = 0.0
+            with suppress(Exception), warnings.catch_warnings(action="ignore"):  # the samples may be too few
+                value = accumulator.compute()
+            _as_number(name, value)
+
+
+def _as_number(name: str, value: Any) -> float:
+    if isinstance(value, (int, float)):
+        return float(value)
+    is_array = isinstance(value, (Tensor, np.ndarray, np.generic))
+    if is_array and len(value.reshape(-1)) == 1:
+        return float(value.item())
+    description = f"the shape {tuple(value.shape)}" if is_array else f"a {type(value).__name__}"
+    raise OptionsError(
+        f"metric '{name}': compute() gives {description}, and one number is wanted: give a metric for each number"
+    )
