@@ -24,7 +24,7 @@ from nnlo.data.buffer import ShuffleBuffer, Tensors, map_arrays, storage_dtype
 from nnlo.data.index import SampleIndex
 from nnlo.data.scheduler import UNBOUNDED, BatchSpan
 from nnlo.data.shuffle import SampleOrder, WindowSlice
-from nnlo.runtime.rng import isolated_rng
+from nnlo.runtime.rng import RNG_LOCK, isolated_rng
 from nnlo.tensors.structure import count_samples, is_array, map_leaves
 
 __all__ = ["Batch", "BatchLoader", "GeneratorLoader", "IndexedLoader", "PendingBatch", "Tensors", "as_batch"]
@@ -63,6 +63,9 @@ class PendingBatch:
 class BatchLoader(ABC):
     """Reads the batches of a data source as tensors."""
 
+    #: Whether reading swaps the global random generators, which it may only do on the thread that trains.
+    draws_random_numbers = False
+
     @abstractmethod
     def read(self, epoch: int, k: int) -> Batch | None:
         """Batch k of an epoch, in newly allocated memory; None past the epoch's end."""
@@ -72,11 +75,14 @@ class BatchLoader(ABC):
 
         None if there is no room for it until an earlier batch is taken, or `cancel_read_ahead` is called.
         """
+        if self.draws_random_numbers:
+            return PendingBatch([], partial(self.read, epoch, k))
         task = submit(partial(self._read_and_preload, epoch, k, upcoming))
         return PendingBatch([task], task.result)
 
     def _read_and_preload(self, epoch: int, k: int, upcoming: Sequence[BatchSpan]) -> Batch | None:
-        batch = self.read(epoch, k)
+        with RNG_LOCK:  # a generator may draw from numpy, and must not get the stream of a validation
+            batch = self.read(epoch, k)
         self.preload(upcoming)
         return batch
 
