@@ -32,33 +32,10 @@ from nnlo.model.losses import Loss
 from nnlo.model.user_code import check_name, load_object, user_code
 from nnlo.registry import Registry
 
-#: The keys of an epoch or a validation in the history that no metric may take.
-RESERVED_NAMES = frozenset(
-    [
-        "loss",
-        "epoch",
-        "seconds",
-        "samples",
-        "updates",
-        "bytes",
-        "bytes_up",
-        "bytes_down",
-        "refused",
-        "refused_samples",
-        "late",
-        "late_samples",
-        "skipped",
-        "skipped_samples",
-        "staleness",
-        "samples_per_second",
-        "lr",
-        "ranks",
-        "training_set",
-        "nodes",
-        "consensus",
-        "consensus_max",
-        "distances",
-    ]
+#: The keys of an epoch or a validation in the history, which no metric may take.
+_RESERVED_NAME = re.compile(
+    r"val_.*|loss|epoch|seconds|samples(_per_second)?|updates|bytes(_up|_down)?|(refused|late|skipped)(_samples)?"
+    r"|staleness|lr|ranks|training_set|nodes|consensus(_max)?|distances"
 )
 
 
@@ -273,7 +250,7 @@ def _instantiate(target: Any, what: str) -> Any:
     if isinstance(target, type):
         raise OptionsError(f"{what}: a {target.__name__} cannot be called, give its class __call__(output, labels)")
     raise OptionsError(
-        f"{what} is {target!r}: give a name, a function of (output, labels), or an object with update, compute and reset"
+        f"{what} is {target!r}: give a name, a function of (output, labels), or an object with update, compute, reset"
     )
 
 
@@ -294,5 +271,5 @@ def _default_name(target: Any, position: int) -> str:
 
 
 def _check_metric_name(name: object) -> None:
-    if not isinstance(name, str) or not name or name.startswith("val_") or name in RESERVED_NAMES:
+    if not isinstance(name, str) or not name or _RESERVED_NAME.fullmatch(name):
         raise OptionsError(f"a metric cannot be called {name!r} in the history: give metrics as {{other name: metric}}")

@@ -166,7 +166,7 @@ def both(output, labels):
 @pytest.mark.parametrize(
     ("metrics", "message"),
     [
-        ([3], "metric 1 is 3: give a name, a function of (output, labels), or an object with update, compute and "),
+        ([3], "metric 1 is 3: give a name, a function of (output, labels), or an object with update, compute, reset"),
         ({"lr": error}, "a metric cannot be called 'lr' in the history"),
         ({"val_error": error}, "a metric cannot be called 'val_error' in the history"),
         ([nn.L1Loss(), nn.L1Loss()], "two metrics are called 'l1_loss': give metrics as a dict"),
