@@ -11,6 +11,7 @@ from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.base import Data
 from nnlo.data.fold import Fold
 from nnlo.data.lists import FileList
+from nnlo.data.sources import as_data, names_files
 from nnlo.errors import OptionsError
 from nnlo.model import ModelBuilder
 from nnlo.topology import Topology
@@ -19,10 +20,16 @@ from nnlo.training.config.devices import CPU, DeviceArguments
 from nnlo.training.config.ranks import RanksArguments
 
 
+def wrap_data(name: str, source: Any, files: FileList, batch_size: int | None = None) -> tuple[Data, FileList]:
+    """The `Data` for the argument `name`, and the files that it reads. Raises OptionsError."""
+    data = as_data(source, batch_size, name)
+    if data is not source and files is not None:
+        raise OptionsError(f"{name} holds the samples, and there is a list of files too: give None for that list")
+    return data, source if names_files(source) else files
+
+
 def check_types(data: object, val_data: object, algo: object, model_builder: object) -> None:
     """Raises OptionsError for arguments of the wrong class, such as a torch module in place of a model builder."""
-    _check_type("data", data, Data)
-    _check_type("val_data", data if val_data is None else val_data, Data)
     for reader in (data, val_data):
         if reader is not None and not hasattr(reader, "batch_size"):
             raise OptionsError(f"{type(reader).__name__}.__init__ must call super().__init__(batch_size)")

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Self, cast
 
 from torch import nn
+from torch.utils.data import DataLoader
 
 from nnlo.comm.base import Transport
 from nnlo.comm.virtual.world import VirtualWorld
@@ -18,7 +19,7 @@ from nnlo.data.base import Data
 from nnlo.data.fold import Fold
 from nnlo.data.lists import FileList, materialize
 from nnlo.errors import OptionsError
-from nnlo.manager.checks import check_split, check_types, choose_world, make_topology, resolve_devices
+from nnlo.manager.checks import check_split, check_types, choose_world, make_topology, resolve_devices, wrap_data
 from nnlo.manager.coordinator import Reporting
 from nnlo.manager.dry_run import DryRun, format_report
 from nnlo.manager.session import Session, TrainingResult
@@ -58,7 +59,8 @@ class MPIManager:
     Args:
         comm: An mpi4py communicator. None, or one of size 1, trains in this process alone with the same loops; a
             `nnlo.comm.virtual.VirtualWorld` runs all ranks in this process on a virtual clock.
-        data: Reads the training files, or generates batches.
+        data: A `Data` that reads the training files or generates batches, or anything that `nnlo.data.as_data` takes,
+            such as a Dataset, a DataLoader or a pair of arrays; `train_list` is then None.
         algo: The algorithm, with optimizer, loss and metrics.
         model_builder: Builds the model on each rank.
         num_epochs: The number of passes over the training data.
@@ -78,7 +80,7 @@ class MPIManager:
         save_model: Writes the trained weights.
         report: Writes an HTML report.
         export: Other formats to write the model in: "onnx", "torchscript" or "torch-export".
-        val_data: Reads the files of `val_list`; None for `data`.
+        val_data: The same for validation; None for `data`, if that reads the files of `val_list`.
         shuffle_buffer: The number of samples that are shuffled together; None for all up to 256 MiB, else 32 MiB.
         train_split: Validates on a part of the training samples instead of `val_list`. A number is the share to train
             on; a `nnlo.data.fold.Fold` is the fold to validate on.
@@ -127,7 +129,7 @@ class MPIManager:
     def __init__(
         self,
         comm: Any,
-        data: Data,
+        data: Any,
         algo: Algo,
         model_builder: ModelBuilder,
         num_epochs: int,
@@ -148,7 +150,7 @@ class MPIManager:
         save_model: bool = OutputArguments.save_model,
         report: bool = False,
         export: Sequence[str] = (),
-        val_data: Data | None = None,
+        val_data: Any = None,
         shuffle_buffer: int | None = None,
         train_split: float | Fold | None = None,
         data_split: str | None = None,
@@ -213,6 +215,10 @@ class MPIManager:
         val_list: FileList,
         val_data: Data | None,
     ) -> None:
+        data, train_list = wrap_data("data", data, train_list)
+        if val_data is not None:
+            size = None if isinstance(val_data, DataLoader) else getattr(data, "batch_size", None)
+            val_data, val_list = wrap_data("val_data", val_data, val_list, size)
         check_types(data, val_data, algo, model_builder)
         check_split(config.train_split, val_list, val_data)
         self.world = choose_world(comm, config.training.wait, config.training.transport)
