@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
 import torch
 
-from nnlo.data.base import Array, Arrays, Data, as_list, count_rows, describe_form
+from nnlo.data.base import Array, Arrays, Data, as_list, count_batch, count_rows, describe_form
 from nnlo.data.buffer import storage_dtype
-from nnlo.data.loader import labels_dtype
+from nnlo.data.loader import as_batch, labels_dtype
 from nnlo.errors import DataError
+from nnlo.tensors.structure import list_arrays
 
 #: Bytes checked at a time, if a file can be read in parts.
 SLICE_BYTES = 8 << 20
@@ -95,8 +97,15 @@ class CheckReport:
     misfit: str = ""
     values: list[ArrayStats] = field(default_factory=list)
 
-    def add(self, x: Arrays, y: Arrays, dtype: torch.dtype) -> None:
+    def add(self, x: Any, y: Arrays | None, dtype: torch.dtype) -> None:
         """Add the next samples, for a model of type `dtype`. Raises DataError if they cannot be trained on."""
+        if y is None:  # the arrays of such a batch may differ from those of the next in number and shape
+            self.values = self.values or [ArrayStats("floats")]
+            for array in list_arrays(as_batch(x, None, torch.float64).x):
+                if array.is_floating_point() and array.layout is torch.strided:
+                    self.values[0].add(array.double().reshape(1, -1).numpy(force=True), self.samples, dtype)
+            self.samples += count_batch(x, y)
+            return
         arrays = [np.asarray(array) for array in (*as_list(x), *as_list(y))]
         for array in arrays:
             storage_dtype(array.dtype, torch.float32)

@@ -54,8 +54,8 @@ def as_data(source: Any, batch_size: int | None = None, name: str = "data") -> D
         return DatasetData(ArrayDataset(source), size)
     if isinstance(source, (type, Mapping)) or not (hasattr(source, "__getitem__") and hasattr(source, "__len__")):
         actual = f"the class {source.__name__}" if isinstance(source, type) else type(source).__name__
-        kinds = "a Dataset with a length, an IterableDataset, a DataLoader, arrays or HDF5 files"
-        raise OptionsError(f"{name} must be a nnlo.Data, {kinds}, not {actual}")
+        fix = ": give it a __len__" if hasattr(source, "__getitem__") and not hasattr(source, "__len__") else ""
+        raise OptionsError(f"{name} must be a nnlo.Data, Dataset, DataLoader, arrays or files, not {actual}{fix}")
     return DatasetData(source, size)
 
 
