@@ -69,7 +69,7 @@ class Predictor:
 
     async def collect(self, transport: Transport) -> Tensor | dict[str, Tensor]:
         """The outputs for all rows: a tensor, or several by their names or positions. Raises NnloError on all ranks."""
-        parts = [outputs async for _, outputs in self._predict(transport) if outputs]
+        parts = [outputs async for results in self._predict(transport) for _, outputs in results if outputs]
         joined = await run_on_all(transport, partial(_concatenate, parts))
         if PREDICTIONS in joined:
             return joined[PREDICTIONS]
@@ -78,18 +78,11 @@ class Predictor:
     async def write(self, transport: Transport, paths: Sequence[Path]) -> None:
         """Have rank 0 write the outputs for each source to its path. Raises NnloError on all ranks."""
         with _PredictionWriter(paths, [len(source) for source in self._sources]) as writer:
-            pending: list[tuple[Chunk, Outputs]] = []
+            async for results in self._predict(transport):
+                await run_on_all(transport, partial(writer.add, [] if transport.rank else results))
 
-            def write_pending() -> None:
-                while pending:
-                    writer.add(*pending.pop(0))
-
-            async for chunk, outputs in self._predict(transport, write_pending):
-                pending += [(chunk, outputs)] if transport.rank == 0 else []
-            await run_on_all(transport, write_pending)
-
-    async def _predict(self, transport: Transport, between: Any = lambda: None) -> AsyncIterator[tuple[Chunk, Outputs]]:
-        """Yield each chunk with its outputs, in order. In each round, every rank calls `between` and computes one."""
+    async def _predict(self, transport: Transport) -> AsyncIterator[list[tuple[Chunk, Outputs]]]:
+        """Yield the chunks of each round, in which every rank computes one, with their outputs."""
         device = (await assign_devices(transport, self._devices, range(transport.size))).devices[transport.rank]
         if transport.size > 1:
             set_threads(transport.rank, await all_gather_tensors(transport, own_placement()), ())
@@ -103,15 +96,11 @@ class Predictor:
             desc="predicting", total=sum(lengths), unit="row", mininterval=interval, disable=is_quiet
         ) as bar:
             while turn := list(islice(chunks, transport.size)):
-
-                def compute(own: Sequence[Chunk] = turn[transport.rank : transport.rank + 1]) -> Outputs:
-                    between()
-                    return self._compute(model, device, own[0]) if own else {}
-
+                has_chunk = transport.rank < len(turn)
+                compute = partial(self._compute, model, device, turn[transport.rank]) if has_chunk else Outputs
                 gathered = await all_gather_tensors(transport, await run_on_all(transport, compute))
-                for chunk, outputs in zip(turn, gathered[: len(turn)], strict=True):
-                    bar.update(chunk.stop - chunk.start)
-                    yield chunk, outputs
+                bar.update(sum(chunk.stop - chunk.start for chunk in turn))
+                yield list(zip(turn, gathered[: len(turn)], strict=True))
 
     def _compute(self, model: nn.Module, device: str, chunk: Chunk) -> Outputs:
         source = self._sources[chunk.source]
@@ -162,7 +151,11 @@ class _PredictionWriter(ExitStack):
         self._paths = paths
         self._lengths = lengths
 
-    def add(self, chunk: Chunk, outputs: Outputs) -> None:
+    def add(self, results: Sequence[tuple[Chunk, Outputs]]) -> None:
+        for chunk, outputs in results:
+            self._write(chunk, outputs)
+
+    def _write(self, chunk: Chunk, outputs: Outputs) -> None:
         path = self._paths[chunk.source]
         length = self._lengths[chunk.source]
         with catch_write_errors(path):
