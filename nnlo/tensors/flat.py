@@ -10,17 +10,24 @@ from __future__ import annotations
 import hashlib
 import json
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, reduce
+from itertools import zip_longest
+from typing import TypeAlias
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
 from nnlo.errors import OptionsError
+from nnlo.tensors.named import as_bytes, as_real, find_owner, named_tensors
 
 HEADER_BYTES = 64
 ALIGNMENT = 64
+
+NamedShape: TypeAlias = tuple[str, Sequence[int]]
 
 
 @dataclass(frozen=True)
@@ -40,15 +47,35 @@ class TensorSlot:
 
 
 @dataclass(frozen=True)
+class StateChanges:
+    """What training changes in a module apart from the optimizer's steps, by the names of the tensors.
+
+    Attributes:
+        changing: the buffers and frozen parameters that change.
+        exact: those of them that cannot be averaged, since they hold inf or nan, or change their shape.
+        mutated: the trainable parameters that the forward pass changes.
+        sends_mutations: whether their new values travel with the update, which otherwise implies them.
+    """
+
+    changing: frozenset[str]
+    exact: frozenset[str] = frozenset()
+    mutated: frozenset[str] = frozenset()
+    sends_mutations: bool = False
+
+
+@dataclass(frozen=True)
 class Layout:
     """Names, shapes and offsets of everything that a message carries; the same on every rank of a job.
 
     Attributes:
-        dtype: the type of the parameters and float buffers.
-        parameters: the trainable parameters.
-        buffers: the float buffers.
-        counters: the integer buffers.
+        dtype: the type of the vector and the float buffers: the widest real type of the trainable parameters.
+        parameters: the trainable parameters; a complex one has a last axis for its real and imaginary parts.
+        buffers: the float buffers and frozen parameters that change, which workers average; then `mutations`.
+        counters: the integer buffers, and the bytes of all other state that changes but cannot be averaged.
         digest: a hash that differs between ranks that built different models.
+        mutated: those of `parameters` that the forward pass changes.
+        mutations: if their changes are sent, for each of them the new values and a mask of the changed elements.
+        first_dtype: the real type of the first trainable parameter.
     """
 
     dtype: torch.dtype
@@ -56,58 +83,112 @@ class Layout:
     buffers: tuple[TensorSlot, ...]
     counters: tuple[TensorSlot, ...]
     digest: str
+    mutated: tuple[TensorSlot, ...] = ()
+    mutations: tuple[TensorSlot, ...] = ()
+    first_dtype: torch.dtype | None = None
 
     @property
     def numel(self) -> int:
         """The number of trainable parameters."""
         return count_elements(self.parameters)
 
+    @property
+    def input_dtype(self) -> torch.dtype:
+        """The type that floats in the data are converted to."""
+        return self.first_dtype or self.dtype
+
+    @cached_property
+    def batch_counts(self) -> Tensor:
+        """A mask of the elements of the counters in which normalisation layers count their batches."""
+        mask = torch.zeros(count_elements(self.counters), dtype=torch.bool)
+        for slot in self.counters:
+            slot.view(mask).fill_(slot.name.endswith("num_batches_tracked"))
+        return mask
+
     @classmethod
-    def of(cls, module: nn.Module) -> Layout:
-        """The layout of a module. Tied parameters appear once, frozen ones are left out.
+    def of(cls, module: nn.Module, changes: StateChanges | None = None) -> Layout:
+        """The layout of a module. Tied tensors appear once; sparse ones and those that never change are left out.
+
+        Args:
+            module: the model.
+            changes: what its training changes; by default all buffers, and no frozen parameter.
 
         Raises:
-            OptionsError: if there is nothing to train, if a tensor is uninitialised (lazy), or if the trainable
-                parameters and float buffers do not share one real float type.
+            OptionsError: if there is nothing to train, or if a tensor is uninitialised (lazy).
         """
-        trained = [(n, p) for n, p in module.named_parameters() if p.requires_grad]
-        if not trained:
-            raise OptionsError("the model has no parameter to train (every one has requires_grad=False)")
-        dtype = trained[0][1].dtype
-        floats = [(n, b) for n, b in module.named_buffers() if b.is_floating_point() or b.is_complex()]
-        for name, tensor in [*trained, *floats]:
-            _check_tensor(name, tensor, dtype)
-        _check_ties(trained)
-        counters = [(n, b) for n, b in module.named_buffers() if not b.is_floating_point()]
-        slots = (_make_slots(trained), _make_slots(floats), _make_slots(counters))
-        return cls(dtype, *slots, _compute_digest(dtype, slots, module))
+        changes = changes or StateChanges(frozenset(name for name, _ in module.named_buffers()))
+        trained = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
+        _check_tensors(module, trained)
+        dtypes = [parameter.dtype.to_real() for parameter in trained.values()]
+        dtype = reduce(torch.promote_types, dtypes)
+        parameters = _make_slots((name, as_real(parameter).shape) for name, parameter in trained.items())
+        state = {name: tensor for name, tensor in named_tensors(module).items() if name not in trained}
+        floats, others = _split_state(state, changes, dtype)
+        mutated = tuple(slot for slot in parameters if slot.name in changes.mutated)
+        mutations = [(slot.name, (2, *slot.shape)) for slot in mutated if changes.sends_mutations]
+        buffers = _make_slots([*floats, *mutations])
+        slots = (parameters, buffers, _make_slots(others))
+        constants = {name: tensor for name, tensor in state.items() if name not in changes.changing}
+        digest = _compute_digest(dtype, slots, constants)
+        return cls(dtype, *slots, digest, mutated, buffers[len(floats) :], dtypes[0])
+
+    def apply_mutations(self, vector: Tensor, buffers: Tensor) -> None:
+        """Set the elements of `vector` that forward passes have changed to the mean of their new values.
+
+        Args:
+            vector: the weights.
+            buffers: a weighted mean of the workers' float buffers.
+        """
+        for slot, mutation in zip(self.mutated, self.mutations, strict=False):
+            values, share = mutation.view(buffers)
+            slot.view(vector).copy_(torch.where(share > 0, values / share, slot.view(vector)))
 
 
-def _check_tensor(name: str, tensor: Tensor, dtype: torch.dtype) -> None:
-    if isinstance(tensor, (nn.parameter.UninitializedParameter, nn.parameter.UninitializedBuffer)):
-        raise OptionsError(f"'{name}' of the model has no shape yet: run one batch through it in build_model()")
-    if not tensor.is_floating_point():
-        raise OptionsError(f"'{name}' of the model is {tensor.dtype}: only floats can be trained")
-    if tensor.dtype != dtype:
-        raise OptionsError(f"'{name}' of the model is {tensor.dtype}, others are {dtype}: use one float type for all")
-
-
-def _check_ties(trained: Sequence[tuple[str, Tensor]]) -> None:
-    """Raises OptionsError if two parameters share memory, as they would not in the flat vector."""
+def _check_tensors(module: nn.Module, trained: Mapping[str, Tensor]) -> None:
+    """Raises OptionsError for a module that cannot be laid out in a flat vector."""
+    if not trained:
+        raise OptionsError("the model has no parameter to train (every one has requires_grad=False)")
+    for name, tensor in named_tensors(module).items():
+        if is_lazy(tensor):
+            raise OptionsError(f"'{name}' of the model has no shape yet: run one batch through it in build_model()")
     names: dict[int, str] = {}
-    for name, tensor in trained:
+    for name, tensor in trained.items():
+        if tensor.layout is not torch.strided:
+            raise OptionsError(f"parameter '{name}' of the model is sparse: train its values as a dense parameter")
         if tensor.numel() and (other := names.setdefault(tensor.data_ptr(), name)) != name:
             raise OptionsError(
                 f"'{other}' and '{name}' of the model share memory: to tie them, assign the parameter, not its data"
             )
 
 
-def _make_slots(tensors: Sequence[tuple[str, Tensor]]) -> tuple[TensorSlot, ...]:
+def _split_state(
+    state: Mapping[str, Tensor], changes: StateChanges, dtype: torch.dtype
+) -> tuple[list[NamedShape], list[NamedShape]]:
+    """The tensors that are sent as float buffers, and those that are sent as int64."""
+    floats: list[NamedShape] = []
+    others: list[NamedShape] = []
+    for name, tensor in state.items():
+        if name not in changes.changing or tensor.layout is not torch.strided:
+            continue
+        if tensor.dtype == dtype and name not in changes.exact:
+            floats.append((name, tensor.shape))
+        elif _is_integer(tensor):
+            others.append((name, tensor.shape))
+        elif tensor.numel():
+            others.append((name, (math.ceil(tensor.nbytes / torch.int64.itemsize),)))
+    return floats, others
+
+
+def _is_integer(tensor: Tensor) -> bool:
+    return not (tensor.is_floating_point() or tensor.is_complex())
+
+
+def _make_slots(shapes: Iterable[NamedShape]) -> tuple[TensorSlot, ...]:
     slots = []
     offset = 0
-    for name, tensor in tensors:
-        slots.append(TensorSlot(name, tuple(tensor.shape), offset))
-        offset += tensor.numel()
+    for name, shape in shapes:
+        slots.append(TensorSlot(name, tuple(shape), offset))
+        offset += math.prod(shape)
     return tuple(slots)
 
 
@@ -116,15 +197,15 @@ def count_elements(slots: tuple[TensorSlot, ...]) -> int:
     return slots[-1].offset + slots[-1].size if slots else 0
 
 
-def _compute_digest(dtype: torch.dtype, slots: tuple[tuple[TensorSlot, ...], ...], module: nn.Module) -> str:
-    """A fingerprint of type, names, shapes and frozen values: ranks whose digests differ built different models."""
+def _compute_digest(
+    dtype: torch.dtype, slots: tuple[tuple[TensorSlot, ...], ...], constants: Mapping[str, Tensor]
+) -> str:
+    """A fingerprint of type, names, shapes and constant values: ranks whose digests differ built different models."""
     names = [[(s.name, s.shape) for s in group] for group in slots]
     state = hashlib.sha256(json.dumps([str(dtype), names]).encode())
-    for name, parameter in module.named_parameters():
-        if not parameter.requires_grad:
-            state.update(
-                name.encode() + parameter.detach().cpu().contiguous().flatten().view(torch.uint8).numpy().tobytes()
-            )
+    for name, tensor in constants.items():
+        state.update(name.encode())
+        state.update(as_bytes(tensor).numpy().data)
     return state.hexdigest()[:16]
 
 
@@ -210,12 +291,18 @@ def align_up(nbytes: int) -> int:
 class FlatModel:
     """Turns the parameters and float buffers of a module into views of two flat vectors, which get their values.
 
+    A parameter of another type than the vector keeps its own memory, to which `cast_parameters` copies. A buffer is
+    neither read nor written while it has another shape than at first.
+
     Args:
         module: the model.
         layout: its layout.
         vector: memory for the parameters, shape (layout.numel,); may be part of an arena.
         buffers: memory for the float buffers; may be part of an arena.
         adopts: the module takes over the values in `vector` instead, for a vector that other ranks use as well.
+
+    Attributes:
+        needs_tracking: whether forward passes must run within `track_parameters`.
     """
 
     def __init__(
@@ -225,15 +312,27 @@ class FlatModel:
         self.layout = layout
         self.vector = vector
         self.buffers = buffers
-        self._float_buffers = [(*_buffer_owner(module, slot.name), slot.view(buffers)) for slot in layout.buffers]
-        self._integer_buffers = [(*_buffer_owner(module, slot.name), slot) for slot in layout.counters]
-        parameters = [p for _, p in module.named_parameters() if p.requires_grad]
-        for parameter, slot in zip(parameters, layout.parameters, strict=True):
-            parameter.data = slot.view(vector) if adopts else slot.view(vector).copy_(parameter.data)
+        tensors = named_tensors(module)
+        floats = layout.buffers[: len(layout.buffers) - len(layout.mutations)]
+        self._float_buffers = [(*find_owner(module, slot.name), slot.view(buffers)) for slot in floats]
+        self._integer_buffers = [
+            (*find_owner(module, slot.name), slot, tensors[slot.name].shape) for slot in layout.counters
+        ]
+        self._mutated = [(tensors[slot.name], slot.view(vector)) for slot in layout.mutated]
+        self._mutations = [slot.view(buffers) for slot in layout.mutations]
+        self._cast: list[tuple[Tensor, Tensor]] = []
+        for slot in layout.parameters:
+            parameter = tensors[slot.name]
+            view = slot.view(vector) if adopts else slot.view(vector).copy_(as_real(parameter.data))
+            if parameter.dtype == view.dtype:
+                parameter.data = view
+            else:
+                self._cast.append((parameter, view))
+        self.needs_tracking = bool(self._cast or self._mutated)
         for owner, name, view in self._float_buffers:
             buffer = getattr(owner, name)
             buffer.data = view.copy_(buffer.data)
-        for owner, name, _ in self._integer_buffers:
+        for owner, name, _, _ in self._integer_buffers:
             buffer = getattr(owner, name)
             buffer.data = buffer.data.contiguous()  # what expand() returns cannot be written to
 
@@ -243,29 +342,76 @@ class FlatModel:
         Most modules update a buffer in place. If one has assigned a new tensor instead, its values are copied to
         `buffers`.
         """
-        for owner, name, slot in self._integer_buffers:
-            slot.view(counters).copy_(getattr(owner, name))
+        for current, words in self._pair_counters(counters):
+            if _is_integer(current):
+                words.copy_(current)
+            else:
+                words.view(torch.uint8)[: current.nbytes].copy_(as_bytes(current))
         for owner, name, view in self._float_buffers:
             current = getattr(owner, name)
-            if current.data_ptr() != view.data_ptr():
-                setattr(owner, name, view.copy_(current.detach()))
+            if current is not None and current.data_ptr() != view.data_ptr() and current.shape == view.shape:
+                view.copy_(current.detach())
+                if isinstance(current, nn.Parameter):
+                    current.data = view
+                else:
+                    setattr(owner, name, view.detach())
 
     def write_counters(self, counters: Tensor) -> None:
         """Set the module's integer buffers to `counters` (int64)."""
-        for owner, name, slot in self._integer_buffers:
-            getattr(owner, name).copy_(slot.view(counters))
+        for current, words in self._pair_counters(counters):
+            if _is_integer(current):
+                current.copy_(words)
+            else:
+                data = words.view(torch.uint8)[: current.nbytes].clone()  # aligned for any type
+                current.detach().copy_(data.view(current.dtype).view(current.shape))
+
+    def _pair_counters(self, counters: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+        """Each tensor of the module that still fits its part of `counters`, with that part."""
+        for owner, name, slot, shape in self._integer_buffers:
+            current = getattr(owner, name)
+            if current is not None and current.shape == shape:
+                yield current, slot.view(counters)
 
     def load(self, vector: Tensor, buffers: Tensor, counters: Tensor) -> None:
         """Load another rank's weights and buffers."""
+        self.gather(torch.empty_like(counters))  # validation may have replaced a buffer
         self.vector.copy_(vector)
         self.buffers.copy_(buffers)
         self.write_counters(counters)
+        self.cast_parameters()
 
+    def cast_parameters(self) -> None:
+        """Copy the vector to the parameters that are of another type."""
+        for parameter, view in self._cast:
+            as_real(parameter.data).copy_(view)
 
-def _buffer_owner(module: nn.Module, name: str) -> tuple[nn.Module, str]:
-    """The submodule that holds a buffer, and the buffer's name there."""
-    path, _, leaf = name.rpartition(".")
-    return module.get_submodule(path), leaf
+    def clear_mutations(self) -> None:
+        """Forget what forward passes have changed in the trainable parameters; called before those of an update."""
+        for mutation in self._mutations:
+            mutation.zero_()
+
+    @contextmanager
+    def track_parameters(self) -> Iterator[None]:
+        """Around a forward and backward pass: bring the parameters up to date, and keep what it changes in them.
+
+        If changes are sent, they are moved to `layout.mutations`, and reach the vector with the step.
+        """
+        self.cast_parameters()
+        originals = [as_real(parameter.data).clone() for parameter, _ in self._mutated]
+        yield
+        for (parameter, view), old, mutation in zip_longest(self._mutated, originals, self._mutations):
+            new = as_real(parameter.data)
+            changed = new != old
+            if mutation is not None:
+                mutation[0].copy_(torch.where(changed, new, mutation[0]))
+                mutation[1].masked_fill_(changed, 1.0)
+            if new.data_ptr() != view.data_ptr():
+                if mutation is None:
+                    view.copy_(torch.where(changed, new, view))
+            elif mutation is not None:
+                view.copy_(old)
+            if parameter.dtype == view.dtype:
+                parameter.data = view
 
 
 def is_all_finite(vector: Tensor) -> bool:

@@ -1,0 +1,229 @@
+"""Finds out what a forward pass changes in a model, and undoes it."""
+
+from __future__ import annotations
+
+import sys
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from copy import copy
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+from torch.overrides import TorchFunctionMode
+
+from nnlo.errors import OptionsError
+from nnlo.tensors.flat import StateChanges, is_all_finite
+from nnlo.tensors.named import as_bytes, named_tensors
+
+#: The attribute in which a module may list those of its tensors and submodules that change in training.
+DECLARATION = "changing_state"
+
+_WRITING_OPERATORS = ("__setitem__", "__iadd__", "__isub__", "__imul__", "__itruediv__", "__ior__", "__iand__")
+_METADATA_METHODS = ("requires_grad_", "detach_", "share_memory_")
+_COUNTER_TYPES = (torch.int32, torch.int64)
+
+
+class _SavedTensor:
+    """The memory and the values of a tensor."""
+
+    def __init__(self, tensor: Tensor) -> None:
+        self.tensor = tensor
+        self.memory = tensor.detach()
+        self.values = tensor.detach().clone()
+        self.version = _version(tensor)
+
+    def is_changed(self, current: Tensor | None) -> bool:
+        """Whether `current`, which has the tensor's name now, is another one, was written to, or has other values."""
+        if current is not self.tensor or _version(current) != self.version:
+            return True
+        return _address(current) != _address(self.memory) or not self._has_saved_values(current)
+
+    def restore(self) -> None:
+        if self.tensor.layout is not torch.strided:
+            if not self._has_saved_values(self.tensor):
+                self.tensor.copy_(self.values)
+            return
+        if _address(self.tensor) != _address(self.memory) or self.tensor.shape != self.memory.shape:
+            self.tensor.data = self.memory
+        if not self._has_saved_values(self.memory):
+            self.memory.copy_(self.values)
+
+    def _has_saved_values(self, tensor: Tensor) -> bool:
+        return tensor.shape == self.values.shape and torch.equal(as_bytes(tensor), as_bytes(self.values))
+
+
+def _version(tensor: Tensor) -> int:
+    return 0 if tensor.is_inference() else tensor._version
+
+
+def _address(tensor: Tensor) -> int:
+    return tensor.data_ptr() if tensor.layout is torch.strided else 0
+
+
+@contextmanager
+def preserve_state(module: nn.Module) -> Iterator[Mapping[str, _SavedTensor]]:
+    """Afterwards, the parameters, buffers, modes and plain attributes of all submodules are as they were.
+
+    Lazy modules stay initialised. Yields the saved parameters and buffers by name.
+    """
+    attributes = [vars(owner) for owner in module.modules() if not has_lazy_tensors(owner, recurse=False)]
+    values = [value for names in attributes for value in names.values()]
+    containers = [*attributes, *(value for value in values if type(value) in (list, set, dict, OrderedDict))]
+    contents = [copy(container) for container in containers]
+    saved = {name: _SavedTensor(tensor) for name, tensor in named_tensors(module).items() if not is_lazy(tensor)}
+    unregistered = [_SavedTensor(value) for value in values if type(value) is Tensor and not value.requires_grad]
+    try:
+        yield saved
+    finally:
+        for container, content in zip(containers, contents, strict=True):
+            container.clear()
+            (container.extend if isinstance(container, list) else container.update)(content)
+        for tensor in [*saved.values(), *unregistered]:
+            tensor.restore()
+
+
+def has_lazy_tensors(module: nn.Module, recurse: bool = True) -> bool:
+    """Whether a parameter or a buffer gets its shape only from the first batch."""
+    return any(map(is_lazy, [*module.parameters(recurse), *module.buffers(recurse)]))
+
+
+def initialize_lazy_modules(module: nn.Module, probe: Callable[[], object]) -> None:
+    """Give lazy modules their shapes by running `probe`, a forward pass: in eval mode, and if need be in training."""
+    modes = [(owner, owner.training) for owner in module.modules()]
+    for training in (False, True):
+        if has_lazy_tensors(module):
+            with preserve_state(module):
+                module.train(training)
+                probe()
+    for owner, training in modes:
+        owner.training = training
+
+
+class _WriteRecorder(TorchFunctionMode):
+    """Records the memory that in-place operations write to, even through `.data` or with the values it has already."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._addresses: set[int] = set()
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        if not torch.compiler.is_compiling():
+            name = getattr(func, "__name__", "")
+            is_in_place = name.endswith("_") and not name.endswith("__") and name not in _METADATA_METHODS
+            self._record(args[0] if args and (is_in_place or name in _WRITING_OPERATORS) else kwargs.get("out"))
+        return func(*args, **kwargs)
+
+    def _record(self, target: object) -> None:
+        for tensor in target if isinstance(target, (list, tuple)) else [target]:
+            if type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided:
+                with suppress(RuntimeError):  # the tensors within torch.func's transforms have no memory
+                    self._addresses.add(tensor.data_ptr())
+
+    def has_written(self, tensor: Tensor) -> bool:
+        start = _address(tensor)
+        return bool(start) and any(start <= address < start + tensor.nbytes for address in self._addresses)
+
+
+def find_state_changes(module: nn.Module, probe: Callable[[], object]) -> StateChanges:
+    """What training will change in the module, judging by two forward passes; they leave no trace.
+
+    Args:
+        module: the model.
+        probe: runs one forward pass. If it fails, as BatchNorm does for one sample, all buffers count as changing.
+
+    Raises:
+        OptionsError: if the forward pass replaces a trainable parameter, or a declared name does not exist.
+    """
+    changed = _list_declared(module)
+    with preserve_state(module) as saved, torch.random.fork_rng(devices=[]):
+        if not module.training:
+            module.train()
+        trained = {name for name, parameter in module.named_parameters() if parameter.requires_grad}
+        counts = []
+        with _eager_mode(), _WriteRecorder() as recorder:
+            for _ in range(2):
+                try:
+                    probe()
+                except Exception:  # training reports it, if it is not due to the small batch
+                    changed.update(name for name, _ in module.named_buffers())
+                counts.append(_read_counts(module))
+        current = named_tensors(module)
+        written = {
+            name for name, old in saved.items() if old.is_changed(current.get(name)) or recorder.has_written(old.memory)
+        }
+        changed |= written | (_list_suspects(module, *counts) - trained)
+        exact = {name for name in changed & saved.keys() if not _can_average(saved[name].values, current.get(name))}
+        if replaced := sorted(name for name in trained if current.get(name) is not saved[name].tensor):
+            raise OptionsError(
+                f"the model's forward() replaces parameter '{replaced[0]}', which would then not be trained: change it"
+                " in place"
+            )
+    return StateChanges(frozenset(changed - trained), frozenset(exact - trained), frozenset(changed & trained))
+
+
+def _eager_mode() -> AbstractContextManager[object]:
+    """Compiled modules run as plain Python. Importing the compiler takes seconds, so only if that is done already."""
+    return torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
+
+
+def _can_average(old: Tensor, new: Tensor | None) -> bool:
+    if new is None or new.shape != old.shape or new.layout is not torch.strided:
+        return False
+    return is_all_finite(old) and is_all_finite(new)
+
+
+def _read_counts(module: nn.Module) -> dict[nn.Module, list[float]]:
+    """The plain numbers and the integer scalars of each submodule, in which it may count its forward passes."""
+    return {
+        owner: [
+            *(value for value in vars(owner).values() if type(value) is int),
+            *(b.item() for b in owner.buffers(recurse=False) if b.numel() == 1 and b.dtype in _COUNTER_TYPES),
+        ]
+        for owner in module.modules()
+    }
+
+
+def _list_suspects(
+    module: nn.Module, first: Mapping[nn.Module, list[float]], second: Mapping[nn.Module, list[float]]
+) -> set[str]:
+    """The tensors that may change later than in the first passes.
+
+    Those are the statistics of normalisation layers, which a small batch may not reach, and all that lies within a
+    module that counts its passes, as one does that updates a target network now and then.
+    """
+    names: set[str] = set()
+    for prefix, owner in module.named_modules():
+        if hasattr(owner, "num_batches_tracked"):
+            names.update(name for name, _ in owner.named_buffers(prefix) if owner.training)
+        elif first.get(owner) != second[owner]:
+            names.update(name for name, _ in [*owner.named_parameters(prefix), *owner.named_buffers(prefix)])
+    return names
+
+
+def _list_declared(module: nn.Module) -> set[str]:
+    """The tensors that submodules list in `DECLARATION`. Raises OptionsError for a name that does not exist."""
+    tensors = named_tensors(module)
+    names: set[str] = set()
+    for prefix, owner in module.named_modules():
+        declared = () if hasattr(owner, "_orig_mod") else getattr(owner, DECLARATION, ())
+        for entry in [declared] if isinstance(declared, str) else declared:
+            path = f"{prefix}.{entry}".removeprefix(".")
+            if not (matches := [name for name in tensors if f"{name}.".startswith(f"{path}.")]):
+                raise OptionsError(f"{DECLARATION} of the model lists '{path}': list only its tensors and submodules")
+            names.update(matches)
+    return names
+
+
+def list_eval_submodules(module: nn.Module) -> list[str]:
+    """The names of the outermost submodules in eval mode, in a model that is in training mode."""
+    names: list[str] = []
+    for name, owner in module.named_modules():
+        if module.training and not owner.training and not (names and name.startswith(f"{names[-1]}.")):
+            names.append(name)
+    return names
