@@ -69,6 +69,7 @@ class Allreduce(MeanGradient, CollectiveAlgorithm):
     def __init__(self, options: AllreduceOptions) -> None:
         super().__init__(options.sync_every)
         self.codec = options.codec
+        self.keeps_missing = self.codec is None
         self.feedback = options.feedback
         self.bucket_bytes = options.bucket_bytes
         self.asks_for_buckets = options.bucket_mib is not None

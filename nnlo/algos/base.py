@@ -127,6 +127,8 @@ class Algorithm(ABC):
     hears_sent = False
     #: Updates are gradients: the learning rate is applied after the exchange.
     sends_gradient = False
+    #: The optimizer gets gradients, or sums of them, with the marks of `nnlo.tensors.missing` intact.
+    keeps_missing = False
     #: State entries that are rebuilt at the start, so checkpoints omit them, like all that lies in the update's memory.
     fixed: frozenset[str] = frozenset()
     #: State entries that are the same on all ranks that hold the same weights.

@@ -52,6 +52,8 @@ class Choco(GossipAlgorithm):
     both_ways = True
     one_graph = True
 
+    keeps_missing = True
+
     def __init__(self, options: ChocoOptions) -> None:
         super().__init__(options, options.sync_every)
         self.codec = options.codec

@@ -156,6 +156,7 @@ class Downpour(MeanGradient, ServerAlgorithm):
         self.options = options
         self.synchronous = options.synchronous
         self.codec = options.codec
+        self.keeps_missing = self.codec is None
         self.feedback = options.feedback
         self.down = options.down
         self.reply_is_move = self.down is not None
@@ -214,7 +215,8 @@ class Downpour(MeanGradient, ServerAlgorithm):
         lineage = updates[0].lineage
         if self.options.delay_compensation and lineage.delay:
             moved = w - state["known"][lineage.sender]
-            merged.addcmul_(moved.mul_(merged), merged, value=self.options.delay_compensation)
+            # The factor is made positive where the gradient is 0, which keeps the marks of missing ones.
+            merged.addcmul_(moved.mul_(merged).add_(0.0), merged, value=self.options.delay_compensation)
         return merged
 
     def step(self, w: Tensor, merged: Tensor, lineages: Sequence[UpdateInfo], state: State) -> Tensor:

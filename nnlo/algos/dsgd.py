@@ -53,6 +53,8 @@ class Dsgd(GossipAlgorithm):
     therefore those that it sent.
     """
 
+    keeps_missing = True
+
     def __init__(self, options: DsgdOptions) -> None:
         super().__init__(options, options.sync_every)
         self.order = options.dsgd_order

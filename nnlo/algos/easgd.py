@@ -203,6 +203,7 @@ class Easgd(ServerAlgorithm):
         if options.worker_optimizer != "sgd":
             self.rate_flag = "--worker-optimizer-params lr=..."
         self.worker_optimizer = None if options.elastic_momentum else options.worker_spec
+        self.keeps_missing = not options.elastic_momentum
         self.synchronous = options.synchronous
         self.sync_every = options.sync_every
         self.codec = options.codec

@@ -66,6 +66,7 @@ class Local(CollectiveAlgorithm):
     """The steps of the module's docstring."""
 
     rate_flag = "--worker-optimizer-params lr=..."
+    keeps_missing = True
     alike = frozenset(("w", "u", "u_factor", "averages"))
 
     def __init__(self, options: LocalOptions) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from torch import Tensor
 
 from nnlo.algos.base import Algorithm, State
+from nnlo.tensors.missing import mark_missing
 from nnlo.tensors.ops import divide_by_samples, samples_per_unit
 
 
@@ -30,7 +31,7 @@ class MeanGradient(Algorithm):
         if self.gradient_is_update:
             return
         if state["samples"] == 0:
-            state["sum"].zero_()
+            mark_missing(state["sum"])
         state["sum"].add_(gradient, alpha=samples / samples_per_unit(gradient))
         state["samples"] += samples
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Any
 
 import torch
-from torch import Tensor
 
 from nnlo.errors import OptionsError
 from nnlo.optim import OPTIMIZERS, FlatOptimizer, OptimizerSpec
@@ -21,7 +21,9 @@ class WorkerOptimizerOptions(Options):
     """Worker optimizer (--mode easgd, local)."""
 
     worker_optimizer: str = option(
-        "sgd", help="optimizer for the steps that a worker takes between two exchanges", choices=lambda: OPTIMIZERS
+        "sgd",
+        help="optimizer for the steps that a worker takes between two exchanges; also any other of torch.optim",
+        choices=lambda: OPTIMIZERS,
     )
     worker_optimizer_params: dict[str, Any] = option(
         {},
@@ -33,6 +35,9 @@ class WorkerOptimizerOptions(Options):
     def check(self) -> None:
         super().check()
         _ = self.worker_spec
+
+    def recorded(self) -> dict[str, Any]:
+        return {**super().recorded(), "worker_optimizer": str(self.worker_optimizer)}
 
     @property
     def worker_settings(self) -> dict[str, Any]:
@@ -51,11 +56,11 @@ class WorkerOptimizerOptions(Options):
 
     @property
     def worker_rate(self) -> float:
-        """The initial learning rate of the worker's optimizer."""
-        return self.worker_spec.build(torch.zeros(1)).lr
+        """The initial learning rate of the worker's optimizer; NaN if only the model can tell."""
+        spec = self.worker_spec
+        return spec.build(torch.zeros(1)).lr if spec.is_flat else math.nan
 
 
 def finite_state(optimizer: FlatOptimizer) -> bool:
     """Whether all tensors in an optimizer's state are finite."""
-    kept = [value for state in optimizer.state_dict()["state"].values() for value in state.values()]
-    return all(bool(torch.isfinite(value).all()) for value in kept if isinstance(value, Tensor))
+    return all(bool(value.isfinite().all()) for _, _, value in optimizer.state_tensors())

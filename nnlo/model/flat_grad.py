@@ -17,6 +17,7 @@ from torch.utils.hooks import RemovableHandle
 
 from nnlo.model.linear_grad import AutogradGraph
 from nnlo.tensors.flat import Layout
+from nnlo.tensors.missing import mark_missing, mark_present
 
 #: From this number of elements on, the pass over memory that is saved costs more than calling a Python hook.
 LARGE = 1 << 16
@@ -29,14 +30,15 @@ DIRECT_LINEAR_GRAD = "NNLO_DIRECT_LINEAR_GRAD"
 
 
 class FlatGradients:
-    """Collects the gradients of `module` in `vector`, shape (layout.numel,); they are 0 where a pass gives none.
+    """Collects the gradients of `module` in `vector`, shape (layout.numel,); missing ones are marked.
 
-    Call `begin`, `backward` and `end` for each batch.
+    The mark is that of `nnlo.tensors.missing`. Call `begin`, `backward` and `end` for each batch.
     """
 
     def __init__(self, module: nn.Module, layout: Layout, vector: Tensor) -> None:
         self.vector = vector
         self._small_views: list[Tensor] = []
+        self._versions: list[int] = []
         self._large_views: list[Tensor] = []
         self._written: set[int] = set()
         self._hooks: list[RemovableHandle] = []
@@ -46,6 +48,7 @@ class FlatGradients:
         for parameter, slot in zip(self._parameters, layout.parameters, strict=True):
             view = slot.view(vector)
             if slot.size < LARGE:
+                view = view.data  # with a version counter of its own, which tells whether torch has added to it
                 parameter.grad = view
                 self._small_views.append(view)
             else:
@@ -63,6 +66,7 @@ class FlatGradients:
         else:
             for view in self._small_views:
                 view.zero_()
+        self._versions = [view._version for view in self._small_views]
         self._written.clear()
 
     def backward(self, loss: Tensor) -> None:
@@ -71,10 +75,13 @@ class FlatGradients:
         torch.autograd.backward(loss, inputs=leaves)
 
     def end(self) -> None:
-        """Finish a backward pass: zero the gradients of large parameters that got none."""
+        """Finish a backward pass: mark the gradients of the parameters that got none."""
+        for view, version in zip(self._small_views, self._versions, strict=True):
+            if view._version == version:
+                mark_missing(view)
         for index, view in enumerate(self._large_views):
             if index not in self._written:
-                view.zero_()
+                mark_missing(view)
 
     def close(self) -> None:
         """Remove the hooks and give `parameter.grad` back to torch."""
@@ -111,23 +118,24 @@ class FlatGradients:
             view.add_(dy.t().mm(x))
         else:
             torch.mm(dy.t(), x, out=view)
+            mark_present(view)
             self._written.add(index)
 
     def _store_gradient(self, index: int, parameter: Tensor) -> None:
         """Store a large parameter's gradient, or add to it: some kinds of checkpointing deliver it in several parts.
 
-        A user's own autograd function may return None, which counts as zeros.
+        A user's own autograd function may return None, which is no gradient.
         """
         gradient = parameter.grad
         view = self._large_views[index]
         parameter.grad = None
-        if index not in self._written and (gradient is None or gradient.is_sparse):
-            view.zero_()
-            self._written.add(index)
         if gradient is None:
             return
+        if index not in self._written and gradient.is_sparse:
+            view.zero_()
+            self._written.add(index)
         if index in self._written:
             view.add_(gradient)
         else:
-            view.copy_(gradient)
+            mark_present(view.copy_(gradient))
             self._written.add(index)

@@ -1,9 +1,10 @@
 """torch's optimizers, applied in place to one flat tensor, and learning-rate schedules."""
 
 from nnlo.optim.clip import NO_CLIP, Clip
-from nnlo.optim.flat_optimizer import OPTIMIZERS, FlatOptimizer, OptimizerSpec
+from nnlo.optim.flat_optimizer import FlatOptimizer
 from nnlo.optim.groups import ParameterGroup, groups_of
 from nnlo.optim.schedules import SCHEDULES, Schedule
+from nnlo.optim.spec import OPTIMIZERS, OptimizerSpec, name_optimizer
 
 __all__ = [
     "NO_CLIP",
@@ -16,6 +17,7 @@ __all__ = [
     "ParameterGroup",
     "Schedule",
     "groups_of",
+    "name_optimizer",
 ]
 
 Group = ParameterGroup  # the name in release 0.1.0

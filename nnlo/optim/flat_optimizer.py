@@ -1,19 +1,22 @@
-"""Optimizers by name: torch's own classes, with torch's definitions, on a flat parameter vector.
+"""torch's elementwise optimizers, with torch's definitions, on a flat parameter vector.
 
 A kernel is a direct call of one of torch's fused steps: the same arithmetic on the same state, without the overhead of
 `Optimizer.step`, which is most of the time of a step on a small model. It needs the state that an ordinary step has
 created. These functions of torch are private, so a kernel is used only after it has given the same bits as torch's own
 step on a small example.
+
+A parameter without a gradient is left alone. torch keeps one step count for a whole slice of the vector, so the steps
+that each parameter has skipped are counted beside it. Once there are any, slices are stepped in pieces.
 """
 
 from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
-from functools import cached_property, partial
-from numbers import Real
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import groupby
 from typing import Any, TypeAlias
 
 import torch
@@ -21,11 +24,11 @@ from torch import Tensor
 
 from nnlo.errors import OptionsError
 from nnlo.optim.clip import NO_CLIP, Clip
-from nnlo.optim.groups import GROUPS_SOURCE, ParameterGroup
-from nnlo.options import flag_of, to_python_number
-from nnlo.registry import Registry
+from nnlo.optim.groups import ParameterGroup
 from nnlo.runtime.scoped import skip_compiler_import
+from nnlo.tensors.flat import TensorSlot
 from nnlo.tensors.fused import run_fused
+from nnlo.tensors.missing import MissingFinder, is_missing, mark_missing
 
 #: `x` <- Opt(x, gradient), given torch's state of the parameter and torch's settings of its group.
 Kernel: TypeAlias = "Callable[[Tensor, Tensor, dict[str, Any], dict[str, Any]], None]"
@@ -76,145 +79,6 @@ KERNELS: Mapping[type[torch.optim.Optimizer], Kernel] = {
 }
 
 
-#: Arguments that say how torch runs a step; users cannot set them.
-_INTERNAL_ARGUMENTS = {"params", "foreach", "fused", "capturable", "differentiable", "maximize"}
-SETTING_ALIASES = {"learning_rate": "lr", "epsilon": "eps"}
-#: Only these types are fused: torch 2.13's fused SGD on the CPU leaves most elements of narrower vectors unchanged.
-FUSED_TYPES = (torch.float32, torch.float64)
-#: Settings that have a command-line flag of their own.
-SETTINGS_WITH_FLAG = {"lr", "momentum", "weight_decay"}
-
-
-@dataclass(frozen=True)
-class OptimizerKind:
-    """An entry in the registry: torch's class, the settings that the name implies, and defaults."""
-
-    torch_class: type[torch.optim.Optimizer]
-    fixed: Mapping[str, Any] = field(default_factory=dict)
-    defaults: Mapping[str, Any] = field(default_factory=dict)
-
-    @cached_property
-    def arguments(self) -> Mapping[str, Any]:
-        """The arguments of torch's class, and its defaults for them."""
-        known = inspect.signature(self.torch_class.__init__).parameters
-        return {name: parameter.default for name, parameter in known.items()}
-
-    def parameters(self) -> list[str]:
-        """The keywords that a user may set."""
-        return [name for name in self.arguments if name not in _INTERNAL_ARGUMENTS | {"self", *self.fixed}]
-
-    @cached_property
-    def has_fused(self) -> bool:
-        """Whether this version of torch has a fused step for this class on the CPU."""
-        known = self.torch_class in (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW, torch.optim.Adagrad)
-        return known and self._try_fused_steps(None) is not None
-
-    @cached_property
-    def kernel(self) -> Kernel | None:
-        """The direct call of the fused step; None unless it does what the public `step()` of this torch does."""
-        kernel = KERNELS.get(self.torch_class)
-        result = self._try_fused_steps(kernel) if kernel else None
-        return kernel if result is not None and result == self._try_fused_steps(None) else None
-
-    @skip_compiler_import()
-    def _try_fused_steps(self, kernel: Kernel | None) -> list[float] | None:
-        """A small vector after three fused steps, by `kernel` or by torch's class; None if they fail."""
-        vector = torch.linspace(-1, 2, 19, dtype=torch.float32, device="cpu")
-        part = ParameterSlice(torch.nn.Parameter(vector), 0, 0, len(vector), is_whole=True)
-        settings: dict[str, Any] = {**self.defaults, **self.fixed, "lr": 0.1, "weight_decay": 0.1, "fused": True}
-        try:
-            optimizer = FlatOptimizer(self.torch_class([part.parameter], **settings), [part], NO_CLIP, kernel)
-            for _ in range(3):
-                optimizer.step(vector, vector.square())
-        except (AttributeError, LookupError, RuntimeError, TypeError):
-            return None
-        return vector.tolist()
-
-
-OPTIMIZERS: Registry[OptimizerKind] = Registry("optimizer")
-OPTIMIZERS.register("sgd", OptimizerKind(torch.optim.SGD, defaults={"lr": 0.01}))
-OPTIMIZERS.register("momentum", OptimizerKind(torch.optim.SGD, defaults={"lr": 0.01, "momentum": 0.9}))
-OPTIMIZERS.register(
-    "nesterov", OptimizerKind(torch.optim.SGD, fixed={"nesterov": True}, defaults={"lr": 0.01, "momentum": 0.9})
-)
-OPTIMIZERS.register("adam", OptimizerKind(torch.optim.Adam))
-OPTIMIZERS.register("adamw", OptimizerKind(torch.optim.AdamW))
-OPTIMIZERS.register("rmsprop", OptimizerKind(torch.optim.RMSprop))
-OPTIMIZERS.register("adadelta", OptimizerKind(torch.optim.Adadelta))
-OPTIMIZERS.register("adagrad", OptimizerKind(torch.optim.Adagrad))
-
-
-@dataclass(frozen=True)
-class OptimizerSpec:
-    """The name and settings of an optimizer, checked; `build` creates one for a vector."""
-
-    name: str
-    settings: Mapping[str, Any]
-    fused: bool = True
-    clip: Clip = NO_CLIP
-
-    @classmethod
-    def of(cls, name: str, settings: Mapping[str, Any], fused: bool = True, clip: Clip = NO_CLIP) -> OptimizerSpec:
-        """Check an optimizer's name and settings.
-
-        Args:
-            name: a name in OPTIMIZERS, in any case.
-            settings: arguments of torch's class: `lr` or `learning_rate`, `momentum`, ...
-            fused: whether to use torch's fused step where there is one.
-            clip: the clipping before each step.
-
-        Raises:
-            OptionsError: for an unknown name, or an unknown or invalid setting.
-        """
-        name = OPTIMIZERS.canonical(name.lower())
-        spec = cls(name, {**OPTIMIZERS[name].defaults, **_normalize_settings(name, settings)}, fused, clip)
-        spec.build(torch.zeros(1))
-        return spec
-
-    @skip_compiler_import()
-    def build(self, vector: Tensor, groups: Sequence[ParameterGroup] = ()) -> FlatOptimizer:
-        """An optimizer for `vector`, shape (n,); `groups`, if there are any, cover all of it. Raises OptionsError."""
-        kind = OPTIMIZERS[self.name]
-        fused = self.fused and vector.dtype in FUSED_TYPES and kind.has_fused
-        implementation: dict[str, Any] = {"fused": True} if fused else {"foreach": False}
-        parts, param_groups = _make_param_groups(self.name, vector, groups)
-        try:
-            optimizer = kind.torch_class(param_groups, **kind.fixed, **self.settings, **implementation)
-        except (ValueError, TypeError, LookupError, OverflowError) as error:
-            where = f" ({GROUPS_SOURCE})" if groups else ""
-            raise OptionsError(f"optimizer '{self.name}'{where}: {str(error).splitlines()[0]}") from None
-        return FlatOptimizer(optimizer, parts, self.clip, kind.kernel if fused else None)
-
-
-def _normalize_settings(name: str, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Settings of the optimizer `name` by torch's names. Raises OptionsError for those that it does not have."""
-    known = OPTIMIZERS[name].parameters()
-    for alias, setting in SETTING_ALIASES.items():
-        if {alias, setting} <= settings.keys():
-            raise OptionsError(f"optimizer '{name}': '{setting}' and '{alias}' are the same: give one of them")
-    for key, value in settings.items():
-        if isinstance(value, float) and not math.isfinite(value):
-            raise OptionsError(f"optimizer '{name}': {key} must be a finite number, not {value}")
-    renamed = {SETTING_ALIASES.get(key, key): to_python_number(value) for key, value in settings.items()}
-    if unknown := sorted(set(renamed) - set(known)):
-        flag = f" ({flag_of(unknown[0])})" if unknown[0] in SETTINGS_WITH_FLAG else ""
-        raise OptionsError(f"optimizer '{name}' has no setting '{unknown[0]}'{flag}: it has {', '.join(known)}")
-    _check_numbers(name, renamed)
-    return renamed
-
-
-def _check_numbers(name: str, settings: Mapping[str, Any]) -> None:
-    """Raises OptionsError for a value that is no number if torch's default is one."""
-    defaults = OPTIMIZERS[name].arguments
-    for key, value in settings.items():
-        if _is_number(defaults[key]) and not _is_number(value):
-            raise OptionsError(f"optimizer '{name}': {key} must be a number, not {value!r}")
-
-
-def _is_number(value: object) -> bool:
-    return isinstance(value, Real) and not isinstance(value, bool)
-
-
 @dataclass(frozen=True)
 class ParameterSlice:
     """The range [start, stop) of a flat vector that torch sees as one parameter, and the number of its group.
@@ -232,28 +96,18 @@ class ParameterSlice:
         return vector if self.is_whole else vector[self.start : self.stop]
 
 
-def _make_param_groups(
-    name: str, vector: Tensor, groups: Sequence[ParameterGroup]
-) -> tuple[list[ParameterSlice], list[dict[str, Any]]]:
-    """The slices of the vector, and its parameter groups in torch's format."""
-    parts: list[ParameterSlice] = []
-    param_groups: list[dict[str, Any]] = []
-    for index, group in enumerate(groups or [ParameterGroup({}, ((0, len(vector)),))]):
-        group_slices = [
-            ParameterSlice(torch.nn.Parameter(vector[start:stop]), index, start, stop, stop - start == len(vector))
-            for start, stop in group.runs
-        ]
-        param_groups.append(
-            {"params": [part.parameter for part in group_slices], **_normalize_settings(name, group.settings)}
-        )
-        parts += group_slices
-    return parts, param_groups
-
-
 class FlatOptimizer:
     """A torch optimizer that owns no weights: each step is given the vector that it updates in place.
 
     `scale` sets the learning rates to a multiple of the initial ones, for a schedule; `factor` is the current multiple.
+
+    Args:
+        optimizer: torch's optimizer, whose `param_groups` each step reads.
+        parts: the slices of the vector that are its parameters.
+        clip: the clipping before each step.
+        kernel: replaces torch's step.
+        slots: the parameters whose gradients may be marked as missing.
+        split_groups: the groups of a checkpoint in which unused parameters have groups of their own.
     """
 
     def __init__(
@@ -262,21 +116,33 @@ class FlatOptimizer:
         parts: Sequence[ParameterSlice],
         clip: Clip,
         kernel: Kernel | None = None,
+        slots: Sequence[TensorSlot] = (),
+        split_groups: Sequence[ParameterGroup] = (),
     ) -> None:
         self.optimizer = optimizer
         self._slices = tuple(parts)
         self._clip = clip
         self._kernel = kernel
         self._has_state = False
-        self._initial_rates = [group["lr"] for group in optimizer.param_groups]
+        self._finder = MissingFinder(slots)
+        self._counts = {"skipped": torch.zeros(len(self._finder.slots), dtype=torch.int64)}
+        self._members = [
+            [(index, slot) for index, slot in enumerate(self._finder.slots) if part.start <= slot.offset < part.stop]
+            for part in parts
+        ]
+        self._split_groups = split_groups
+        self._initial_rates: list[Any] = [_copy_rate(group) for group in optimizer.param_groups]
         self.factor = 1.0
         # torch wraps step() for hooks, profiler and compiler: that loads the compiler and doubles a small step's time.
         self._unwrapped_step = inspect.unwrap(type(optimizer).step)
 
     def step(self, vector: Tensor, gradient: Tensor) -> None:
         """`vector` <- Opt(vector, gradient), both of shape (n,); clipping overwrites `gradient`."""
+        missing = self._finder(gradient)
         self._clip(gradient)
-        if self._kernel and self._has_state:
+        if missing or any(self._counts["skipped"].tolist()):
+            self._step_pieces(vector, gradient, {slot.offset for slot in missing})
+        elif self._kernel and self._has_state:
             groups = self.optimizer.param_groups
             state = self.optimizer.state
             for part in self._slices:
@@ -307,6 +173,68 @@ class FlatOptimizer:
             part.parameter.grad = None
         self._has_state = True
 
+    def _step_pieces(self, vector: Tensor, gradient: Tensor, missing: set[int]) -> None:
+        """Step all parameters but those at the offsets `missing`, each with its own step count."""
+        optimizer = self.optimizer
+        if not self._has_state:
+            self.begin()
+            for state in optimizer.state.values():
+                if "momentum_buffer" in state:
+                    mark_missing(state["momentum_buffer"])
+        own = (optimizer.param_groups, optimizer.state)
+        groups = []
+        states: Any = {}
+        for part, members in zip(self._slices, self._members, strict=True):
+            for start, stop, settings, state in self._find_pieces(part, members, missing):
+                piece = vector[start:stop]
+                piece.grad = gradient[start:stop]
+                groups.append({**settings, "params": [piece]})
+                states[piece] = state
+            if "step" in optimizer.state.get(part.parameter, ()):
+                optimizer.state[part.parameter]["step"] += 1
+        self._counts["skipped"] += torch.tensor([slot.offset in missing for slot in self._finder.slots])
+        optimizer.param_groups = groups
+        optimizer.state = states
+        try:
+            with torch.no_grad():
+                self._unwrapped_step(optimizer)
+        finally:
+            optimizer.param_groups, optimizer.state = own
+
+    def _find_pieces(
+        self, part: ParameterSlice, members: Sequence[tuple[int, TensorSlot]], missing: set[int]
+    ) -> Iterator[tuple[int, int, dict[str, Any], dict[str, Any]]]:
+        """Start, stop, settings and state of each run of a slice's parameters that can take the same step."""
+        group = self.optimizer.param_groups[part.group]
+        state = self.optimizer.state.get(part.parameter, {})
+        skipped = self._counts["skipped"].tolist()
+
+        def describe(member: tuple[int, TensorSlot]) -> tuple[bool, int, bool]:
+            index, slot = member
+            # SGD does not dampen a parameter's first gradient; until then, its momentum is marked as missing.
+            momentum = state.get("momentum_buffer") if group.get("dampening") else None
+            is_first = momentum is not None and is_missing(momentum[slot.offset - part.start :][: slot.size])
+            return slot.offset in missing, skipped[index] if "step" in state else 0, is_first
+
+        for (is_absent, behind, is_first), run in groupby(members, describe):
+            if is_absent:
+                continue
+            slots = [slot for _, slot in run]
+            start = slots[0].offset
+            stop = slots[-1].offset + slots[-1].size
+            views = {
+                name: value - behind if name == "step" else value[start - part.start : stop - part.start]
+                for name, value in state.items()
+            }
+            yield start, stop, {**group, "dampening": 0.0} if is_first else group, views
+
+    def state_tensors(self) -> Iterator[tuple[dict[str, Any], str, Tensor]]:
+        """The tensors of the state, each with its dictionary and key, in an order that is the same in all processes."""
+        for state in (*self.optimizer.state.values(), self._counts):
+            for name in sorted(state):
+                if isinstance(state[name], Tensor):
+                    yield state, name, state[name]
+
     def begin(self) -> None:
         """Create the state now if there is none. This changes results only for SGD with dampening."""
         self._has_state = True
@@ -329,6 +257,7 @@ class FlatOptimizer:
     def reset(self) -> None:
         """Clear the optimizer's state; the learning rate stays."""
         self.optimizer.state.clear()
+        self._counts["skipped"].zero_()
         if isinstance(self.optimizer, torch.optim.Adagrad):  # in torch 2.6, only its constructor creates the state
             groups = [dict(group) for group in self.optimizer.param_groups]
             self.optimizer.state.update(torch.optim.Adagrad(groups, **self.optimizer.defaults).state)
@@ -339,28 +268,54 @@ class FlatOptimizer:
         if factor != self.factor:
             self._set_rates(factor)
 
+    def set_group_settings(self, settings: Sequence[Mapping[str, Any]]) -> None:
+        """Change settings of each parameter group; an "lr" replaces the initial one, which `scale` multiplies."""
+        for index, changes in enumerate(settings):
+            self._update_group(index, changes)
+            self._initial_rates[index] = changes.get("lr", self._initial_rates[index])
+        self._set_rates(self.factor)
+
     def _set_rates(self, factor: float) -> None:
         self.factor = factor
-        for group, rate in zip(self.optimizer.param_groups, self._initial_rates, strict=True):
-            group["lr"] = rate * factor
+        for index, rate in enumerate(self._initial_rates):
+            if rate is not None:
+                self._update_group(index, {"lr": rate * factor})
+            elif factor != 1.0:
+                raise OptionsError("the optimizer has no 'lr' to scale: drop --schedule, --warmup and --staleness")
+
+    def _update_group(self, index: int, settings: Mapping[str, Any]) -> None:
+        self.optimizer.param_groups[index].update(settings)
 
     @property
     def lr(self) -> float:
         """The current learning rate; that of the first group if there are several."""
-        return float(self.optimizer.param_groups[0]["lr"])
+        rate = self.optimizer.param_groups[0].get("lr")
+        return math.nan if rate is None else float(rate)
 
     @skip_compiler_import()
     def state_dict(self) -> dict[str, Any]:
-        return {**self.optimizer.state_dict(), "factor": self.factor}
+        skipped = self._counts if self._counts["skipped"].any() else {}
+        return {**self.optimizer.state_dict(), "factor": self.factor, **skipped}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load those tensors of `state` that this optimizer has too; its settings stay as they are."""
         if state["state"]:
             self.begin()
-        for index, part in enumerate(self._slices):
+        runs = [(part.start, part.stop) for part in self._slices]
+        if self._split_groups and len(state["param_groups"]) != len(self.optimizer.param_groups):
+            runs = [run for group in self._split_groups for run in group.runs]
+        for index, (start, stop) in enumerate(runs):
+            part = next(part for part in self._slices if part.start <= start < part.stop)
             current = self.optimizer.state.get(part.parameter, {})
             saved = state["state"].get(index, {})
             for name in current.keys() & saved.keys():
-                if isinstance(current[name], Tensor) and isinstance(saved[name], Tensor):
-                    current[name].copy_(saved[name])
+                if isinstance(value := current[name], Tensor) and isinstance(saved[name], Tensor):
+                    (value[start - part.start : stop - part.start] if value.dim() else value).copy_(saved[name])
+        self._counts["skipped"][:] = state.get("skipped", 0)
         self._set_rates(state["factor"])
+
+
+def _copy_rate(group: Mapping[str, Any]) -> float | None:
+    """A group's learning rate, which may be a tensor, as a number; None if it has none."""
+    rate: float | Tensor | None = group.get("lr")
+    return rate.item() if isinstance(rate, Tensor) else rate

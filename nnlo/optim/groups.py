@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -20,6 +20,45 @@ class ParameterGroup:
 
     settings: Mapping[str, Any]
     runs: tuple[tuple[int, int], ...]
+
+    def select(self, slots: Iterable[TensorSlot]) -> list[TensorSlot]:
+        """Those of `slots` that are in this group."""
+        return [slot for slot in slots if any(start <= slot.offset < stop for start, stop in self.runs)]
+
+
+class ModelGroups(tuple[ParameterGroup, ...]):
+    """The parameter groups of a model, which may be none, with all else that an optimizer has to know of the model.
+
+    Attributes:
+        module: the model.
+        layout: its layout.
+        keeps_missing: whether the marks of missing gradients reach the optimizer.
+        get_optimizer: the function of that name of its builder.
+        unused: the names of the parameters that got no gradient from the probe batch, where that is of use.
+    """
+
+    module: nn.Module
+    layout: Layout
+    keeps_missing: bool
+    get_optimizer: Callable[[nn.Module], Any] | None
+    unused: Collection[str] = ()
+
+    @classmethod
+    def of(
+        cls,
+        groups: Iterable[ParameterGroup],
+        module: nn.Module,
+        layout: Layout,
+        keeps_missing: bool = True,
+        get_optimizer: Callable[[nn.Module], Any] | None = None,
+    ) -> ModelGroups:
+        """Join `groups` with the attributes of these names."""
+        joined = cls(groups)
+        joined.module = module
+        joined.layout = layout
+        joined.keeps_missing = keeps_missing
+        joined.get_optimizer = get_optimizer
+        return joined
 
 
 def groups_of(
@@ -87,7 +126,7 @@ def exclude_from_decay(
     """The groups, but with a weight decay of 0 for the parameters of these names."""
     result: list[ParameterGroup] = []
     for group in groups or [ParameterGroup({}, _merge_ranges(layout.parameters))]:
-        members = [slot for slot in layout.parameters if any(a <= slot.offset < b for a, b in group.runs)]
+        members = group.select(layout.parameters)
         decayed = [slot for slot in members if slot.name not in names]
         exempt = [slot for slot in members if slot.name in names]
         result += [

@@ -2,31 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
-
 from torch import Tensor
 
 from nnlo.optim.flat_optimizer import FlatOptimizer
+from nnlo.optim.module_optimizer import ModuleOptimizer
 from nnlo.tensors.flat import align_up
 
 
 def can_share_state(optimizer: FlatOptimizer) -> bool:
-    """Whether the state can exist before the first step, as it must if several processes are to share it."""
+    """Whether the state can exist before the first step, as it must if several processes are to share it.
+
+    That of an arbitrary optimizer cannot: it may hold Python objects, and begin with any values.
+    """
+    if isinstance(optimizer, ModuleOptimizer):
+        return False
     return not any(group.get("dampening") for group in optimizer.optimizer.param_groups)
-
-
-def _state_tensors(optimizer: FlatOptimizer) -> Iterator[tuple[dict[str, Any], str, Tensor]]:
-    """The tensors of the state, and where torch looks for them, in an order that is the same in all processes."""
-    for state in optimizer.optimizer.state.values():
-        for name in sorted(state):
-            if isinstance(state[name], Tensor):
-                yield state, name, state[name]
 
 
 def state_bytes(optimizer: FlatOptimizer) -> int:
     """The memory that `share_state` needs, in bytes. The optimizer's state must exist."""
-    return sum(align_up(value.nbytes) for _, _, value in _state_tensors(optimizer))
+    return sum(align_up(value.nbytes) for _, _, value in optimizer.state_tensors())
 
 
 def share_state(optimizer: FlatOptimizer, memory: Tensor, keeps: bool) -> None:
@@ -38,7 +33,7 @@ def share_state(optimizer: FlatOptimizer, memory: Tensor, keeps: bool) -> None:
         keeps: whether to copy this optimizer's values there; otherwise it adopts those in `memory`.
     """
     start = 0
-    for state, name, value in list(_state_tensors(optimizer)):
+    for state, name, value in list(optimizer.state_tensors()):
         view = memory[start : start + value.nbytes].view(value.dtype).view(value.shape)
         state[name] = view.copy_(value) if keeps else view
         start += align_up(value.nbytes)

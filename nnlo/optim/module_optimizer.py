@@ -1,0 +1,185 @@
+"""Any torch optimizer, on the parameters of a model, which become views of the flat vector for each step."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from nnlo.errors import NnloError, OptionsError, TrainingError, describe_with_location
+from nnlo.optim.clip import Clip
+from nnlo.optim.flat_optimizer import FlatOptimizer
+from nnlo.optim.groups import ModelGroups
+from nnlo.tensors.missing import MissingFinder
+
+#: The settings of a group that schedules change.
+_SCHEDULED = ("lr", "momentum", "betas")
+
+
+class ModuleOptimizer(FlatOptimizer):
+    """An optimizer that sees each parameter with its shape, and whose public `step` is called, hooks included.
+
+    It is given a copy of the model, since a master validates the original in another thread.
+
+    Args:
+        name: what messages call it.
+        create: creates the torch optimizer for a model.
+        model: the model.
+        clip: the clipping before each step.
+
+    Raises:
+        OptionsError: if `create` fails, or gives something that cannot be used.
+    """
+
+    def __init__(self, name: str, create: Callable[[nn.Module], Any], model: ModelGroups, clip: Clip) -> None:
+        self._name = name
+        self._create = create
+        self._model = model
+        super().__init__(self._create_optimizer(), (), clip)
+        self._finder = MissingFinder(model.layout.parameters)
+
+    def _create_optimizer(self) -> torch.optim.Optimizer:
+        try:
+            self._module = _copy_sharing_memory(self._model.module)
+            optimizer = self._create(self._module)
+        except NnloError:
+            raise
+        except Exception as error:
+            raise OptionsError(
+                f"optimizer '{self._name}' cannot be created: {describe_with_location(error)}"
+            ) from error
+        known = set(self._module.parameters())
+        if any(parameter not in known for group in optimizer.param_groups for parameter in group["params"]):
+            raise OptionsError(
+                f"optimizer '{self._name}' holds a tensor that is no parameter of the model it was given: create a "
+                "new optimizer from the function's argument, and make all that is trained a part of the model"
+            )
+        self._parameters = [(self._module.get_parameter(slot.name), slot) for slot in self._model.layout.parameters]
+        self._given_attributes = dict(vars(optimizer))
+        self._given_groups = [dict(group) for group in optimizer.param_groups]
+        created: torch.optim.Optimizer = optimizer
+        return created
+
+    def step(self, vector: Tensor, gradient: Tensor) -> None:
+        try:
+            self._step_with(self.optimizer.step, vector, gradient)
+        except Exception as error:
+            raise TrainingError(f"optimizer '{self._name}' has failed: {describe_with_location(error)}") from error
+
+    def check_step(self) -> None:
+        """Take a trial step, without hooks; this spoils the state. Raises OptionsError if it fails."""
+        layout = self._model.layout
+        step = type(self.optimizer).step
+        if getattr(step, "hooked", False):
+            step = step.__wrapped__  # type: ignore[attr-defined]
+        vector = torch.zeros(layout.numel, dtype=layout.dtype)
+        for parameter, slot in self._parameters:
+            slot.view(vector).copy_(_as_real(parameter.detach()))
+        gradient = torch.randn(layout.numel, generator=torch.Generator().manual_seed(0)).to(vector)
+        try:
+            self._step_with(lambda: step(self.optimizer), vector, gradient)
+        except Exception as error:
+            raise OptionsError(
+                f"optimizer '{self._name}' cannot step ({describe_with_location(error)}): choose one whose step() "
+                "takes dense gradients and needs no closure"
+            ) from error
+
+    def _step_with(self, step: Callable[[], object], vector: Tensor, gradient: Tensor) -> None:
+        missing = self._find_missing(gradient)
+        self._clip(gradient)
+        views = [slot.view(vector) for _, slot in self._parameters]
+        for (parameter, slot), view in zip(self._parameters, views, strict=True):
+            parameter.data = _convert_like(view, parameter)
+            parameter.grad = None if slot.name in missing else _convert_like(slot.view(gradient), parameter)
+        step()
+        for (parameter, _), view in zip(self._parameters, views, strict=True):
+            parameter.grad = None
+            if parameter.data_ptr() != view.data_ptr():  # it has another type, or the step has assigned to `data`
+                view.copy_(_as_real(parameter.detach()))
+
+    def _find_missing(self, gradient: Tensor) -> set[str]:
+        """The names of the parameters without a gradient; if marks get lost, those that seem unused and have zeros."""
+        if self._model.keeps_missing:
+            return {slot.name for slot in self._finder(gradient)}
+        unused = (slot for slot in self._finder.slots if slot.name in self._model.unused)
+        return {slot.name for slot in unused if not slot.view(gradient).any()}
+
+    def begin(self) -> None:
+        """Does nothing: only a real step is sure to create the right state."""
+
+    def reset(self) -> None:
+        """Create the optimizer anew, since it may keep state anywhere; what schedules have set stays."""
+        fresh = self._create_optimizer()
+        for old, new, given in zip(self.optimizer.param_groups, fresh.param_groups, self._given_groups, strict=True):
+            kept = {key: value for key, value in old.items() if key in _SCHEDULED or key not in new}
+            new.update(kept)
+            given.update(kept)
+        self.optimizer = fresh
+
+    def _update_group(self, index: int, settings: Mapping[str, Any]) -> None:
+        super()._update_group(index, settings)
+        self._given_groups[index].update(settings)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Of settings and attributes, only those that the optimizer has changed itself: others may be given anew."""
+        state = self.optimizer.state_dict()
+        groups = zip(state["param_groups"], self._given_groups, strict=True)
+        numbers = {key: value for key, value in vars(self.optimizer).items() if isinstance(value, int | float | Tensor)}
+        return {
+            "optimizer": {**state, "param_groups": [_find_changed(group, given) for group, given in groups]},
+            "attributes": _find_changed(numbers, self._given_attributes),
+            "factor": self.factor,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Raises OptionsError if the state is that of other parameter groups."""
+        saved = copy.deepcopy(state.get("optimizer", {"param_groups": []}))
+        groups = self.optimizer.param_groups
+        if [len(group["params"]) for group in saved["param_groups"]] != [len(group["params"]) for group in groups]:
+            raise OptionsError(
+                f"--restore: optimizer '{self._name}' has other parameter groups than that of the checkpoint: create "
+                "it as before, or start from --weights"
+            )
+        self._set_rates(state["factor"])
+        merged = [{**group, **changed} for group, changed in zip(groups, saved["param_groups"], strict=True)]
+        self.optimizer.load_state_dict({**saved, "param_groups": merged})
+        # torch has copied the settings, and converted the state to the type of the parameters.
+        for loaded, group, changed in zip(self.optimizer.param_groups, groups, saved["param_groups"], strict=True):
+            loaded.update({key: value for key, value in group.items() if key not in changed})
+            for parameter, number in zip(loaded["params"], changed["params"], strict=True):
+                if number in saved["state"]:
+                    self.optimizer.state[parameter].update(saved["state"][number])
+        vars(self.optimizer).update(copy.deepcopy(state["attributes"]))
+
+
+def _as_real(tensor: Tensor) -> Tensor:
+    return torch.view_as_real(tensor) if tensor.is_complex() else tensor
+
+
+def _convert_like(view: Tensor, parameter: Tensor) -> Tensor:
+    """A parameter's part of a flat vector in the parameter's type: the view itself, if that is the same."""
+    if parameter.is_complex():
+        return torch.view_as_complex(view.to(parameter.dtype.to_real(), copy=True))
+    return view.to(parameter.dtype)
+
+
+def _find_changed(values: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Those of `values` that are not what they were, or may have changed in place."""
+    return {
+        key: value
+        for key, value in values.items()
+        if key not in given or value is not given[key] or isinstance(value, Tensor)
+    }
+
+
+def _copy_sharing_memory(module: nn.Module) -> nn.Module:
+    """A copy of the module with parameter objects of its own; no tensor's memory is copied."""
+    attributes = (value for part in module.modules() for value in vars(part).values() if isinstance(value, Tensor))
+    memo: dict[int, Any] = {id(tensor): tensor for tensor in (*module.buffers(), *attributes)}
+    for parameter in module.parameters():
+        memo[id(parameter)] = nn.Parameter(parameter.data, parameter.requires_grad)
+        vars(memo[id(parameter)]).update(vars(parameter))
+    return copy.deepcopy(module, memo)

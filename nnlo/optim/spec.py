@@ -1,0 +1,317 @@
+"""Describes an optimizer, given by name, as a class or as a function of the model, and builds it."""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from numbers import Real
+from typing import Any, TypeGuard
+
+import torch
+from torch import Tensor, nn
+
+from nnlo.errors import OptionsError
+from nnlo.optim.clip import NO_CLIP, Clip
+from nnlo.optim.flat_optimizer import KERNELS, FlatOptimizer, Kernel, ParameterSlice
+from nnlo.optim.groups import GROUPS_SOURCE, ModelGroups, ParameterGroup, exclude_from_decay
+from nnlo.optim.module_optimizer import ModuleOptimizer
+from nnlo.options import flag_of, to_python_number
+from nnlo.registry import Registry
+from nnlo.runtime.scoped import skip_compiler_import
+
+#: Arguments that say how torch runs a step; users cannot set them.
+_INTERNAL_ARGUMENTS = {"foreach", "fused", "capturable", "differentiable", "maximize"}
+SETTING_ALIASES = {"learning_rate": "lr", "epsilon": "eps"}
+#: Only these types are fused: torch 2.13's fused SGD on the CPU leaves most elements of narrower vectors unchanged.
+FUSED_TYPES = (torch.float32, torch.float64)
+#: The name that stands for the model's own function `get_optimizer`.
+MODEL_OPTIMIZER = "get_optimizer"
+#: Settings that have a command-line flag of their own.
+SETTINGS_WITH_FLAG = {"lr", "momentum", "weight_decay"}
+
+
+@dataclass(frozen=True)
+class OptimizerKind:
+    """An entry in the registry: torch's class, the settings that the name implies, and defaults.
+
+    `is_flat`: the class treats all elements alike, so that it can step the flat vector as one parameter.
+    """
+
+    torch_class: type[torch.optim.Optimizer]
+    fixed: Mapping[str, Any] = field(default_factory=dict)
+    defaults: Mapping[str, Any] = field(default_factory=dict)
+    is_flat: bool = True
+
+    @cached_property
+    def arguments(self) -> Mapping[str, Any]:
+        """The arguments of torch's class, and its defaults for them."""
+        known = inspect.signature(self.torch_class.__init__).parameters
+        return {name: parameter.default for name, parameter in known.items()}
+
+    @cached_property
+    def takes_any_keyword(self) -> bool:
+        """Whether the class has `**keywords`, and so checks them itself."""
+        return inspect.getfullargspec(self.torch_class.__init__).varkw is not None
+
+    def parameters(self) -> list[str]:
+        """The keywords that a user may set."""
+        internal = _INTERNAL_ARGUMENTS if self.is_flat else set()
+        return [name for name in list(self.arguments)[2:] if name not in internal | set(self.fixed)]
+
+    @cached_property
+    def has_fused(self) -> bool:
+        """Whether this version of torch has a fused step for this class on the CPU."""
+        known = self.torch_class in (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW, torch.optim.Adagrad)
+        return known and self._try_fused_steps(None) is not None
+
+    @cached_property
+    def kernel(self) -> Kernel | None:
+        """The direct call of the fused step; None unless it does what the public `step()` of this torch does."""
+        kernel = KERNELS.get(self.torch_class)
+        result = self._try_fused_steps(kernel) if kernel else None
+        return kernel if result is not None and result == self._try_fused_steps(None) else None
+
+    @skip_compiler_import()
+    def _try_fused_steps(self, kernel: Kernel | None) -> list[float] | None:
+        """A small vector after three fused steps, by `kernel` or by torch's class; None if they fail."""
+        vector = torch.linspace(-1, 2, 19, dtype=torch.float32, device="cpu")
+        part = ParameterSlice(torch.nn.Parameter(vector), 0, 0, len(vector), is_whole=True)
+        settings: dict[str, Any] = {**self.defaults, **self.fixed, "lr": 0.1, "weight_decay": 0.1, "fused": True}
+        try:
+            optimizer = FlatOptimizer(self.torch_class([part.parameter], **settings), [part], NO_CLIP, kernel)
+            for _ in range(3):
+                optimizer.step(vector, vector.square())
+        except (AttributeError, LookupError, RuntimeError, TypeError):
+            return None
+        return vector.tolist()
+
+
+class OptimizerName(str):
+    """The name of an optimizer that was given as `source`, a class or a function: options can hold it as a text."""
+
+    source: Callable[..., Any]
+
+
+def name_optimizer(optimizer: str | Callable[..., Any]) -> str:
+    """A name that stands for an optimizer's class or function, wherever names are accepted; a name stays as it is.
+
+    Raises:
+        OptionsError: for anything else.
+    """
+    if isinstance(optimizer, str):
+        return optimizer
+    if not callable(optimizer):
+        raise OptionsError(
+            f"optimizer must be a name, a class or a function of the model, not {type(optimizer).__name__}: give, for "
+            "example, lambda model: torch.optim.Adam(model.parameters())"
+        )
+    named = optimizer.func if isinstance(optimizer, partial) else optimizer
+    name = OptimizerName(getattr(named, "__name__", type(named).__name__).lower())
+    name.source = optimizer
+    return name
+
+
+#: The optimizers of torch, by their names in lower case.
+_TORCH_CLASSES: Mapping[str, type[torch.optim.Optimizer]] = {
+    name.lower(): value
+    for name, value in vars(torch.optim).items()
+    if isinstance(value, type) and torch.optim.Optimizer in value.__mro__[1:]
+}
+
+
+class OptimizerRegistry(Registry[OptimizerKind]):
+    """Lists the registered optimizers, and also accepts all others of torch, the model's, and `OptimizerName`s."""
+
+    def __contains__(self, name: object) -> bool:
+        return (
+            super().__contains__(name) or name in (*_TORCH_CLASSES, MODEL_OPTIMIZER) or isinstance(name, OptimizerName)
+        )
+
+    def canonical(self, name: str) -> str:
+        return name if name in (*_TORCH_CLASSES, MODEL_OPTIMIZER) else super().canonical(name)
+
+    def __getitem__(self, name: str) -> OptimizerKind:
+        if name in _TORCH_CLASSES and not super().__contains__(name):
+            return OptimizerKind(_TORCH_CLASSES[name], is_flat=False)
+        return super().__getitem__(name)
+
+
+OPTIMIZERS = OptimizerRegistry("optimizer")
+OPTIMIZERS.register("sgd", OptimizerKind(torch.optim.SGD, defaults={"lr": 0.01}))
+OPTIMIZERS.register("momentum", OptimizerKind(torch.optim.SGD, defaults={"lr": 0.01, "momentum": 0.9}))
+OPTIMIZERS.register(
+    "nesterov", OptimizerKind(torch.optim.SGD, fixed={"nesterov": True}, defaults={"lr": 0.01, "momentum": 0.9})
+)
+OPTIMIZERS.register("adam", OptimizerKind(torch.optim.Adam))
+OPTIMIZERS.register("adamw", OptimizerKind(torch.optim.AdamW))
+OPTIMIZERS.register("rmsprop", OptimizerKind(torch.optim.RMSprop))
+OPTIMIZERS.register("adadelta", OptimizerKind(torch.optim.Adadelta))
+OPTIMIZERS.register("adagrad", OptimizerKind(torch.optim.Adagrad))
+
+
+@dataclass(frozen=True)
+class OptimizerSpec:
+    """The name and settings of an optimizer, checked; `build` creates one for a vector.
+
+    `source` is the user's class or function, if the name does not tell it.
+    """
+
+    name: str
+    settings: Mapping[str, Any]
+    fused: bool = True
+    clip: Clip = NO_CLIP
+    source: Callable[..., Any] | None = None
+
+    @classmethod
+    def of(cls, name: str, settings: Mapping[str, Any], fused: bool = True, clip: Clip = NO_CLIP) -> OptimizerSpec:
+        """Check an optimizer's name and settings.
+
+        Args:
+            name: a name in OPTIMIZERS, in any case, or one from `name_optimizer`.
+            settings: arguments of torch's class: `lr` or `learning_rate`, `momentum`, ...
+            fused: whether to use torch's fused step where there is one.
+            clip: the clipping before each step.
+
+        Raises:
+            OptionsError: for an unknown name, or an unknown or invalid setting.
+        """
+        source = name.source if isinstance(name, OptimizerName) else None
+        name = name.lower() if source else OPTIMIZERS.canonical(name.lower())
+        if isinstance(source, partial) and _is_optimizer_class(source.func) and not source.args:
+            settings = {**source.keywords, **settings}
+            source = source.func
+        if source and source is _TORCH_CLASSES.get(name) and not settings.keys() & _INTERNAL_ARGUMENTS:
+            if not settings.keys() & {"lr", "learning_rate"}:  # a class has torch's default, which "sgd" has not
+                settings = {"lr": OPTIMIZERS[name].arguments["lr"], **settings}
+            source = None
+        kind = cls(name, {}, source=source).kind
+        defaults = kind.defaults if kind else {}
+        spec = cls(name, {**defaults, **_normalize_settings(name, kind, settings)}, fused, clip, source)
+        if spec.is_flat:
+            spec.build(torch.zeros(1))
+        return spec
+
+    @property
+    def kind(self) -> OptimizerKind | None:
+        """The class of the optimizer; None for a function."""
+        if self.source is None:
+            return None if self.name == MODEL_OPTIMIZER else OPTIMIZERS[self.name]
+        return OptimizerKind(self.source, is_flat=False) if _is_optimizer_class(self.source) else None
+
+    @property
+    def is_flat(self) -> bool:
+        """Whether it steps the flat vector as a whole; otherwise `build` needs the groups of a model."""
+        return self.kind is not None and self.kind.is_flat
+
+    def may_decay(self, groups: Sequence[ParameterGroup]) -> bool:
+        """Whether it may shrink weights whose gradient is 0."""
+        if not self.is_flat:
+            return True
+        general = self.settings.get("weight_decay", OPTIMIZERS[self.name].arguments.get("weight_decay"))
+        return any(group.settings.get("weight_decay", general) for group in groups or [ParameterGroup({}, ())])
+
+    @skip_compiler_import()
+    def build(self, vector: Tensor, groups: Sequence[ParameterGroup] = ()) -> FlatOptimizer:
+        """An optimizer for `vector`, shape (n,); `groups`, if there are any, cover all of it. Raises OptionsError."""
+        model = groups if isinstance(groups, ModelGroups) else None
+        if not self.is_flat:
+            if model is None:
+                raise OptionsError(f"optimizer '{self.name}' needs the model: build it with the job's groups")
+            return ModuleOptimizer(self.name, partial(self._create, model), model, self.clip)
+        kind = OPTIMIZERS[self.name]
+        fused = self.fused and vector.dtype in FUSED_TYPES and kind.has_fused
+        implementation: dict[str, Any] = {"fused": True} if fused else {"foreach": False}
+        split = exclude_from_decay(model, model.layout, model.unused) if model is not None and model.unused else ()
+        slots = model.layout.parameters if model is not None and model.keeps_missing else ()
+        parts, param_groups = _make_param_groups(self.name, vector, groups if slots else split or groups)
+        try:
+            optimizer = kind.torch_class(param_groups, **kind.fixed, **self.settings, **implementation)
+        except (ValueError, TypeError, LookupError, OverflowError) as error:
+            where = f" ({GROUPS_SOURCE})" if groups else ""
+            raise OptionsError(f"optimizer '{self.name}'{where}: {str(error).splitlines()[0]}") from None
+        return FlatOptimizer(optimizer, parts, self.clip, kind.kernel if fused else None, slots, split)
+
+    def _create(self, groups: ModelGroups, module: nn.Module) -> torch.optim.Optimizer:
+        """The torch optimizer of `module`, a copy of the model of `groups`. Raises OptionsError."""
+        if (kind := self.kind) is not None:
+            param_groups = [
+                {
+                    "params": [module.get_parameter(slot.name) for slot in group.select(groups.layout.parameters)],
+                    **_normalize_settings(self.name, kind, group.settings),
+                }
+                for group in groups or [ParameterGroup({}, ((0, groups.layout.numel),))]
+            ]
+            return kind.torch_class(param_groups if groups else param_groups[0]["params"], **self.settings)
+        if groups:
+            raise OptionsError(f"optimizer '{self.name}' has groups of its own: move those of {GROUPS_SOURCE} into it")
+        function = self.source or groups.get_optimizer
+        if function is None:
+            raise OptionsError("the model has no get_optimizer(model): define it, or name another optimizer")
+        optimizer = function(module)
+        if not isinstance(optimizer, torch.optim.Optimizer):
+            raise OptionsError(
+                f"optimizer '{self.name}' returns {type(optimizer).__name__}: return one torch.optim.Optimizer, with "
+                "parameter groups if settings differ; several optimizers are not supported"
+            )
+        for key, value in self.settings.items():
+            general = optimizer.defaults.get(key)
+            heirs = [group for group in optimizer.param_groups if key in group and group[key] == general]
+            if not heirs:
+                raise OptionsError(f"'{key}' would change no group of optimizer '{self.name}': set it in that function")
+            for group in heirs:
+                group[key] = value
+        return optimizer
+
+
+def _is_optimizer_class(value: object) -> TypeGuard[type[torch.optim.Optimizer]]:
+    return isinstance(value, type) and issubclass(value, torch.optim.Optimizer)
+
+
+def _normalize_settings(name: str, kind: OptimizerKind | None, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Settings of an optimizer by torch's names. Raises OptionsError for those that its `kind` does not have."""
+    aliases = {alias: key for alias, key in SETTING_ALIASES.items() if not (kind and alias in kind.arguments)}
+    for alias, setting in aliases.items():
+        if {alias, setting} <= settings.keys():
+            raise OptionsError(f"optimizer '{name}': '{setting}' and '{alias}' are the same: give one of them")
+    for key, value in settings.items():
+        if isinstance(value, float) and not math.isfinite(value):
+            raise OptionsError(f"optimizer '{name}': {key} must be a finite number, not {value}")
+    renamed = {aliases.get(key, key): to_python_number(value) for key, value in settings.items()}
+    if kind is None or kind.takes_any_keyword:
+        return renamed
+    known = kind.parameters()
+    if unknown := sorted(set(renamed) - set(known)):
+        flag = f" ({flag_of(unknown[0])})" if unknown[0] in SETTINGS_WITH_FLAG else ""
+        raise OptionsError(f"optimizer '{name}' has no setting '{unknown[0]}'{flag}: it has {', '.join(known)}")
+    for key, value in renamed.items():
+        if kind.is_flat and _is_number(kind.arguments[key]) and not _is_number(value):
+            raise OptionsError(f"optimizer '{name}': {key} must be a number, not {value!r}")
+    return renamed
+
+
+def _is_number(value: object) -> bool:
+    return isinstance(value, Real) and not isinstance(value, bool)
+
+
+def _make_param_groups(
+    name: str, vector: Tensor, groups: Sequence[ParameterGroup]
+) -> tuple[list[ParameterSlice], list[dict[str, Any]]]:
+    """The slices of the vector, and its parameter groups in torch's format."""
+    parts: list[ParameterSlice] = []
+    param_groups: list[dict[str, Any]] = []
+    for index, group in enumerate(groups or [ParameterGroup({}, ((0, len(vector)),))]):
+        group_slices = [
+            ParameterSlice(torch.nn.Parameter(vector[start:stop]), index, start, stop, stop - start == len(vector))
+            for start, stop in group.runs
+        ]
+        param_groups.append(
+            {
+                "params": [part.parameter for part in group_slices],
+                **_normalize_settings(name, OPTIMIZERS[name], group.settings),
+            }
+        )
+        parts += group_slices
+    return parts, param_groups
