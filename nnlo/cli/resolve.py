@@ -14,7 +14,7 @@ from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager
 from nnlo.model import ModelPytorch, ModelSource, load_model
-from nnlo.optim.flat_optimizer import SETTING_ALIASES
+from nnlo.optim.spec import MODEL_OPTIMIZER, SETTING_ALIASES
 from nnlo.options import Options, build_options, flag_of
 from nnlo.runtime.launcher import launched_rank
 from nnlo.training.algo import Algo
@@ -85,7 +85,11 @@ def model_defaults(command_line: Command, source: ModelSource) -> Values:
     defaults = command_line.checked(source.defaults, origin)
     if forbidden := sorted(defaults.keys() - model_option_names()):
         raise OptionsError(f"{origin}: {flag_of(forbidden[0])} is for the command line alone: drop it there")
-    return defaults
+    if source.get_optimizer is None:
+        return defaults
+    unread = (*_OPTIMIZER_SETTINGS, "weight_decay", "worker_optimizer_params", "elastic_lr", "elastic_momentum")
+    kept = {name: value for name, value in defaults.items() if name not in unread}
+    return {**kept, "optimizer": MODEL_OPTIMIZER, "worker_optimizer": MODEL_OPTIMIZER}
 
 
 def drop_other_optimizer_defaults(defaults: Values, chosen: Values) -> Values:
@@ -106,7 +110,8 @@ def resolve_layers(
     """
     of_model = model_defaults(command_line, source)
     mode = build_options(TrainingArguments, user_options, dataset_defaults, of_model).mode
-    of_mode = mode_defaults(mode, user_options)
+    own_optimizer = {"optimizer": MODEL_OPTIMIZER} if source.get_optimizer else {}
+    of_mode = mode_defaults(mode, {**own_optimizer, **user_options})
     of_model = drop_other_optimizer_defaults(of_model, {**of_mode, **user_options})
     defaults = drop_conflicting_defaults(mode, {**of_model, **dataset_defaults, **of_mode}, user_options)
     applicable = drop_inapplicable({**defaults, **user_options}, user_options, ())

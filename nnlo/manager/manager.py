@@ -215,6 +215,7 @@ class MPIManager:
     ) -> None:
         check_types(data, val_data, algo, model_builder)
         check_split(config.train_split, val_list, val_data)
+        algo = algo.for_builder(model_builder)
         self.world = choose_world(comm, config.training.wait, config.training.transport)
         topology = make_topology(self.world, algo, config.ranks)
         self._config = replace(config, devices=resolve_devices(self.world, config.devices))

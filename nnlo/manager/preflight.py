@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -16,14 +15,14 @@ from nnlo.comm.base import Transport
 from nnlo.data.loader import Batch, as_batch
 from nnlo.data.plan import ProbeBatch
 from nnlo.errors import OptionsError
-from nnlo.logs import LOG
 from nnlo.manager.data_probe import add_data_hint
 from nnlo.manager.data_setup import plan_training_data, plan_validation_data
 from nnlo.model import GradientStep, Replica, check_amp, check_fit, check_gradient, replica_of, user_code
 from nnlo.model.checks import find_unused_parameters
 from nnlo.model.step import enter_training_mode
-from nnlo.optim import OptimizerSpec, ParameterGroup, groups_of
-from nnlo.optim.groups import exclude_from_decay
+from nnlo.optim import groups_of
+from nnlo.optim.groups import ModelGroups
+from nnlo.optim.module_optimizer import ModuleOptimizer
 from nnlo.optim.shared_state import can_share_state, state_bytes
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import Backend, ExchangePlan
@@ -31,6 +30,7 @@ from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.shared_store import SharedStoreMemory, StepBarrier
 from nnlo.roles.team import form_exchange_group, form_team
 from nnlo.tensors.flat import Arena, Layout
+from nnlo.training.checkpoint.serialize import serialize
 from nnlo.training.config.devices import CPU
 from nnlo.training.job import Job
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
@@ -44,8 +44,8 @@ async def prepare_rank(transport: Transport, job: Job, device: str = CPU) -> Ran
     module = await run_on_all(transport, partial(build_model, job))
     layout, groups = await run_on_all(transport, partial(make_layout, job, module, train_data.sample))
     await _require_same_model(transport, layout)
-    if job.torch_optimizer is not None and _has_weight_decay(job.torch_optimizer, groups):
-        groups = await _exclude_unused_from_decay(transport, job, module, layout, groups, train_data.sample)
+    if _needs_unused_parameters(job, groups):
+        groups.unused = await _find_unused_on_all(transport, job, module, layout, train_data.sample)
     if val_data and val_data.sample:
         await run_on_all(transport, partial(_try_validation, job, module, layout, val_data.sample, train_data.sample))
     replica = await run_on_all(transport, partial(_make_replica, device, job, module, layout, train_data.sample))
@@ -138,7 +138,7 @@ def parameter_dtype(module: nn.Module) -> torch.dtype:
     return next(dtypes, torch.get_default_dtype())
 
 
-def make_layout(job: Job, module: nn.Module, sample: ProbeBatch | None) -> tuple[Layout, tuple[ParameterGroup, ...]]:
+def make_layout(job: Job, module: nn.Module, sample: ProbeBatch | None) -> tuple[Layout, ModelGroups]:
     """The layout of the model and its parameter groups, after it was tried on a few samples."""
     layout = Layout.of(module)
     job.algorithm.wire(layout)
@@ -177,32 +177,42 @@ def _try_validation(
             raise OptionsError(f"--val-data: {error}") from error
 
 
-def _make_groups(job: Job, module: nn.Module, layout: Layout) -> tuple[ParameterGroup, ...]:
-    """The model's parameter groups. Raises OptionsError if the optimizer lacks their settings, or if there is none."""
+def _make_groups(job: Job, module: nn.Module, layout: Layout) -> ModelGroups:
+    """The model's parameter groups. Raises OptionsError if there is no optimizer for them, or if it does not work."""
     with user_code("param_groups()"):
-        groups = groups_of(module, layout, job.builder.param_groups(module))
-    if groups and job.torch_optimizer is None:
+        wanted = groups_of(module, layout, job.builder.param_groups(module))
+    groups = ModelGroups.of(wanted, module, layout, job.algorithm.keeps_missing, job.builder.get_optimizer)
+    spec = job.torch_optimizer
+    if groups and spec is None:
         raise OptionsError("the model has param_groups(), and this --mode has no optimizer of torch's to heed them")
-    if groups and job.torch_optimizer is not None:
-        job.torch_optimizer.build(torch.empty(layout.numel), groups)
+    if spec is not None and (groups or not spec.is_flat):
+        optimizer = spec.build(torch.empty(layout.numel, dtype=layout.dtype), groups)
+        if isinstance(optimizer, ModuleOptimizer):
+            if job.algorithm.worker_optimizer is not None:
+                job.algorithm.rate = optimizer.lr
+            optimizer.check_step()
+            if job.checkpoints.checkpoint is not None:
+                with user_code(f"--checkpoint: the state of optimizer '{spec.name}'"):
+                    serialize(optimizer.state_dict())
     return groups
 
 
-def _has_weight_decay(optimizer: OptimizerSpec, groups: Sequence[ParameterGroup]) -> bool:
-    """Whether the optimizer shrinks any weights."""
-    general = optimizer.build(torch.zeros(1)).optimizer.param_groups[0].get("weight_decay", 0.0)
-    return any(group.settings.get("weight_decay", general) for group in groups or [ParameterGroup({}, ())])
+def _needs_unused_parameters(job: Job, groups: ModelGroups) -> bool:
+    """Whether the probe batch has to tell which parameters get no gradient.
+
+    They are exempt from weight decay where the marks of missing gradients do not reach the optimizer. In a checkpoint
+    of format 1, they have groups of their own in any mode.
+    """
+    spec = job.torch_optimizer
+    if spec is None or not spec.may_decay(groups):
+        return False
+    return not groups.keeps_missing or (spec.is_flat and job.checkpoints.source is not None)
 
 
-async def _exclude_unused_from_decay(
-    transport: Transport,
-    job: Job,
-    module: nn.Module,
-    layout: Layout,
-    groups: tuple[ParameterGroup, ...],
-    sample: ProbeBatch | None,
-) -> tuple[ParameterGroup, ...]:
-    """The groups without weight decay for parameters that get no gradient, as torch's optimizers leave those alone."""
+async def _find_unused_on_all(
+    transport: Transport, job: Job, module: nn.Module, layout: Layout, sample: ProbeBatch | None
+) -> set[str]:
+    """The names of the parameters that get a gradient from no rank's probe batch."""
 
     def unused() -> list[str] | None:
         batch = as_batch(sample.x, sample.y, layout.dtype) if sample else None
@@ -210,12 +220,7 @@ async def _exclude_unused_from_decay(
 
     gathered = await all_gather_object(transport, await run_on_all(transport, unused))
     by_rank = [set(names) for names in gathered if names is not None]
-    names = set.intersection(*by_rank) if by_rank else set[str]()
-    if not names:
-        return groups
-    if transport.rank == 0:
-        LOG.info("no gradient, and so no weight decay, for %s", ", ".join(sorted(names)))
-    return exclude_from_decay(groups, layout, names)
+    return set.intersection(*by_rank) if by_rank else set()
 
 
 async def _require_same_model(transport: Transport, layout: Layout) -> None:

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from nnlo.tensors.fused import float_array, pointer_array, run_fused
+from nnlo.tensors.missing import mark_missing
 
 #: Elements per block: 256 KiB of float32.
 BLOCK = 1 << 16
@@ -28,8 +29,8 @@ def iter_blocks(*vectors: Tensor) -> Iterator[tuple[Tensor, ...]]:
 
 
 def multiply_by_samples(vector: Tensor, samples: int) -> Tensor:
-    """Multiply `vector` by its weight, in place; without samples, it becomes 0 even where it is not finite."""
-    return vector.mul_(samples / samples_per_unit(vector)) if samples else vector.zero_()
+    """Multiply `vector` by its weight, in place; without samples, it becomes -0.0 even where it is not finite."""
+    return vector.mul_(samples / samples_per_unit(vector)) if samples else mark_missing(vector)
 
 
 def divide_by_samples(summed: Tensor, samples: int) -> Tensor:

@@ -2,25 +2,36 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import copy
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from nnlo.algos import MODES, Algorithm, Mode
+from nnlo.algos.worker_optimizer import WorkerOptimizerOptions
 from nnlo.errors import OptionsError
-from nnlo.model import get_amp, get_loss, get_metrics
+from nnlo.model import ModelBuilder, get_amp, get_loss, get_metrics
 from nnlo.model.user_code import check_name
 from nnlo.optim import NO_CLIP, OPTIMIZERS, Clip, OptimizerSpec
+from nnlo.optim.spec import MODEL_OPTIMIZER, OptimizerName, name_optimizer
 from nnlo.options import Options, fields_of, flag_of
 from nnlo.training.config.core import ModelArguments, OptimizerArguments, TrainingArguments
 
-DEFAULT_OPTIMIZER = "sgd"
+
+class _DefaultName(str):
+    """A name that was not chosen, and so gives way to a model's `get_optimizer`."""
+
+
+DEFAULT_OPTIMIZER: str = _DefaultName("sgd")
 
 
 class Algo:
     """A training algorithm and its settings.
 
     Args:
-        optimizer: The optimizer that the master applies, by name; None, or the default, for modes without one.
+        optimizer: The name or class of a torch optimizer, or a function from the model to one; by default the model's
+            `get_optimizer`, if it has one. In modes with a `worker_optimizer`, a class or function stands for that.
+            None, or the default, for modes without an optimizer.
         mode: The algorithm, by name.
         loss: A Keras name, a class of torch.nn or "module:callable".
         metrics: Names of metrics, or "module:callable"; accuracy by default if the loss is for classification.
@@ -40,7 +51,7 @@ class Algo:
 
     def __init__(
         self,
-        optimizer: str | None = DEFAULT_OPTIMIZER,
+        optimizer: str | Callable[..., Any] | None = DEFAULT_OPTIMIZER,
         *,
         mode: str = TrainingArguments.mode,
         loss: str = ModelArguments.loss,
@@ -57,6 +68,18 @@ class Algo:
         self.mode = MODES.canonical(mode)
         mode_spec = MODES[self.mode]
         names = [field.name for field in fields_of(mode_spec.options)]
+        is_unset = optimizer is DEFAULT_OPTIMIZER or optimizer is None
+        self._has_default_optimizer = is_unset and "worker_optimizer" not in options
+        optimizer = None if optimizer is None else name_optimizer(optimizer)
+        if "worker_optimizer" in options:
+            options["worker_optimizer"] = name_optimizer(options["worker_optimizer"])
+        elif isinstance(optimizer, OptimizerName) and "worker_optimizer" in names and mode_options is None:
+            given = {name: options.pop(name) for name in list(options) if name not in names}
+            given |= options.get("worker_optimizer_params", {})
+            options |= {"worker_optimizer": optimizer, "worker_optimizer_params": given}
+            optimizer = None
+        if "worker_optimizer" in names and mode_options is not None:
+            self._has_default_optimizer = False
         if mode_options is None:
             mode_options = mode_spec.options.from_keywords(
                 **{name: options.pop(name) for name in names if name in options}
@@ -72,6 +95,7 @@ class Algo:
         self.algorithm: Algorithm = mode_spec.build(self.mode_options)
         self.amp = get_amp(amp)
         clip = Clip(clip_norm, clip_value)
+        self._given_settings = options
         settings = {**_optimizer_defaults(mode_spec, optimizer, options), **options}
         self.optimizer = self._make_optimizer(optimizer, settings, fused, clip) if mode_spec.needs_optimizer else None
         if not mode_spec.needs_optimizer and optimizer not in (None, DEFAULT_OPTIMIZER):
@@ -86,6 +110,22 @@ class Algo:
             )
         if options and not mode_spec.needs_optimizer:
             raise OptionsError(f"--mode {self.mode} has no setting '{min(options)}': it has {_join_flags(names)}")
+
+    def for_builder(self, builder: ModelBuilder) -> Algo:
+        """This algorithm with the builder's `get_optimizer`, unless an optimizer was chosen. Raises OptionsError."""
+        if builder.get_optimizer is None or not self._has_default_optimizer:
+            return self
+        algo = copy.copy(self)
+        if self.optimizer is not None:
+            algo.optimizer = OptimizerSpec.of(MODEL_OPTIMIZER, self._given_settings, clip=self.optimizer.clip)
+        elif isinstance(self.mode_options, WorkerOptimizerOptions):
+            algo.mode_options = replace(self.mode_options, worker_optimizer=MODEL_OPTIMIZER)
+            algo.algorithm = MODES[self.mode].build(algo.mode_options)
+        else:
+            raise OptionsError(
+                f"the model has get_optimizer(), which --mode {self.mode} cannot use: choose another mode"
+            )
+        return algo
 
     def _make_optimizer(self, name: str | None, settings: dict[str, Any], fused: bool, clip: Clip) -> OptimizerSpec:
         if not isinstance(name, str):
@@ -114,6 +154,8 @@ class Algo:
 
 def _optimizer_defaults(mode_spec: Mode, optimizer: str | None, settings: Mapping[str, Any]) -> dict[str, Any]:
     """The mode's defaults for `lr` and `momentum`; none for another optimizer, or if `learning_rate` is given."""
+    if isinstance(optimizer, OptimizerName):
+        return {}
     if str(optimizer).lower() != mode_spec.defaults.get("optimizer") or "learning_rate" in settings:
         return {}
     return {name: value for name, value in mode_spec.defaults.items() if name in ("lr", "momentum")}

@@ -26,6 +26,7 @@ from nnlo.roles.compute.engine import BatchHook, GradientEngine
 from nnlo.roles.context import RankContext
 from nnlo.roles.team import LEADER, Team
 from nnlo.tensors.flat import HEADER_BYTES, Arena
+from nnlo.tensors.missing import mark_missing
 from nnlo.training.checkpoint.serialize import deserialize, serialize
 from nnlo.training.job import Job
 
@@ -69,7 +70,7 @@ class TeamEngine(GradientEngine):
             x, y = (map_arrays(value, lambda tensor: tensor[rows]) for value in (batch.x, batch.y))
             self._step(x, y, self._totals[1:-1])
         else:
-            self._gradient.zero_()
+            mark_missing(self._gradient)
         self._gradient.mul_(count / samples)
         self._totals[0] = count
         self._totals[-1] = self._signals.caught is not None

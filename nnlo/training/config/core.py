@@ -147,7 +147,8 @@ class OptimizerArguments(Options):
 
     optimizer: str = option(
         "adam",
-        help="optimizer that updates the weights, on the master or, without one, on every worker",
+        help="optimizer that updates the weights, on the master or, without one, on every worker; also any "
+        "other of torch.optim, or get_optimizer, which is the default if the model file has that function",
         choices=lambda: OPTIMIZERS,
     )
     lr: float | None = option(
