@@ -25,7 +25,8 @@ from nnlo.manager.devices import assign_devices
 from nnlo.manager.preflight import parameter_dtype
 from nnlo.manager.sharing import all_gather_tensors
 from nnlo.model import user_code
-from nnlo.model.step import eval_without_grad, forward
+from nnlo.model.inputs import forward, match_input_names, split_labels
+from nnlo.model.step import eval_without_grad
 from nnlo.runtime.threads import own_placement, set_threads
 from nnlo.tensors.structure import to_device
 from nnlo.training.config.devices import DeviceArguments
@@ -104,9 +105,14 @@ class Predictor:
 
     def _compute(self, model: nn.Module, device: str, chunk: Chunk) -> Outputs:
         source = self._sources[chunk.source]
+        names = match_input_names(model, source.members)
         parts = []
         with user_code(f"predicting for {getattr(source, 'file', 'the data')}"), eval_without_grad(model):
             for x in source.read(chunk.start, chunk.stop, self._batch, parameter_dtype(model)):
+                if isinstance(source, DatasetInputs):
+                    x, _ = split_labels(model, x)
+                elif names:
+                    x = dict(zip(names, x, strict=True))
                 parts.append(_name_tensors(forward(model, to_device(x, device)), PREDICTIONS))
                 if not parts[-1]:
                     raise OptionsError("the output of the model has no tensor with a row for each sample: return one")
