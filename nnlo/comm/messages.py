@@ -67,7 +67,8 @@ class Flag:
     SAVE = 16  # rank 0: process this, then send your state for the checkpoint and wait
     SIGNALLED = 32  # the sender has caught a signal that asks the job to stop
     UNREAD = 64  # the update's batch could not be read, so there is no vector
-    ALL = NON_FINITE | EXHAUSTED | MORE | LOST | SAVE | SIGNALLED | UNREAD
+    CONTROL = 128  # rank 0: receive new settings before you process this
+    ALL = NON_FINITE | EXHAUSTED | MORE | LOST | SAVE | SIGNALLED | UNREAD | CONTROL
 
 
 # Looked up for every message, which is much faster than calling the enumeration.

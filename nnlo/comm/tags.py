@@ -13,5 +13,7 @@ BLOBS = 3
 SNAPSHOT_REQUESTS = 4
 #: The weights of each node of a graph, to rank 0.
 NODE_WEIGHTS = 5
+#: The optimizer's settings and the frozen parameters, from rank 0 to a worker.
+CONTROL = 6
 #: The messages of the fault-tolerant all-gather; channels use lower tags.
 GATHERED = 1 << 14

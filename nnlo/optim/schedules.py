@@ -15,11 +15,16 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import Any, TypeAlias
 
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+
 from nnlo.errors import OptionsError
 from nnlo.options import Options, option
 from nnlo.registry import Registry
 
 ScheduleFunction: TypeAlias = "Callable[[float], float]"
+#: Makes one of torch's learning rate schedulers for an optimizer.
+SchedulerFunction: TypeAlias = "Callable[[Any], Any]"
 
 #: The number of points at which a schedule is checked before training.
 _CHECKED_POINTS = 1000
@@ -62,6 +67,11 @@ class Schedule(Options):
     @abstractmethod
     def decay(self, epoch: float, epochs: float) -> float:
         """The factor of the learning rate at `epoch` of `epochs`, both counted from the end of the warm-up."""
+
+    @property
+    def is_user_code(self) -> bool:
+        """Whether it may depend on more than the epoch, so that only rank 0 can compute it."""
+        return isinstance(self, FunctionSchedule) or type(self).__module__ != __name__
 
     def factor(self, epoch: float, epochs: float) -> float:
         """The factor of the learning rate at `epoch` of `epochs`, warm-up included."""
@@ -160,6 +170,21 @@ class Cosine(Schedule):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Plateau(Schedule):
+    """The learning rate is multiplied by `by` when the validation loss, or else the training loss, stops falling."""
+
+    by: float = option(0.1, help="what each reduction multiplies the rate by", above=0, below=1)
+    patience: int = option(10, help="epochs without improvement that are tolerated", at_least=0)
+
+    def decay(self, epoch: float, epochs: float) -> float:
+        return 1.0
+
+    def build_scheduler(self, optimizer: Optimizer) -> ReduceLROnPlateau:
+        """The scheduler that makes the reductions."""
+        return ReduceLROnPlateau(optimizer, factor=self.by, patience=self.patience)
+
+
+@dataclass(frozen=True, kw_only=True)
 class FunctionSchedule(Schedule):
     """A user's own function from the epoch, a float, to the factor of the learning rate."""
 
@@ -185,6 +210,33 @@ SCHEDULES.register("exponential", Exponential)
 SCHEDULES.register("cosine", Cosine)
 SCHEDULES.register("linear", Linear)
 SCHEDULES.register("log", Log)
+SCHEDULES.register("plateau", Plateau)
+
+
+def choose_scheduler(
+    schedule: Schedule, given: SchedulerFunction | None, hook: SchedulerFunction | None, interval: str
+) -> SchedulerFunction | None:
+    """What makes the scheduler of a run, if it has one.
+
+    Args:
+        schedule: The run's schedule.
+        given: The argument `scheduler`.
+        hook: The model's `get_scheduler`, which gives way to `given` and to any schedule but a constant one.
+        interval: When the scheduler is stepped.
+
+    Raises:
+        OptionsError: If these do not fit together.
+    """
+    if given is not None and not callable(given):
+        raise OptionsError("scheduler must be a function of the optimizer, as lambda optimizer: StepLR(optimizer, 10)")
+    if isinstance(schedule, Plateau):
+        if given is not None:
+            raise OptionsError("--schedule plateau is a scheduler itself: drop it, or scheduler")
+        return schedule.build_scheduler
+    scheduler = given or (hook if isinstance(schedule, Constant) else None)
+    if scheduler is None and interval == "step":
+        raise OptionsError("--scheduler-interval step has no effect without a scheduler: give one, or drop it")
+    return scheduler
 
 
 def _progress(epoch: float, epochs: float) -> float:

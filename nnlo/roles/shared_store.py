@@ -49,6 +49,7 @@ MASTER_WAITING = 8  # workers are to ask the master after each update
 VERSION_DUE = 9  # the store closes when VERSION, SAMPLES or BATCHES reach these three
 SAMPLES_DUE = 10
 BATCHES_DUE = 11
+CONTROL_NUMBER = 12  # a worker with an older `Control` has to ask the master before it takes a step
 
 _CONTROL_BYTES = 2 * ALIGNMENT
 _CHECKSUM_BYTES = 8
@@ -225,6 +226,10 @@ class SharedStoreMemory:
         memory_fence()  # only now may the weights be read, and these entries be overwritten
         self._fields[ENTRIES_READ] = first + len(entries)
         return entries
+
+    def announce_control(self, number: int) -> None:
+        """Say which `Control` workers need, before `set_control` reopens the store."""
+        self._fields[CONTROL_NUMBER] = number
 
     def set_control(self, stopping: bool, master_waiting: bool, workers: int, due: tuple[int, int, int]) -> None:
         """Set the master's fields. `due` are the version, samples and batches at which the store closes."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import difflib
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack
 from typing import Any
@@ -11,6 +12,11 @@ from nnlo.model.user_code import user_code
 
 Logs = dict[str, Any]
 
+#: The hooks that are called around a validation.
+_VALIDATION_HOOKS = ("on_test_begin", "on_test_end", "on_epoch_end", "on_epoch_begin")
+#: The attributes through which a hook can change a training.
+_CHANGING_NAMES = frozenset(("lr", "learning_rate", "optimizer", "param_groups", "requires_grad", "requires_grad_"))
+
 
 class Callback:
     """Base of all callbacks: subclass it and override what you need.
@@ -18,6 +24,9 @@ class Callback:
     All hooks run on rank 0. `self.manager` is set before `check` is called. `self.manager.stop_training = True` stops
     training at the next synchronisation point. In `on_epoch_end` and `on_test_end`, `self.manager.model` has the
     weights that were just validated. An exception in a hook ends the job; its message names callback and hook.
+
+    A hook may set `self.manager.lr`, change the `param_groups` of `self.manager.optimizer`, and freeze or unfreeze
+    parameters of `self.manager.model`: all ranks follow. Any other change to the model ends the job.
 
     Keras' `on_train_batch_begin` and `on_test_batch_*` do not exist, since batches are computed on other ranks or
     another thread, nor does `on_predict_*`. `check`, `close`, `state_dict` and `load_state_dict` are not part of Keras.
@@ -27,6 +36,9 @@ class Callback:
     #: Whether on_test_end and on_epoch_end are called again for all earlier entries when training resumes from a
     #: checkpoint: for callbacks that write a whole run to one file.
     retells = False
+    #: Whether training waits for the hooks, since they may change it. With None, it waits for those around a validation,
+    #: and for an on_train_batch_end that mentions the learning rate, the optimizer or requires_grad.
+    changes_training: bool | None = None
 
     def check(self, measured: Collection[str]) -> None:
         """Called before training, to raise OptionsError for settings that cannot work.
@@ -56,7 +68,7 @@ class Callback:
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
         """Called once `epoch`, counted from 0, is validated; `logs` is its history entry, with any val_ metrics.
 
-        Updates of the next epoch may already have been applied, since validation runs in the background.
+        If `changes_training` is False, updates of the next epoch may already have been applied.
         """
 
     def on_train_batch_end(self, batch: int, logs: Logs) -> None:
@@ -92,12 +104,23 @@ class CallbackList:
 
     def _find_overrides(self, hook: str) -> tuple[Callable[..., None], ...]:
         """The hooks of that name that callbacks override, in order."""
-        default = getattr(Callback, hook)
-        return tuple(
-            _wrap_hook(callback, hook)
-            for callback in self.callbacks
-            if getattr(getattr(callback, hook), "__func__", None) is not default
-        )
+        return tuple(_wrap_hook(callback, hook) for callback in self.callbacks if _has_hook(callback, hook))
+
+    @property
+    def may_change_training(self) -> bool:
+        """Whether any callback may change the optimizer or the model."""
+        return any(map(_may_change_training, self.callbacks))
+
+    @property
+    def may_change_epochs(self) -> bool:
+        """Whether one may do so around a validation."""
+        changing = filter(_may_change_training, self.callbacks)
+        return any(_has_hook(callback, hook) for callback in changing for hook in _VALIDATION_HOOKS)
+
+    @property
+    def may_change_steps(self) -> bool:
+        """Whether one may do so after any update."""
+        return any(map(_may_change_steps, self.callbacks))
 
     @property
     def has_batch_hooks(self) -> bool:
@@ -159,6 +182,23 @@ class CallbackList:
             hook(logs)
 
 
+def _has_hook(callback: Callback, hook: str) -> bool:
+    return getattr(getattr(callback, hook), "__func__", None) is not getattr(Callback, hook)
+
+
+def _may_change_training(callback: Callback) -> bool:
+    if callback.changes_training is None:
+        return not type(callback).__module__.startswith("nnlo.")
+    return callback.changes_training
+
+
+def _may_change_steps(callback: Callback) -> bool:
+    if not (_may_change_training(callback) and _has_hook(callback, "on_train_batch_end")):
+        return False
+    code = getattr(callback.on_train_batch_end, "__code__", None)
+    return bool(callback.changes_training or (code and _CHANGING_NAMES.intersection(code.co_names)))
+
+
 def _wrap_hook(callback: Callback, hook: str) -> Callable[..., None]:
     """The hook, wrapped so that its exceptions name it and the callback.
 
@@ -182,7 +222,8 @@ def _wrap_hook(callback: Callback, hook: str) -> Callable[..., None]:
 
 
 def check_callbacks(callbacks: Iterable[object]) -> None:
-    """Raises OptionsError for anything that is not an instance of Callback."""
+    """Raises OptionsError for anything that is not an instance of Callback, or has a hook that is never called."""
+    hooks = [name for name in vars(Callback) if name.startswith("on_")]
     for callback in callbacks:
         if isinstance(callback, type) and issubclass(callback, Callback):
             raise OptionsError(f"callbacks: {callback.__name__} is a class: give an instance, {callback.__name__}()")
@@ -190,3 +231,10 @@ def check_callbacks(callbacks: Iterable[object]) -> None:
             raise OptionsError(
                 f"callbacks: {type(callback).__name__} is not a callback: make it a subclass of nnlo.Callback"
             )
+        for name in dir(callback):
+            if name.startswith("on_") and name not in hooks and callable(getattr(callback, name, None)):
+                closest = difflib.get_close_matches(name, hooks, n=1, cutoff=0)[0]
+                raise OptionsError(
+                    f"callback {type(callback).__name__}: {name} would never be called: rename it, perhaps to "
+                    f"{closest}; the hooks are {', '.join(hooks)}"
+                )

@@ -10,6 +10,7 @@ from nnlo.errors import NnloError
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import StepRecorder, UpdateFilter
 from nnlo.roles.coordinator.checkpointer import Checkpointer, preemption_error
+from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.coordinator.failures import FailureDetector
 from nnlo.roles.coordinator.validation import StopRequest, ValidationScheduler
 from nnlo.tensors.flat import Arena
@@ -83,7 +84,10 @@ class Coordinator(ABC):
         self._step_recorder = StepRecorder(self.recorder, callbacks, self._epoch_samples)
         self._failure_detector = FailureDetector(transport, job.fault_tolerance, self.plan.sync_every, history, seconds)
         self._update_filter = UpdateFilter(self.recorder, job.max_bad_updates, job.algorithm.rate_flag)
-        self.validation = ValidationScheduler(transport, job, context, self.recorder, callbacks, stop_request, history)
+        self.controller = TrainingController(job, context, callbacks, self._lr_samples)
+        self.validation = ValidationScheduler(
+            transport, job, context, self.recorder, callbacks, stop_request, history, self.controller
+        )
         self._sync_points = self.validation.sync_points
         self.checkpointer = Checkpointer(transport, job, context, self.validation, stop_request, history, seconds)
         self.validation.snapshot.copy_to(self.arena)
@@ -108,6 +112,10 @@ class Coordinator(ABC):
         """What the algorithm adds to the history for the epoch that has just ended."""
 
     @abstractmethod
+    def _lr_samples(self) -> int:
+        """The position of the learning-rate schedule, in samples."""
+
+    @abstractmethod
     async def _serve(self) -> None:
         """Process the workers' messages until all of them have left."""
 
@@ -128,6 +136,18 @@ class Coordinator(ABC):
         if self.failure is None:
             self._message_order.finish(self.arena)
 
+    def _end_step(self, applied: bool) -> None:
+        """Follow a step of a stepwise training, whose result is in `arena` unless no update was `applied`."""
+        if applied and self.job.ema is not None:
+            self.validation.snapshot.update_average(self.arena.vector, self.job.ema)
+        self.controller.end_step(applied)
+
+    def restore_control(self, after_epoch_begin: bool) -> None:
+        """Undo what callbacks have changed in hooks that the run had been through before its checkpoint."""
+        state = self._restored.master if self._restored else {}
+        if "control" in state and (state["epoch_begun"] == self.validation.announced_epoch or not after_epoch_begin):
+            self.controller.load_state_dict(state["control"])
+
     async def _preempt(self) -> None:
         """End the run because of a signal, once the checkpoint under way is on disk."""
         await self.checkpointer.wait_until_written()
@@ -143,6 +163,9 @@ class Coordinator(ABC):
             "judge": self._update_filter.state_dict(),
             "seconds": self.seconds(),
             "random": get_random_state(),
+            "control": self.controller.state_dict(),
+            "epoch_begun": self.validation.announced_epoch,
+            "ema": self.validation.snapshot.average,
         }
 
     def _restore(self) -> None:
@@ -155,6 +178,11 @@ class Coordinator(ABC):
             self.samples_done = state["clock"]
             self.batches_done = state["batches"]
             self._sync_points.load_state_dict(state["marks"])
+            if "control" in state:
+                self.controller.load_state_dict(state["control"])
+                self.controller.check_restored(state["control"])
+            if self.job.ema is not None:
+                self.validation.snapshot.average = state.get("ema")
             if self._load_pattern_state(self._restored):
                 self.recorder.load_state_dict(state["recorder"])
             self._update_filter.load_state_dict(state["judge"])

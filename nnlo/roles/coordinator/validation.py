@@ -17,6 +17,7 @@ from nnlo.data.loader import BatchLoader
 from nnlo.logs import LOG
 from nnlo.model import Loss, Metric, Replica, evaluate
 from nnlo.roles.context import RankContext
+from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.sync_points import SyncPointSchedule
 from nnlo.tensors.flat import Arena, FlatModel, Layout
 from nnlo.training.callbacks import CallbackList
@@ -98,7 +99,13 @@ class Validator:
 
 
 class Snapshot:
-    """Rank 0's own copy of the model, in memory that no transport touches."""
+    """Rank 0's own copy of the model, in memory that no transport touches.
+
+    Attributes:
+        average: The moving average of the weights, shape (n,), which stands in for them; None if none is kept.
+    """
+
+    average: Tensor | None = None
 
     def __init__(self, module: nn.Module, layout: Layout) -> None:
         vector = torch.zeros(layout.numel, dtype=layout.dtype)
@@ -113,9 +120,13 @@ class Snapshot:
         arena.buffers.copy_(self._flat.buffers)
         self._flat.gather(arena.counters)
 
+    def update_average(self, weights: Tensor, decay: float) -> None:
+        """Add the weights after a step to their exponential moving average, which starts with the first of them."""
+        self.average = weights.clone() if self.average is None else self.average.lerp_(weights, 1 - decay)
+
     def copy_from(self, arena: Arena) -> None:
         """Copy weights and buffers from an arena into the module."""
-        self._flat.load(arena.vector, arena.buffers, arena.counters)
+        self._flat.load(arena.vector if self.average is None else self.average, arena.buffers, arena.counters)
 
     def state_dict(self) -> dict[str, Tensor]:
         counters = torch.zeros(self._num_counters, dtype=torch.int64)
@@ -163,10 +174,12 @@ class ValidationScheduler:
 
     Only one validation runs at a time, and no end of an epoch is skipped: each sync point waits for the validation of
     the previous one. If that makes a callback stop training, it takes effect here, however far training has gone.
+    If a scheduler or a callback may change the training, a sync point also waits for its own validation.
 
     Attributes:
         sync_points: When sync points are due.
         snapshot: The model that is validated.
+        announced_epoch: The last epoch, from 0, for which `on_epoch_begin` was called.
         on_finished: Called once, when the validation under way has ended.
     """
 
@@ -179,8 +192,10 @@ class ValidationScheduler:
         callbacks: CallbackList,
         stop_request: StopRequest,
         history: History,
+        controller: TrainingController,
     ) -> None:
         self._transport = transport
+        self._controller = controller
         self._recorder = recorder
         self._callbacks = callbacks
         self._stop_request = stop_request
@@ -199,7 +214,7 @@ class ValidationScheduler:
         self._pending: PendingValidation | None = None
         self._latest = _latest_validation(context.restored.history["validations"] if context.restored else [])
         self._warned = False
-        self._announced_epoch = context.restored.num_epochs if context.restored else 0
+        self.announced_epoch = context.restored.num_epochs if context.restored else 0
 
     @property
     def is_running(self) -> bool:
@@ -222,24 +237,31 @@ class ValidationScheduler:
         """
         finished = progress.finished
         if not finished and self._pending:
-            task = self._pending.task
-            began = self._transport.trace.now()
-            while not (task.ready or (is_preempted and is_preempted())):
-                await self._transport.wait([task], self._transport.clock() + _PREEMPTION_POLL_SECONDS)
-            self._transport.trace.add("validation wait", began)
-            self.collect()
+            await self._wait_unless_preempted(self._pending.task, is_preempted)
             if self.is_running:
                 return False
         while finished and self.sync_points.has_skipped_epoch(progress.samples_done):
             await self._advance(progress, False)
         await self._advance(progress, finished)
-        return self._stop_request.stop_training
+        stop = self._stop_request.stop_training  # so that a stop comes at the same point with and without the wait
+        if self._controller.awaits_validation and self._pending and not finished:
+            await self._wait_unless_preempted(self._pending.task, is_preempted if self._pending.entry else None)
+        return stop
+
+    async def _wait_unless_preempted(self, task: Task[Any], is_preempted: Callable[[], bool] | None) -> None:
+        began = self._transport.trace.now()
+        while not (task.ready or (is_preempted and is_preempted())):
+            await self._transport.wait([task], self._transport.clock() + _PREEMPTION_POLL_SECONDS)
+        self._transport.trace.add("validation wait", began)
+        self.collect()
 
     async def _advance(self, progress: TrainingProgress, finished: bool) -> None:
         await self.wait()
+        self._controller.check_callbacks()
         entry = None
         if self.sync_points.advance(progress.samples_done, progress.batches_done, finished):
             entry = self._close_epoch(self.sync_points.epochs_closed, progress)
+            self._controller.end_epoch()
         self.snapshot.copy_from(progress.arena)
         self._start(entry, progress.samples_done)
 
@@ -259,7 +281,7 @@ class ValidationScheduler:
         validated_at, results = self._latest
         if validated_at > max((epoch["samples"] for epoch in self._history["epochs"]), default=0):
             entry.update(results)
-        self._publish_epoch(entry)
+        self._publish(entry)
 
     def _start(self, entry: Entry | None, samples: int) -> None:
         """Start to validate the snapshot; `entry` is that of the epoch that ends here, if one does."""
@@ -267,13 +289,14 @@ class ValidationScheduler:
         validated_at, results = self._latest
         if entry is not None and samples == validated_at and not self._evaluates_training_set:
             entry.update(results)  # the end of a user's generator is known only after its last batch
-            self._publish_epoch(entry)
+            self._publish(entry)
             return
         if not self.validator.has_data(epoch_end):
-            self._publish_epoch(entry)
+            self._publish(entry)
             return
         if self._has_val_data:
-            self._callbacks.on_test_begin({})
+            with self._controller.follow_callbacks():
+                self._callbacks.on_test_begin({})
         seconds = entry["seconds"] if entry else self._recorder.seconds()
         cost = self._val_samples + (self.epoch_samples if epoch_end and self._evaluates_training_set else 0)
         task = self._transport.offload(partial(self.validator.evaluate, epoch_end), "validation", cost)
@@ -287,17 +310,19 @@ class ValidationScheduler:
     def defer(self) -> Tree | None:
         """Cancel the validation under way; returns what `resume` needs to start it over, None if it goes on."""
         pending = self._pending
-        if pending is None or pending.task.ready or not self.can_defer:
+        if pending is None or (pending.task.ready and not self._controller.awaits_validation) or not self.can_defer:
             return None
         self._pending = None
         self.validator.cancelled = True
         return {"entry": pending.entry, "samples": pending.samples, "weights": self.snapshot.state_dict()}
 
-    def resume(self, deferred: Tree | None) -> None:
+    async def resume(self, deferred: Tree | None) -> None:
         """Start over a validation that was deferred, if there is one."""
         if deferred is not None:
             self.snapshot.load_state_dict(deferred["weights"])
             self._start(deferred["entry"], deferred["samples"])
+            if self._controller.awaits_validation:
+                await self.wait()
 
     async def wait(self) -> None:
         """Wait for the validation under way, if there is one, and process its result."""
@@ -316,9 +341,11 @@ class ValidationScheduler:
         results = ended.task.result()
         if ended.entry is not None:
             ended.entry.update(results)
-        if self._has_val_data:
-            self._publish_validation({name: value for name, value in results.items() if name != "training_set"}, ended)
-        self._publish_epoch(ended.entry)
+        with self._controller.follow_callbacks():
+            if self._has_val_data:
+                validation = {name: value for name, value in results.items() if name != "training_set"}
+                self._publish_validation(validation, ended)
+            self._publish_epoch(ended.entry)
         if on_finished := self.on_finished:
             self.on_finished = None
             on_finished()
@@ -333,17 +360,23 @@ class ValidationScheduler:
             LOG.warning("val_loss is %g: if loss is not, look at the data with --check-data", validation["val_loss"])
         self._callbacks.on_test_end(validation)
 
+    def _publish(self, entry: Entry | None) -> None:
+        """Pass a sync point that needs no validation."""
+        with self._controller.follow_callbacks():
+            self._publish_epoch(entry)
+
     def _publish_epoch(self, entry: Entry | None) -> None:
         """Add an epoch's finished entry, if any, to the history, and call the callbacks."""
         if entry is None:
             return
         self._history["epochs"].append(entry)
-        if entry["epoch"] - 1 != self._announced_epoch:  # training went on to its end, though it was asked to stop
+        self._controller.report_epoch(entry)
+        if entry["epoch"] - 1 != self.announced_epoch:  # training went on to its end, though it was asked to stop
             self._callbacks.on_epoch_begin(entry["epoch"] - 1, {})
         self._callbacks.on_epoch_end(entry["epoch"] - 1, entry)
         if entry["epoch"] < self.sync_points.epochs and not self._stop_request.stop_training:
-            self._announced_epoch = entry["epoch"]
-            self._callbacks.on_epoch_begin(self._announced_epoch, {})
+            self.announced_epoch = entry["epoch"]
+            self._callbacks.on_epoch_begin(self.announced_epoch, {})
 
 
 def _latest_validation(validations: Sequence[Entry]) -> tuple[int, Entry]:

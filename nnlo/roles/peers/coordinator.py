@@ -14,6 +14,7 @@ from nnlo.comm.base import Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.errors import PeerLost, ProtocolError, TrainingError
 from nnlo.roles.context import RankContext
+from nnlo.roles.control import ControlSender
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.coordinator.base import Coordinator
 from nnlo.roles.coordinator.validation import StopRequest
@@ -59,6 +60,7 @@ class PeerCoordinator(Coordinator):
 
         self._membership = Membership(transport, self._workers, self._failure_detector)
         self._snapshot_requester = SnapshotRequester(transport, self._workers[0])
+        self._control_sender = ControlSender(transport, context.layout)
         self._rounds = 0
         self._steps = 0
         self._held_round: tuple[list[RoundStats], int] | None = None  # its statistics and flags
@@ -82,7 +84,11 @@ class PeerCoordinator(Coordinator):
 
     @property
     def learning_rate(self) -> float:
-        return self._learning_rate
+        applied = self.controller.applied_lr
+        return self._learning_rate if applied is None else applied
+
+    def _lr_samples(self) -> int:
+        return self.job.schedule_clock(self.samples_done, self._steps, self._epoch_samples)
 
     def algorithm_report(self) -> dict[str, Any]:
         return self._algorithm_report
@@ -96,12 +102,14 @@ class PeerCoordinator(Coordinator):
     async def _serve(self) -> None:
         membership = self._membership
         await self.transport.split(None)  # the workers form a group of their own
+        if self._restored:
+            await self.validation.resume(self._restored.master.get("validation"))
+        start = {**self._model_parts(), "control": vars(self.controller.control)}
         with suppress(PeerLost):
-            await membership.channels[self._workers[0]].send(serialize(self._model_parts()))
+            await membership.channels[self._workers[0]].send(serialize(start))
         if self._restored:
             channels = [membership.channels[peer] for peer in self._workers]
             await send_states(self._restored, channels, self._pools, self.samples_done)
-            self.validation.resume(self._restored.master.get("validation"))
         self._reports.post_recv()
         while membership.present:
             await self._wait()
@@ -167,8 +175,7 @@ class PeerCoordinator(Coordinator):
 
     def _record_round(self, stats: list[RoundStats], flags: int) -> None:
         by_peer = dict(zip(self._workers, stats, strict=True))
-        lr_samples = self.job.schedule_clock(self.samples_done, self._steps, self._epoch_samples)
-        self._learning_rate = self._base_lr * self.job.schedule_factor(lr_samples, self._epoch_samples)
+        self._learning_rate = self._base_lr * self.controller.begin_step(self._lr_samples())
         self._rounds += 1
         self.samples_done += sum(worker.samples + worker.non_finite + worker.unread for worker in stats)
         self.batches_done += sum(worker.batches for worker in stats)
@@ -194,6 +201,8 @@ class PeerCoordinator(Coordinator):
             self._steps += 1
             trace = self.transport.trace
             trace.add("step", trace.now(), self._steps, len(updates), sum(samples.values()), 0)
+        if self.controller.is_stepwise:
+            self._end_step(bool(samples) and not dropped)
 
         if self._sync_points.is_runaway(self.samples_done):
             self.failure = TrainingError(RUNAWAY_MESSAGE)
@@ -215,7 +224,8 @@ class PeerCoordinator(Coordinator):
         preempting = save and signalled and not training_over
         self._done = training_over or preempting
         kind = Kind.STOP if stop_requested or preempting else Kind.CONTINUE
-        self._reports.send_header(Header(kind, Flag.SAVE if save else Flag.NONE))
+        flags = self._control_sender.send(self._reports.peer, self.controller.control)
+        self._reports.send_header(Header(kind, flags | (Flag.SAVE if save else Flag.NONE)))
         if save:
             await self._save_checkpoint(preempting)
         if preempting:
@@ -293,7 +303,8 @@ class PeerCoordinator(Coordinator):
             return
         peers = list(self._membership.present)
         assigned = None if len(self._pools) > 1 else split_evenly(furthest.left, len(peers))
-        await self._membership.announce(NewGroup(peers, self._rounds, furthest.epoch, assigned, state))
+        control = vars(self.controller.control)
+        await self._membership.announce(NewGroup(peers, self._rounds, furthest.epoch, assigned, state, control))
         self._set_workers(peers)
 
     def _has_round(self, rounds: int) -> bool:

@@ -43,6 +43,7 @@ class NewGroup(NamedTuple):
         epoch: The epoch of the next round.
         spans: The batches of each worker; None if each has data of its own.
         state: What a worker adopts that has completed fewer rounds; None for the others.
+        control: The attributes of rank 0's `Control`, which the loss may have kept from some of them.
     """
 
     peers: list[int]
@@ -50,6 +51,7 @@ class NewGroup(NamedTuple):
     epoch: int
     spans: list[Spans] | None
     state: ReplicaState | None = None
+    control: dict[str, Any] | None = None
 
 
 async def await_new_group(

@@ -27,6 +27,7 @@ class Decision(NamedTuple):
 
     keep_training: bool
     send_state: bool
+    has_control: bool = False
 
 
 class StatsReporter:
@@ -97,7 +98,7 @@ class StatsReporter:
     async def receive_decision(self) -> Decision:
         await self._transport.wait([self._channel])
         reply = self._channel.recv_header()
-        return Decision(keep_training=reply.kind is not Kind.STOP, send_state=bool(reply.flags & Flag.SAVE))
+        return Decision(reply.kind is not Kind.STOP, bool(reply.flags & Flag.SAVE), bool(reply.flags & Flag.CONTROL))
 
     def _flush(self) -> None:
         buffered = self._buffered
@@ -114,9 +115,9 @@ class StatsReporter:
 
 async def broadcast_decision(workers: Transport, decision: Decision | None) -> Decision:
     """Pass rank 0's decision from the first worker to the others, which give None."""
-    bits = torch.tensor([decision.keep_training + 2 * decision.send_state if decision else 0], dtype=torch.uint8)
+    bits = torch.tensor([sum(bit << place for place, bit in enumerate(decision or ()))], dtype=torch.uint8)
     await workers.wait([workers.broadcast(bits, 0)])
-    return Decision(keep_training=bool(bits & 1), send_state=bool(bits & 2))
+    return Decision(keep_training=bool(bits & 1), send_state=bool(bits & 2), has_control=bool(bits & 4))
 
 
 class SnapshotRequester:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -23,6 +24,7 @@ from nnlo.errors import PeerLost
 from nnlo.roles.blob_channel import BlobChannel
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.context import RankContext
+from nnlo.roles.control import Control, ControlReceiver
 from nnlo.roles.peers.partition import StaticPartition
 from nnlo.roles.peers.recovery import NewGroup, Position, ReplicaState, await_new_group
 from nnlo.roles.peers.reducers import Reducer, wait_for
@@ -67,6 +69,8 @@ class PeerWorker(ABC):
         self._set_group(workers)
         self._blobs = BlobChannel(transport, transport.peers[tags.MASTER])
         self._reporter: StatsReporter | None = None
+        self._control = Control()
+        self._control_receiver = ControlReceiver(transport, context.layout)
 
     def _init_context(self) -> InitContext:
         """This worker's place among the current workers."""
@@ -121,14 +125,24 @@ class PeerWorker(ABC):
         await self._engine.close()
 
     async def _receive_initial_weights(self) -> None:
-        """Start from the weights of rank 0, which the first worker receives and broadcasts."""
+        """Start from the weights and the settings of rank 0, which the first worker receives and broadcasts."""
         model = self.model
+        # One byte behind the weights says whether settings follow.
+        message = model.arena.storage[Arena.sums_end(model.arena.sums.numel()) : model.snapshot_bytes + 1]
         if self._workers.rank == 0:
-            model.load_weights(deserialize(await self._blobs.receive_all(), "rank 0"))
-        weights = model.arena.storage[Arena.sums_end(model.arena.sums.numel()) : model.snapshot_bytes]
-        await wait_for(self._workers, self._workers.broadcast(weights, 0))
+            parts = deserialize(await self._blobs.receive_all(), "rank 0")
+            self._control = Control(**parts.pop("control"))
+            message[-1] = bool(self._control.number)
+            model.load_weights(parts)
+        await wait_for(self._workers, self._workers.broadcast(message, 0))
+        if message[-1]:
+            self._adopt_control(await self._control_receiver.broadcast(self._workers, self._control))
         model.start()
         self.progress.rounds = 0
+
+    def _adopt_control(self, control: Control) -> None:
+        self._control = control
+        control.configure(self.model.state)
 
     async def _train(self) -> None:
         """Run all remaining rounds, unless rank 0 says stop."""
@@ -147,7 +161,8 @@ class PeerWorker(ABC):
         progress = self.progress
         progress.in_round = True
         lr_samples = self._job.schedule_clock(progress.samples_done, progress.version, self._epoch_samples)
-        self._set_lr_factor(self._job.schedule_factor(lr_samples, self._epoch_samples))
+        control = self._control
+        self._set_lr_factor(control.factor_at(self._job, lr_samples, self._epoch_samples) * control.lr_ratio)
         own_stats = self._finalize_update(await self._compute())
         began = self.transport.trace.now()
         sources = self._reducer.start_stats_exchange(self._stats_gather, own_stats)
@@ -196,7 +211,8 @@ class PeerWorker(ABC):
             bad_updates += worker.non_finite > 0
         progress.flags = Flag.NONE
         self._count_bad_updates(bad_updates)
-        self._apply(stats, merged, bad_updates)
+        with self._control.keep_frozen(self.model.x) if self._control.frozen else nullcontext():
+            self._apply(stats, merged, bad_updates)
         self._advance_epoch(stats)
         progress.stats = stats
         progress.in_round = False
@@ -220,7 +236,7 @@ class PeerWorker(ABC):
         counters = (progress.samples_done, progress.batches_done, finished)
         failing = progress.too_many_bad_updates or progress.sync_points.is_runaway(progress.samples_done)
         due = progress.sync_points.is_due(*counters) or failing
-        if not (due or any(worker.snapshot_reason for worker in progress.stats)):
+        if not (due or self._control.is_stepwise or any(worker.snapshot_reason for worker in progress.stats)):
             if self._reporter:
                 await self._reporter.report(progress)
             return True
@@ -233,7 +249,11 @@ class PeerWorker(ABC):
             await self._reporter.send_snapshot(progress, finished)
         await self._send_own_weights()
         received = await self._reporter.receive_decision() if self._reporter else None
+        if received and received.has_control:
+            self._control = await self._control_receiver.receive()
         decision = await broadcast_decision(self._workers, received)
+        if decision.has_control:
+            self._adopt_control(await self._control_receiver.broadcast(self._workers, self._control))
         if decision.send_state:
             await self._blobs.send(serialize(await self._state_dict()))
         return decision.keep_training and not finished
@@ -328,6 +348,7 @@ class PeerWorker(ABC):
         workers = await self._workers.shrink(tuple(group.peers))
         if progress.in_round:
             self._engine.restore_buffers()
+        self._adopt_control(Control(**group.control or {}))
         if group.state is not None:  # another worker has completed a round more, or this one has no weights yet
             self._adopt_weights({name: group.state[name] for name in MODEL_PARTS})
             if group.state["alike"]:

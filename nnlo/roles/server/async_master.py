@@ -29,7 +29,7 @@ class AsyncMaster(Master):
         return plan.replies_delta or (plan.reply is ReplyContent.WEIGHTS and not job.server.reply_wire(context.layout))
 
     def _try_fast_path(self, link: WorkerLink, header: Header) -> bool:
-        if header.kind is not Kind.UPDATE or header.flags or not header.samples:
+        if header.kind is not Kind.UPDATE or header.flags or not header.samples or self.controller.is_stepwise:
             return False
         peer = link.channel.peer
         store = self._store
@@ -40,7 +40,7 @@ class AsyncMaster(Master):
 
         updates = (ReceivedUpdate(info, header, link.arena(peer), link.sums(peer)),)
         began = self.transport.trace.now()
-        store.set_lr_factor(self.job.schedule_factor(self._lr_samples(), self._epoch_samples))
+        self._begin_step(self._lr_samples())
         store.apply(updates, len(self._links), replies=1)
         self.samples_done += header.samples
         self.batches_done += header.count

@@ -11,6 +11,7 @@ from nnlo.data.scheduler import BatchScheduler, BatchSpan
 from nnlo.errors import PeerLost, Preempted, ProtocolError, TrainingError
 from nnlo.logs import LOG
 from nnlo.roles.context import RankContext
+from nnlo.roles.control import ControlSender
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.coordinator.base import Coordinator
 from nnlo.roles.coordinator.validation import StopRequest
@@ -99,7 +100,10 @@ class Master(Coordinator):
             most_ahead=context.train_data.preload_batches,
             least=self._min_span,
         )
-        self._replies = ReplyQueue(plan, wire, self._scheduler, self._store, self.recorder, self._links)
+        sender = ControlSender(transport, context.layout)
+        self._replies = ReplyQueue(
+            plan, wire, self._scheduler, self._store, self.recorder, self._links, self.controller, sender
+        )
         self._snapshots = SnapshotBarrier(transport, workers, self._failure_detector, context.checkpointing)
         self._pending: dict[int, Header] = {}
         self._deferred: dict[int, Header] = {}
@@ -119,14 +123,17 @@ class Master(Coordinator):
 
     @property
     def learning_rate(self) -> float:
-        return self._store.learning_rate
+        applied = self.controller.applied_lr
+        return self._store.learning_rate if applied is None else applied
 
     def algorithm_report(self) -> dict[str, Any]:
         return self.job.algorithm.report(self._store.state)
 
     def _lr_samples(self) -> int:
-        """The position of the learning-rate schedule, in samples."""
         return self.job.schedule_clock(self.samples_done, self._store.version, self._epoch_samples)
+
+    def _begin_step(self, lr_samples: int) -> None:
+        self._store.configure(self.controller.control, self.controller.begin_step(lr_samples))
 
     # The event loop.
 
@@ -285,7 +292,7 @@ class Master(Coordinator):
         replies: dict[int, Reply | None] = {}
         if admitted:
             began = self.transport.trace.now()
-            self._store.set_lr_factor(self.job.schedule_factor(lr_samples, self._epoch_samples))
+            self._begin_step(lr_samples)
             receivers = [update.info.sender for update in (updates if self.plan.is_lockstep else admitted)]
             buffer = self._store.apply(admitted, len(self._links), len(self._links.keys() & receivers))
             self._trace_step(admitted, began)
@@ -296,19 +303,27 @@ class Master(Coordinator):
         return {info.sender: replies.get(info.sender, rejected(header)) for info, header, _, _ in updates}
 
     async def _finish_step(self, applied: Sequence[ReceivedUpdate], replies: Mapping[int, Reply | None]) -> None:
-        """Record a step. Its replies are sent before that, unless it reaches a sync point, which may stop training."""
+        """Record a step. Its replies are sent before that, unless training may then change or stop."""
         at_sync_point = self._sync_points.is_due(self.samples_done, self.batches_done, self.finished)
-        if not at_sync_point:
-            self._begin_checkpoint_if_due()
-            self._stopping |= self._stop_request.stop_at_once and not self._replies.requests_state
-            self._queue_replies(replies)
+        is_stepwise = self.controller.is_stepwise
+        if not (at_sync_point or is_stepwise):
+            self._reply_to_step(replies)
         self._store.finish_step()
         if applied:
             self._step_recorder.record(applied, self._store.version - 1, self.samples_done)
+        if is_stepwise:
+            self._end_step(bool(applied))
         if at_sync_point:
             await self._run_sync_point()
             self._begin_checkpoint_if_due()
             self._queue_replies(replies)
+        elif is_stepwise:
+            self._reply_to_step(replies)
+
+    def _reply_to_step(self, replies: Mapping[int, Reply | None]) -> None:
+        self._begin_checkpoint_if_due()
+        self._stopping |= self._stop_request.stop_at_once and not self._replies.requests_state
+        self._queue_replies(replies)
 
     def _trace_step(self, applied: Sequence[ReceivedUpdate], began: float) -> None:
         if self.transport.trace.is_recording:
@@ -422,6 +437,7 @@ class Master(Coordinator):
         state = restored.master
         peers = self._snapshots.resuming_workers(restored)
         self._needs_weights = {peers[number] for number in state["owed"] if number in peers}
+        self.controller.control.configure(self._store.state)  # its settings decide which state an optimizer has
         self._store.load_state_dict(state["stepper"], peers)
         epoch_restarts = self._scheduler.load_state_dict(state["dealer"], peers, self._sync_points.epochs_closed)
         if epoch_restarts:
@@ -435,5 +451,5 @@ class Master(Coordinator):
         await self._snapshots.send_states(
             restored, self._scheduler.assigned, replicated, self._store.deltas is not None
         )
-        self.validation.resume(restored.master.get("validation"))
+        await self.validation.resume(restored.master.get("validation"))
         await self._run_sync_point()

@@ -10,6 +10,8 @@ from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.data.scheduler import BatchScheduler, BatchSpan
 from nnlo.logs import LOG
 from nnlo.roles.compute.prefetch import DEPTH
+from nnlo.roles.control import Control, ControlSender
+from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.server.links import WorkerLink
 from nnlo.roles.server.send_buffers import SendBuffer
@@ -28,12 +30,14 @@ class Reply:
         nbytes: Its size.
         lr_samples: The position of the learning-rate schedule that it reports; None for that at the time of sending.
         buffer: Its payload; None for the centre weights at the time of sending, if it has a payload.
+        control: The settings that go with it; None for those at the time of sending.
     """
 
     kind: Kind
     nbytes: int
     lr_samples: int | None = None
     buffer: SendBuffer | None = None
+    control: Control | None = None
 
 
 _STOP = Reply(Kind.STOP, HEADER_BYTES)
@@ -66,6 +70,8 @@ class ReplyQueue:
         store: Sends the payloads.
         recorder: Counts their bytes.
         links: The links of the workers that are present; the master keeps this up to date.
+        controller: Has the settings that workers are to follow.
+        control_sender: Sends them.
 
     Attributes:
         awaiting_reply: The reply that each waiting worker is to get.
@@ -82,7 +88,11 @@ class ReplyQueue:
         store: MasterStore,
         recorder: EpochRecorder,
         links: Mapping[int, WorkerLink],
+        controller: TrainingController,
+        control_sender: ControlSender,
     ) -> None:
+        self._controller = controller
+        self._control_sender = control_sender
         self._plan = plan
         self._scheduler = scheduler
         self._store = store
@@ -106,7 +116,7 @@ class ReplyQueue:
         if self._plan.pulls_first:
             return None
         if self._plan.is_lockstep:
-            return replace(self.after_step, lr_samples=lr_samples, buffer=buffer)
+            return replace(self.after_step, lr_samples=lr_samples, buffer=buffer, control=self._store.control)
         return replace(self.after_step, buffer=buffer) if buffer else self.after_step
 
     def reply_for_rejected(self, header: Header) -> Reply | None:
@@ -154,7 +164,7 @@ class ReplyQueue:
     def send_at_once(self, peer: int, outstanding: int, lr_samples: int) -> None:
         """Send `after_step` to a directly linked worker that has `outstanding` batches, bypassing the queue."""
         span = self._assign_batches(peer, outstanding) or _NO_BATCHES
-        header = self._header(self.after_step, Flag.NONE, lr_samples, span)
+        header = self._header(peer, self.after_step, Flag.NONE, lr_samples, span)
         self._store.send_weights(self._links[peer].channel, header, (peer,), restart=False)
         self._recorder.record_sent(peer, header.nbytes)
 
@@ -173,7 +183,7 @@ class ReplyQueue:
             if self._plan.refreshes_idle_workers and not reply.buffer and not scheduler.outstanding(peer):
                 self.pending_weights[peer] = reply  # it gets them with its next batches, as they are by then
                 reply = _BATCHES_ONLY
-            header = self._header(reply, Flag.SAVE, lr_samples, _NO_BATCHES)
+            header = self._header(peer, reply, Flag.SAVE, lr_samples, _NO_BATCHES)
         elif stopping:
             if reply.buffer:
                 reply.buffer.reserved -= 1
@@ -184,7 +194,7 @@ class ReplyQueue:
             span = self._assign_batches(peer, outstanding)
             if not (span or outstanding or (self._plan.is_lockstep and scheduler.has_assignments)):
                 return False
-            header = self._header(reply, Flag.NONE, lr_samples, span or _NO_BATCHES)
+            header = self._header(peer, reply, Flag.NONE, lr_samples, span or _NO_BATCHES)
         outbox.setdefault((self._links[peer], reply), {})[peer] = header
         return True
 
@@ -197,7 +207,11 @@ class ReplyQueue:
             LOG.debug("worker %d: epoch %d, batches %d to %d", peer, span.epoch + 1, span.first, span.stop - 1)
         return span
 
-    def _header(self, reply: Reply, flags: int, lr_samples: int, span: BatchSpan) -> Header:
+    def _header(self, peer: int, reply: Reply, flags: int, lr_samples: int, span: BatchSpan) -> Header:
+        """The header of a reply that is about to be sent; any new settings are sent ahead of it."""
+        control = reply.control or self._controller.control
+        if control.number:
+            flags |= self._control_sender.send(peer, control)
         samples = lr_samples if reply.lr_samples is None else reply.lr_samples
         return Header(reply.kind, flags, self._store.version, samples, reply.nbytes, span.epoch, span.first, span.count)
 

@@ -76,7 +76,7 @@ class SharedMemoryMaster(Master):
             lr_samples = self._lr_samples()
             applied = self._admit(updates)
             if applied:
-                self._store.set_lr_factor(self.job.schedule_factor(lr_samples, self._epoch_samples))
+                self._begin_step(lr_samples)
                 self._store.version += 1
                 self._trace_step(applied, self.transport.trace.now())
             for update in applied:
@@ -118,7 +118,10 @@ class SharedMemoryMaster(Master):
         overdue = self._sync_points.is_due(self.samples_done, self.batches_done, self.finished)
         samples, batches = (NEVER, NEVER) if overdue else self._sync_points.next_due()
         version = NEVER if self.job.rounds is None else self.job.rounds
+        if self.controller.is_stepwise:
+            version = min(version, self._store.version + 1)
         due = (version, samples, batches)
+        self._shared.announce_control(self.controller.control.number)
         self._shared.set_control(self._stopping, self._replies.requests_state, len(self._links), due)
         super()._flush_replies()
 

@@ -12,12 +12,14 @@ from nnlo.data.loader import as_batch
 from nnlo.model.checks import has_mutating_forward
 from nnlo.optim.schedules import Constant
 from nnlo.roles.context import RankContext
+from nnlo.roles.control import Control
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.server.replies import low_water_mark, restarts_after_rejection
 from nnlo.roles.server.store import SharedParameterStore
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.server.worker import PendingRequest, Worker
 from nnlo.roles.shared_store import (
+    CONTROL_NUMBER,
     JOURNAL_POLL_SECONDS,
     MASTER_WAITING,
     SAMPLES,
@@ -49,6 +51,16 @@ class SharedMemoryWorker(Worker):
         # A checkpoint may bring the factor of another schedule.
         self._lr_varies = context.resuming or job.schedule != Constant()
 
+    def _adopt_control(self, control: Control) -> None:
+        super()._adopt_control(control)
+        self._store.configure(control, self._store.lr_factor)
+        self._lr_varies = True
+
+    @property
+    def _must_ask_master(self) -> bool:
+        """Whether the store is closed, or has reopened with settings that this worker does not have yet."""
+        return self._shared.is_closed or self._shared.read_field(CONTROL_NUMBER) > self._control.number
+
     def _apply_reply(self, reply: Header) -> None:
         if reply.kind is Kind.WEIGHTS:
             with self._shared:
@@ -66,7 +78,8 @@ class SharedMemoryWorker(Worker):
 
     def _step_store(self, updates: list[ReceivedUpdate]) -> None:
         if self._lr_varies:
-            self._store.set_lr_factor(self._job.schedule_factor(self._lr_samples(), self._epoch_samples))
+            factor = self._control.factor_at(self._job, self._lr_samples(), self._epoch_samples)
+            self._store.configure(self._control, factor * self._control.lr_ratio)
         self._store.step(updates, self._shared.workers)
 
     def _adopt_shared_version(self) -> None:
@@ -133,7 +146,7 @@ class AsyncSharedMemoryWorker(SharedMemoryWorker):
         """Apply an update to the centre weights, and receive the result; False if the store is closed."""
         began = self.transport.trace.now()
         with self._shared:
-            if self._shared.is_closed:
+            if self._must_ask_master:
                 return False
             self._apply_locked(header)
         self.transport.trace.add("exchange", began, header.nbytes, header.version, self._version)
@@ -187,7 +200,7 @@ class AsyncSharedMemoryWorker(SharedMemoryWorker):
     async def _poll_master(self) -> Header | None:
         """The master's reply, if one has come or this worker cannot go on without; asks for batches in time."""
         spans = self._engine.prefetcher.spans
-        if not spans or self._shared.read_field(MASTER_WAITING) or self._shared.is_closed:
+        if not spans or self._shared.read_field(MASTER_WAITING) or self._must_ask_master:
             asked_earlier = self._request is not None
             reply = await self._await_request(Kind.IDLE)
             if not spans:
@@ -253,7 +266,7 @@ class SyncSharedMemoryWorker(SharedMemoryWorker):
         updates_left = sum(-(-span.count // self._plan.sync_every) for span in self._engine.prefetcher.spans)
         with self._shared:
             waiting = barrier.arrived_workers()
-            joined = barrier.try_join(self.transport.id, updates_left, is_routine)
+            joined = barrier.try_join(self.transport.id, updates_left, is_routine and not self._must_ask_master)
             stepped = joined and barrier.is_complete
             if stepped:
                 self._step_for_all()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -20,6 +21,7 @@ from nnlo.algos.base import State
 from nnlo.comm.base import Channel
 from nnlo.comm.messages import Header, Opening
 from nnlo.compress import Codec
+from nnlo.roles.control import Control
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.plan import ExchangePlan, Order, ReplyContent
 from nnlo.roles.server.delta_encoder import DeltaEncoder
@@ -34,7 +36,8 @@ class ParameterStore(ABC):
 
     Attributes:
         state: The algorithm's state on the master, with the optimizer.
-        lr_factor: The schedule's factor of the learning rate.
+        lr_factor: The factor of the learning rate.
+        control: What rank 0 has changed, as of the last step.
     """
 
     def __init__(self, algorithm: ServerAlgorithm, plan: ExchangePlan, weights: Tensor, init: InitContext) -> None:
@@ -44,8 +47,13 @@ class ParameterStore(ABC):
         self._defers_steps = False
         self.state = algorithm.init_master(weights, init)
         self.lr_factor = 1.0
+        self.control = Control()
 
-    def set_lr_factor(self, factor: float) -> None:
+    def configure(self, control: Control, factor: float) -> None:
+        """Set what holds for the next step, and its factor of the learning rate."""
+        if control is not self.control:
+            self.control = control
+            control.configure(self.state)
         if factor != self.lr_factor:
             self.lr_factor = factor
             self._algorithm.scale(factor, self.state)
@@ -65,6 +73,12 @@ class ParameterStore(ABC):
             The algorithm's reply, shape (n,).
         """
         arena = self._make_writable()
+        if not self.control.frozen:
+            return self._step(arena, updates, workers)
+        with self.control.keep_frozen(arena.vector):
+            return self._step(arena, updates, workers)
+
+    def _step(self, arena: Arena, updates: Sequence[ReceivedUpdate], workers: int) -> Tensor:
         if len(updates) == 1:
             messages: Sequence[Sequence[ReceivedUpdate]] = (updates,)
             infos = [updates[0].info]
@@ -116,7 +130,8 @@ class SharedParameterStore(ParameterStore):
 
     def step_fused(self, update: ReceivedUpdate, workers: int, x: Tensor, worker_state: State) -> None:
         """Instead of `step`, change the centre weights and a worker's own, `x`, in one pass."""
-        self._algorithm.meet(x, self._arena.vector, worker_state)
+        with self.control.keep_frozen(self._arena.vector) if self.control.frozen else nullcontext():
+            self._algorithm.meet(x, self._arena.vector, worker_state)
         if self._arena.has_buffers:
             merge_buffers(self._arena, [[update]], 1 / workers)
 

@@ -18,6 +18,7 @@ from nnlo.logs import LOG
 from nnlo.roles.blob_channel import BlobChannel
 from nnlo.roles.compute.team_engine import engine_class
 from nnlo.roles.context import RankContext
+from nnlo.roles.control import Control, ControlReceiver
 from nnlo.roles.plan import Order
 from nnlo.roles.server.wire import WireFormat
 from nnlo.tensors.flat import HEADER_BYTES, Arena, is_all_finite
@@ -95,7 +96,10 @@ class Worker:
         self._state = self._algorithm.init(self.x, self._update, self._init)
 
         self._version = 0  # that of the centre weights that this worker has seen last
+        self._schedule_factor = 1.0
         self._lr_factor = 1.0
+        self._control = Control()
+        self._control_receiver = ControlReceiver(transport, context.layout)
         self._held_reply: Header | None = None  # one that a pipelined worker processes only after a checkpoint
         self._needs_version = False
 
@@ -237,6 +241,8 @@ class Worker:
             await self.transport.wait([request.send])
             trace.add("send wait", began)
         reply = self._channel.recv_header()
+        if reply.flags & Flag.CONTROL:
+            self._adopt_control(await self._control_receiver.receive())
         trace.add("exchange", request.began, request.header.nbytes, request.header.version, reply.version)
         return reply
 
@@ -278,7 +284,16 @@ class Worker:
     def _adopt_version(self, version: int, lr_samples: int) -> None:
         """Take over the centre's version, and the learning rate at that position of the schedule."""
         self._version = version
-        factor = self._job.schedule_factor(lr_samples, self._epoch_samples)
+        self._set_schedule_factor(self._control.factor_at(self._job, lr_samples, self._epoch_samples))
+
+    def _adopt_control(self, control: Control) -> None:
+        self._control = control
+        control.configure(self._state)
+        self._set_schedule_factor(self._schedule_factor if control.schedule_factor is None else control.schedule_factor)
+
+    def _set_schedule_factor(self, schedule_factor: float) -> None:
+        self._schedule_factor = schedule_factor
+        factor = schedule_factor * self._control.lr_ratio
         if factor != self._lr_factor:
             if self._compressor and self._plan.sends_gradient:
                 self._compressor.scale(factor)  # so that the residual of error feedback keeps its effect
@@ -351,6 +366,7 @@ class Worker:
             "computing": await self._engine.state_dict(),
             "version": self._version,
             "factor": self._lr_factor,
+            "schedule_factor": self._schedule_factor,
             "held": self._held_reply is not None,
             "owed": needs_weights,
             "waits": self._needs_version,
@@ -368,6 +384,8 @@ class Worker:
         await self._engine.load_state_dict(saved["computing"])
         self._version = saved["version"]
         self._lr_factor = saved["factor"]
+        self._schedule_factor = saved.get("schedule_factor", saved["factor"])
+        self._adopt_control(self._control)
         self._needs_version = saved["waits"]
         if saved["held"]:
             kind = reply.kind if self._plan.replies_delta else Kind.REPLY

@@ -1,0 +1,142 @@
+"""What rank 0 decides during training and all other ranks follow: the optimizer's settings, and what is frozen.
+
+Rank 0 flags a reply with `Flag.CONTROL` if its receiver lacks the current `Control`, and sends that on a channel of its
+own. A run in which nothing changes sends none, and opens no such channel.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from nnlo.algos.base import State
+from nnlo.comm import tags
+from nnlo.comm.base import Channel, Transport
+from nnlo.comm.messages import Flag, Header, Kind
+from nnlo.errors import TrainingError
+from nnlo.optim import FlatOptimizer
+from nnlo.tensors.flat import HEADER_BYTES, Layout
+from nnlo.training.job import Job
+
+#: Room in a message for each parameter, which may have a group of its own, and once more for all else.
+_BYTES_PER_PARAMETER = 512
+
+
+@dataclass(frozen=True)
+class Control:
+    """The changes that schedulers and callbacks have made to a training; by default, there are none.
+
+    Attributes:
+        number: Counts the changes.
+        groups: The settings of each parameter group that have changed, with "lr"; empty if none has.
+        lr_ratio: The largest learning rate in `groups`, divided by the largest initial one.
+        frozen: The ranges [start, stop) of the weights that are not trained.
+        schedule_factor: The schedule's factor for the next step, if only rank 0 can compute it.
+        is_stepwise: Whether each step has to wait until rank 0 has seen the one before.
+    """
+
+    number: int = 0
+    groups: Sequence[Mapping[str, Any]] = ()
+    lr_ratio: float = 1.0
+    frozen: Sequence[Sequence[int]] = ()
+    schedule_factor: float | None = None
+    is_stepwise: bool = False
+
+    def factor_at(self, job: Job, lr_samples: int, epoch_samples: int) -> float:
+        """The schedule's factor at that position. Times `lr_ratio`, it is the factor for `Algorithm.scale`."""
+        if self.schedule_factor is None:
+            return job.schedule_factor(lr_samples, epoch_samples)
+        return self.schedule_factor
+
+    def configure(self, state: State) -> None:
+        """Set up the torch optimizer in an algorithm's state, if there is one."""
+        optimizer = state.get("optimizer")
+        if not isinstance(optimizer, FlatOptimizer):
+            return
+        optimizer.frozen = self.frozen
+        if self.groups:
+            ratio = self.lr_ratio or 1.0
+            optimizer.set_group_settings([{**group, "lr": group["lr"] / ratio} for group in self.groups])
+
+    @contextmanager
+    def keep_frozen(self, weights: Tensor) -> Iterator[None]:
+        """Undo what the body does to the frozen parts of `weights`, shape (n,), as by averaging or outer momentum."""
+        before = [weights[start:stop].clone() for start, stop in self.frozen]
+        yield
+        for (start, stop), values in zip(self.frozen, before, strict=True):
+            weights[start:stop] = values
+
+    def write(self, memory: Tensor) -> Header:
+        """Write this as a message to `memory`, uint8; returns its header. Raises TrainingError if it does not fit."""
+        text = json.dumps(vars(self)).encode()
+        header = Header(Kind.BLOB, nbytes=HEADER_BYTES + len(text))
+        if header.nbytes > len(memory):
+            raise TrainingError("too many settings of the optimizer were changed: use fewer parameter groups")
+        view = memory.numpy().data
+        header.write(view)
+        view[HEADER_BYTES : header.nbytes] = text
+        return header
+
+    @classmethod
+    def read(cls, memory: Tensor) -> Control:
+        view = memory.numpy().data
+        return cls(**json.loads(bytes(view[HEADER_BYTES : Header.read(view).nbytes])))
+
+
+def control_bytes(layout: Layout) -> int:
+    """The size of the longest message with a `Control`."""
+    return (len(layout.parameters) + 1) * _BYTES_PER_PARAMETER
+
+
+class ControlSender:
+    """Rank 0's end of the channels. A worker receives a `Control` before it asks for the next reply."""
+
+    def __init__(self, transport: Transport, layout: Layout) -> None:
+        self._transport = transport
+        self._nbytes = control_bytes(layout)
+        self._channels: dict[int, Channel] = {}
+        self._sent: dict[int, int] = {}
+
+    def send(self, peer: int, control: Control) -> int:
+        """Send `control` unless the worker has it; returns the flag for the reply that has to follow."""
+        if self._sent.get(peer, 0) == control.number:
+            return Flag.NONE
+        if peer not in self._channels:
+            self._channels[peer] = self._transport.channel(peer, tags.CONTROL, self._nbytes)
+        channel = self._channels[peer]
+        channel.send(control.write(channel.outgoing))
+        self._sent[peer] = control.number
+        return Flag.CONTROL
+
+
+class ControlReceiver:
+    """A worker's end of its channel."""
+
+    def __init__(self, transport: Transport, layout: Layout) -> None:
+        self._transport = transport
+        self._nbytes = control_bytes(layout)
+
+    @cached_property
+    def _channel(self) -> Channel:
+        return self._transport.channel(self._transport.peers[tags.MASTER], tags.CONTROL, self._nbytes)
+
+    async def receive(self) -> Control:
+        """The `Control` that a reply has announced. Raises PeerLost."""
+        self._channel.post_recv()
+        await self._transport.wait([self._channel])
+        self._channel.recv_header()
+        return Control.read(self._channel.incoming)
+
+    async def broadcast(self, workers: Transport, control: Control) -> Control:
+        """The `control` of the first of `workers`, on all of them. Raises PeerLost."""
+        memory = torch.zeros(self._nbytes, dtype=torch.uint8)
+        control.write(memory)
+        await workers.wait([workers.broadcast(memory, 0)])
+        return Control.read(memory)

@@ -1,0 +1,326 @@
+"""Rank 0's decisions about a running training: it runs the scheduler, and follows what callbacks change.
+
+Both act on a torch optimizer that takes no steps, and on rank 0's copy of the model, just as they would in a plain
+loop. The outcome is a `Control`, which reaches all other ranks (see `nnlo.roles.control`).
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import cached_property
+from numbers import Real
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+
+from nnlo.errors import OptionsError, TrainingError, describe_error
+from nnlo.logs import LOG
+from nnlo.model.user_code import user_code
+from nnlo.optim.schedules import Plateau
+from nnlo.roles.context import RankContext
+from nnlo.roles.control import Control
+from nnlo.roles.coordinator.model_changes import ModelFingerprint
+from nnlo.roles.plan import Backend
+from nnlo.training.callbacks import CallbackList
+from nnlo.training.checkpoint.serialize import Tree, serialize
+from nnlo.training.job import Job
+from nnlo.training.metric_monitor import LESS_IS_BETTER
+
+
+class TrainingController:
+    """Keeps `control` up to date.
+
+    Args:
+        job: The job.
+        context: Rank 0's model and data.
+        callbacks: The callbacks of the run.
+        lr_samples: Gives the position of the schedule for the next step.
+
+    Attributes:
+        control: What holds for the next step.
+        is_stepwise: Whether rank 0 has to see each step before the next is taken.
+        awaits_validation: Whether training has to wait for each validation, whose result may change it.
+        applied_lr: The first group's learning rate in the last step; None if only the schedule has changed it.
+
+    Raises:
+        OptionsError: If the scheduler cannot work.
+    """
+
+    def __init__(self, job: Job, context: RankContext, callbacks: CallbackList, lr_samples: Callable[[], int]) -> None:
+        self._job = job
+        self._context = context
+        self._lr_samples = lr_samples
+        self._epoch_samples = context.train_data.samples
+        self._parameters = dict(context.module.named_parameters())
+        self._initial: list[dict[str, Any]] = []  # the settings of each group, once there is an optimizer
+        self._watches_callbacks = callbacks.may_change_training
+        self._fingerprint: ModelFingerprint | None = None
+        self._scheduler = self._build_scheduler()
+        self._monitor = self._find_monitor()
+        self._steps_scheduler = self._scheduler is not None and job.scheduler_interval == "step"
+        self.is_stepwise = (
+            self._steps_scheduler or job.schedule.is_user_code or job.ema is not None or callbacks.may_change_steps
+        )
+        self.awaits_validation = self._monitor is not None or callbacks.may_change_epochs
+        self.applied_lr: float | None = None
+        self.control = Control()
+
+    # The optimizer and its scheduler.
+
+    @cached_property
+    def optimizer(self) -> Optimizer:
+        """An optimizer with the groups and settings of those that take the steps; plain SGD if the mode has none."""
+        layout = self._context.layout
+        optimizer: Optimizer
+        if spec := self._job.torch_optimizer:
+            optimizer = spec.build(torch.zeros(layout.numel, dtype=layout.dtype), self._context.groups).optimizer
+        else:
+            rate = self._job.algorithm.rate
+            optimizer = torch.optim.SGD([torch.zeros(1)], lr=1.0 if math.isnan(rate) else rate)
+        vars(optimizer)["_opt_called"] = True  # or schedulers warn that it has taken no step
+        self._initial = [
+            {name: _plain(value) for name, value in group.items() if name != "params"}
+            for group in optimizer.param_groups
+        ]
+        return optimizer
+
+    def set_lr(self, lr: float) -> None:
+        """Set the learning rate of the first group; other groups keep their proportion to it."""
+        groups = self.optimizer.param_groups
+        rates = [group["lr"] for group in (groups if groups[0]["lr"] else self._initial)]
+        for group, rate in zip(groups, rates, strict=True):
+            group["lr"] = lr * (rate / rates[0]) if rates[0] else lr
+
+    def _build_scheduler(self) -> Any:
+        if self._job.scheduler is None:
+            return None
+        with user_code("scheduler"):
+            scheduler = self._job.scheduler(self.optimizer)
+        if getattr(scheduler, "optimizer", None) is not self.optimizer or not hasattr(scheduler, "step"):
+            raise OptionsError("scheduler: the function must return an lr_scheduler for the optimizer that it is given")
+        if self._job.checkpoints.checkpoint:
+            with user_code("scheduler, state_dict"):
+                serialize(scheduler.state_dict())
+        return scheduler
+
+    def _find_monitor(self) -> str | None:
+        """What a plateau scheduler follows: the loss or, in its mode "max", the first metric that is no error."""
+        if not isinstance(self._scheduler, ReduceLROnPlateau):
+            return None
+        if self._job.scheduler_interval == "step":
+            raise OptionsError("a plateau scheduler is stepped by epoch: drop --scheduler-interval step")
+        scores = [name for name in self._job.metric_names if name not in LESS_IS_BETTER]
+        if self._scheduler.mode == "max" and not scores:
+            raise OptionsError("scheduler: ReduceLROnPlateau(mode='max') has no metric to follow: give one, as acc")
+        name = scores[0] if self._scheduler.mode == "max" else "loss"
+        name = f"val_{name}" if self._context.val_data else name
+        if not isinstance(self._job.schedule, Plateau):
+            LOG.info("ReduceLROnPlateau follows %s", name)
+        return name
+
+    def _step_scheduler(self, *value: float) -> None:
+        try:
+            self._scheduler.step(*value)
+        except Exception as error:
+            raise TrainingError(f"scheduler, step: {describe_error(error)}") from error
+
+    # The events of a training.
+
+    def begin_step(self, lr_samples: int) -> float:
+        """The factor of the learning rate for a step at that position of the schedule."""
+        control = self.control
+        factor = control.factor_at(self._job, lr_samples, self._epoch_samples)
+        if control.groups:
+            self.applied_lr = control.groups[0]["lr"] * factor
+        return factor * control.lr_ratio
+
+    def end_step(self, applied: bool) -> None:
+        """Prepare for the next step of a stepwise training; the updates of the last one may not have been `applied`."""
+        if applied and self._steps_scheduler:
+            self._step_scheduler()
+        self.publish()
+
+    def end_epoch(self) -> None:
+        """Step a scheduler that goes by epochs and needs no validation."""
+        if self._scheduler is not None and not (self._steps_scheduler or self._monitor):
+            self._step_scheduler()
+            self.publish()
+
+    def report_epoch(self, entry: Mapping[str, Any]) -> None:
+        """Step a plateau scheduler with an epoch's entry in the history."""
+        if self._monitor is not None and self._monitor in entry:
+            self._step_scheduler(entry[self._monitor])
+            self.publish()
+
+    @contextmanager
+    def follow_callbacks(self) -> Iterator[None]:
+        """Take over what the callbacks in the body change. Raises TrainingError for what cannot take effect."""
+        if not self._watches_callbacks:
+            yield
+            return
+        if self._fingerprint is None:  # the optimizer is built for the model as it is before any callback has run
+            _ = self.optimizer
+        else:
+            self._check_published()
+        self._fingerprint = ModelFingerprint(self._context.module)
+        yield
+        self.check_model()
+        self.publish()
+
+    def check_callbacks(self) -> None:
+        """Raises TrainingError if `on_train_batch_end` has changed something that has not taken effect."""
+        if self._fingerprint is not None:
+            self._check_published()
+            self.check_model()
+
+    def check_model(self) -> None:
+        """Raises TrainingError if the model has changed since callbacks were last followed."""
+        assert self._fingerprint is not None
+        fingerprint = ModelFingerprint(self._context.module)
+        if name := fingerprint.find_change(self._fingerprint):
+            raise TrainingError(
+                f"a callback has changed '{name}' of manager.model, which is rank 0's copy and is not trained: only "
+                "freezing and unfreezing reach the workers; change the model in its forward or in a training step"
+            )
+        self._fingerprint = fingerprint
+
+    def _check_published(self) -> None:
+        if (self._read_groups(), self._read_frozen()) != (self.control.groups, self.control.frozen):
+            raise TrainingError(
+                "a callback has changed the optimizer or frozen parameters in a hook that training does not wait "
+                "for: set changes_training = True in its class"
+            )
+
+    # From the optimizer and the model to a `Control`.
+
+    def publish(self) -> None:
+        """Bring `control` up to date. Raises TrainingError for a change that cannot take effect."""
+        groups = self._read_groups()
+        initial_lr = max(group["lr"] for group in self._initial) if groups else 0.0
+        control = Control(
+            number=self.control.number,
+            groups=groups,
+            lr_ratio=max(group["lr"] for group in groups) / initial_lr if initial_lr else 1.0,
+            frozen=self._read_frozen() if self._watches_callbacks else (),
+            schedule_factor=self._read_schedule(),
+            is_stepwise=self.is_stepwise,
+        )
+        if control != self.control:
+            self.control = replace(control, number=control.number + 1)
+
+    def _read_schedule(self) -> float | None:
+        """The next factor of a user's own schedule, which is not asked for the time after the last step."""
+        job = self._job
+        if not job.schedule.is_user_code:
+            return None
+        position = self._lr_samples()
+        if position / self._epoch_samples >= (job.rounds_in_epochs or job.epochs):
+            return self.control.schedule_factor
+        return float(job.schedule_factor(position, self._epoch_samples))
+
+    def _read_groups(self) -> tuple[dict[str, Any], ...]:
+        """The settings that have ever changed in each group, and all learning rates; empty if none has changed."""
+        if not self._initial:
+            return ()
+        if len(self.optimizer.param_groups) != len(self._initial):
+            raise TrainingError("the optimizer's parameter groups cannot be added or removed: give all from the start")
+        groups = []
+        has_changed = bool(self.control.groups)
+        for index, (group, initial) in enumerate(zip(self.optimizer.param_groups, self._initial, strict=True)):
+            published = self.control.groups[index] if self.control.groups else {}
+            settings = {name: _plain(group[name]) for name in initial}
+            changed = {name: value for name, value in settings.items() if name in published or value != initial[name]}
+            for name, value in changed.items():
+                self._check_setting(name, value, initial[name])
+            has_changed |= bool(changed)
+            groups.append({"lr": settings["lr"], **changed})
+        return tuple(groups) if has_changed else ()
+
+    def _check_setting(self, name: str, value: Any, initial: Any) -> None:
+        numbers = value if isinstance(value, tuple) else (value,)
+        fault = None
+        if not all(isinstance(number, float) and 0 <= number < math.inf for number in numbers):
+            fault = "only numbers can be changed, to values that are finite and not negative"
+        elif self._job.torch_optimizer is None and name != "lr":
+            fault = "this --mode has no optimizer of torch's, so only lr can be changed"
+        elif self._job.torch_optimizer is None and math.isnan(self._job.algorithm.rate):
+            fault = "this --mode has no learning rate"
+        elif name == "momentum" and not initial and self._context.plan.backend is Backend.SHARED_MEMORY:
+            fault = "start with a momentum above 0, or give --transport mpi"
+        if fault:
+            raise TrainingError(f"a scheduler or a callback has set the optimizer's {name} to {value!r}: {fault}")
+
+    def _read_frozen(self) -> tuple[tuple[int, int], ...]:
+        slots = self._context.layout.parameters
+        trainable = {name for name, parameter in self._parameters.items() if parameter.requires_grad}
+        if unknown := trainable.difference(slot.name for slot in slots):
+            raise TrainingError(
+                f"a callback has unfrozen '{min(unknown)}', which was frozen when the model was built: build it "
+                "trainable, and freeze it in on_train_begin"
+            )
+        frozen = tuple((slot.offset, slot.offset + slot.size) for slot in slots if slot.name not in trainable)
+        algorithm = self._job.algorithm
+        if frozen and not (algorithm.keeps_missing or (algorithm.codec and algorithm.sends_gradient)):
+            raise TrainingError(
+                "a callback has frozen parameters, which this --mode cannot do during training: freeze them when the "
+                "model is built, or choose downpour, allreduce, local, easgd or dsgd"
+            )
+        return frozen
+
+    # Checkpoints.
+
+    def state_dict(self) -> Tree:
+        """The keys are part of the file format."""
+        names = [slot.name for slot in self._context.layout.parameters]
+        return {
+            "groups": list(self.control.groups),
+            "initial_lrs": [group["lr"] for group in self._initial],
+            "frozen": [name for name in names if not self._parameters[name].requires_grad],
+            "scheduler": None if self._scheduler is None else self._scheduler.state_dict(),
+            "applied_lr": self.applied_lr,
+        }
+
+    def load_state_dict(self, state: Tree) -> None:
+        """Return to a saved state, also from what callbacks have changed since this was built."""
+        if state["groups"] or state["frozen"] or self._initial:
+            groups = self.optimizer.param_groups
+            for group, initial, saved in zip(groups, self._initial, state["groups"] or self._initial, strict=True):
+                group.update({name: saved.get(name, initial[name]) for name in {*saved, *_changed(group, initial)}})
+        for slot in self._context.layout.parameters:
+            self._parameters[slot.name].requires_grad_(slot.name not in state["frozen"])
+        self._watches_callbacks |= bool(state["frozen"])
+        if self._scheduler is not None and state["scheduler"] is not None:
+            self._scheduler.load_state_dict(copy.deepcopy(state["scheduler"]))
+        self.applied_lr = state["applied_lr"]
+        self.control = replace(self.control, number=self.control.number + 1, groups=tuple(state["groups"]))
+
+    def check_restored(self, state: Tree) -> None:
+        """Raises OptionsError if a saved state would override what this job asks for."""
+        if self._scheduler is not None and state["scheduler"] is None:
+            LOG.warning("--restore: its run had no scheduler, so this one starts from its beginning")
+        if state["groups"] and state["initial_lrs"] != [group["lr"] for group in self._initial]:
+            raise OptionsError(
+                f"--restore: a scheduler or a callback of its run has changed the learning rate, which began at "
+                f"{state['initial_lrs'][0]:g}: give the same --lr, or start from its weights with --weights"
+            )
+
+
+def _changed(group: Mapping[str, Any], initial: Mapping[str, Any]) -> list[str]:
+    return [name for name in initial if _plain(group[name]) != initial[name]]
+
+
+def _plain(value: Any) -> Any:
+    """A setting with its numbers as floats, and its lists as tuples."""
+    if isinstance(value, list | tuple):
+        return tuple(map(_plain, value))
+    is_number = (isinstance(value, Real) and not isinstance(value, bool)) or (
+        isinstance(value, Tensor) and value.numel() == 1
+    )
+    return float(value) if is_number else value
