@@ -13,11 +13,12 @@ from typing import Any
 from torch import Tensor, nn
 
 from nnlo.cli.predict import open_inputs, prediction_world
-from nnlo.cli.resolve import ResolvedConfig, Values, build_manager, command, is_file_list
+from nnlo.cli.resolve import ResolvedConfig, Values, build_manager, command
 from nnlo.comm import world_comm
 from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.virtual.world import VirtualWorld
+from nnlo.data import names_files
 from nnlo.data.unlabelled import DatasetInputs
 from nnlo.errors import OptionsError
 from nnlo.logs import configure_logging
@@ -151,7 +152,7 @@ def predict(
 def _make_predictor(model: nn.Module, data: Any, options: Values, verbose: bool) -> Predictor:
     settings = build_options(DataArguments, options)
     reading = build_options(DataLoadingArguments, options)
-    sources = open_inputs(data, settings.features_name, reading) if is_file_list(data) else [DatasetInputs(data)]
+    sources = open_inputs(data, settings.features_name, reading) if names_files(data) else [DatasetInputs(data)]
     return Predictor(model, sources, settings.batch, build_options(DeviceArguments, options), verbose)
 
 

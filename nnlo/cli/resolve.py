@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -11,7 +10,7 @@ from torch.utils.data import DataLoader
 
 from nnlo.algos import MODES, SHARED
 from nnlo.cli.command import Command
-from nnlo.data import Data, H5Data, as_data
+from nnlo.data import Data, H5Data, as_data, names_files
 from nnlo.data.prepare import prepare, preparers, ready
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
@@ -173,12 +172,6 @@ def _find_data_lists(
     return lists.train_list, None if splits else lists.test_list, preparers[name].suits
 
 
-def is_file_list(data: object) -> bool:
-    """Whether `data` names files: by a path, a glob, or a list of them."""
-    names = data if isinstance(data, (list, tuple)) and data else [data]
-    return all(isinstance(name, (str, os.PathLike)) for name in names)
-
-
 def _find_datasets(data: DataArguments, source: ModelSource, seed: int) -> tuple[Any, Any] | None:
     """The training and validation data of get_datasets(); None without it, or if the options name training data.
 
@@ -233,8 +226,8 @@ class ResolvedConfig:
         splits = build_options(DataLoadingArguments, user_options).train_split is not None
         data = build_options(DataArguments, user_options)
         if datasets := _find_datasets(data, source, build_options(TrainingArguments, user_options).seed):
-            train_list, val_list = (part if is_file_list(part) else None for part in datasets)
-            train_set, val_set = (None if is_file_list(part) else part for part in datasets)
+            train_list, val_list = (part if names_files(part) else None for part in datasets)
+            train_set, val_set = (None if names_files(part) else part for part in datasets)
             layers = resolve_layers(command_line, source, {}, user_options)
             return cls(source, train_list, val_list, {}, layers, train_set, val_set)
         train_list, val_list, dataset_defaults = _find_data_lists(data, source, splits, evaluates)
@@ -256,13 +249,13 @@ class ResolvedConfig:
         """The manager's `data` and `val_data`; `files` reads lists of files. Raises OptionsError and DataError."""
         is_batch_chosen = any("batch" in layer for layer in self.layers)
 
-        def reader(dataset: Any, default_batch: int) -> Data:
+        def reader(dataset: Any, default_batch: int, name: str) -> Data:
             has_own_batch = isinstance(dataset, (Data, DataLoader)) and not is_batch_chosen
-            return as_data(dataset, None if has_own_batch else default_batch)
+            return as_data(dataset, None if has_own_batch else default_batch, name)
 
-        data = files if self.train_set is None else reader(self.train_set, files.batch_size)
+        data = files if self.train_set is None else reader(self.train_set, files.batch_size, "train_data")
         if self.val_set is not None:
-            return data, reader(self.val_set, data.batch_size)
+            return data, reader(self.val_set, data.batch_size, "val_data")
         return data, None if data is files or self.val_list is None else files
 
 
