@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -19,12 +19,14 @@ from nnlo.data.buffer import map_arrays
 from nnlo.data.check import ArrayStats, CheckReport, check_file, check_generator
 from nnlo.data.loader import Batch, as_batch
 from nnlo.data.partition import labels_to_classes, parse_classes
+from nnlo.data.plan import ProbeBatch
 from nnlo.data.schema import Schema
 from nnlo.errors import DataError, OptionsError
 from nnlo.manager.data_probe import SAMPLE_ROWS, FileSummary, add_data_hint, inspect_files
 from nnlo.manager.data_setup import copy_for_worker, plan_training_data, plan_validation_data
 from nnlo.manager.preflight import build_model, make_layout, try_model
-from nnlo.model import check_fit
+from nnlo.manager.step_setup import adapt_step
+from nnlo.model.checks import check_training_fit
 from nnlo.topology import Role, Topology
 from nnlo.training.job import Job
 
@@ -96,7 +98,7 @@ def _check_file(
         return CheckReport(name, summary.samples, fault=fault)
     if not summary.samples:
         return CheckReport(name)
-    report = check_file(data, file, name, partial(checker, schema=data.schema), checker.dtype)
+    report = check_file(data, file, name, partial(checker, schema=data.schema, names=data.feature_names), checker.dtype)
     report.misfit = "; ".join(filter(None, [*summary.layout.unwritten, report.misfit]))
     return report
 
@@ -137,7 +139,9 @@ class _ModelFitCheck:
         """The model's type."""
         return self._layout.dtype
 
-    def __call__(self, x: Arrays, y: Arrays, first_row: int, schema: Schema | None = None) -> str:
+    def __call__(
+        self, x: Arrays, y: Arrays | None, first_row: int, schema: Schema | None = None, names: Sequence[str] = ()
+    ) -> str:
         """Pass samples through the model, the loss and the metrics, with the checks that a training begins with.
 
         Args:
@@ -145,16 +149,23 @@ class _ModelFitCheck:
             y: Their labels. Samples of classes that are not trained on are left out.
             first_row: The row of the first of them in its file.
             schema: That of their files.
+            names: Those of the arrays in `x`, if they are the members of a group.
 
         Returns:
             What is wrong with them; empty if nothing is.
         """
+        if y is None:
+            return self._try_first(ProbeBatch(x, None, schema))
         indices = np.arange(count_rows(y))
         if self._classes is not None:
             classes = labels_to_classes(
                 y, "these samples", f"--classes {self._job.classes}", self._job.data.ignore_label
             )
             indices = indices[np.isin(classes, self._classes)]
+        first_fault = ""
+        if first_row == 0 and len(indices):
+            first = self._batch(x, y, indices[:SAMPLE_ROWS])
+            first_fault = self._try_first(ProbeBatch(x, y, schema, first, names if isinstance(x, list) else ()))
         find_fault = partial(self._find_fault, x, y)
         size = max(SAMPLE_ROWS, self._job.data.batch_size)
         for start in range(0, len(indices), size):
@@ -170,18 +181,22 @@ class _ModelFitCheck:
                 break  # no fault of single rows: `try_model` reports it as a training does
             bad = _first_bad(find_fault, batch)
             return f"row {first_row + bad[0]}: {(find_fault(bad) or find_fault(batch)).partition('; ')[0]}"
-        if first_row == 0 and len(indices):
-            try:
-                with add_data_hint(schema):
-                    try_model(self._job, self._module, self._batch(x, y, indices[:SAMPLE_ROWS]))
-            except OptionsError as error:
-                return str(error)
+        return first_fault
+
+    def _try_first(self, sample: ProbeBatch) -> str:
+        """Adapt the step to these samples, and try the model on them as a training does; returns what is wrong."""
+        try:
+            self._job = adapt_step(self._job, self._module, sample, self.dtype)
+            with add_data_hint(sample.schema):
+                try_model(self._job, self._module, sample.to_batch(self.dtype))
+        except OptionsError as error:
+            return str(error)
         return ""
 
     def _find_fault(self, x: Arrays, y: Arrays, indices: NDArray[np.int64]) -> str:
         batch = self._batch(x, y, indices)
         try:
-            check_fit(self._module, batch.x, batch.y, self._job.loss, self._job.metrics)
+            check_training_fit(self._module, batch.x, batch.y, self._job.loss, self._job.metrics)
         except OptionsError as error:
             return str(error)
         return ""

@@ -5,16 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 from itertools import chain
+from typing import Any
 
 from torch import nn
 
 from nnlo.comm.agreement import raise_on_all, run_on_all
 from nnlo.comm.base import Transport
-from nnlo.data.loader import Tensors
-from nnlo.data.plan import ValidationDataPlan
+from nnlo.data.plan import ProbeBatch, ValidationDataPlan
 from nnlo.errors import OptionsError
 from nnlo.manager.data_setup import plan_training_data, plan_validation_data
 from nnlo.manager.preflight import build_model, parameter_dtype
+from nnlo.manager.step_setup import adapt_step
 from nnlo.model import check_fit, evaluate, replica_of
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.validation import Validator
@@ -62,6 +63,8 @@ def _validate(job: Job, val_data: ValidationDataPlan, module: nn.Module | None, 
     dtype = parameter_dtype(module)
     batch = val_data.make_loader(dtype).read(0, 0)
     if batch is not None:
+        sample = val_data.sample or ProbeBatch(batch.x, batch.y)
+        job = adapt_step(job, module, sample, dtype, validates=True)
         check_fit(module, batch.x, batch.y, job.loss, job.metrics)
     replica = replica_of(module, device, (batch.x, batch.y) if batch else None, job.loss, job.metrics)
     return Validator(module, job.loss, job.metrics, val_data.make_loader(dtype), replica=replica).evaluate()
@@ -78,11 +81,11 @@ def measure_worker(job: Job, context: RankContext) -> dict[str, float]:
     if first is None:
         return {"samples": 0}
 
-    def count_samples() -> Iterator[tuple[Tensors, Tensors]]:
+    def count_samples() -> Iterator[tuple[Any, Any, int]]:
         nonlocal samples
         for batch in chain([first], batches):
             samples += batch.samples
-            yield batch.x, batch.y
+            yield batch.x, batch.y, batch.samples
 
     metrics = (context.replica.evaluate if context.replica else evaluate)(
         context.module, count_samples(), job.loss, job.metrics

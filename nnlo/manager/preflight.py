@@ -19,8 +19,9 @@ from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import add_data_hint
 from nnlo.manager.data_setup import plan_training_data, plan_validation_data
+from nnlo.manager.step_setup import agree_on_step
 from nnlo.model import GradientStep, Replica, check_amp, check_fit, check_gradient, replica_of, user_code
-from nnlo.model.checks import find_unused_parameters
+from nnlo.model.checks import check_training_fit, find_unused_parameters
 from nnlo.model.step import enter_training_mode
 from nnlo.optim import OptimizerSpec, ParameterGroup, groups_of
 from nnlo.optim.groups import exclude_from_decay
@@ -36,12 +37,18 @@ from nnlo.training.job import Job
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
 
 
-async def prepare_rank(transport: Transport, job: Job, device: str = CPU) -> RankContext:
-    """Set up this rank, which computes on `device`. Raises the same NnloError on every rank if one cannot start."""
+async def prepare_rank(transport: Transport, job: Job, device: str = CPU) -> tuple[Job, RankContext]:
+    """Set up this rank, which computes on `device`; returns the job with its adapted step, too.
+
+    Raises the same NnloError on every rank if one cannot start.
+    """
     plan = await run_on_all(transport, partial(_plan_exchange, job))
     train_data = await plan_training_data(transport, job)
     val_data = await plan_validation_data(transport, job, train_data.held_out, train_data.sample)
     module = await run_on_all(transport, partial(build_model, job))
+    val_sample = val_data and (val_data.sample or train_data.sample)
+    job = await agree_on_step(transport, job, module, parameter_dtype(module), train_data.sample, val_sample)
+    plan = replace(plan, weight_index=job.weight_index)
     layout, groups = await run_on_all(transport, partial(make_layout, job, module, train_data.sample))
     await _require_same_model(transport, layout)
     if job.torch_optimizer is not None and _has_weight_decay(job.torch_optimizer, groups):
@@ -57,7 +64,7 @@ async def prepare_rank(transport: Transport, job: Job, device: str = CPU) -> Ran
     if plan.is_in_place:
         await run_on_all(transport, partial(_require_shared_memory, group, job))
     context = RankContext(plan, module, layout, groups, train_data, val_data, group, team, replica=replica)
-    return await _with_shared_store(context, job)
+    return job, await _with_shared_store(context, job)
 
 
 def _plan_exchange(job: Job) -> ExchangePlan:
@@ -159,7 +166,7 @@ def _check_summable(job: Job, layout: Layout) -> None:
 
 def try_model(job: Job, module: nn.Module, batch: Batch) -> None:
     """Try the model, the loss and the metrics on a small batch. Raises OptionsError."""
-    check_fit(module, batch.x, batch.y, job.loss, job.metrics)
+    check_training_fit(module, batch.x, batch.y, job.loss, job.metrics)
     check_gradient(module, batch.x, batch.y, job.loss)
     if job.amp is not None:
         check_amp(GradientStep(module, job.loss, amp=job.amp), batch.x, batch.y)
@@ -168,8 +175,8 @@ def try_model(job: Job, module: nn.Module, batch: Batch) -> None:
 def _try_validation(
     job: Job, module: nn.Module, layout: Layout, sample: ProbeBatch, train_sample: ProbeBatch | None
 ) -> None:
-    """Try the model on validation samples that are not of the same types as those it is trained on."""
-    if train_sample is None or sample.form != train_sample.form:
+    """Try the model on validation samples that are not of the same types as those of training, or with a step."""
+    if train_sample is None or sample.form != train_sample.form or job.loss.step.function(validates=True):
         batch = as_batch(sample.x, sample.y, layout.dtype)
         try:
             check_fit(module, batch.x, batch.y, job.loss, job.metrics)

@@ -13,12 +13,13 @@ from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import Arrays, Data, as_list, count_rows
 from nnlo.data.index import SampleIndex
-from nnlo.data.loader import as_batch, copy_to_tensor
+from nnlo.data.loader import copy_to_tensor
 from nnlo.errors import DataError, OptionsError
 from nnlo.manager.data_probe import add_data_hint, read_first_batch, read_first_rows
 from nnlo.manager.data_setup import index_training_data, require_samples, unsharded_copy
 from nnlo.manager.preflight import build_model, parameter_dtype
-from nnlo.model import Loss, check_fit, output_of
+from nnlo.model import Loss, check_fit
+from nnlo.model.checks import run_step, with_input_names
 from nnlo.model.label_weights import BALANCED, LabelForm, Weighting, balanced_class_weights
 from nnlo.model.weighted_loss import LabelWeightedLoss, OutputScale, apply_weighting
 from nnlo.training.job import Job
@@ -83,7 +84,7 @@ async def resolve_weights(transport: Transport, job: Job, trains: bool = True) -
         transport, await run_on_all(transport, partial(_count, loss.weighting, forms, labels))
     )
     scales = await run_on_all(transport, partial(_output_scales, loss.weighting, rank_counts))
-    return replace(job, loss=LabelWeightedLoss(job.loss, loss.weighting, scales))
+    return replace(job, loss=LabelWeightedLoss(loss.unweighted, loss.weighting, scales))
 
 
 def _inspect_labels(
@@ -95,11 +96,15 @@ def _inspect_labels(
         raise DataError(f"generate_data() of {type(data).__name__} yields no sample: it must yield (x, y) batches")
     module = build_model(replace(job, built_modules=WeakSet()))
     dtype = parameter_dtype(module)
-    batch = as_batch(sample.x, sample.y, dtype)
+    batch = sample.to_batch(dtype)
+    if batch.y is None:
+        raise OptionsError(f"{loss.weighting.flags} is for pairs of arrays: give loss=CrossEntropyLoss(weight=...)")
+    loss = with_input_names(loss, module, sample.feature_names)
     with add_data_hint(sample.schema):
         check_fit(module, batch.x, batch.y, loss, job.metrics)
     labels, _ = loss.weighting.split(batch.y)
-    return loss.forms(output_of(module, batch.x), batch.y), sum(array[0].numel() for array in labels)
+    output = run_step(module, batch.x, batch.y, loss).output
+    return loss.forms(output, batch.y), sum(array[0].numel() for array in labels)
 
 
 def _own_labels(

@@ -2,67 +2,146 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import replace
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor, nn
 
-from nnlo.errors import OptionsError, describe_with_location
+from nnlo.errors import NnloError, OptionsError, describe_with_location
+from nnlo.model.batch_step import StepResult
+from nnlo.model.inputs import forward, match_input_names
 from nnlo.model.labels import (
     LABELS_ADVICE,
+    ClassLabels,
     LabelRule,
     LabelsError,
     Tensors,
+    check_class_axis,
     first_tensor,
     format_shapes,
     pair_outputs,
     squeezed_shape,
 )
-from nnlo.model.losses import Loss
+from nnlo.model.losses import LOSSES, Loss
 from nnlo.model.metrics import CustomMetric, Metric, format_other_metrics
-from nnlo.model.step import eval_mode, eval_without_grad, forward, training_mode
+from nnlo.model.step import eval_mode, eval_without_grad, training_mode
 from nnlo.model.weighted_loss import WeightedLoss
+from nnlo.tensors.structure import list_arrays, map_tensors
+
+_AnyLoss = TypeVar("_AnyLoss", bound=Loss)
 
 
-def check_fit(module: nn.Module, x: Tensors, y: Tensors, loss: Loss, metrics: Sequence[Metric] = ()) -> None:
-    """Try the model, the loss and the metrics on one small batch, before training begins.
+def with_input_names(loss: _AnyLoss, module: nn.Module, members: Sequence[str]) -> _AnyLoss:
+    """The loss with a step that passes the `members` of a group by name, if `forward` has these names."""
+    return loss.with_step(replace(loss.step, input_names=match_input_names(module, members) if members else ()))
+
+
+def check_fit(module: nn.Module, x: Any, y: Any, loss: Loss, metrics: Sequence[Metric] = ()) -> None:
+    """Try the model, the loss and the metrics on one small batch, with the step of validation.
 
     Raises:
         OptionsError: if the model cannot take the input, or if its output does not fit the labels.
     """
-    output = output_of(module, x)
-    if isinstance(loss, WeightedLoss):
-        y = loss.plain_labels(output, y)
-        loss = loss.unweighted
-    with eval_without_grad(module):
-        if loss.labels is None:
-            _check_broadcasting(f"loss '{loss.name}'", loss.function, output, y)
-        _check_labels(f"loss '{loss.name}'", loss.labels, output, y, LABELS_ADVICE)
-        _check_call(f"loss '{loss.name}'", loss, output, y, "change the model's last layer or --loss")
+    _check_result(run_step(module, x, y, loss, validates=True), loss, metrics)
+
+
+def check_training_fit(module: nn.Module, x: Any, y: Any, loss: Loss, metrics: Sequence[Metric] = ()) -> None:
+    """Like `check_fit`, with the step of training."""
+    _check_result(run_step(module, x, y, loss), loss, metrics)
+
+
+def _check_result(result: StepResult, loss: Loss, metrics: Sequence[Metric]) -> None:
+    """Raises OptionsError if the loss or the metrics cannot be computed from what the step has given."""
+    output = map_tensors(result.output, Tensor.detach)
+    y = result.labels
+    if metrics and (output is None or y is None):
+        fix = "return 'output' and 'labels' from the step" if output is None else "give batches with labels"
+        raise OptionsError(f"metric '{metrics[0].name}' needs the model's output and the labels: {fix}, or drop it")
+    if result.loss is None:
+        if loss.labels is not None or isinstance(loss, WeightedLoss):
+            _require_tensors(f"loss '{loss.name}'", output, y)
+        if isinstance(loss, WeightedLoss):
+            y = loss.plain_labels(output, y)
+            loss = loss.unweighted
+    with torch.no_grad():
+        if result.loss is None:
+            _check_loss(loss, output, y)
         for metric in metrics:
             subject = f"metric '{metric.name}'"
             fix = f"choose other --metrics: {format_other_metrics(metric)}"
             if isinstance(metric, CustomMetric):
                 _check_broadcasting(subject, metric.function, output, y)
-            _check_labels(subject, metric.labels, first_tensor(output), first_tensor(y), fix)
+            else:
+                _require_tensors(subject, output, y)
+                _check_labels(subject, metric.labels, first_tensor(output), first_tensor(y), fix)
             _check_call(subject, metric, output, y, fix)
 
 
-def output_of(module: nn.Module, x: Tensors) -> Tensors:
+def _check_loss(loss: Loss, output: Any, y: Any) -> None:
+    subject = f"loss '{loss.name}'"
+    if loss.labels is None:
+        _check_broadcasting(subject, loss.function, output, y)
+    _check_labels(subject, loss.labels, output, y, LABELS_ADVICE)
+    is_divergence = loss.name == "kl_divergence"
+    if is_divergence or isinstance(loss.labels, ClassLabels):
+        for logits, labels in pair_outputs(output, y):
+            check_class_axis(subject, logits, labels, -1 if is_divergence else 1, is_known=loss.name not in LOSSES)
+    _check_call(subject, loss, output, y, "change the model's last layer or --loss")
+
+
+def _require_tensors(subject: str, output: Any, y: Any) -> None:
+    for what, value in (("the model returns", output), ("the labels are", y)):
+        is_list = isinstance(value, (list, tuple)) and value and all(isinstance(item, Tensor) for item in value)
+        if not isinstance(value, Tensor) and not is_list:
+            raise OptionsError(
+                f"{what} {type(value).__name__}: a tensor or a list of tensors is wanted by {subject}; give a function "
+                "of (output, labels) in its place, or a step(model, batch)"
+            )
+
+
+def run_step(module: nn.Module, x: Any, y: Any, loss: Loss, validates: bool = False) -> StepResult:
+    """The step's result for a small batch, in validation or in training; the model stays as it was.
+
+    Raises:
+        OptionsError: if the step fails, or the model cannot take the input.
+    """
+    function = loss.step.function(validates)
+    x, y = map_tensors((x, y), Tensor.clone)  # a step may change its batch
+    try:
+        with _trial_mode(module, loss, validates), torch.set_grad_enabled(function is not None and not validates):
+            return loss.step(module, x, y, validates)
+    except NnloError:
+        raise
+    except Exception as error:
+        if function is None:
+            raise _input_error(x, error) from error
+        name = "validation_step" if function is loss.step.validation else "the step"
+        mode = " in eval mode without gradients, as in validation," if validates and name == "the step" else ""
+        fix = "correct it, or give a validation_step" if mode else "correct it"
+        raise OptionsError(f"{name} fails{mode} on a first batch ({describe_with_location(error)}): {fix}") from error
+
+
+def output_of(module: nn.Module, x: Any) -> Any:
     """The model's output for a small batch, in eval mode. Raises OptionsError if the model cannot take the input."""
     try:
         with eval_without_grad(module):
-            output = forward(module, x)
+            return forward(module, x)
     except Exception as error:
+        raise _input_error(x, error) from error
+
+
+def _input_error(x: Any, error: Exception) -> OptionsError:
+    cause = describe_with_location(error)
+    if isinstance(x, Tensor) or (type(x) is list and x and all(isinstance(item, Tensor) for item in x)):
         dtype = str(first_tensor(x).dtype).removeprefix("torch.")
         advice = _input_advice(first_tensor(x))
-        raise OptionsError(
-            f"the model cannot take input {format_shapes(x)} {dtype} ({describe_with_location(error)}): {advice}"
-        ) from error
-    is_tensor_list = isinstance(output, (list, tuple)) and output and all(isinstance(item, Tensor) for item in output)
-    if not isinstance(output, Tensor) and not is_tensor_list:
-        raise OptionsError(f"the model returns {type(output).__name__}: a tensor or a list of tensors is wanted")
-    return output
+        return OptionsError(f"the model cannot take input {format_shapes(x)} {dtype} ({cause}): {advice}")
+    return OptionsError(
+        f"the model cannot take a batch of type {type(x).__name__} ({cause}): give a step(model, batch) that calls it"
+    )
 
 
 def _input_advice(x: Tensor) -> str:
@@ -119,21 +198,29 @@ def _check_call(subject: str, function: Loss | Metric, output: Tensors, y: Tenso
         raise OptionsError(f"{where} gives {description}: a scalar tensor, the mean over the samples, is wanted")
 
 
-def check_gradient(module: nn.Module, x: Tensors, y: Tensors, loss: Loss) -> None:
+def check_gradient(module: nn.Module, x: Any, y: Any, loss: Loss) -> None:
     """Raises OptionsError if a small batch, which has passed `check_fit`, gives no gradient to train with.
 
     A model may do without one in eval mode, so it is tried again in training mode.
     """
-    addresses = _parameter_addresses(module)
-    with eval_mode(module):
+    with _trial_mode(module, loss):
+        addresses = _parameter_addresses(module)
         culprit = _find_gradient_break(module, x, y, loss)
-    _check_not_replaced(addresses, _parameter_addresses(module))
+        _check_not_replaced(addresses, _parameter_addresses(module))
     if not culprit:
         return
     with training_mode(module):
         culprit = _find_gradient_break(module, x, y, loss)
     if culprit:
         raise OptionsError(f"{culprit} has no gradient to train with: drop argmax, round, detach or no_grad from it")
+
+
+@contextmanager
+def _trial_mode(module: nn.Module, loss: Loss, validates: bool = False) -> Iterator[None]:
+    """Eval mode, in which one sample is enough, except for a user's step in training; the model stays as it was."""
+    is_training = loss.step.training is not None and not validates
+    with training_mode(module), nullcontext() if is_training else eval_mode(module):
+        yield
 
 
 def _parameter_addresses(module: nn.Module) -> dict[str, int]:
@@ -151,21 +238,23 @@ def _check_not_replaced(before: dict[str, int], after: dict[str, int]) -> None:
             )
 
 
-def _find_gradient_break(module: nn.Module, x: Tensors, y: Tensors, loss: Loss) -> str:
+def _find_gradient_break(module: nn.Module, x: Any, y: Any, loss: Loss) -> str:
     """What cuts the loss off from the parameters, the model's output or the loss function; "" if nothing does."""
-    output = forward(module, x)
-    if loss(output, y).requires_grad:
+    result = loss.step(module, x, y)
+    if loss.of(result).requires_grad:
         return ""
-    outputs = [output] if isinstance(output, Tensor) else output
-    return f"loss '{loss.name}'" if any(tensor.requires_grad for tensor in outputs) else "the model's output"
+    if result.loss is not None:
+        return "the step's loss" if loss.step.training else "the model's loss"
+    has_gradient = any(getattr(tensor, "requires_grad", False) for tensor in list_arrays(result.output))
+    return f"loss '{loss.name}'" if has_gradient else "the model's output"
 
 
-def find_unused_parameters(module: nn.Module, x: Tensors, y: Tensors, loss: Loss) -> list[str]:
+def find_unused_parameters(module: nn.Module, x: Any, y: Any, loss: Loss) -> list[str]:
     """The names of trainable parameters to which a small batch gives no gradient, since they take no part in it.
 
     Some are used in training mode only, such as auxiliary heads.
     """
-    with eval_mode(module):
+    with _trial_mode(module, loss):
         unused = _find_parameters_without_gradient(module, x, y, loss)
     if unused:
         with training_mode(module):
@@ -173,8 +262,8 @@ def find_unused_parameters(module: nn.Module, x: Tensors, y: Tensors, loss: Loss
     return unused
 
 
-def _find_parameters_without_gradient(module: nn.Module, x: Tensors, y: Tensors, loss: Loss) -> list[str]:
-    value = loss(forward(module, x), y)
+def _find_parameters_without_gradient(module: nn.Module, x: Any, y: Any, loss: Loss) -> list[str]:
+    value = loss.of(loss.step(module, x, y))
     if value.requires_grad:
         value.backward()  # type: ignore[no-untyped-call]
     names = [
@@ -184,18 +273,23 @@ def _find_parameters_without_gradient(module: nn.Module, x: Tensors, y: Tensors,
     return names
 
 
-def has_mutating_forward(module: nn.Module, x: Tensors) -> bool:
+def has_mutating_forward(module: nn.Module, x: Any, y: Any = None, loss: Loss | None = None) -> bool:
     """Whether a forward pass in training changes the model's parameters, as that of an embedding with `max_norm` does.
 
     Compares checksums, since changes through `.data` leave no other trace. True as well if the pass fails.
+    With a `loss`, its step is run in place of the model alone.
     """
     before = _parameter_checksums(module)
     try:
-        with training_mode(module), torch.no_grad(), torch.random.fork_rng(devices=[]):
-            forward(module, x)
+        with training_mode(module), torch.random.fork_rng(devices=[]):
+            with torch.set_grad_enabled(loss is not None):
+                if loss is None:
+                    forward(module, x)
+                else:
+                    loss.step(module, x, y)
+            return _parameter_checksums(module) != before
     except ValueError:  # BatchNorm takes no single sample in training
         return True
-    return _parameter_checksums(module) != before
 
 
 def _parameter_checksums(module: nn.Module) -> list[tuple[float, float]]:

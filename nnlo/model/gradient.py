@@ -9,7 +9,6 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.model.flat_grad import FlatGradients
-from nnlo.model.labels import Tensors
 from nnlo.model.losses import Loss
 from nnlo.model.metrics import Metric
 from nnlo.model.precision import ScaledStep
@@ -44,10 +43,10 @@ class BatchGradient:
         step = GradientStep(module, loss, metrics, amp, self._gradients.backward)
         self._step = ScaledStep(step, gradient) if amp is torch.float16 else step
 
-    def __call__(self, x: Tensors, y: Tensors, sums: Tensor) -> None:
+    def __call__(self, x: Any, y: Any, sums: Tensor, samples: int | None = None) -> None:
         """Compute the gradient, and add to `sums`, float64 with an element for each of `sum_names`."""
         self._gradients.begin()
-        self._step(x, y, sums)
+        self._step(x, y, sums, samples=samples)
         self._gradients.end()
 
     def state_dict(self) -> dict[str, Any] | None:
@@ -91,9 +90,9 @@ class DeviceGradient(BatchGradient):
         self._weights_staging = StagingBuffer(weights, stream)
         self._gradient_staging = StagingBuffer(device_gradient, stream)
 
-    def __call__(self, x: Tensors, y: Tensors, sums: Tensor) -> None:
+    def __call__(self, x: Any, y: Any, sums: Tensor, samples: int | None = None) -> None:
         self._upload_state()
-        super().__call__(self._replica.moved(x), self._replica.moved(y), self._sums.zero_())
+        super().__call__(self._replica.moved(x), self._replica.moved(y), self._sums.zero_(), samples)
         self._gradient_staging.download(self._gradient)
         sums.add_(self._sums.to(sums.device))
         self._download_buffers()

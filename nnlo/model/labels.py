@@ -76,6 +76,8 @@ def format_shapes(tensors: Tensors) -> str:
     """The shape or shapes, for a message: "(2, 10)"."""
     if isinstance(tensors, Tensor):
         return str(tuple(tensors.shape))
+    if not isinstance(tensors, (list, tuple)):
+        return type(tensors).__name__
     return ", ".join(format_shapes(tensor) for tensor in tensors)
 
 
@@ -212,6 +214,31 @@ class AccuracyLabels:
             self._multiclass.check_values(output, target)
         elif not bool(((target == 0) | (target.to(output.dtype).abs() == 1)).all()):
             raise LabelsError(f"labels {format_shapes(target)} of a single output are not 0 or 1, as two classes are")
+
+
+def check_class_axis(subject: str, output: Tensor, target: Tensor, axis: int, is_known: bool) -> None:
+    """Raises OptionsError if the classes of an output (N, A, ..., B) may not be on the `axis` of a loss, 1 or -1.
+
+    `is_known` says that the loss's name settles the axis, as those of torch's classes do, unless the labels contradict.
+    """
+    if output.dim() < 3 or 1 in (output.shape[1], output.shape[-1]):
+        return
+    if target.shape == output.shape:
+        own = target.double().sum(axis)
+        other = target.double().sum(-axis)
+        is_doubtful = _is_near(other, 1) and not (_is_near(own, 1) and (is_known or axis == -1))
+        is_doubtful |= _is_near(other, 0, 1) and not _is_near(own, 0, 1)  # with rows of zeros for padding
+    else:
+        is_doubtful = not is_known and output.shape[1:-1] == output.shape[2:]
+    if is_doubtful:
+        raise OptionsError(
+            f"{subject} cannot tell which axis of output {format_shapes(output)} and labels {format_shapes(target)} "
+            "has the classes: have them on axis 1 in both and give --loss CrossEntropyLoss, or give a function as loss"
+        )
+
+
+def _is_near(sums: Tensor, *values: int) -> bool:
+    return bool(torch.stack([(sums - value).abs() < 0.01 for value in values]).any(0).all())
 
 
 def _is_distribution(target: Tensor) -> bool:

@@ -1,4 +1,4 @@
-"""Losses by Keras' names, by the names of torch's classes, or as 'module:callable'.
+"""Losses by Keras' names, by the names of torch's classes, as 'module:callable', or as objects.
 
 Each is the mean over the samples of a batch, so that batches of different sizes can be averaged exactly, weighted by
 their numbers of samples.
@@ -6,21 +6,26 @@ their numbers of samples.
 
 from __future__ import annotations
 
+import copy
 import inspect
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
+from typing import Any, Self
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
 from nnlo.errors import DataError, OptionsError
+from nnlo.model.batch_step import BatchWeight, Step, StepResult
 from nnlo.model.labels import ClassLabels, ElementLabels, LabelRule, ProbabilityLabels, Tensors, pair_outputs
-from nnlo.model.user_code import check_name, load_function
+from nnlo.model.metric_sums import weighted_sum_names
+from nnlo.model.user_code import load_function, user_code
 from nnlo.registry import Registry, closest_names
 
+DEFAULT_LOSS = "categorical_crossentropy"
 _EPSILON = 1e-7
 # By default torch leaves samples of class -100 out of the mean; no label has this value, so all samples count.
 _IGNORE_NONE = torch.iinfo(torch.int64).min
@@ -38,6 +43,7 @@ class Loss:
         threshold: a single output above it means the second of two classes.
         unreduced: `function` without the mean: a value for each element, or for each label where that spans the
             classes. Only a loss that has it can be weighted.
+        step: runs the model on a batch. If it gives a loss itself, `function` is not used.
     """
 
     name: str
@@ -46,6 +52,7 @@ class Loss:
     classifies: bool = False
     threshold: float = 0.0
     unreduced: Callable[..., Tensor] | None = None
+    step: Step = field(default_factory=Step)
 
     def __call__(self, output: Tensors, target: Tensors) -> Tensor:
         if self.labels is None:
@@ -60,7 +67,22 @@ class Loss:
 
     def sum_names(self, metric_names: tuple[str, ...]) -> tuple[str, ...]:
         """The names of the sums behind these metrics, the first of which is "loss"; see `nnlo.model.metric_sums`."""
-        return metric_names
+        return metric_names if self.step.weight is BatchWeight.SAMPLES else weighted_sum_names(metric_names, 1)
+
+    @property
+    def weighs_batches(self) -> bool:
+        """Whether the gradient of a batch counts with the weight of its loss in the sums, not with its samples."""
+        return self.step.weight is not BatchWeight.SAMPLES
+
+    def of(self, result: StepResult) -> Tensor:
+        """The loss of a batch that the step was run on."""
+        return self(result.output, result.labels) if result.loss is None else result.loss
+
+    def with_step(self, step: Step) -> Self:
+        """The same loss with another step."""
+        changed = copy.copy(self)
+        object.__setattr__(changed, "step", step)  # `replace` cannot construct the subclasses
+        return changed
 
 
 LOSSES: Registry[Loss] = Registry("loss", "--loss")
@@ -233,25 +255,43 @@ def _count_required_arguments(function: Callable[..., object]) -> int:
     return sum(parameter.default is parameter.empty for parameter in inspect.signature(function).parameters.values())
 
 
-def get_loss(spec: str) -> Loss:
+def get_loss(spec: str | Callable[..., Any] | None) -> Loss:
     """The loss that `--loss` names.
 
     Args:
         spec: a Keras name ("categorical_crossentropy", on logits), a class of torch with or without 'Loss' ("MSE"),
-            or 'module:callable' with (output, labels) -> mean over the samples.
+            or a function (output, labels) -> mean over the samples, itself or as 'module:callable'. None stands for
+            the `loss` of the model's output or, if it has none, for "categorical_crossentropy".
 
     Raises:
         OptionsError: if there is no such loss, or it has parameters to train.
     """
-    check_name("loss", spec)
+    if isinstance(spec, Loss):
+        return spec
+    if spec is None:
+        return replace(LOSSES[DEFAULT_LOSS], step=Step(prefers_model_loss=True))
+    if callable(spec):
+        name = getattr(spec, "__name__", type(spec).__name__)
+        with user_code(f"loss '{name}'"):
+            return _from_function(name, spec() if isinstance(spec, type) else spec)
+    if not isinstance(spec, str):
+        raise OptionsError(f"loss must be a name or a function of (output, labels), not {spec!r}")
     if ":" in spec:
-        return Loss(spec, _require_no_parameters(spec, load_function(spec, f"loss '{spec}'")), None)
+        return _from_function(spec, load_function(spec, f"loss '{spec}'"))
     if spec in LOSSES:
         return LOSSES[spec]
     for name in (spec, f"{spec}Loss"):
         if name in torch_losses():
             return _from_torch(name)
     raise _unknown_loss_error(spec)
+
+
+def _from_function(name: str, function: Callable[..., Tensor]) -> Loss:
+    """A user's function, which gets output and labels unchanged; one of torch's own can only mean the logits."""
+    kind = next((kind for kind, cls in torch_losses().items() if isinstance(function, cls)), None)
+    threshold = _from_torch(kind).threshold if kind else 0.5 if function is F.binary_cross_entropy else 0.0
+    step = Step(takes_logits=getattr(function, "__module__", "").startswith("torch.nn."))
+    return Loss(name, _require_no_parameters(name, function), None, threshold=threshold, step=step)
 
 
 def _require_no_parameters(spec: str, function: Callable[..., Tensor]) -> Callable[..., Tensor]:

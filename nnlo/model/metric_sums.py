@@ -9,8 +9,11 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+from torch import Tensor
+
 _FURTHER_LOSS = "loss of output "
 _WEIGHT = "weight of "
+_LEAST_WEIGHT = 1e-9
 
 
 def weighted_sum_names(metric_names: Sequence[str], outputs: int) -> tuple[str, ...]:
@@ -24,7 +27,20 @@ def has_weights(names: Sequence[str]) -> bool:
     return _WEIGHT + "loss" in names
 
 
-def compute_means(names: Sequence[str], sums: Sequence[float], samples: int) -> dict[str, float]:
+def weight_index(names: Sequence[str]) -> int:
+    """The position of the total weight of the loss among weighted sums."""
+    return names.index(_WEIGHT + "loss")
+
+
+def update_weight(samples: int, sums: Sequence[float] | Tensor, index: int | None) -> float:
+    """What an update counts with in a mean of gradients: its `samples`, or the sum at `index` if there is one.
+
+    An update with samples never has the weight 0, so that every mean of them is defined.
+    """
+    return samples if index is None or not samples else max(float(sums[index]), _LEAST_WEIGHT)
+
+
+def compute_means(names: Sequence[str], sums: Sequence[float], samples: float) -> dict[str, float]:
     """The mean loss and metrics.
 
     Args:

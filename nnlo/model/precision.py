@@ -6,12 +6,13 @@ so the loss is scaled up before the backward pass and the gradient scaled down a
 
 from __future__ import annotations
 
+from typing import Any
+
 import torch
 from torch import Tensor
 
 from nnlo.errors import OptionsError
-from nnlo.model.labels import Tensors
-from nnlo.model.step import GradientStep, eval_mode
+from nnlo.model.step import GradientStep, eval_mode, training_mode
 from nnlo.registry import Registry
 
 AMP: Registry[torch.dtype] = Registry("mixed precision (--amp)")
@@ -42,10 +43,10 @@ class ScaledStep:
         self.scale = INITIAL_SCALE
         self.good = 0
 
-    def __call__(self, x: Tensors, y: Tensors, sums: Tensor) -> None:
+    def __call__(self, x: Any, y: Any, sums: Tensor, samples: int | None = None) -> None:
         before = sums.clone()
         while True:
-            loss = self._step(x, y, sums, self.scale)
+            loss = self._step(x, y, sums, self.scale, samples)
             self._gradient.div_(self.scale)
             if self._update_scale(loss):
                 return
@@ -73,12 +74,12 @@ class ScaledStep:
         return False
 
 
-def check_amp(step: GradientStep, x: Tensors, y: Tensors) -> None:
+def check_amp(step: GradientStep, x: Any, y: Any) -> None:
     """Compute one gradient in mixed precision before training begins. Raises OptionsError if that fails."""
     if any(parameter.dtype != torch.float32 for parameter in step.module.parameters()):
         raise OptionsError("--amp needs a model of float32: drop --amp, or build the model in torch.float32")
     try:
-        with eval_mode(step.module):
+        with (training_mode if step.loss.step.training else eval_mode)(step.module):
             step.backward(x, y)
     except RuntimeError as error:
         reason = str(error).partition("\n")[0]

@@ -5,16 +5,17 @@ from __future__ import annotations
 import copy
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from nnlo.errors import OptionsError, describe_error
-from nnlo.model.checks import check_fit
-from nnlo.model.labels import Tensors
+from nnlo.model.checks import check_training_fit
 from nnlo.model.losses import Loss
 from nnlo.model.metrics import Metric
 from nnlo.model.step import evaluate
+from nnlo.tensors.structure import to_device
 
 
 class Replica:
@@ -24,11 +25,9 @@ class Replica:
         self.module = copy.deepcopy(module).to(device)
         self.device = device
 
-    def moved(self, value: Tensors) -> Tensors:
+    def moved(self, value: Any) -> Any:
         """The tensors of a batch, copied to the device."""
-        if isinstance(value, Tensor):
-            return value.to(self.device)
-        return [tensor.to(self.device) for tensor in value]
+        return to_device(value, self.device)
 
     def random_state(self) -> Tensor | None:
         """The state of the GPU's random number generator, which dropout uses; None on a CPU."""
@@ -38,13 +37,13 @@ class Replica:
         torch.cuda.set_rng_state(state, self.device)
 
     def evaluate(
-        self, module: nn.Module, batches: Iterable[tuple[Tensors, Tensors]], loss: Loss, metrics: Sequence[Metric] = ()
+        self, module: nn.Module, batches: Iterable[tuple[Any, ...]], loss: Loss, metrics: Sequence[Metric] = ()
     ) -> dict[str, float]:
         """Like `nnlo.model.evaluate` for `module`, but computed on the device."""
         with torch.no_grad():
             for target, source in zip(_state_tensors(self.module), _state_tensors(module), strict=True):
                 target.copy_(source)
-        return evaluate(self.module, ((self.moved(x), self.moved(y)) for x, y in batches), loss, metrics)
+        return evaluate(self.module, map(self.moved, batches), loss, metrics)
 
 
 def _state_tensors(module: nn.Module) -> Iterator[Tensor]:
@@ -52,7 +51,7 @@ def _state_tensors(module: nn.Module) -> Iterator[Tensor]:
 
 
 def replica_of(
-    module: nn.Module, device: str, batch: tuple[Tensors, Tensors] | None, loss: Loss, metrics: Sequence[Metric]
+    module: nn.Module, device: str, batch: tuple[Any, Any] | None, loss: Loss, metrics: Sequence[Metric]
 ) -> Replica | None:
     """A copy of the model on a GPU, tested with a small batch if one is given; None if `device` is the CPU.
 
@@ -65,8 +64,8 @@ def replica_of(
             torch.cuda.set_device(device)
         replica = Replica(module, torch.device(device))
         if batch is not None:
-            x, y = batch
-            check_fit(replica.module, replica.moved(x), replica.moved(y), loss, metrics)
+            x, y = replica.moved(batch)
+            check_training_fit(replica.module, x, y, loss, metrics)
     except OptionsError as error:
         raise OptionsError(f"--device: on {device} {error}") from error
     except Exception as error:

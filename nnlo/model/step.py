@@ -4,16 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from nnlo.errors import DataError
-from nnlo.model.labels import Tensors, first_tensor
-from nnlo.model.losses import Loss
+from nnlo.model.batch_step import BatchWeight, StepResult, check_same_entries
+from nnlo.model.inputs import forward, split_labels
+from nnlo.model.labels import first_tensor
+from nnlo.model.losses import Loss, get_loss
 from nnlo.model.metric_sums import compute_means, weighted_sum_names
 from nnlo.model.metrics import Metric
 from nnlo.model.weighted_loss import WeightedLoss
+from nnlo.tensors.structure import count_samples, map_tensors
 
 
 class GradientStep:
@@ -22,8 +26,8 @@ class GradientStep:
     The caller has to zero the gradients.
 
     Args:
-        module: the model; several inputs are passed as its positional arguments.
-        loss: the loss.
+        module: the model.
+        loss: the loss, with the step that runs the model.
         metrics: the metrics that are summed along with it.
         amp: the 16-bit type for mixed precision; the loss is computed in full precision even then.
         differentiate: runs the backward pass of a loss.
@@ -38,80 +42,122 @@ class GradientStep:
         differentiate: Callable[[Tensor], None] = torch.autograd.backward,
     ) -> None:
         self.module = module
-        self.loss = loss
+        self.loss = get_loss(loss)
         self.metrics = tuple(metrics)
         self._amp = amp
         self._differentiate = differentiate
         self._device = next(module.parameters()).device.type
 
-    def __call__(self, x: Tensors, y: Tensors, sums: Tensor | None = None, scale: float = 1.0) -> Tensor:
+    def __call__(
+        self, x: Any, y: Any, sums: Tensor | None = None, scale: float = 1.0, samples: int | None = None
+    ) -> Tensor:
         """Add `scale` times the gradient, and add [loss * N, sum of each metric] to `sums`; returns the loss.
 
-        Does not wait for the device. `sums` is float64 on the module's device, or None; a weighted loss has further
-        sums, see `sum_names`.
+        The default step does not wait for the device. `sums` is float64 on the module's device, or None; a weighted
+        loss and a user's step have further sums, see `sum_names`. `samples` is N, if the caller knows it.
         """
         if not self.module.training:
             self.module.train()
-        if sums is not None and isinstance(self.loss, WeightedLoss):
-            value, totals = self.loss.measure(self._forward(x), y, self.metrics)
+        result = self._forward(x, y)
+        if sums is not None and result.loss is None and isinstance(self.loss, WeightedLoss):
+            value, totals = self.loss.measure(result.output, result.labels, self.metrics)
             self._differentiate(value * scale)
             sums.add_(totals)
             return value.detach()
-        output, value = self.backward(x, y, scale)
+        value = self._backward(result, scale)
         if sums is not None:
-            _add_sums(sums, value, output, y, self.metrics)
+            step = self.loss.step
+            if step.training:
+                check_same_entries(result, step.names, step.weight is BatchWeight.GIVEN)
+            weight = _weight_of(result, x, y, samples)
+            _add_sums(sums, value, result, self.metrics, step.names, weight)
+            if result.weight is not None:
+                sums[len(sums) // 2 :].add_(weight)
         return value.detach()
 
-    def backward(self, x: Tensors, y: Tensors, scale: float = 1.0) -> tuple[Tensors, Tensor]:
+    def backward(self, x: Any, y: Any, scale: float = 1.0) -> tuple[Any, Tensor]:
         """Add `scale` times the gradient; returns the module's output and the loss."""
-        output = self._forward(x)
-        value: Tensor = self.loss(output, y)
-        self._differentiate(value if scale == 1.0 else value * scale)
-        return output, value
+        result = self._forward(x, y)
+        return result.output, self._backward(result, scale)
 
-    def _forward(self, x: Tensors) -> Tensors:
+    def _backward(self, result: StepResult, scale: float) -> Tensor:
+        value = self.loss.of(result)
+        self._differentiate(value if scale == 1.0 else value * scale)
+        return value
+
+    def _forward(self, x: Any, y: Any) -> StepResult:
         if self._amp is None:
-            return forward(self.module, x)
+            return self.loss.step(self.module, x, y)
         with torch.autocast(self._device, self._amp):
-            output = forward(self.module, x)
-        return _map_outputs(output, Tensor.float)
+            result = self.loss.step(self.module, x, y)
+        if result.loss is not None:
+            result = result._replace(loss=result.loss.float())
+        if result.loss is None or self.metrics:
+            result = result._replace(output=map_tensors(result.output, _widen))
+        return result
 
 
 def evaluate(
-    module: nn.Module, batches: Iterable[tuple[Tensors, Tensors]], loss: Loss, metrics: Sequence[Metric] = ()
+    module: nn.Module, batches: Iterable[tuple[Any, ...]], loss: Loss, metrics: Sequence[Metric] = ()
 ) -> dict[str, float]:
     """Mean loss and metrics over all samples of the batches, by name: {"loss": 0.1, "acc": 0.98}.
 
-    Runs in eval mode without gradients, and restores every submodule's mode.
+    Runs in eval mode without gradients, and restores every submodule's mode. A batch is (x, y) or (x, y, samples).
 
     Raises:
         DataError: if there are no samples.
+        OptionsError: if a user's step does not return the same entries for all batches.
     """
-    sums: Tensor | None = None
-    samples = 0
-    with eval_without_grad(module):
-        for x, y in batches:
-            labels = first_tensor(y)
-            output = forward(module, x)
-            if isinstance(loss, WeightedLoss):
-                _, totals = loss.measure(output, y, metrics)
-                sums = totals if sums is None else sums + totals
-            else:
-                if sums is None:
-                    sums = torch.zeros(1 + len(metrics), dtype=torch.float64, device=labels.device)
-                _add_sums(sums, loss(output, y), output, y, metrics)
-            samples += labels.shape[0]
-    if sums is None or samples == 0:
-        raise DataError("there is no sample to evaluate: check the list of validation files (--val-data)")
+    loss = get_loss(loss)
     names = ("loss", *(metric.name for metric in metrics))
-    if isinstance(loss, WeightedLoss):
-        names = weighted_sum_names(names, 1 if isinstance(output, Tensor) else len(output))
-    return compute_means(names, sums.tolist(), samples)
+    sums: Tensor | None = None
+    total_weight = 0.0
+    further: tuple[str, ...] = ()
+    has_weight = False
+    with eval_without_grad(module):
+        for x, y, *samples in batches:
+            result = loss.step(module, x, y, validates=True)
+            weight = _weight_of(result, x, y, *samples)
+            total_weight += weight
+            if result.loss is None and isinstance(loss, WeightedLoss):
+                _, totals = loss.measure(result.output, result.labels, metrics)
+                if sums is None:
+                    names = weighted_sum_names(names, 1 if isinstance(result.output, Tensor) else len(result.output))
+                sums = totals if sums is None else sums + totals
+                continue
+            value = loss.of(result)
+            if sums is None:
+                further = loss.step.validation_names or tuple(result.numbers)
+                has_weight = result.weight is not None
+                names += further
+                sums = torch.zeros(len(names), dtype=torch.float64, device=value.device)
+            check_same_entries(result, further, has_weight)
+            _add_sums(sums, value, result, metrics, further, weight)
+    if sums is None or not (total_weight or has_weight):
+        raise DataError("there is no sample to evaluate: check the list of validation files (--val-data)")
+    return compute_means(names, sums.tolist(), total_weight)
+
+
+def predict_batch(module: nn.Module, batch: Any, input_names: Sequence[str] = ()) -> Any:
+    """The model's output for a batch with or without labels, in the mode that the model is in.
+
+    Args:
+        module: the model.
+        batch: an object with the attributes `x`, `y` and `samples`, as loaders give it, or a user's batch itself.
+        input_names: the keywords of a list of inputs; see `nnlo.model.inputs.match_input_names`.
+    """
+    is_loaded = all(hasattr(batch, name) for name in ("x", "y", "samples", "fault"))
+    x = batch.x if is_loaded else batch
+    if input_names:
+        x = dict(zip(input_names, x, strict=True))
+    if not is_loaded or batch.y is None:
+        x, _ = split_labels(module, x)
+    return forward(module, x)
 
 
 def sum_names(loss: Loss, metrics: Sequence[Metric]) -> tuple[str, ...]:
-    """The names of the sums that each batch adds to: "loss", the metrics and, with weights, further ones."""
-    return loss.sum_names(("loss", *(metric.name for metric in metrics)))
+    """The names of the sums that each training batch adds to: "loss", the metrics, a step's numbers, any weights."""
+    return loss.sum_names(("loss", *(metric.name for metric in metrics), *loss.step.names))
 
 
 def enter_training_mode(module: nn.Module) -> None:
@@ -155,30 +201,41 @@ def training_mode(module: nn.Module) -> Iterator[None]:
             buffer.data = value
 
 
-def forward(module: nn.Module, x: Tensors) -> Tensors:
-    """The module's output; several inputs are its positional arguments."""
-    output: Tensors = module(x) if isinstance(x, Tensor) else module(*x)
-    return output
+def _widen(tensor: Tensor) -> Tensor:
+    return tensor.float() if tensor.is_floating_point() else tensor
 
 
-def _map_outputs(output: Tensors, function: Callable[[Tensor], Tensor]) -> Tensors:
-    """Apply `function` to each output. A named tuple stays one: the user's loss and metrics use its names."""
-    if isinstance(output, Tensor):
-        return function(output)
-    tensors = [function(tensor) for tensor in output]
-    return type(output)(*tensors) if hasattr(output, "_fields") else tensors
+def _weight_of(result: StepResult, x: Any, y: Any, samples: int | None = None) -> float:
+    """The weight of a batch in means: what the step has found, or else the number of its samples."""
+    if result.weight is not None:
+        return result.weight
+    return samples or (count_samples(x) if y is None else first_tensor(y).shape[0])
 
 
-def _add_sums(sums: Tensor, value: Tensor, output: Tensors, y: Tensors, metrics: Sequence[Metric]) -> None:
-    """Add [loss * N, sum of each metric] to `sums`; on a CPU without torch, which takes far longer for one number."""
-    samples = first_tensor(y).shape[0]
-    detached = _map_outputs(output, Tensor.detach) if metrics else output
+def _add_sums(
+    sums: Tensor, value: Tensor, result: StepResult, metrics: Sequence[Metric], names: Sequence[str], weight: float
+) -> None:
+    """Add `weight` times the loss, each metric's mean and the numbers `names` to `sums`.
+
+    On a CPU this is done without torch, which takes far longer for one number.
+    """
+    if not weight:  # means over nothing are NaN
+        return
+    output = result.output
+    labels = result.labels
+    factor = 1.0
+    if metrics:
+        output = output.detach() if isinstance(output, Tensor) else map_tensors(output, Tensor.detach)
+        factor = weight / first_tensor(labels).shape[0]
     if sums.is_cpu:
         totals = sums.numpy().data.cast("B").cast("d")
-        totals[0] += value.item() * samples
+        totals[0] += value.item() * weight
         for index, metric in enumerate(metrics, 1):
-            totals[index] += float(metric(detached, y))
+            totals[index] += float(metric(output, labels)) * factor
     else:
-        sums[0].add_(value.detach(), alpha=samples)
+        sums[0].add_(value.detach(), alpha=weight)
         for index, metric in enumerate(metrics, 1):
-            sums[index].add_(metric(detached, y))
+            sums[index].add_(metric(output, labels), alpha=factor)
+    if names:
+        numbers = sums.new_tensor([result.numbers[name] for name in names])
+        sums.narrow(0, 1 + len(metrics), len(names)).add_(numbers, alpha=weight)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 import torch
@@ -37,9 +38,7 @@ class WeightedLoss(Loss, ABC):
     """
 
     def __init__(self, unweighted: Loss, outputs: int = 1) -> None:
-        super().__init__(
-            unweighted.name, unweighted.function, unweighted.labels, unweighted.classifies, unweighted.threshold
-        )
+        super().__init__(**{**vars(unweighted), "unreduced": None})
         self.unweighted = unweighted
         self._outputs = outputs
 
@@ -123,6 +122,10 @@ class ModuleWeightedLoss(WeightedLoss):
 
     function: nn.CrossEntropyLoss | nn.NLLLoss
 
+    @property
+    def weighs_batches(self) -> bool:
+        return True
+
     @staticmethod
     def can_wrap(loss: Loss) -> bool:
         """Whether `loss` is such an instance, which takes the mean as torch does."""
@@ -171,6 +174,8 @@ def apply_weighting(loss: Loss, metrics: Sequence[Metric], weighting: Weighting)
     """
     if not weighting.flags:
         return ModuleWeightedLoss(loss) if ModuleWeightedLoss.can_wrap(loss) else loss
+    if loss.step.function(validates=True):
+        raise OptionsError(f"{weighting.flags}: a step computes its own loss: weight it there, and drop this")
     if loss.unreduced is None or loss.labels is None:
         raise OptionsError(
             f"{weighting.flags}: loss '{loss.name}' gives a mean that cannot be weighted: choose a --loss by its name, "
@@ -182,7 +187,7 @@ def apply_weighting(loss: Loss, metrics: Sequence[Metric], weighting: Weighting)
                 f"{weighting.flags}: metric '{metric.name}' gives a mean that cannot be weighted: choose --metrics "
                 f"from {', '.join(METRICS)}"
             )
-    return LabelWeightedLoss(loss, weighting)
+    return LabelWeightedLoss(loss.with_step(replace(loss.step, prefers_model_loss=False)), weighting)
 
 
 def _weighted_term(values: Tensor, weights: Tensor) -> _Term:

@@ -16,7 +16,9 @@ from nnlo.algos import Algorithm, CollectiveAlgorithm, GossipAlgorithm, InitCont
 from nnlo.data.base import Data
 from nnlo.data.fold import Fold
 from nnlo.data.partition import DataSplit
+from nnlo.errors import OptionsError
 from nnlo.model import Loss, Metric, ModelBuilder
+from nnlo.model.metric_sums import weight_index
 from nnlo.model.step import sum_names
 from nnlo.optim import OptimizerSpec, ParameterGroup, Schedule
 from nnlo.tensors.flat import Layout
@@ -46,6 +48,7 @@ class Job:
         fault_tolerance: What to do if workers are lost or files cannot be read.
         checkpoints: Which checkpoints to keep, and which one to resume from.
         replay: The file to record the run in, or the recorded run to repeat.
+        has_default_metrics: The user has named no metrics, so a step or a model with a loss of its own has none.
         built_modules: The modules that ranks of this process have built, each of which needs one of its own.
     """
 
@@ -78,6 +81,7 @@ class Job:
     checkpoints: CheckpointArguments
     replay: ReplayArguments
     rounds_in_epochs: float | None = None
+    has_default_metrics: bool = False
     built_modules: WeakSet[nn.Module] = field(default_factory=WeakSet, repr=False, compare=False)
 
     @classmethod
@@ -87,6 +91,7 @@ class Job:
         """The job that a manager's arguments describe, still without files. Raises OptionsError."""
         training = config.training
         data_split = config.data_loading.data_split
+        loss = _with_hooks(algo.loss, builder)
         return cls(
             data=data,
             val_data=data if val_data is None else copy.copy(val_data),
@@ -95,8 +100,9 @@ class Job:
             builder=builder,
             algorithm=algo.algorithm,
             optimizer=algo.optimizer,
-            loss=algo.loss,
-            metrics=algo.metrics,
+            loss=loss,
+            metrics=() if algo.has_default_metrics and loss.step.function(validates=True) else algo.metrics,
+            has_default_metrics=algo.has_default_metrics,
             epochs=max(training.epochs, training.rounds or 1),
             topology=topology,
             rounds=training.rounds,
@@ -130,8 +136,18 @@ class Job:
 
     @property
     def metric_names(self) -> tuple[str, ...]:
-        """The names of what is reported, and what users may monitor: "loss" and the metrics."""
-        return ("loss", *(metric.name for metric in self.metrics))
+        """The names of what is reported, and what users may monitor: "loss", the metrics and a step's numbers."""
+        return ("loss", *(metric.name for metric in self.metrics), *self.loss.step.names)
+
+    @property
+    def validation_names(self) -> tuple[str, ...]:
+        """The same for validation, without the prefix val_."""
+        return ("loss", *(metric.name for metric in self.metrics), *self.loss.step.validation_names)
+
+    @property
+    def weight_index(self) -> int | None:
+        """Which of the sums is the weight of an update in means of gradients; None if that is its number of samples."""
+        return weight_index(self.sum_names) if self.loss.weighs_batches else None
 
     @property
     def sum_names(self) -> tuple[str, ...]:
@@ -208,3 +224,12 @@ class Job:
         if not math.isnan(self.algorithm.rate) or self.optimizer is None:
             return self.algorithm.rate
         return self.optimizer.build(torch.zeros(layout.numel, dtype=layout.dtype), groups).lr
+
+
+def _with_hooks(loss: Loss, builder: ModelBuilder) -> Loss:
+    """The loss with the builder's steps, unless `Algo` has its own. Raises OptionsError if it would not be used."""
+    training = loss.step.training or getattr(builder, "training_step", None)
+    validation = loss.step.validation or getattr(builder, "validation_step", None)
+    if training and not loss.step.prefers_model_loss:
+        raise OptionsError(f"--loss {loss.name} is not used, since the training step computes the loss: drop it")
+    return loss.with_step(replace(loss.step, training=training, validation=validation))

@@ -15,7 +15,7 @@ Entry = dict[str, Any]
 _COUNT_KEYS = ("epoch", "seconds", "samples", "updates", "bytes_up", "bytes_down")
 _UNAPPLIED_KEYS = ("refused", "refused_samples", "late", "late_samples", "skipped", "skipped_samples")
 #: The keys of a history entry that are not its loss or metrics.
-_NON_METRIC_KEYS = frozenset((*_COUNT_KEYS, *_UNAPPLIED_KEYS, "staleness", "samples_per_second", "lr", "ranks"))
+NON_METRIC_KEYS = frozenset((*_COUNT_KEYS, *_UNAPPLIED_KEYS, "staleness", "samples_per_second", "lr", "ranks"))
 
 
 class WorkerTotals:
@@ -247,7 +247,7 @@ def _ratio(part: float, total: float) -> float:
 def split_metrics(entry: Mapping[str, Any]) -> tuple[dict[str, float], dict[str, float]]:
     """The loss and metrics of a history entry, as (training, validation); the latter have the prefix val_."""
     metrics = {
-        name: value for name, value in entry.items() if isinstance(value, (int, float)) and name not in _NON_METRIC_KEYS
+        name: value for name, value in entry.items() if isinstance(value, (int, float)) and name not in NON_METRIC_KEYS
     }
     train_metrics = {name: value for name, value in metrics.items() if not name.startswith("val_")}
     return train_metrics, {name: value for name, value in metrics.items() if name not in train_metrics}

@@ -7,20 +7,22 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeAlias
 
+import torch
 from torch import Tensor
 
 from nnlo.comm.base import Transport
 from nnlo.data.loader import Batch
 from nnlo.data.scheduler import BatchSpan
 from nnlo.model import BatchGradient, DeviceGradient
+from nnlo.model.metric_sums import update_weight
 from nnlo.roles.compute.prefetch import Prefetcher
 from nnlo.roles.context import RankContext
 from nnlo.tensors.flat import Arena, FlatModel
 from nnlo.training.job import Job
 from nnlo.training.seeds import get_random_state, set_random_state
 
-#: Called before or after the gradient of a batch is computed, with its number of samples.
-BatchHook: TypeAlias = Callable[[int], None]
+#: Called before or after the gradient of a batch is computed, with its number of samples; after it, with its weight.
+BatchHook: TypeAlias = Callable[[Any], None]
 
 
 @dataclass(slots=True)
@@ -77,6 +79,7 @@ class GradientEngine:
         self._delay = job.delay
         self._skips_bad_batches = job.fault_tolerance.on_bad_file == "skip"
         self._team_wait_seconds = 0.0
+        self._weight_index = job.weight_index
         self.flat = FlatModel(context.module, context.layout, x, arena.buffers, adopts=context.shared is not None)
         self._step = (
             DeviceGradient(context.replica, self.flat, gradient, job.loss, job.metrics, job.amp)
@@ -155,8 +158,21 @@ class GradientEngine:
 
     def _forward_backward(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
         before(batch.samples)
-        self._step(batch.x, batch.y, self._metric_sums)
-        after(batch.samples)
+        if self._weight_index is None:
+            self._step(batch.x, batch.y, self._metric_sums, batch.samples)
+            after(batch.samples)
+        else:
+            sums = torch.zeros_like(self._metric_sums)
+            weight = self._compute_weighted(batch.x, batch.y, sums, batch.samples)
+            self._metric_sums.add_(sums)
+            after(weight)
+
+    def _compute_weighted(self, x: Any, y: Any, sums: Tensor, samples: int) -> float:
+        """Compute a gradient, with `sums` that are zero; returns its weight in means."""
+        self._step(x, y, sums, samples)
+        if self._weight_index is not None and not sums[self._weight_index]:  # a mean over nothing
+            self._gradient.zero_()
+        return update_weight(samples, sums, self._weight_index)
 
     def save_buffers(self) -> None:
         """Save the float buffers for `restore_buffers`."""

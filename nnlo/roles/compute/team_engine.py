@@ -4,6 +4,7 @@ If rank p has b_p of the b rows, and g_p is the mean gradient of these, then g =
 metrics are added up, float buffers are averaged with the same weights, and integer buffers are the leader's. To the
 other ranks, the leader is the worker; its members exchange only with their team. For each batch, the leader broadcasts
 a command with the weights, the buffers and any newly assigned span of batches; members read the batch by themselves.
+Where a step gives batches a weight, such as their tokens, that takes the place of b_p in the gradient.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from nnlo.data.loader import Batch
 from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import DataError, PeerLost
 from nnlo.logs import LOG
+from nnlo.model.metric_sums import update_weight
 from nnlo.roles.compute.engine import BatchHook, GradientEngine
 from nnlo.roles.context import RankContext
 from nnlo.roles.team import LEADER, Team
@@ -65,12 +67,13 @@ class TeamEngine(GradientEngine):
         rows = self._team.own_rows(batch.samples)
         count = rows.stop - rows.start
         self._totals.zero_()
+        weight = 0.0
         if count:
             x, y = (map_arrays(value, lambda tensor: tensor[rows]) for value in (batch.x, batch.y))
-            self._step(x, y, self._totals[1:-1])
+            weight = self._compute_weighted(x, y, self._totals[1:-1], count)
         else:
             self._gradient.zero_()
-        self._gradient.mul_(count / samples)
+        self._gradient.mul_(weight / samples)
         self._totals[0] = count
         self._totals[-1] = self._signals.caught is not None
         self.flat.gather(self._int_buffers)
@@ -114,9 +117,12 @@ class TeamLeader(TeamEngine):
         if int(self._totals[0]) != batch.samples:
             raise DataError(_DIFFERENT_BATCHES)
         self._metric_sums.add_(self._totals[1:-1])
+        weight = update_weight(batch.samples, self._totals[1:-1], self._weight_index)
+        if weight != batch.samples:
+            self._gradient.mul_(batch.samples / weight)
         if self._totals[-1]:
             self._signals.caught = self._signals.caught or "a signal"
-        after(batch.samples)
+        after(weight)
 
     async def state_dict(self) -> dict[str, Any]:
         """The state of `GradientEngine`, with those of the members."""

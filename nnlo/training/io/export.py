@@ -14,12 +14,13 @@ from contextlib import contextmanager, redirect_stderr
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 import torch
 from torch import Tensor, nn
 
 from nnlo.errors import OptionsError, describe_with_location
+from nnlo.model.inputs import LABEL_NAMES, as_positional, split_labels
 from nnlo.model.step import eval_without_grad
 from nnlo.options import split_words
 from nnlo.registry import Registry
@@ -87,6 +88,18 @@ def resolve_export_formats(names: str | Sequence[str]) -> tuple[str, ...]:
         if not all(importlib.util.find_spec(package) for package in packages):
             raise OptionsError(f"--export {name} needs {' and '.join(packages)}: pip install {' '.join(packages)}")
     return canonical_names
+
+
+def export_inputs(module: nn.Module, x: Any, y: Any) -> list[Tensor]:
+    """The positional arguments to trace the model with, of the pair (x, y) or the batch x. Raises OptionsError."""
+    if y is None:
+        x, _ = split_labels(module, x)
+    if isinstance(x, Mapping):
+        x = {name: value for name, value in x.items() if name not in LABEL_NAMES}
+    inputs = as_positional(module, x)
+    if inputs is None:
+        raise OptionsError("--export needs inputs that are tensors for the first parameters of forward(): drop it")
+    return inputs
 
 
 class ModelExporter:

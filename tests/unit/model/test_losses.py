@@ -306,18 +306,9 @@ def test_a_script_cannot_name_what_it_defines_later(in_folder):
     assert "'own_script' has no callable 'later', define it before it is named" in done.stderr
 
 
-@pytest.mark.parametrize(
-    ("given", "message"),
-    [
-        (SCRIPT.count, "loss must be a name: give 'FILE.py:count' or 'module:count', not the function itself"),
-        (torch.nn.MSELoss(), "loss must be a name: give 'FILE.py:MSELoss' or "),
-        (None, "loss must be a name, not None"),
-    ],
-)
-def test_a_loss_that_is_not_named_is_refused(given, message):
-    with pytest.raises(OptionsError) as caught:
-        Algo(loss=given)
-    assert str(caught.value).startswith(message)
+def test_a_loss_that_is_neither_a_name_nor_a_function_is_refused():
+    with pytest.raises(OptionsError, match="loss must be a name or a function of"):
+        Algo(loss=3)
 
 
 @pytest.mark.parametrize(

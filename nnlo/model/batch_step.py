@@ -1,0 +1,207 @@
+"""The step: what turns a model and a batch into a loss. It is the user's function, or `loss(model(x), y)`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from enum import StrEnum
+from numbers import Real
+from typing import Any, NamedTuple
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from nnlo.errors import OptionsError
+from nnlo.model.inputs import forward, get_entry, split_labels
+
+#: A user's step: (model, batch) -> the loss, or a mapping with "loss".
+StepFunction = Callable[[Any, Any], Any]
+
+#: The label that losses of torch and Hugging Face leave out.
+_IGNORED = -100
+#: The entries of a step's mapping that are not numbers to record.
+_RESERVED = ("loss", "samples", "output", "labels")
+
+
+class BatchWeight(StrEnum):
+    """What the loss of a batch is the mean over."""
+
+    SAMPLES = "samples"
+    GIVEN = "given"  # the entry "samples" of a user's step
+    LABEL_ROWS = "label rows"  # such as the nodes of a batch of graphs
+    TOKENS = "tokens"
+    NEXT_TOKENS = "next tokens"  # those of a causal language model, which does not predict the first
+
+
+class StepResult(NamedTuple):
+    """What a step has computed from a batch.
+
+    Attributes:
+        output: The model's output, for the loss and the metrics; None if a user's step does not return it.
+        labels: The labels, if there are any.
+        loss: The loss; None if it is that of the job's loss function for `output` and `labels`.
+        weight: The batch's weight in means; None if that is its number of samples.
+        numbers: The further numbers to record, by name.
+    """
+
+    output: Any
+    labels: Any
+    loss: Tensor | None = None
+    weight: float | None = None
+    numbers: Mapping[str, float] = {}
+
+
+@dataclass(frozen=True)
+class Step:
+    """How a model is run on a batch, in training, in validation and in the checks before them.
+
+    Attributes:
+        training: The user's step; None for the default, which calls the model with the batch's inputs.
+        validation: The user's step for validation; None for that of training.
+        prefers_model_loss: No loss was given, so that of the model's output is used if it has one.
+        takes_logits: Of an output that has `logits`, the loss function gets only these.
+        input_names: The keywords of a list of inputs. This and the following are found on a first batch.
+        weight: What gives a training batch its weight.
+        names: The further numbers of the training step.
+        validation_names: Those of validation.
+    """
+
+    training: StepFunction | None = None
+    validation: StepFunction | None = None
+    prefers_model_loss: bool = False
+    takes_logits: bool = True
+    input_names: tuple[str, ...] = ()
+    weight: BatchWeight = BatchWeight.SAMPLES
+    names: tuple[str, ...] = ()
+    validation_names: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        for name, function in (("step", self.training), ("validation_step", self.validation)):
+            if function is not None and not callable(function):
+                raise OptionsError(f"{name} must be a function of (model, batch), not {function!r}")
+
+    def __call__(self, module: nn.Module, x: Any, y: Any, validates: bool = False) -> StepResult:
+        """Run the step on the pair (x, y) or, if y is None, on the batch x.
+
+        Raises:
+            OptionsError: if it gives nothing to compute a loss from.
+        """
+        if self.input_names:
+            x = self.name_inputs(x)
+        if function := self.function(validates):
+            return _read_result(function(module, x if y is None else (x, y)), function is self.validation)
+        if y is None:
+            x, y = split_labels(module, x)
+        output = forward(module, x)
+        if y is not None and self.weight is BatchWeight.SAMPLES and isinstance(output, Tensor):
+            return StepResult(output, y)
+        return self._read_output(output, y)
+
+    def function(self, validates: bool) -> StepFunction | None:
+        """The user's function for validation or for training; None if the default is used."""
+        return self.validation if validates and self.validation else self.training
+
+    def name_inputs(self, x: Any) -> Any:
+        """The inputs as a dict if they go to `forward` by name, else unchanged."""
+        return dict(zip(self.input_names, x, strict=True)) if self.input_names else x
+
+    def _read_output(self, output: Any, labels: Any) -> StepResult:
+        loss = None
+        if self.prefers_model_loss:
+            is_bare_loss = labels is None and isinstance(output, Tensor) and output.dim() == 0
+            loss = output if is_bare_loss else get_entry(output, "loss")
+        if loss is None and labels is None:
+            fix = "return a `loss` from forward()" if self.prefers_model_loss else "drop the loss"
+            raise OptionsError(f"the batch has no labels to compute the loss from: {fix}, or give a step(model, batch)")
+        if self.takes_logits and not isinstance(output, tuple) and get_entry(output, "logits") is not None:
+            output = get_entry(output, "logits")
+        weight = None
+        if self.weight is BatchWeight.LABEL_ROWS:
+            weight = len(labels)
+        elif self.weight in (BatchWeight.TOKENS, BatchWeight.NEXT_TOKENS):
+            weight = int(((labels if self.weight is BatchWeight.TOKENS else labels[..., 1:]) != _IGNORED).sum())
+        return StepResult(output, labels, None if loss is None else _as_loss(loss, "the model's output"), weight)
+
+    def adapted_to(self, module: nn.Module, result: StepResult, samples: int) -> Step:
+        """The step with the names and the kind of weight that its `result` for a first batch of `samples` shows."""
+        weight = BatchWeight.SAMPLES
+        if self.training:
+            weight = weight if result.weight is None else BatchWeight.GIVEN
+        elif result.loss is not None:
+            weight = _find_token_weight(module, result)
+        elif isinstance(result.labels, Tensor) and result.labels.dim() and len(result.labels) != samples:
+            weight = BatchWeight.LABEL_ROWS
+        return replace(self, weight=weight, names=tuple(result.numbers))
+
+
+def check_same_entries(result: StepResult, names: tuple[str, ...], has_weight: bool) -> None:
+    """Raises OptionsError unless a step has returned the numbers `names`, and "samples" just if `has_weight`."""
+    if result.numbers.keys() != set(names) or (result.weight is not None) != has_weight:
+        first = ", ".join(["loss", *names, *["samples"] * has_weight])
+        later = ", ".join(["loss", *result.numbers, *["samples"] * (result.weight is not None)])
+        raise OptionsError(f"the step returns {later} for one batch and {first} for another: return the same for all")
+
+
+def _read_result(returned: Any, is_validation_step: bool) -> StepResult:
+    subject = "validation_step" if is_validation_step else "the step"
+    if not isinstance(returned, Mapping):
+        return StepResult(None, None, _as_loss(returned, subject))
+    entries = {str(key).removeprefix("val_" * is_validation_step): value for key, value in returned.items()}
+    if "loss" not in entries:
+        raise OptionsError(f"{subject} returns {', '.join(entries) or 'an empty dict'}: add the entry 'loss'")
+    numbers = {name: _as_number(value, name, subject) for name, value in entries.items() if name not in _RESERVED}
+    weight = _as_number(entries["samples"], "samples", subject) if "samples" in entries else None
+    if weight is not None and not 0 <= weight < float("inf"):
+        raise OptionsError(f"{subject} returns samples={weight:g}: the weight of a batch is finite and not negative")
+    loss = entries["loss"]
+    loss = _as_loss(torch.tensor(loss) if is_validation_step and isinstance(loss, float) else loss, subject)
+    return StepResult(entries.get("output"), entries.get("labels"), loss, weight, numbers)
+
+
+def _as_loss(value: Any, subject: str) -> Tensor:
+    if not isinstance(value, Tensor) or value.numel() != 1:
+        raise OptionsError(f"{subject} gives {_describe(value)} as the loss: a scalar tensor, a mean, is wanted")
+    return value.reshape(()) if value.dim() else value
+
+
+def _as_number(value: Any, name: str, subject: str) -> float:
+    if isinstance(value, Tensor) and value.numel() == 1:
+        return float(value.detach())
+    if isinstance(value, Real):
+        return float(value)
+    raise OptionsError(
+        f"{subject} returns {_describe(value)} as '{name}': return one number, or 'output' and 'labels' for metrics"
+    )
+
+
+def _describe(value: Any) -> str:
+    return f"a tensor {tuple(value.shape)}" if isinstance(value, Tensor) else type(value).__name__
+
+
+def _find_token_weight(module: nn.Module, result: StepResult) -> BatchWeight:
+    """Which labels a model's own loss is the mean over: those whose cross entropy with its logits equals it.
+
+    Further terms, such as that of a router, spoil the comparison; then the name of a causal model's class tells.
+    """
+    logits = result.output
+    labels = result.labels
+    if not (isinstance(logits, Tensor) and isinstance(labels, Tensor)) or labels.dtype is not torch.int64:
+        return BatchWeight.SAMPLES
+    if logits.shape[:-1] != labels.shape or not labels.dim():
+        return BatchWeight.SAMPLES
+    if not bool((((labels >= 0) & (labels < logits.shape[-1])) | (labels == _IGNORED)).all()):
+        return BatchWeight.SAMPLES
+    assert result.loss is not None
+    candidates = {BatchWeight.TOKENS: (logits, labels)}
+    if labels.dim() > 1:
+        candidates[BatchWeight.NEXT_TOKENS] = (logits[..., :-1, :], labels[..., 1:])
+    errors = {
+        weight: float((F.cross_entropy(scores.flatten(0, -2).float(), classes.flatten()) - result.loss).detach().abs())
+        for weight, (scores, classes) in candidates.items()
+    }
+    closest = min(errors, key=errors.__getitem__)
+    if errors[closest] <= 1e-5 * float(result.loss.detach().abs()):
+        return closest
+    is_causal = any(type(part).__name__.endswith(("ForCausalLM", "LMHeadModel")) for part in module.modules())
+    return BatchWeight.NEXT_TOKENS if is_causal else BatchWeight.TOKENS
