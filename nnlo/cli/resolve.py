@@ -265,7 +265,7 @@ def make_algo(model: ModelArguments, training: TrainingArguments, layers: Sequen
     return Algo(
         optimizer.optimizer if has_optimizer else None,
         mode=training.mode,
-        loss=model.loss,
+        loss=model.loss if any("loss" in layer for layer in layers) else None,
         metrics=model.metrics or None,
         validate_every=training.validate_every,
         amp=training.amp,

@@ -7,9 +7,8 @@ from contextlib import contextmanager
 from functools import partial
 from logging import ERROR, INFO
 
-from torch import Tensor, nn
+from torch import nn
 
-from nnlo.data.loader import as_batch
 from nnlo.errors import DataError, describe_error
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import read_first_batch
@@ -18,7 +17,7 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator
 from nnlo.training.history import PREEMPTED, History
 from nnlo.training.io.atomic import WriteError, try_overwrite
-from nnlo.training.io.export import ModelExporter
+from nnlo.training.io.export import ModelExporter, export_inputs
 from nnlo.training.io.files import OutputFiles
 from nnlo.training.job import Job
 from nnlo.training.profiling.timeline import RankSpans, write_timeline
@@ -62,8 +61,8 @@ def prepare_exports(files: OutputFiles | None, job: Job, context: RankContext) -
     sample = context.train_data.sample or read_first_batch(unsharded_copy(job))  # only workers have run a generator
     if sample is None:
         raise DataError(f"generate_data() of {type(job.data).__name__} yields no sample to export the model with")
-    x = as_batch(sample.x, sample.y, context.layout.dtype).x
-    exports = ModelExporter(files.exports, [x] if isinstance(x, Tensor) else list(x))
+    batch = sample.to_batch(context.layout.dtype)
+    exports = ModelExporter(files.exports, export_inputs(context.module, job.loss.step.name_inputs(batch.x), batch.y))
     exports.check(context.module)
     return exports
 

@@ -115,7 +115,7 @@ class Session:
         assignment = await self._assign_devices(transport, self._gpu_ranks())
         with CachedFiles(await run_on_all(transport, self._job_with_files)) as cache:
             job = await resolve_weights(transport, await cache.copy_files(transport))
-            context = await prepare_rank(transport, job, assignment.devices[transport.rank])
+            job, context = await prepare_rank(transport, job, assignment.devices[transport.rank])
             job = await run_on_all(transport, partial(job.with_rounds_in_epochs, context.train_data.samples))
             await _run_on_rank_zero(transport, partial(self._check_callbacks, job, context))
             context = await self._open_checkpoints(transport, job, context, overwrite)

@@ -77,6 +77,7 @@ class ExchangePlan:
         bucket_bytes: The size of the buckets that are reduced during the backward pass; 0 for none.
         forces_buckets: Buckets are used even between ranks that share memory.
         vectors: The number of vectors of the model's size in an update.
+        weight_index: Which of an update's sums is its weight in means; None if that is its number of samples.
     """
 
     pattern: Pattern
@@ -101,6 +102,8 @@ class ExchangePlan:
     bucket_bytes: int = 0
     forces_buckets: bool = False
     vectors: int = 1
+
+    weight_index: int | None = None
 
     @classmethod
     def of(cls, algorithm: Algorithm, workers: int) -> ExchangePlan:

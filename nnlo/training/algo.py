@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from nnlo.algos import MODES, Algorithm, Mode
 from nnlo.errors import OptionsError
 from nnlo.model import get_amp, get_loss, get_metrics
+from nnlo.model.batch_step import StepFunction
 from nnlo.model.user_code import check_name
 from nnlo.optim import NO_CLIP, OPTIMIZERS, Clip, OptimizerSpec
 from nnlo.options import Options, fields_of, flag_of
-from nnlo.training.config.core import ModelArguments, OptimizerArguments, TrainingArguments
+from nnlo.training.config.core import OptimizerArguments, TrainingArguments
 
 DEFAULT_OPTIMIZER = "sgd"
 
@@ -22,8 +24,12 @@ class Algo:
     Args:
         optimizer: The optimizer that the master applies, by name; None, or the default, for modes without one.
         mode: The algorithm, by name.
-        loss: A Keras name, a class of torch.nn or "module:callable".
+        loss: A Keras name, a class of torch.nn, "module:callable" or a function of (output, labels). By default the
+            `loss` of the model's output or, if it has none, "categorical_crossentropy".
         metrics: Names of metrics, or "module:callable"; accuracy by default if the loss is for classification.
+        step: A function of (model, batch) in place of `loss(model(x), y)`. It returns the loss, or a dict with "loss",
+            further numbers to record and, optionally, "samples", the batch's weight in means.
+        validation_step: The same for validation; by default, that of training is used.
         validate_every: Also validates after every so many batches, not only at the ends of epochs.
         clip_norm: Limits the norm of the gradient that the optimizer gets.
         clip_value: Limits each of its elements.
@@ -43,8 +49,10 @@ class Algo:
         optimizer: str | None = DEFAULT_OPTIMIZER,
         *,
         mode: str = TrainingArguments.mode,
-        loss: str = ModelArguments.loss,
+        loss: str | Callable[..., Any] | None = None,
         metrics: Sequence[str] | None = None,
+        step: StepFunction | None = None,
+        validation_step: StepFunction | None = None,
         validate_every: int | None = None,
         clip_norm: float | None = None,
         clip_value: float | None = None,
@@ -67,6 +75,8 @@ class Algo:
         if callable(metrics):
             check_name("metrics", metrics)
         self.loss = get_loss(loss)
+        self.loss = self.loss.with_step(replace(self.loss.step, training=step, validation=validation_step))
+        self.has_default_metrics = metrics is None
         self.metrics = get_metrics(("acc",) if metrics is None and self.loss.classifies else metrics or (), self.loss)
         self.validate_every = validate_every
         self.algorithm: Algorithm = mode_spec.build(self.mode_options)

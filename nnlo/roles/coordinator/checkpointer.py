@@ -307,4 +307,4 @@ def keep_best_monitor(job: Job, context: RankContext) -> MetricMonitor | None:
 
 def measured_names(job: Job, context: RankContext) -> list[str]:
     """The names of the losses and metrics that are measured, as in histories."""
-    return [*job.metric_names, *(f"val_{name}" for name in job.metric_names if context.val_data)]
+    return [*job.metric_names, *(f"val_{name}" for name in job.validation_names if context.val_data)]

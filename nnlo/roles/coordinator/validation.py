@@ -93,7 +93,7 @@ class Validator:
     def _run_pass(self, module: nn.Module, loader: BatchLoader) -> dict[str, float]:
         self._passes += 1  # a new epoch, so that a user's generator starts over
         wanted = takewhile(lambda _: not self.cancelled, loader.iter_batches(self._passes))
-        batches = ((batch.x, batch.y) for batch in wanted)
+        batches = ((batch.x, batch.y, batch.samples) for batch in wanted)
         return self._evaluate(module, batches, self._loss, self._metrics)
 
 

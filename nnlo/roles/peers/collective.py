@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import torch
 from torch import Tensor
 
 from nnlo.comm.messages import Flag
 from nnlo.compress import Compressor, Reduction
 from nnlo.data.scheduler import BatchSpan
+from nnlo.model.metric_sums import update_weight
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.peers.buckets import Buckets
 from nnlo.roles.peers.reducers import (
@@ -63,8 +66,9 @@ class CollectiveWorker(PeerWorker):
 
         In fp16, a gradient may have to be computed twice. That of a team or a GPU arrives here only after the backward
         pass. Ranks that share memory sum it themselves, so that they gain nothing by doing so early.
+        The weight that a step gives its batch is known only afterwards.
         """
-        if not self._plan.bucket_bytes or self._workers.size == 1:
+        if not self._plan.bucket_bytes or self._workers.size == 1 or self._plan.weight_index is not None:
             return False
         if self._workers.has_shared_memory and not self._plan.forces_buckets:
             return False
@@ -114,7 +118,8 @@ class CollectiveWorker(PeerWorker):
         model.gather_int_buffers()
         is_finite = False
         try:
-            is_finite = self._reducer.submit(model.make_update(), model.arena.buffers, result.samples)
+            weight: Any = update_weight(result.samples, model.metric_sums, self._plan.weight_index)
+            is_finite = self._reducer.submit(model.make_update(), model.arena.buffers, weight)
         finally:  # also if another worker turns out to be lost
             if not is_finite:
                 self._job.collective.dropped(model.x, model.state)
@@ -131,7 +136,8 @@ class CollectiveWorker(PeerWorker):
                 self._workers, self._workers.all_reduce(multiply_by_samples(buffers, samples[self._workers.rank]))
             )
             divide_by_samples(buffers, sum(samples))
-        return await self._reducer.reduce(self.model.update, samples, self.progress.version)
+        weights: list[Any] = [update_weight(worker.samples, worker.sums, self._plan.weight_index) for worker in stats]
+        return await self._reducer.reduce(self.model.update, weights, self.progress.version)
 
     def _apply(self, stats: list[RoundStats], merged: Tensor | None, bad_updates: int) -> None:
         if not any(worker.samples for worker in stats):

@@ -26,7 +26,7 @@ from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.server.delta_encoder import DeltaEncoder
 from nnlo.roles.server.send_buffers import SendBuffer, SendBufferPool
-from nnlo.roles.server.store import merge_buffers
+from nnlo.roles.server.store import combined_info, merge_buffers
 from nnlo.roles.server.wire import WireFormat
 from nnlo.tensors.flat import Arena
 from nnlo.training.job import Job
@@ -148,8 +148,9 @@ class Aggregator:
             info = UpdateInfo(worker, header.version, 0, header.samples)  # only the master knows the staleness
             if codec := self._wire.update_codec:
                 codec.decode(arena.payload, self._decoded[index])
+            messages.append([ReceivedUpdate(info, header, arena, list(arena.totals))])
+            info = combined_info(messages[-1], self._plan.weight_index)
             vectors.append(Update(self._decoded[index] if codec else arena.vector, info))
-            messages.append([ReceivedUpdate(info, header, arena, [])])
             self._rows.sums_of(self._send_arena, self._workers.index(worker)).copy_(arena.sums)
         self._send_arena.vector.copy_(self._algorithm.combine(vectors))
         merge_buffers(self._send_arena, messages, 1.0)

@@ -8,7 +8,6 @@ from torch import Tensor
 from nnlo.algos import UpdateInfo
 from nnlo.comm.base import SendRequest, Transport
 from nnlo.comm.messages import Flag, Header, Kind
-from nnlo.data.loader import as_batch
 from nnlo.model.checks import has_mutating_forward
 from nnlo.optim.schedules import Constant
 from nnlo.roles.context import RankContext
@@ -235,7 +234,8 @@ class SyncSharedMemoryWorker(SharedMemoryWorker):
         sample = context.train_data.sample
         if not self._plan.weights_stay_fixed or sample is None:
             return False
-        return not has_mutating_forward(context.module, as_batch(sample.x, sample.y, context.layout.dtype).x)
+        batch = sample.to_batch(context.layout.dtype)
+        return not has_mutating_forward(context.module, batch.x, batch.y, self._job.loss)
 
     async def _train_step(self) -> Header:
         """Compute updates until a step falls back to the master; returns the reply to that."""

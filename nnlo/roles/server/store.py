@@ -20,6 +20,7 @@ from nnlo.algos.base import State
 from nnlo.comm.base import Channel
 from nnlo.comm.messages import Header, Opening
 from nnlo.compress import Codec
+from nnlo.model.metric_sums import update_weight
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.plan import ExchangePlan, Order, ReplyContent
 from nnlo.roles.server.delta_encoder import DeltaEncoder
@@ -72,7 +73,8 @@ class ParameterStore(ABC):
         else:
             messages = _group_by_message(updates)
             infos = [update.info for update in updates]
-            vectors = [Update(self._vector(message[0]), _combined_info(message), len(message)) for message in messages]
+            index = self._plan.weight_index
+            vectors = [Update(self._vector(each[0]), combined_info(each, index), len(each)) for each in messages]
         reply = merged = self._algorithm.merge(vectors, arena.vector, self.state)
         if self._defers_steps:
             self._deferred_step = partial(self._algorithm.step, arena.vector, merged, infos, self.state)
@@ -306,7 +308,10 @@ def _group_by_message(updates: Sequence[ReceivedUpdate]) -> list[list[ReceivedUp
     return list(messages.values())
 
 
-def _combined_info(message: Sequence[ReceivedUpdate]) -> UpdateInfo:
-    """The description of a combined update: that of the first, with the samples of all."""
+def combined_info(message: Sequence[ReceivedUpdate], weight_index: int | None) -> UpdateInfo:
+    """The description of a combined update for merging: that of the first, with the weight of all as its samples."""
     first = message[0].info
-    return first if len(message) == 1 else first._replace(samples=sum(update.info.samples for update in message))
+    if len(message) == 1 and weight_index is None:
+        return first
+    weight: Any = sum(update_weight(update.info.samples, update.sums, weight_index) for update in message)
+    return first._replace(samples=weight)
