@@ -319,7 +319,7 @@ def make_algo(
     return Algo(
         optimizer.optimizer if has_optimizer else None,
         mode=training.mode,
-        loss=objects.get("loss", model.loss),
+        loss=objects.get("loss", model.loss if any("loss" in layer for layer in layers) else None),
         metrics=objects.get("metrics", model.metrics or None),
         validate_every=training.validate_every,
         amp=training.amp,
