@@ -42,6 +42,7 @@ nav:
   - Start: index.md
   - Tutorial: tutorial.md
   - How to:
+      - Bring your PyTorch code: howto/pytorch.md
       - Your data: howto/data.md
       - Your model: howto/model.md
       - Choose a mode: howto/modes.md

@@ -22,6 +22,14 @@ def test_every_flag_exists():
     assert flags <= known
 
 
+def test_the_example_of_the_library_learns():
+    [example] = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+    names = {}
+    exec(example, names)
+    assert len(example.splitlines()) <= 10
+    assert names["history"]["epochs"][-1]["val_acc"] > 0.9
+
+
 def test_every_page_of_the_docs_is_in_the_table():
     listed = set(re.findall(r"\]\((docs/[^)#]+)", read_section("Documentation")))
     assert listed == {str(path.relative_to(ROOT)) for path in (ROOT / "docs").rglob("*.md")}
