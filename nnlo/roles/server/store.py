@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -20,6 +21,8 @@ from nnlo.algos.base import State
 from nnlo.comm.base import Channel
 from nnlo.comm.messages import Header, Opening
 from nnlo.compress import Codec
+from nnlo.model.metric_sums import update_weight
+from nnlo.roles.control import Control
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.plan import ExchangePlan, Order, ReplyContent
 from nnlo.roles.server.delta_encoder import DeltaEncoder
@@ -34,7 +37,8 @@ class ParameterStore(ABC):
 
     Attributes:
         state: The algorithm's state on the master, with the optimizer.
-        lr_factor: The schedule's factor of the learning rate.
+        lr_factor: The factor of the learning rate.
+        control: What rank 0 has changed, as of the last step.
     """
 
     def __init__(self, algorithm: ServerAlgorithm, plan: ExchangePlan, weights: Tensor, init: InitContext) -> None:
@@ -44,8 +48,13 @@ class ParameterStore(ABC):
         self._defers_steps = False
         self.state = algorithm.init_master(weights, init)
         self.lr_factor = 1.0
+        self.control = Control()
 
-    def set_lr_factor(self, factor: float) -> None:
+    def configure(self, control: Control, factor: float) -> None:
+        """Set what holds for the next step, and its factor of the learning rate."""
+        if control is not self.control:
+            self.control = control
+            control.configure(self.state)
         if factor != self.lr_factor:
             self.lr_factor = factor
             self._algorithm.scale(factor, self.state)
@@ -65,6 +74,12 @@ class ParameterStore(ABC):
             The algorithm's reply, shape (n,).
         """
         arena = self._make_writable()
+        if not self.control.frozen:
+            return self._step(arena, updates, workers)
+        with self.control.keep_frozen(arena.vector):
+            return self._step(arena, updates, workers)
+
+    def _step(self, arena: Arena, updates: Sequence[ReceivedUpdate], workers: int) -> Tensor:
         if len(updates) == 1:
             messages: Sequence[Sequence[ReceivedUpdate]] = (updates,)
             infos = [updates[0].info]
@@ -72,7 +87,8 @@ class ParameterStore(ABC):
         else:
             messages = _group_by_message(updates)
             infos = [update.info for update in updates]
-            vectors = [Update(self._vector(message[0]), _combined_info(message), len(message)) for message in messages]
+            index = self._plan.weight_index
+            vectors = [Update(self._vector(each[0]), combined_info(each, index), len(each)) for each in messages]
         reply = merged = self._algorithm.merge(vectors, arena.vector, self.state)
         if self._defers_steps:
             self._deferred_step = partial(self._algorithm.step, arena.vector, merged, infos, self.state)
@@ -116,7 +132,8 @@ class SharedParameterStore(ParameterStore):
 
     def step_fused(self, update: ReceivedUpdate, workers: int, x: Tensor, worker_state: State) -> None:
         """Instead of `step`, change the centre weights and a worker's own, `x`, in one pass."""
-        self._algorithm.meet(x, self._arena.vector, worker_state)
+        with self.control.keep_frozen(self._arena.vector) if self.control.frozen else nullcontext():
+            self._algorithm.meet(x, self._arena.vector, worker_state)
         if self._arena.has_buffers:
             merge_buffers(self._arena, [[update]], 1 / workers)
 
@@ -306,7 +323,10 @@ def _group_by_message(updates: Sequence[ReceivedUpdate]) -> list[list[ReceivedUp
     return list(messages.values())
 
 
-def _combined_info(message: Sequence[ReceivedUpdate]) -> UpdateInfo:
-    """The description of a combined update: that of the first, with the samples of all."""
+def combined_info(message: Sequence[ReceivedUpdate], weight_index: int | None) -> UpdateInfo:
+    """The description of a combined update for merging: that of the first, with the weight of all as its samples."""
     first = message[0].info
-    return first if len(message) == 1 else first._replace(samples=sum(update.info.samples for update in message))
+    if len(message) == 1 and weight_index is None:
+        return first
+    weight: Any = sum(update_weight(update.info.samples, update.sums, weight_index) for update in message)
+    return first._replace(samples=weight)
