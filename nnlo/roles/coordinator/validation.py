@@ -101,7 +101,7 @@ class Validator:
 
     def _probe(self, loader: BatchLoader) -> None:
         with suppress(Exception), warnings.catch_warnings(action="ignore"):  # a validation reports what is wrong
-            batches = ((batch.x, batch.y) for batch in islice(loader.iter_batches(0), 1))
+            batches = ((batch.x, batch.y, batch.samples) for batch in islice(loader.iter_batches(0), 1))
             self._evaluate(self._module, batches, self._loss, self._metrics)
 
     def has_data(self, epoch_end: bool) -> bool:
@@ -126,7 +126,7 @@ class Validator:
     def _run_pass(self, module: nn.Module, loader: BatchLoader) -> dict[str, float]:
         self._passes += 1  # a new epoch, so that a user's generator starts over
         wanted = takewhile(lambda _: not self.cancelled, loader.iter_batches(self._passes))
-        batches = ((batch.x, batch.y) for batch in wanted)
+        batches = ((batch.x, batch.y, batch.samples) for batch in wanted)
         with isolated_rng(self._seed) if self._draws else nullcontext():
             return self._evaluate(module, batches, self._loss, self._metrics)
 
