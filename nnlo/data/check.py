@@ -158,7 +158,10 @@ def check_file(
 def check_generator(data: Data, trial: ModelCheck = _accept_all, dtype: torch.dtype = torch.float32) -> CheckReport:
     """Check one epoch of `generate_data`."""
     name = f"generate_data() of {type(data).__name__}, worker {data.worker + 1}"
-    return _check_batches(name, data.checked_batches(), trial, dtype)
+    batches = data.checked_batches()
+    if data.keeps_types:  # the model is tried on them as they are, and their shapes may vary
+        batches = ((x if y is None else (x, y), None) for x, y in batches)
+    return _check_batches(name, batches, trial, dtype)
 
 
 def _check_batches(

@@ -1,8 +1,10 @@
-"""A digest of the order of a generator's samples, by which workers that take its batches in turn compare it."""
+"""Digests of a generator's samples and of their order, by which workers that take its batches in turn compare them."""
 
 from __future__ import annotations
 
 import zlib
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -14,6 +16,10 @@ from nnlo.tensors.structure import list_arrays
 _COMPARED_BITS = 6
 #: The numbers of each array of a batch that are looked at.
 _COMPARED_NUMBERS = 64
+#: The integers of a sample that are looked at: tokens may be followed by more or less padding.
+_COMPARED_TOKENS = 8
+#: The number of samples that stand for all in `summarize_samples`.
+_SKETCH_SIZE = 256
 
 
 class OrderDigest:
@@ -41,11 +47,44 @@ class OrderDigest:
         return self._labels if len(self._label_values) > 1 else self._features
 
 
-def _pick_numbers(array: Any) -> np.ndarray[Any, Any]:
-    """Some numbers from all over an array, as doubles; floats are rounded."""
+def summarize_samples(batches: Iterable[tuple[Any, Any]]) -> list[list[int]]:
+    """What the samples of an epoch are, whatever their order.
+
+    Returns:
+        The smallest hashes of the rows of each batch's first array; and for each array whose rows are not all the same,
+        the sum of their hashes.
+    """
+    smallest: list[int] = []
+    sums: dict[int, int] = defaultdict(int)
+    distinct: dict[int, set[int]] = defaultdict(set)
+    for batch in batches:
+        for number, array in enumerate(map(_to_numpy, list_arrays(batch))):
+            limit = _COMPARED_TOKENS if array.dtype.kind == "i" else None
+            hashes = [zlib.crc32(row.flat[:limit].tobytes()) for row in np.atleast_1d(array)[:, None]]
+            sums[number] += sum(hashes)
+            if len(distinct[number]) < 2:
+                distinct[number].update(hashes)
+            if number == 0:
+                smallest = sorted({*smallest, *hashes})[:_SKETCH_SIZE]
+    return [smallest, [total for number, total in sums.items() if len(distinct[number]) > 1]]
+
+
+def has_same_samples(summaries: Sequence[list[list[int]]]) -> bool:
+    """Whether, by `summarize_samples`, another worker has most of the first one's samples, or all of its labels."""
+    (smallest, sums), *others = summaries
+    return any(2 * len({*smallest} & {*other[0]}) > len(smallest) or {*sums} & {*other[1]} for other in others)
+
+
+def _to_numpy(array: Any) -> np.ndarray[Any, Any]:
     if isinstance(array, torch.Tensor):
         array = array.detach().cpu().to_dense()
         array = (array.float() if array.dtype is torch.bfloat16 else array).numpy(force=True)
+    return np.asarray(array)
+
+
+def _pick_numbers(array: Any) -> np.ndarray[Any, Any]:
+    """Some numbers from all over an array, as doubles; floats are rounded."""
+    array = _to_numpy(array)
     places = np.linspace(0, array.size - 1, min(array.size, _COMPARED_NUMBERS)).astype(int)
     numbers = np.asarray(array.flat[places].real, np.float64)
     if array.dtype.kind in "biu":

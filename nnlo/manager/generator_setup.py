@@ -16,7 +16,7 @@ from nnlo.data.balance import BalanceMonitor
 from nnlo.data.base import Data, count_epoch_samples
 from nnlo.data.fold import Fold
 from nnlo.data.loader import GeneratorLoader, mix_seed
-from nnlo.data.order_digest import OrderDigest
+from nnlo.data.order_digest import OrderDigest, has_same_samples, summarize_samples
 from nnlo.data.plan import BatchRange, ProbeBatch, TrainingDataPlan, ValidationDataPlan
 from nnlo.data.scheduler import UNBOUNDED
 from nnlo.errors import DataError, OptionsError
@@ -73,12 +73,7 @@ async def plan_generator(
         fault = f"generate_data() of {type(data).__name__} yields no sample: it must yield (x, y) batches"
         await raise_on_all(transport, DataError(fault))
     if len(set(orders) - {None}) > 1:
-        fault = (
-            f"{type(data).__name__} yields other batches on each worker, so taking them in turn would lose samples: "
-            "shuffle with the global generator of torch, numpy or random, or with one seed on all ranks; "
-            "if each worker yields samples of its own, set shards_itself = True"
-        )
-        await raise_on_all(transport, DataError(fault))
+        await _refuse_different_orders(transport, job, data)
     turn = (data.worker, data.num_workers) if probe.in_turn else (0, 1)
     seed = derive_seed(job.seed, SeedPurpose.SHUFFLE, 0 if probe.in_turn else data.worker)
     loader = partial(GeneratorLoader, turn=turn, epoch_seed=partial(mix_seed, seed) if any(need_streams) else None)
@@ -86,6 +81,22 @@ async def plan_generator(
     is_monitored = checks_balance and transport.rank == job.topology.leads[0]
     make_loader = partial(loader, data, monitor=BalanceMonitor(type(data).__name__) if is_monitored else None)
     return TrainingDataPlan(samples, (UNBOUNDED,) * len(counts), 1, probe.sample, make_loader, measured)
+
+
+async def _refuse_different_orders(transport: Transport, job: Job, data: Data) -> None:
+    """For workers whose batches differ: raises DataError if the samples are the same, unlike those of a simulation."""
+    is_lead = transport.rank in job.topology.leads
+    summary = await run_on_all(transport, lambda: summarize_samples(data.checked_batches()) if is_lead else None)
+    summaries = [found for found in await all_gather_object(transport, summary) if found is not None]
+    what = f"{type(data).__name__} yields other batches on each worker"
+    fix = (
+        "shuffle with the global generator of torch, numpy or random, or with one seed on all ranks; "
+        "if each worker has samples of its own, set shards_itself = True"
+    )
+    if has_same_samples(summaries):
+        await raise_on_all(transport, DataError(f"{what}, so taking them in turn would lose samples: {fix}"))
+    if transport.rank == 0:
+        LOG.warning("%s, which is right only for samples that are made anew: otherwise %s", what, fix)
 
 
 def _unsupported_option_error(job: Job, data: Data) -> OptionsError | None:

@@ -160,6 +160,34 @@ def test_workers_that_see_different_orders_are_refused():
     assert numbers(train(dataset, 2)[1].trained) == sorted(2 * ALL)
 
 
+def test_a_simulation_may_differ_between_workers_but_not_a_shuffle_with_noise():
+    rng = np.random.default_rng(0)
+
+    class Simulated(nnlo.Data):
+        def generate_data(self):
+            for _ in range(10):
+                yield rng.normal(size=(4, 1)), rng.integers(3, size=4)
+
+    class Noisy(nnlo.Data):
+        def generate_data(self):
+            for rows in np.array_split(rng.permutation(SAMPLES), 10):
+                yield X[rows] + rng.normal(), Y[rows]
+
+    assert len(train(Simulated(4), 2)[1].trained) == 40
+    with pytest.raises(DataError, match="would lose samples"):
+        train(Noisy(4), 2)
+
+
+def test_checking_a_dataset():
+    def check(x):
+        data = TensorDataset(x, Y)
+        return nnlo.MPIManager(VirtualWorld(3), data, nnlo.Algo("sgd"), Builder(), 1, None, None, output=None).check_data()
+
+    assert check(X)[0] == f"--train-data: {SAMPLES} samples"
+    with pytest.raises(DataError, match="1 of 1"):
+        check(1 / (X - 30))
+
+
 def test_ranks_with_different_splits_are_refused():
     data = as_data(TensorDataset(X, Y))
     summaries = iter([as_data(Subset(Numbered(), rows)).summarize() for rows in ([0, 1, 2], [0, 1, 3])])
@@ -189,9 +217,9 @@ def test_reading_leaves_the_global_generators_alone():
 
 def test_a_resume_with_other_workers_sees_the_rest(tmp_path):
     class Stop(nnlo.Callback):
-        def on_batch_end(self, batch, logs=None):
-            if batch == 1:
-                manager.signals.caught = "a signal"
+        def on_train_batch_end(self, batch, logs):
+            if logs["samples"] >= 16:
+                manager.signals.caught = "SIGUSR1"
 
     data = as_data(Numbered(0.1), 4)
     first = Builder()
