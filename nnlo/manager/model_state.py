@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
 from torch import nn
 
-from nnlo.comm.agreement import all_gather_object, run_on_all
+from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
@@ -20,7 +21,7 @@ from nnlo.training.checkpoint.contents import catch_malformed_checkpoint
 from nnlo.training.checkpoint.serialize import deserialize, serialize
 from nnlo.training.checkpoint.store import find_latest_checkpoint
 from nnlo.training.job import Job
-from nnlo.training.replay import read_record
+from nnlo.training.replay import read_recorded_run
 
 
 async def agree_on_layout(
@@ -50,23 +51,34 @@ async def agree_on_layout(
     changing, exact, mutated = (frozenset(name for names in by_rank for name in names) for by_rank in lists)
     changing |= {name for other in checksums for name in other if other[name] != checksums[0].get(name)}
     sends_mutations = (plan.sends_gradient or plan.mirrors_centre) and not plan.is_in_place
-    layout = Layout.of(module, StateChanges(changing, exact, mutated, sends_mutations))
+    changes = StateChanges(changing, exact, mutated, sends_mutations)
+    layout = await run_on_all(transport, partial(Layout.of, module, changes))
     if job.checkpoints.source is not None or job.replay.replay is not None:
-        earlier = await run_on_all(transport, lambda: None if transport.rank else _read_earlier_digest(job))
-        digest = (await all_gather_object(transport, earlier))[0]
-        if digest not in (None, layout.digest) and digest == (full := Layout.of(module)).digest:
-            if layout.mutations and transport.rank == 0:
-                LOG.warning("what forward() changes in '%s' is lost, as in the run that this one continues", min(mutated))
-            return replace(full, mutated=layout.mutated)
-    if mutated and (flag := _find_flag_losing_mutations(job, plan)):
-        raise OptionsError(f"the model's forward() changes parameter '{min(mutated)}', which {flag} would lose: drop it")
+        layout = await _adopt_earlier_layout(transport, job, module, layout)
+    flag = _find_flag_losing_mutations(job, plan) if mutated else ""
+    if flag:
+        fault = f"the model's forward() changes parameter '{min(mutated)}', which {flag} would lose: train without it"
+        await raise_on_all(transport, OptionsError(fault))
     return layout
+
+
+async def _adopt_earlier_layout(transport: Transport, job: Job, module: nn.Module, layout: Layout) -> Layout:
+    """The layout with all buffers and no frozen parameter, if the run to continue had that one; else `layout`."""
+    full = Layout.of(module)
+    if full.digest == layout.digest:
+        return layout
+    digest = await run_on_all(transport, lambda: None if transport.rank else _read_earlier_digest(job))
+    if (await all_gather_object(transport, digest))[0] != full.digest:
+        return layout
+    if layout.mutations and transport.rank == 0:
+        LOG.warning("what forward() changes in '%s' is lost, as in the earlier run", layout.mutations[0].name)
+    return replace(full, mutated=layout.mutated)
 
 
 def _read_earlier_digest(job: Job) -> str | None:
     """The layout's digest in the checkpoint to resume from, or in the record to replay."""
     if job.replay.replay is not None:
-        return read_record(job.replay.replay).settings.get("digest")
+        return read_recorded_run(job.replay.replay).job_info.get("digest")
     saved = job.checkpoints.source and find_latest_checkpoint(job.checkpoints.source)
     if not saved:
         return None
@@ -96,6 +108,9 @@ async def collect_local_state(transport: Transport, state: LocalState) -> bool:
     senders = [peer for peer in await all_gather_object(transport, transport.id if own else None) if peer is not None]
     if not senders:
         return False
+    if transport.id == senders[0] and not state.warns:
+        state.warns = True
+        state.find_changes()
     message = b"".join(await transport.all_gather_bytes(serialize(own) if transport.id == senders[0] else b""))
     if message and transport.rank == 0:
         state.load_state_dict(deserialize(message, f"rank {senders[0]}"))

@@ -24,13 +24,16 @@ class LocalState:
         module: the model, before training.
         layout: its layout.
         warns: whether this rank warns of changes.
+
+    Attributes:
+        may_change: whether the model has any buffer or frozen parameter.
     """
 
     def __init__(self, module: nn.Module, layout: Layout, warns: bool = False) -> None:
         tensors = named_tensors(module)
         sent = {slot.name for slot in (*layout.parameters, *layout.buffers, *layout.counters)}
         self._module = module
-        self._warns = warns
+        self.warns = warns
         self._shapes = {name: tensor.shape for name, tensor in tensors.items()}
         self._checksums = {name: compute_checksum(tensor) for name, tensor in tensors.items() if name not in sent}
         self._reported: set[str] = set()
@@ -39,7 +42,7 @@ class LocalState:
     def find_changes(self) -> dict[str, Tensor]:
         """The tensors that have changed without being sent; warns once of each, unless it is a cache."""
         changed = {name: tensor for name, tensor in named_tensors(self._module).items() if self._is_new(name, tensor)}
-        for name in changed.keys() - self._reported if self._warns else ():
+        for name in changed.keys() - self._reported if self.warns else ():
             self._reported.add(name)
             self._warn(name, changed[name])
         return changed

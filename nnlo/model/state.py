@@ -15,6 +15,7 @@ from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
 
 from nnlo.errors import OptionsError
+from nnlo.logs import LOG
 from nnlo.tensors.flat import StateChanges, is_all_finite
 from nnlo.tensors.named import as_bytes, named_tensors
 
@@ -218,6 +219,23 @@ def _list_declared(module: nn.Module) -> set[str]:
                 raise OptionsError(f"{DECLARATION} of the model lists '{path}': list only its tensors and submodules")
             names.update(matches)
     return names
+
+
+def warn_of_eval_mode(arrived: Sequence[str], module: nn.Module) -> None:
+    """Name the submodules that were in eval mode when the model was built, and say which mode they are trained in."""
+    staying = [name for name in arrived if not module.get_submodule(name).training]
+    if staying:
+        LOG.warning(
+            "submodules in eval mode, in which they stay, without dropout or new BatchNorm statistics: %s: unless that"
+            " is meant, call model.train() before returning the model",
+            ", ".join(staying),
+        )
+    if switched := [name for name in arrived if name not in staying]:
+        LOG.warning(
+            "submodules in eval mode, which are put in training mode: %s: to keep them in eval mode, override the"
+            " model's train()",
+            ", ".join(switched),
+        )
 
 
 def list_eval_submodules(module: nn.Module) -> list[str]:

@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+import json
 import pickle
 import textwrap
+from collections import OrderedDict
 from collections.abc import Mapping, MutableMapping
 from functools import cache
 from pathlib import Path
 from typing import Any
 
 import torch
+from safetensors import safe_open
 from safetensors.torch import load_file
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 from torch.torch_version import TorchVersion
 
 from nnlo.errors import DataError, describe_error
 from nnlo.logs import LOG
 from nnlo.runtime.launcher import launched_rank
+from nnlo.tensors.named import OMITTED_KEY, compute_checksum, join_from_safetensors, memory_key, saved_name
 
 #: The most tensors named in one error.
 _MAX_LISTED = 5
@@ -30,23 +35,50 @@ _SAVE_ADVICE = "write it with torch.save(model.state_dict(), ...)"
 def load_weights(model: nn.Module, path: Path) -> None:
     """Load the model's weights from a .safetensors file, or from a state_dict that torch.save wrote.
 
-    Every tensor must be in the file with the right shape; tied tensors may be stored once.
+    Every tensor must be in the file with the right shape; tied tensors may be stored once. Those that
+    --save-trainable-only has left out must be in the model as they were in that training. The file fits a model with
+    and without torch.compile.
 
     Raises:
         DataError: if the file cannot be read, or naming the tensors that do not fit.
     """
-    state = _read_state_dict(path)
-    model_state = model.state_dict()
+    stored = _read_state_dict(path)
+    metadata = getattr(stored, "_metadata", {})
+    own = model.state_dict()
+    names = {saved_name(name): name for name in own}
+    model_state = {name: own[own_name] for name, own_name in names.items()}
+    state = {saved_name(name): value for name, value in stored.items()}
+    try:
+        for name in model_state.keys() - state.keys():
+            join_from_safetensors(state, name, model_state[name])
+    except RuntimeError as error:
+        raise DataError(f"weights file '{path}' does not fit the model at {name}: {_MISMATCH_ADVICE}") from error
+    state.update(_omitted_tensors(model_state, metadata.get(OMITTED_KEY, {}), path))
     state.update(_missing_tied_tensors(model_state, state))
     if mismatches := _list_mismatches(model_state, state):
         more = [f"and {len(mismatches) - _MAX_LISTED} more"] if len(mismatches) > _MAX_LISTED else []
         listed = "; ".join(mismatches[:_MAX_LISTED] + more)
         raise DataError(f"weights file '{path}' does not fit the model: {listed}: {_MISMATCH_ADVICE}")
+    loaded = OrderedDict((names[name], value) for name, value in state.items())
+    versions = {saved_name(name): entry for name, entry in metadata.items()}
+    vars(loaded)["_metadata"] = {name: versions.get(saved_name(name), {}) for name in getattr(own, "_metadata", ())}
     try:
-        model.load_state_dict(state)
+        model.load_state_dict(loaded)
     except Exception as error:  # from the module's own load_state_dict hooks
         reason = textwrap.shorten(str(error) or describe_error(error), width=400)
         raise DataError(f"weights file '{path}' does not fit the model: {reason}: {_MISMATCH_ADVICE}") from error
+
+
+def _omitted_tensors(model_state: Mapping[str, Any], checksums: Mapping[str, int], path: Path) -> dict[str, Tensor]:
+    """The model's own tensors for those that the file leaves out. Raises DataError if they have other values."""
+    tensors = {name: model_state[name] for name in checksums if name in model_state}
+    for name, tensor in tensors.items():
+        if not is_lazy(tensor) and compute_checksum(tensor) != checksums[name]:
+            raise DataError(
+                f"weights file '{path}' has only what was trained, and the model's {name} is not as it was in that"
+                " training: have get_model() build the same frozen weights, with the same --seed"
+            )
+    return tensors
 
 
 def _read_state_dict(path: Path) -> MutableMapping[str, Any]:
@@ -55,13 +87,21 @@ def _read_state_dict(path: Path) -> MutableMapping[str, Any]:
         raise DataError(f"weights file '{path}' is not there: give a .safetensors or .pt file ({_FLAGS})")
     try:
         if path.suffix == ".safetensors":
-            return load_file(path)
+            return _read_safetensors(path)
         _warn_of_unsafe_torch(path)
         state = torch.load(path, map_location="cpu", weights_only=True)
     except Exception as error:
         raise _unreadable_error(path, error) from error
     if not isinstance(state, MutableMapping) or not all(isinstance(name, str) for name in state):
         raise DataError(f"weights file '{path}' holds no state_dict: {_SAVE_ADVICE}")
+    return state
+
+
+def _read_safetensors(path: Path) -> MutableMapping[str, Any]:
+    """The tensors of a file, with its list of omitted ones where torch keeps the metadata of a state_dict."""
+    state = OrderedDict(load_file(path))
+    with safe_open(path, "pt") as file:
+        vars(state)["_metadata"] = {OMITTED_KEY: json.loads((file.metadata() or {}).get(OMITTED_KEY, "{}"))}
     return state
 
 
@@ -89,22 +129,9 @@ def _unreadable_error(path: Path, error: Exception) -> DataError:
 
 def _missing_tied_tensors(model_state: Mapping[str, Any], state: Mapping[str, Any]) -> dict[str, Tensor]:
     """The tensors that `state` lacks because it stores tied ones under one name only, as safetensors files do."""
-    present = {
-        _memory_key(model_state[name]): value
-        for name, value in state.items()
-        if isinstance(model_state.get(name), Tensor)
-    }
-    missing = [name for name, value in model_state.items() if name not in state and isinstance(value, Tensor)]
-    return {
-        name: present[_memory_key(model_state[name])]
-        for name in missing
-        if model_state[name].numel() and _memory_key(model_state[name]) in present
-    }
-
-
-def _memory_key(tensor: Tensor) -> tuple[object, ...]:
-    """A key that is equal for tensors that view the same memory in the same way."""
-    return tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
+    keys = {name: memory_key(name, value) for name, value in model_state.items() if isinstance(value, Tensor)}
+    present = {keys[name]: value for name, value in state.items() if name in keys}
+    return {name: present[key] for name, key in keys.items() if name not in state and key in present}
 
 
 def _list_mismatches(model_state: Mapping[str, Any], state: Mapping[str, Any]) -> list[str]:
@@ -115,7 +142,7 @@ def _list_mismatches(model_state: Mapping[str, Any], state: Mapping[str, Any]) -
         *(
             f"{name} is {_format_shape(state[name])} there, {_format_shape(value)} in the model"
             for name, value in model_state.items()
-            if name in state and _format_shape(state[name]) != _format_shape(value)
+            if name in state and not is_lazy(value) and _format_shape(state[name]) != _format_shape(value)
         ),
     ]
 

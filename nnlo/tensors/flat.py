@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from nnlo.errors import OptionsError
-from nnlo.tensors.named import as_bytes, as_real, find_owner, named_tensors
+from nnlo.tensors.named import as_bytes, as_real, find_owner, named_tensors, parameter_dtype
 
 HEADER_BYTES = 64
 ALIGNMENT = 64
@@ -75,7 +75,7 @@ class Layout:
         digest: a hash that differs between ranks that built different models.
         mutated: those of `parameters` that the forward pass changes.
         mutations: if their changes are sent, for each of them the new values and a mask of the changed elements.
-        first_dtype: the real type of the first trainable parameter.
+        main_dtype: the real type of most trainable weights.
     """
 
     dtype: torch.dtype
@@ -85,7 +85,7 @@ class Layout:
     digest: str
     mutated: tuple[TensorSlot, ...] = ()
     mutations: tuple[TensorSlot, ...] = ()
-    first_dtype: torch.dtype | None = None
+    main_dtype: torch.dtype | None = None
 
     @property
     def numel(self) -> int:
@@ -95,7 +95,7 @@ class Layout:
     @property
     def input_dtype(self) -> torch.dtype:
         """The type that floats in the data are converted to."""
-        return self.first_dtype or self.dtype
+        return self.main_dtype or self.dtype
 
     @cached_property
     def batch_counts(self) -> Tensor:
@@ -119,8 +119,7 @@ class Layout:
         changes = changes or StateChanges(frozenset(name for name, _ in module.named_buffers()))
         trained = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
         _check_tensors(module, trained)
-        dtypes = [parameter.dtype.to_real() for parameter in trained.values()]
-        dtype = reduce(torch.promote_types, dtypes)
+        dtype = reduce(torch.promote_types, (parameter.dtype.to_real() for parameter in trained.values()))
         parameters = _make_slots((name, as_real(parameter).shape) for name, parameter in trained.items())
         state = {name: tensor for name, tensor in named_tensors(module).items() if name not in trained}
         floats, others = _split_state(state, changes, dtype)
@@ -130,7 +129,7 @@ class Layout:
         slots = (parameters, buffers, _make_slots(others))
         constants = {name: tensor for name, tensor in state.items() if name not in changes.changing}
         digest = _compute_digest(dtype, slots, constants)
-        return cls(dtype, *slots, digest, mutated, buffers[len(floats) :], dtypes[0])
+        return cls(dtype, *slots, digest, mutated, buffers[len(floats) :], parameter_dtype(module))
 
     def apply_mutations(self, vector: Tensor, buffers: Tensor) -> None:
         """Set the elements of `vector` that forward passes have changed to the mean of their new values.

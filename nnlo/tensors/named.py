@@ -1,16 +1,31 @@
-"""The parameters and buffers of a module by name, and their values as real numbers, bytes and checksums."""
+"""The parameters and buffers of a module by name, and the forms that they take in messages and files."""
 
 from __future__ import annotations
 
 import zlib
+from collections import Counter
+from collections.abc import MutableMapping
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+
+#: In the metadata of a weights file: the checksums of the tensors that --save-trainable-only has left out, by name.
+OMITTED_KEY = "nnlo.omitted"
 
 
 def named_tensors(module: nn.Module) -> dict[str, Tensor]:
     """All parameters, then all buffers; a tied one appears once."""
     return {**dict(module.named_parameters()), **dict(module.named_buffers())}
+
+
+def parameter_dtype(module: nn.Module) -> torch.dtype:
+    """The real type that most trainable weights have, or most weights if none is trainable; else torch's default."""
+    parameters = [parameter for parameter in module.parameters() if parameter.dtype.to_real().is_floating_point]
+    sizes: Counter[torch.dtype] = Counter()
+    for parameter in [parameter for parameter in parameters if parameter.requires_grad] or parameters:
+        sizes[parameter.dtype.to_real()] += 1 if is_lazy(parameter) else parameter.numel()
+    return max(sizes, key=sizes.__getitem__, default=torch.get_default_dtype())
 
 
 def find_owner(module: nn.Module, name: str) -> tuple[nn.Module, str]:
@@ -37,3 +52,34 @@ def as_bytes(tensor: Tensor) -> Tensor:
 def compute_checksum(tensor: Tensor) -> int:
     """A CRC of the shape and the values."""
     return zlib.crc32(as_bytes(tensor).numpy().data, zlib.crc32(str(tuple(tensor.shape)).encode()))
+
+
+def saved_name(name: str) -> str:
+    """The name of a tensor or a submodule without the parts that torch.compile adds."""
+    return ".".join(part for part in name.split(".") if part != "_orig_mod")
+
+
+def memory_key(name: str, tensor: Tensor) -> tuple[object, ...]:
+    """A key that is equal for tensors that view the same memory in the same way."""
+    if is_lazy(tensor):
+        return (id(tensor),)
+    if tensor.layout is not torch.strided or tensor.numel() == 0:
+        return (name,)
+    return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
+
+
+def split_for_safetensors(name: str, tensor: Tensor) -> dict[str, Tensor]:
+    """The tensor as dense real ones, which safetensors can store, by name."""
+    if tensor.layout is not torch.strided:
+        sparse = tensor.to_sparse().coalesce()
+        return {f"{name}.indices": sparse.indices().contiguous(), f"{name}.values": sparse.values().contiguous()}
+    return {f"{name}.real_imag": as_real(tensor)} if tensor.is_complex() else {name: tensor}
+
+
+def join_from_safetensors(state: MutableMapping[str, Tensor], name: str, like: Tensor) -> None:
+    """Replace the parts that `split_for_safetensors` made of a tensor, if `state` has them, by the tensor."""
+    if f"{name}.real_imag" in state:
+        state[name] = torch.view_as_complex(state.pop(f"{name}.real_imag"))
+    elif f"{name}.indices" in state and f"{name}.values" in state:
+        parts = (state.pop(f"{name}.indices"), state.pop(f"{name}.values"))
+        state[name] = torch.sparse_coo_tensor(*parts, like.shape, check_invariants=True).to_sparse(layout=like.layout)

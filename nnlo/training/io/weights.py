@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+import json
+from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 import torch
 from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
+from nnlo.tensors.named import OMITTED_KEY, compute_checksum, memory_key, saved_name, split_for_safetensors
 from nnlo.training.io.atomic import atomic_write, merge_write_errors, try_write
+
+#: For models whose files leave out what was not trained: the checksums of those tensors before training.
+_UNTRAINED: WeakKeyDictionary[nn.Module, dict[str, int]] = WeakKeyDictionary()
 
 
 class WeightFiles(NamedTuple):
@@ -22,8 +29,18 @@ class WeightFiles(NamedTuple):
     pt: Path
 
 
+def select_saved_tensors(module: nn.Module, trainable_only: bool) -> None:
+    """Before training, choose whether the model's files leave out frozen tensors that stay as they are."""
+    tensors = module.state_dict(keep_vars=True) if trainable_only else {}
+    _UNTRAINED[module] = {
+        saved_name(name): compute_checksum(value)
+        for name, value in tensors.items()
+        if isinstance(value, Tensor) and not value.requires_grad
+    }
+
+
 def write_weights(paths: WeightFiles, module: nn.Module) -> None:
-    """Write all parameters and buffers, including frozen ones, as CPU tensors; tied ones are stored once and stay tied.
+    """Write the parameters and buffers of `copy_state_dict` as CPU tensors; tied ones are stored once and stay tied.
 
     Each file is replaced atomically, even if the other cannot be written. Raises WriteError.
     """
@@ -31,7 +48,7 @@ def write_weights(paths: WeightFiles, module: nn.Module) -> None:
 
     def write_safetensors() -> None:
         with atomic_write(paths.safetensors) as temporary, _catch_disk_errors():
-            save_file(drop_tied_tensors(state), temporary, metadata={"format": "pt"})
+            save_file(drop_tied_tensors(state), temporary, metadata=safetensors_metadata(state))
 
     def write_pt() -> None:
         with atomic_write(paths.pt) as temporary, open(temporary, "wb") as file, _catch_disk_errors():
@@ -54,24 +71,34 @@ def _catch_disk_errors() -> Iterator[None]:
 def copy_state_dict(module: nn.Module) -> dict[str, Any]:
     """The module's state_dict on the CPU, with every tensor in memory of its own; tied tensors remain tied.
 
-    Parameters that are views of one large tensor would otherwise each be saved with all of it.
+    Parameters that are views of one large tensor would otherwise each be saved with all of it. Names are those of the
+    model without torch.compile. The checksums of tensors that `select_saved_tensors` leaves out are in the metadata.
     """
-    state: dict[str, Any] = module.state_dict()
+    original = module.state_dict()
+    untrained = _UNTRAINED.get(module, {})
+    state: OrderedDict[str, Any] = OrderedDict()
+    omitted = {}
     copies: dict[tuple[object, ...], Tensor] = {}
-    for name, value in state.items():
-        if isinstance(value, Tensor):
-            key = _memory_key(name, value)
+    for name, value in zip(map(saved_name, original), original.values(), strict=True):
+        if name in untrained and compute_checksum(value) == untrained[name]:
+            omitted[name] = untrained[name]
+        elif isinstance(value, Tensor):
+            key = memory_key(name, value)
             if key not in copies:
-                copies[key] = value.detach().to("cpu", copy=True, memory_format=torch.contiguous_format)
+                copy = value.detach().to("cpu", copy=True)
+                copies[key] = copy.contiguous() if copy.layout is torch.strided else copy
             state[name] = copies[key]
+        else:
+            state[name] = value
+    metadata = OrderedDict((saved_name(name), entry) for name, entry in getattr(original, "_metadata", {}).items())
+    vars(state)["_metadata"] = metadata | ({OMITTED_KEY: omitted} if omitted else {})
     return state
 
 
-def _memory_key(name: str, tensor: Tensor) -> tuple[object, ...]:
-    """A key that is equal for tensors that view the same memory in the same way."""
-    if tensor.numel() == 0:
-        return (name,)
-    return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
+def safetensors_metadata(state: Mapping[str, Any]) -> dict[str, str]:
+    """The metadata of the safetensors file for a result of `copy_state_dict`."""
+    omitted = getattr(state, "_metadata", {}).get(OMITTED_KEY)
+    return {"format": "pt", **({OMITTED_KEY: json.dumps(omitted)} if omitted else {})}
 
 
 def drop_tied_tensors(state: Mapping[str, Any]) -> dict[str, Tensor]:
@@ -80,4 +107,4 @@ def drop_tied_tensors(state: Mapping[str, Any]) -> dict[str, Tensor]:
     for name in sorted(state):
         if isinstance(state[name], Tensor):
             names.setdefault(id(state[name]), name)
-    return {name: state[name] for name in names.values()}
+    return {key: part for name in names.values() for key, part in split_for_safetensors(name, state[name]).items()}

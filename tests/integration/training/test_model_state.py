@@ -10,7 +10,8 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 from nnlo import Algo, MPIManager
-from nnlo.comm.virtual import Host, VirtualWorld
+from nnlo.comm.costs import Host
+from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError
 from nnlo.model import load_weights
 from nnlo.model.state import find_state_changes, preserve_state
@@ -168,7 +169,9 @@ def plain_loop(kind, batches=BATCHES):
 
 
 def train(build, world=None, options=None, epochs=2, data=None, **keywords):
-    algo = Algo("sgd", lr=RATE, **(options or {}))
+    options = options or {}
+    has_own_rate = options.get("mode") in ("local", "easgd", "gem")
+    algo = Algo(**options) if has_own_rate else Algo("sgd", lr=RATE, **options)
     keywords = {"output": None, **keywords}
     builder = Built(lambda: make(build))
     manager = MPIManager(world, data or Batches(BATCHES), algo, builder, epochs, [], [], **keywords)
