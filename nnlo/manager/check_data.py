@@ -135,7 +135,7 @@ class _ModelFitCheck:
     @property
     def dtype(self) -> torch.dtype:
         """The model's type."""
-        return self._layout.dtype
+        return self._layout.input_dtype
 
     def __call__(self, x: Arrays, y: Arrays, first_row: int, schema: Schema | None = None) -> str:
         """Pass samples through the model, the loss and the metrics, with the checks that a training begins with.

@@ -11,7 +11,9 @@ from torch import nn
 from nnlo.comm.agreement import all_gather_object, raise_on_all
 from nnlo.comm.base import Transport
 from nnlo.errors import DataError, TrainingError
+from nnlo.manager.model_state import collect_local_state
 from nnlo.manager.outputs import ResultWriter, record_failure
+from nnlo.model.local_state import LocalState
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator
 from nnlo.roles.coordinator.checkpointer import load_callback_states
@@ -97,7 +99,9 @@ async def run_coordinator(
         coordinator.failure = coordinator.failure or _untrained_error(history)
         _record_outcome(coordinator, state, history)
         writer = ResultWriter(files, model, exports) if files is not None else None
-        write_error = await _write_results(transport, coordinator, writer, reporting, callbacks, history)
+        write_error = await _write_results(
+            transport, coordinator, context.local_state, writer, reporting, callbacks, history
+        )
     log.log_written(files.written if files else ())
     await raise_on_all(transport, coordinator.failure or write_error)
     state.recorder = None
@@ -134,6 +138,7 @@ def _record_outcome(coordinator: Coordinator, state: RunState, history: History)
 async def _write_results(
     transport: Transport,
     coordinator: Coordinator,
+    local_state: LocalState,
     writer: ResultWriter | None,
     reporting: Reporting,
     callbacks: CallbackList,
@@ -146,6 +151,8 @@ async def _write_results(
     files = reporting.files
     failed = coordinator.failure is not None
     weights_error = writer.write_weights() if writer and not failed else None
+    if await collect_local_state(transport, local_state) and writer and not failed:
+        weights_error = writer.write_weights()
     if coordinator.job.worker_accuracy:
         await raise_on_all(transport, None)
         history["workers"] = dict(filter(None, await all_gather_object(transport, None)))

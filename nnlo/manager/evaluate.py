@@ -14,10 +14,11 @@ from nnlo.data.loader import Tensors
 from nnlo.data.plan import ValidationDataPlan
 from nnlo.errors import OptionsError
 from nnlo.manager.data_setup import plan_training_data, plan_validation_data
-from nnlo.manager.preflight import build_model, parameter_dtype
+from nnlo.manager.preflight import build_model
 from nnlo.model import check_fit, evaluate, replica_of
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.validation import Validator
+from nnlo.tensors.named import parameter_dtype
 from nnlo.training.config.devices import CPU
 from nnlo.training.job import Job
 
@@ -72,7 +73,7 @@ def measure_worker(job: Job, context: RankContext) -> dict[str, float]:
 
     If the share is empty, there is only the number, 0. Raises DataError.
     """
-    batches = context.train_data.accuracy_batches.batches(context.layout.dtype)
+    batches = context.train_data.accuracy_batches.batches(context.layout.input_dtype)
     samples = 0
     first = next(batches, None)
     if first is None:

@@ -29,7 +29,6 @@ from nnlo.optim import Schedule
 from nnlo.optim.schedules import ScheduleFunction
 from nnlo.runtime.memory import keep_freed_memory
 from nnlo.runtime.scoped import freeze_heap, skip_compiler_import
-from nnlo.tensors.flat import Layout
 from nnlo.training.algo import Algo
 from nnlo.training.callbacks import Callback, CallbackList
 from nnlo.training.config.checkpoint import CheckpointArguments
@@ -76,6 +75,7 @@ class MPIManager:
         trial_name: A part of the names of these files; None for a time stamp.
         overwrite: Replaces existing files.
         save_model: Writes the trained weights.
+        save_trainable_only: Leaves frozen parameters and buffers that did not change out of the saved weights.
         report: Writes an HTML report.
         export: Other formats to write the model in: "onnx", "torchscript" or "torch-export".
         val_data: Reads the files of `val_list`; None for `data`.
@@ -146,6 +146,7 @@ class MPIManager:
         trial_name: str | None = None,
         overwrite: bool = False,
         save_model: bool = OutputArguments.save_model,
+        save_trainable_only: bool = False,
         report: bool = False,
         export: Sequence[str] = (),
         val_data: Data | None = None,
@@ -315,7 +316,7 @@ class MPIManager:
             return None
         one_process = isinstance(self.world, VirtualWorld)
         job = replace(self.job, loss=weighted_loss(self.job))
-        return format_report(job, result, Layout.of(self.model), dry_run.worker_stats, one_process)
+        return format_report(job, result, result.layout, dry_run.worker_stats, one_process)
 
     def stop(self, reason: str, at_once: bool = False) -> None:
         """Stop training at the next validation point; only to be called on rank 0.

@@ -62,7 +62,7 @@ def prepare_exports(files: OutputFiles | None, job: Job, context: RankContext) -
     sample = context.train_data.sample or read_first_batch(unsharded_copy(job))  # only workers have run a generator
     if sample is None:
         raise DataError(f"generate_data() of {type(job.data).__name__} yields no sample to export the model with")
-    x = as_batch(sample.x, sample.y, context.layout.dtype).x
+    x = as_batch(sample.x, sample.y, context.layout.input_dtype).x
     exports = ModelExporter(files.exports, [x] if isinstance(x, Tensor) else list(x))
     exports.check(context.module)
     return exports

@@ -17,11 +17,20 @@ from nnlo.data.loader import Batch, as_batch
 from nnlo.data.plan import ProbeBatch
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
-from nnlo.manager.data_probe import add_data_hint
-from nnlo.manager.data_setup import plan_training_data, plan_validation_data
+from nnlo.manager.data_probe import add_data_hint, read_first_batch
+from nnlo.manager.data_setup import plan_training_data, plan_validation_data, unsharded_copy
+from nnlo.manager.model_state import agree_on_layout
 from nnlo.model import GradientStep, Replica, check_amp, check_fit, check_gradient, replica_of, user_code
 from nnlo.model.checks import find_unused_parameters
-from nnlo.model.step import enter_training_mode
+from nnlo.model.local_state import LocalState
+from nnlo.model.state import (
+    has_lazy_tensors,
+    initialize_lazy_modules,
+    list_eval_submodules,
+    preserve_state,
+    warn_of_eval_mode,
+)
+from nnlo.model.step import enter_training_mode, forward
 from nnlo.optim import OptimizerSpec, ParameterGroup, groups_of
 from nnlo.optim.groups import exclude_from_decay
 from nnlo.optim.shared_state import can_share_state, state_bytes
@@ -31,6 +40,7 @@ from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.shared_store import SharedStoreMemory, StepBarrier
 from nnlo.roles.team import form_exchange_group, form_team
 from nnlo.tensors.flat import Arena, Layout
+from nnlo.tensors.named import parameter_dtype
 from nnlo.training.config.devices import CPU
 from nnlo.training.job import Job
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
@@ -41,8 +51,10 @@ async def prepare_rank(transport: Transport, job: Job, device: str = CPU) -> Ran
     plan = await run_on_all(transport, partial(_plan_exchange, job))
     train_data = await plan_training_data(transport, job)
     val_data = await plan_validation_data(transport, job, train_data.held_out, train_data.sample)
-    module = await run_on_all(transport, partial(build_model, job))
-    layout, groups = await run_on_all(transport, partial(make_layout, job, module, train_data.sample))
+    module = await run_on_all(transport, partial(_build_shaped_model, job, train_data.sample, transport.rank == 0))
+    probe = partial(_run_forward, job, module, train_data.sample) if train_data.sample else None
+    layout = await agree_on_layout(transport, job, plan, module, probe)
+    groups = await run_on_all(transport, partial(_check_model, job, module, layout, train_data.sample))
     await _require_same_model(transport, layout)
     if job.torch_optimizer is not None and _has_weight_decay(job.torch_optimizer, groups):
         groups = await _exclude_unused_from_decay(transport, job, module, layout, groups, train_data.sample)
@@ -56,7 +68,8 @@ async def prepare_rank(transport: Transport, job: Job, device: str = CPU) -> Ran
     team = await form_team(transport, job, node)
     if plan.is_in_place:
         await run_on_all(transport, partial(_require_shared_memory, group, job))
-    context = RankContext(plan, module, layout, groups, train_data, val_data, group, team, replica=replica)
+    local_state = LocalState(replica.module if replica and node.worker else module, layout, warns=node.worker == 1)
+    context = RankContext(plan, module, layout, groups, train_data, val_data, group, team, local_state, replica=replica)
     return await _with_shared_store(context, job)
 
 
@@ -114,12 +127,16 @@ def _make_replica(
     device: str, job: Job, module: nn.Module, layout: Layout, sample: ProbeBatch | None
 ) -> Replica | None:
     """The model's copy on a GPU, tried on a few samples; None on the CPU. Raises OptionsError."""
-    batch = as_batch(sample.x, sample.y, layout.dtype) if sample else None
+    if layout.mutated and device != CPU:
+        raise OptionsError(
+            f"forward() changes parameter '{layout.mutated[0].name}', which a GPU would lose: give --device cpu"
+        )
+    batch = as_batch(sample.x, sample.y, layout.input_dtype) if sample else None
     return replica_of(module, device, (batch.x, batch.y) if batch else None, job.loss, job.metrics)
 
 
-def build_model(job: Job) -> nn.Module:
-    """The model with its initial weights, which no other rank of this process has."""
+def build_model(job: Job, warns: bool = False) -> nn.Module:
+    """The model with its initial weights, which no other rank of this process has; `warns` of parts in eval mode."""
     seed_everything(derive_seed(job.seed, SeedPurpose.MODEL))
     module = job.builder.build_model()
     if not isinstance(module, nn.Module):
@@ -128,25 +145,44 @@ def build_model(job: Job) -> nn.Module:
         with user_code("build_model() returns the same module each time, and it cannot be copied"):
             module = copy.deepcopy(module)
     job.built_modules.add(module)
+    in_eval_mode = list_eval_submodules(module) if warns else []
     enter_training_mode(module)
+    warn_of_eval_mode(in_eval_mode, module)
     return module
 
 
-def parameter_dtype(module: nn.Module) -> torch.dtype:
-    """The type of the model's first floating-point parameter, else torch's default."""
-    dtypes = (parameter.dtype for parameter in module.parameters() if parameter.is_floating_point())
-    return next(dtypes, torch.get_default_dtype())
+def _build_shaped_model(job: Job, sample: ProbeBatch | None, warns: bool) -> nn.Module:
+    """The model, in which lazy modules have got their shapes and weights from a few samples."""
+    module = build_model(job, warns)
+    if has_lazy_tensors(module):
+        with torch.random.fork_rng(devices=[]):
+            sample = sample or read_first_batch(unsharded_copy(job))  # only workers have run a generator
+        if sample is not None:
+            with user_code("the first forward pass of the model's lazy modules"):
+                initialize_lazy_modules(module, partial(_run_forward, job, module, sample))
+    return module
+
+
+def _run_forward(job: Job, module: nn.Module, sample: ProbeBatch) -> None:
+    """One forward pass on a few samples, as in training."""
+    batch = as_batch(sample.x, sample.y, parameter_dtype(module))
+    forward(module, batch.x)
 
 
 def make_layout(job: Job, module: nn.Module, sample: ProbeBatch | None) -> tuple[Layout, tuple[ParameterGroup, ...]]:
     """The layout of the model and its parameter groups, after it was tried on a few samples."""
     layout = Layout.of(module)
+    return layout, _check_model(job, module, layout, sample)
+
+
+def _check_model(job: Job, module: nn.Module, layout: Layout, sample: ProbeBatch | None) -> tuple[ParameterGroup, ...]:
+    """Try the model with the job and a few samples; returns its parameter groups."""
     job.algorithm.wire(layout)
     _check_summable(job, layout)
     if sample is not None:
-        with add_data_hint(sample.schema):
-            try_model(job, module, as_batch(sample.x, sample.y, layout.dtype))
-    return layout, _make_groups(job, module, layout)
+        with add_data_hint(sample.schema), preserve_state(module):
+            try_model(job, module, as_batch(sample.x, sample.y, layout.input_dtype))
+    return _make_groups(job, module, layout)
 
 
 def _check_summable(job: Job, layout: Layout) -> None:
@@ -170,9 +206,10 @@ def _try_validation(
 ) -> None:
     """Try the model on validation samples that are not of the same types as those it is trained on."""
     if train_sample is None or sample.form != train_sample.form:
-        batch = as_batch(sample.x, sample.y, layout.dtype)
+        batch = as_batch(sample.x, sample.y, layout.input_dtype)
         try:
-            check_fit(module, batch.x, batch.y, job.loss, job.metrics)
+            with preserve_state(module):
+                check_fit(module, batch.x, batch.y, job.loss, job.metrics)
         except OptionsError as error:
             raise OptionsError(f"--val-data: {error}") from error
 
@@ -205,8 +242,9 @@ async def _exclude_unused_from_decay(
     """The groups without weight decay for parameters that get no gradient, as torch's optimizers leave those alone."""
 
     def unused() -> list[str] | None:
-        batch = as_batch(sample.x, sample.y, layout.dtype) if sample else None
-        return find_unused_parameters(module, batch.x, batch.y, job.loss) if batch else None
+        batch = as_batch(sample.x, sample.y, layout.input_dtype) if sample else None
+        with preserve_state(module):
+            return find_unused_parameters(module, batch.x, batch.y, job.loss) if batch else None
 
     gathered = await all_gather_object(transport, await run_on_all(transport, unused))
     by_rank = [set(names) for names in gathered if names is not None]

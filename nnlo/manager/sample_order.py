@@ -73,7 +73,7 @@ async def _mix(transport: Transport, job: Job, context: RankContext, source: Fil
     if source.largest_part <= source.buffer:
         return replace(plan, order=_WHOLE)
     batch = source.data.batch_size
-    nbytes = source.largest_part * _stored_bytes(source, context.layout.dtype)
+    nbytes = source.largest_part * _stored_bytes(source, context.layout.input_dtype)
     stays_in_memory = can_keep_all(nbytes) or source.largest_part <= KEPT_WINDOWS * source.capacity
     if stays_in_memory and job.shuffle_buffer is None:
         whole = WindowShuffle(source.index.samples, batch, source.index.samples, source.order.seed)

@@ -22,6 +22,7 @@ from nnlo.manager.coordinator import Reporting, RunState, run_coordinator
 from nnlo.manager.data_cache import CachedFiles
 from nnlo.manager.devices import DeviceAssignment, VisibleDevices, assign_devices, choose_devices, describe_devices
 from nnlo.manager.evaluate import measure_worker, run_evaluation
+from nnlo.manager.model_state import collect_local_state
 from nnlo.manager.outputs import prepare_exports
 from nnlo.manager.preflight import prepare_rank
 from nnlo.manager.restore import is_restart, load_checkpoint, open_checkpoint_folder
@@ -34,10 +35,12 @@ from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.replay import open_message_order
 from nnlo.runtime.threads import Placement, binding_warning, has_own_core, own_placement, set_threads
 from nnlo.runtime.watchdog import Watchdog
+from nnlo.tensors.flat import Layout
 from nnlo.topology import Role
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.config.run_config import RunConfig
 from nnlo.training.history import History, begin_history, describe_file_list
+from nnlo.training.io.weights import select_saved_tensors
 from nnlo.training.job import Job
 from nnlo.training.replay import flatten_settings
 from nnlo.training.seeds import seeds_by_purpose
@@ -53,11 +56,13 @@ class TrainingResult:
         history: The history.
         plan: The exchange protocol that was used.
         epoch_batches: The batches of an epoch: one number for all workers, or one for each.
+        layout: What the messages carried.
     """
 
     history: History
     plan: ExchangePlan
     epoch_batches: Sequence[int]
+    layout: Layout
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -116,6 +121,7 @@ class Session:
         with CachedFiles(await run_on_all(transport, self._job_with_files)) as cache:
             job = await resolve_weights(transport, await cache.copy_files(transport))
             context = await prepare_rank(transport, job, assignment.devices[transport.rank])
+            select_saved_tensors(context.module, self.config.output.save_trainable_only and transport.rank == 0)
             job = await run_on_all(transport, partial(job.with_rounds_in_epochs, context.train_data.samples))
             await _run_on_rank_zero(transport, partial(self._check_callbacks, job, context))
             context = await self._open_checkpoints(transport, job, context, overwrite)
@@ -135,7 +141,7 @@ class Session:
             finally:
                 context.message_order.close()
                 CallbackList(self.reporting.callbacks).close()
-            return TrainingResult(history, context.plan, context.train_data.epoch_batches)
+            return TrainingResult(history, context.plan, context.train_data.epoch_batches, context.layout)
 
     def _job_with_files(self) -> Job:
         """The job with the files that this rank finds in the file lists."""
@@ -226,6 +232,7 @@ class Session:
             if context.team:
                 context.team.close()
         LOG.info("done", extra=log_extra)
+        await collect_local_state(transport, context.local_state)
         if job.worker_accuracy:
             is_worker = job.topology.nodes[transport.rank].role is Role.WORKER
             metrics = await run_on_all(transport, partial(measure_worker, job, context) if is_worker else lambda: None)

@@ -17,10 +17,11 @@ from nnlo.data.loader import as_batch, copy_to_tensor
 from nnlo.errors import DataError, OptionsError
 from nnlo.manager.data_probe import add_data_hint, read_first_batch, read_first_rows
 from nnlo.manager.data_setup import index_training_data, require_samples, unsharded_copy
-from nnlo.manager.preflight import build_model, parameter_dtype
+from nnlo.manager.preflight import build_model
 from nnlo.model import Loss, check_fit, output_of
 from nnlo.model.label_weights import BALANCED, LabelForm, Weighting, balanced_class_weights
 from nnlo.model.weighted_loss import LabelWeightedLoss, OutputScale, apply_weighting
+from nnlo.tensors.named import parameter_dtype
 from nnlo.training.job import Job
 
 #: The most elements of labels that are read at once.

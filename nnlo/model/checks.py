@@ -137,8 +137,8 @@ def check_gradient(module: nn.Module, x: Tensors, y: Tensors, loss: Loss) -> Non
 
 
 def _parameter_addresses(module: nn.Module) -> dict[str, int]:
-    """The address of each parameter."""
-    return {name: parameter.data_ptr() for name, parameter in module.named_parameters()}
+    """The address of each trainable parameter."""
+    return {name: parameter.data_ptr() for name, parameter in module.named_parameters() if parameter.requires_grad}
 
 
 def _check_not_replaced(before: dict[str, int], after: dict[str, int]) -> None:
@@ -193,9 +193,9 @@ def has_mutating_forward(module: nn.Module, x: Tensors) -> bool:
     try:
         with training_mode(module), torch.no_grad(), torch.random.fork_rng(devices=[]):
             forward(module, x)
+            return _parameter_checksums(module) != before
     except ValueError:  # BatchNorm takes no single sample in training
         return True
-    return _parameter_checksums(module) != before
 
 
 def _parameter_checksums(module: nn.Module) -> list[tuple[float, float]]:

@@ -17,6 +17,7 @@ from torch.utils.hooks import RemovableHandle
 
 from nnlo.model.linear_grad import AutogradGraph
 from nnlo.tensors.flat import Layout
+from nnlo.tensors.named import as_real
 
 #: From this number of elements on, the pass over memory that is saved costs more than calling a Python hook.
 LARGE = 1 << 16
@@ -45,14 +46,14 @@ class FlatGradients:
         allows_direct = vector.is_cpu and os.environ.get(DIRECT_LINEAR_GRAD) != "0"
         for parameter, slot in zip(self._parameters, layout.parameters, strict=True):
             view = slot.view(vector)
-            if slot.size < LARGE:
+            if slot.size < LARGE and parameter.dtype == vector.dtype:
                 parameter.grad = view
                 self._small_views.append(view)
             else:
                 parameter.grad = None
                 hook = partial(self._store_gradient, len(self._large_views))
                 self._hooks.append(parameter.register_post_accumulate_grad_hook(hook))  # type: ignore[no-untyped-call]
-                if slot.size >= HUGE and parameter.dim() == 2 and allows_direct:
+                if slot.size >= HUGE and parameter.dim() == 2 and allows_direct and parameter.dtype == vector.dtype:
                     self._direct_candidates[len(self._large_views)] = parameter
                 self._large_views.append(view)
 
@@ -127,7 +128,7 @@ class FlatGradients:
         if gradient is None:
             return
         if index in self._written:
-            view.add_(gradient)
+            view.add_(as_real(gradient))
         else:
-            view.copy_(gradient)
+            view.copy_(as_real(gradient))
             self._written.add(index)

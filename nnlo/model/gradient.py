@@ -93,6 +93,7 @@ class DeviceGradient(BatchGradient):
 
     def __call__(self, x: Tensors, y: Tensors, sums: Tensor) -> None:
         self._upload_state()
+        self._device_flat.cast_parameters()
         super().__call__(self._replica.moved(x), self._replica.moved(y), self._sums.zero_())
         self._gradient_staging.download(self._gradient)
         sums.add_(self._sums.to(sums.device))

@@ -43,7 +43,8 @@ class Replica:
         """Like `nnlo.model.evaluate` for `module`, but computed on the device."""
         with torch.no_grad():
             for target, source in zip(_state_tensors(self.module), _state_tensors(module), strict=True):
-                target.copy_(source)
+                if target.shape == source.shape:  # else a cache that has grown on one of them
+                    target.copy_(source)
         return evaluate(self.module, ((self.moved(x), self.moved(y)) for x, y in batches), loss, metrics)
 
 

@@ -13,6 +13,7 @@ from nnlo.model.labels import Tensors, first_tensor
 from nnlo.model.losses import Loss
 from nnlo.model.metric_sums import compute_means, weighted_sum_names
 from nnlo.model.metrics import Metric
+from nnlo.model.state import preserve_state
 from nnlo.model.weighted_loss import WeightedLoss
 
 
@@ -145,14 +146,9 @@ def _in_mode(module: nn.Module, training: bool) -> Iterator[None]:
 
 @contextmanager
 def training_mode(module: nn.Module) -> Iterator[None]:
-    """Training mode; afterwards modes and buffers, such as BatchNorm's statistics, are as they were."""
-    buffers = [(buffer, buffer.clone()) for buffer in module.buffers()]
-    try:
-        with _in_mode(module, training=True):
-            yield
-    finally:
-        for buffer, value in buffers:
-            buffer.data = value
+    """Training mode; afterwards modes and all state, such as BatchNorm's statistics, are as they were."""
+    with preserve_state(module), _in_mode(module, training=True):
+        yield
 
 
 def forward(module: nn.Module, x: Tensors) -> Tensors:

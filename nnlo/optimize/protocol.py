@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from nnlo.optimize.trial import Parameters, Status
 from nnlo.training.checkpoint.serialize import deserialize, serialize
 from nnlo.training.io.atomic import atomic_write
-from nnlo.training.io.weights import WeightFiles, copy_state_dict, drop_tied_tensors
+from nnlo.training.io.weights import WeightFiles, copy_state_dict, drop_tied_tensors, safetensors_metadata
 
 
 def pack_weights(module: nn.Module) -> bytes:
@@ -21,7 +21,7 @@ def pack_weights(module: nn.Module) -> bytes:
     state = copy_state_dict(module)
     pickled = io.BytesIO()
     torch.save(state, pickled)
-    files = {"safetensors": save(drop_tied_tensors(state), metadata={"format": "pt"}), "pt": pickled.getvalue()}
+    files = {"safetensors": save(drop_tied_tensors(state), safetensors_metadata(state)), "pt": pickled.getvalue()}
     return serialize({name: _as_tensor(data) for name, data in files.items()})
 
 

@@ -10,6 +10,7 @@ from torch import nn
 from nnlo.comm.base import Transport
 from nnlo.data.plan import TrainingDataPlan, ValidationDataPlan
 from nnlo.model import Replica
+from nnlo.model.local_state import LocalState
 from nnlo.optim import ParameterGroup
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.replay import MessageOrder
@@ -35,6 +36,7 @@ class RankContext:
         val_data: The validation data, if there are any.
         exchange_group: The ranks that exchange updates; None on the members of a team.
         team: The ranks of this worker, if it has several.
+        local_state: The buffers and frozen parameters that are not exchanged.
         shared: The memory of the centre weights, if workers apply their updates themselves.
         barrier: Where their updates come together, if they do so synchronously.
         checkpointing: Whether rank 0 and the workers exchange states, to save or to restore a checkpoint.
@@ -54,6 +56,7 @@ class RankContext:
     val_data: ValidationDataPlan | None
     exchange_group: Transport | None
     team: Team | None
+    local_state: LocalState
     shared: SharedStoreMemory | None = None
     barrier: StepBarrier | None = None
     checkpointing: bool = False

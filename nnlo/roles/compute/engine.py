@@ -21,6 +21,8 @@ from nnlo.training.seeds import get_random_state, set_random_state
 
 #: Called before or after the gradient of a batch is computed, with its number of samples.
 BatchHook: TypeAlias = Callable[[int], None]
+#: The updates before which what is taken for constant is checked, so that a warning comes early and costs little.
+_STATE_CHECKS = frozenset(8**power for power in range(2, 9))
 
 
 @dataclass(slots=True)
@@ -84,8 +86,10 @@ class GradientEngine:
             else BatchGradient(context.module, context.layout, gradient, job.loss, job.metrics, job.amp)
         )
         self.saved_buffers = arena.buffers.clone()
+        self._local_state = context.local_state
+        self._updates = 0
         self.prefetcher = Prefetcher(
-            transport, context.train_data.make_loader(context.layout.dtype), self._skips_bad_batches
+            transport, context.train_data.make_loader(context.layout.input_dtype), self._skips_bad_batches
         )
 
     @property
@@ -113,7 +117,11 @@ class GradientEngine:
         """
         transport = self._transport
         self._metric_sums.zero_()
+        self.flat.clear_mutations()
         self.save_buffers()
+        self._updates += 1
+        if self._updates in _STATE_CHECKS and self._local_state.warns:
+            self._local_state.find_changes()
         span = self.prefetcher.spans[0]
         result = ComputeResult(span.epoch, span.first)
         limit = max_batches if refill else min(max_batches, span.count)
@@ -155,7 +163,11 @@ class GradientEngine:
 
     def _forward_backward(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
         before(batch.samples)
-        self._step(batch.x, batch.y, self._metric_sums)
+        if self.flat.needs_tracking:
+            with self.flat.track_parameters():
+                self._step(batch.x, batch.y, self._metric_sums)
+        else:
+            self._step(batch.x, batch.y, self._metric_sums)
         after(batch.samples)
 
     def save_buffers(self) -> None:
@@ -168,16 +180,20 @@ class GradientEngine:
         self.flat.buffers.copy_(self.saved_buffers)
 
     async def state_dict(self) -> dict[str, Any]:
-        """The state of the random generators, here and on a GPU, and the loss scale of fp16."""
+        """The state of the random generators, here and on a GPU, the loss scale of fp16, and unsent buffers."""
         device_state = self._replica.random_state() if self._replica else None
-        return {"random": get_random_state(), "step": self._step.state_dict(), "device": device_state}
+        state = {"random": get_random_state(), "step": self._step.state_dict(), "device": device_state}
+        local = self._local_state.state_dict()
+        return {**state, "local": local} if local else state
 
     async def load_state_dict(self, state: dict[str, Any]) -> None:
         set_random_state(state["random"])
         self._step.load_state_dict(state["step"])
+        self._local_state.load_state_dict(state.get("local", {}))
         if self._replica and state.get("device") is not None:
             self._replica.set_random_state(state["device"])
 
     async def close(self) -> None:
         """Called once there is nothing more to compute."""
         self._step.close()
+        self.flat.cast_parameters()

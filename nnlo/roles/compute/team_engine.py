@@ -67,6 +67,7 @@ class TeamEngine(GradientEngine):
         self._totals.zero_()
         if count:
             x, y = (map_arrays(value, lambda tensor: tensor[rows]) for value in (batch.x, batch.y))
+            self.flat.cast_parameters()
             self._step(x, y, self._totals[1:-1])
         else:
             self._gradient.zero_()

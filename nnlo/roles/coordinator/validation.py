@@ -189,7 +189,7 @@ class ValidationScheduler:
         self.epoch_samples = context.train_data.samples
         self.sync_points = SyncPointSchedule(self.epoch_samples, job.epochs, job.validate_every, job.rounds is not None)
         self.snapshot = Snapshot(context.module, context.layout)
-        dtype = context.layout.dtype
+        dtype = context.layout.input_dtype
         val_loader = context.val_data.make_loader(dtype) if context.val_data else None
         train_loader = context.train_data.accuracy_batches.make_loader(dtype) if job.model_accuracy else None
         self.validator = Validator(context.module, job.loss, job.metrics, val_loader, train_loader, context.replica)

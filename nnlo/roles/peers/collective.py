@@ -142,6 +142,7 @@ class CollectiveWorker(PeerWorker):
             self._reducer.on_dropped()
             self._roll_back()
         else:
+            self._context.layout.apply_mutations(self.model.x, self.model.arena.buffers)
             self._job.collective.apply(self.model.x, merged, self.model.state)
             self.progress.version += 1
             self.progress.bad_in_a_row = 0

@@ -233,9 +233,9 @@ class SyncSharedMemoryWorker(SharedMemoryWorker):
     def _reply_aliases_weights(self, context: RankContext) -> bool:
         """The centre weights stay the same while any worker computes, so a model that only reads them needs no copy."""
         sample = context.train_data.sample
-        if not self._plan.weights_stay_fixed or sample is None:
+        if not self._plan.weights_stay_fixed or sample is None or context.layout.mutated:
             return False
-        return not has_mutating_forward(context.module, as_batch(sample.x, sample.y, context.layout.dtype).x)
+        return not has_mutating_forward(context.module, as_batch(sample.x, sample.y, context.layout.input_dtype).x)
 
     async def _train_step(self) -> Header:
         """Compute updates until a step falls back to the master; returns the reply to that."""

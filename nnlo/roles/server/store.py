@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import partial
+from functools import partial, reduce
 from typing import Any
 
 import torch
@@ -73,6 +73,8 @@ class ParameterStore(ABC):
             messages = _group_by_message(updates)
             infos = [update.info for update in updates]
             vectors = [Update(self._vector(message[0]), _combined_info(message), len(message)) for message in messages]
+        if arena.layout.mutations:
+            arena.layout.apply_mutations(arena.vector, _mean_buffers(messages))
         reply = merged = self._algorithm.merge(vectors, arena.vector, self.state)
         if self._defers_steps:
             self._deferred_step = partial(self._algorithm.step, arena.vector, merged, infos, self.state)
@@ -286,16 +288,22 @@ def merge_buffers(arena: Arena, messages: Sequence[Sequence[ReceivedUpdate]], we
     """Move the float buffers of `arena` by `weight` towards the mean of those in the messages, weighted by samples.
 
     A synchronous step thus takes that mean, and an asynchronous one gives each sender a weight of 1 / M with M workers.
-    Integer buffers (BatchNorm's batch counter) become the largest.
+    BatchNorm's batch counters become the largest; all other state that cannot be averaged is that of the first message.
     """
     if arena.buffers.numel():
-        counts = [sum(update.header.samples for update in message) for message in messages]
-        total = sum(counts)
-        parts = [message[0].arena.buffers * (count / total) for message, count in zip(messages, counts, strict=True)]
-        arena.buffers.lerp_(torch.stack(parts).sum(0) if len(parts) > 1 else parts[0], weight)
+        arena.buffers.lerp_(_mean_buffers(messages), weight)
     if arena.counters.numel():
-        for message in messages:
-            arena.counters.copy_(arena.counters.maximum(message[0].arena.counters))
+        counters = [message[0].arena.counters for message in messages]
+        largest = reduce(torch.maximum, counters, arena.counters)
+        torch.where(arena.layout.batch_counts, largest, counters[0], out=arena.counters)
+
+
+def _mean_buffers(messages: Sequence[Sequence[ReceivedUpdate]]) -> Tensor:
+    """The mean of the float buffers in the messages, weighted by samples."""
+    counts = [sum(update.header.samples for update in message) for message in messages]
+    total = sum(counts)
+    parts = [message[0].arena.buffers * (count / total) for message, count in zip(messages, counts, strict=True)]
+    return torch.stack(parts).sum(0) if len(parts) > 1 else parts[0]
 
 
 def _group_by_message(updates: Sequence[ReceivedUpdate]) -> list[list[ReceivedUpdate]]:

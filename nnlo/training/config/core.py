@@ -214,6 +214,9 @@ class OutputArguments(Options):
         False, help="show the ranks, their data, messages and memory after one update per worker, then exit"
     )
     save_model: bool = option(True, help="save the trained weights")
+    save_trainable_only: bool = option(
+        False, help="leave frozen parameters and buffers that did not change out of the saved weights, as for LoRA"
+    )
     report: bool = option(False, help="also write a report of the run, as a self-contained web page")
     log_file: Path | None = option(None, help="also append the log of all ranks to this file", metavar="FILE")
     log_level: str = option("info", help="minimum severity of log messages to show", choices=lambda: _LOG_LEVELS)
