@@ -137,7 +137,7 @@ class _ModelFitCheck:
     @property
     def dtype(self) -> torch.dtype:
         """The model's type."""
-        return self._layout.dtype
+        return self._layout.input_dtype
 
     def __call__(
         self, x: Arrays, y: Arrays | None, first_row: int, schema: Schema | None = None, names: Sequence[str] = ()

@@ -61,7 +61,7 @@ def prepare_exports(files: OutputFiles | None, job: Job, context: RankContext) -
     sample = context.train_data.sample or read_first_batch(unsharded_copy(job))  # only workers have run a generator
     if sample is None:
         raise DataError(f"generate_data() of {type(job.data).__name__} yields no sample to export the model with")
-    batch = sample.to_batch(context.layout.dtype)
+    batch = sample.to_batch(context.layout.input_dtype)
     exports = ModelExporter(files.exports, export_inputs(context.module, job.loss.step.name_inputs(batch.x), batch.y))
     exports.check(context.module)
     return exports
