@@ -36,8 +36,8 @@ class Callback:
     #: Whether on_test_end and on_epoch_end are called again for all earlier entries when training resumes from a
     #: checkpoint: for callbacks that write a whole run to one file.
     retells = False
-    #: Whether training waits for the hooks, since they may change it. With None, it waits for those around a validation,
-    #: and for an on_train_batch_end that mentions the learning rate, the optimizer or requires_grad.
+    #: Whether training waits for the hooks, since they may change it. With None, it waits for those around a
+    #: validation, and for an on_train_batch_end that mentions the learning rate, the optimizer or requires_grad.
     changes_training: bool | None = None
 
     def check(self, measured: Collection[str]) -> None:

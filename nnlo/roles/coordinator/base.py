@@ -129,6 +129,7 @@ class Coordinator(ABC):
 
     async def run(self) -> None:
         """Train. Afterwards, the snapshot holds the final weights, and `failure` says whether the run has failed."""
+        self.controller.publish()
         self.checkpointer.write_status("running")
         await self._serve()
         await self.checkpointer.wait_until_written()
