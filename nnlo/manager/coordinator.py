@@ -15,6 +15,7 @@ from nnlo.manager.outputs import ResultWriter, record_failure
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator
 from nnlo.roles.coordinator.checkpointer import load_callback_states
+from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.dispatch import make_coordinator
 from nnlo.training.callbacks import Callback, CallbackList
 from nnlo.training.checkpoint.contents import RestoredCheckpoint
@@ -40,6 +41,7 @@ class RunState(Protocol):
     restored: bool
     model: nn.Module | None
     recorder: EpochRecorder | None
+    controller: TrainingController | None
 
     def stop(self, reason: str, at_once: bool = False) -> None: ...
 
@@ -84,11 +86,15 @@ async def run_coordinator(
     state.model = model
     state.recorder = coordinator.recorder
     state.restored = context.restored is not None
-    callbacks.on_train_begin({})
-    if context.restored is not None:
-        _restore_callbacks(context.restored, reporting.callbacks, state)
-    coordinator.checkpointer.check()
-    callbacks.on_epoch_begin(context.restored.num_epochs if context.restored else 0, {})
+    state.controller = coordinator.controller
+    with coordinator.controller.follow_callbacks():
+        callbacks.on_train_begin({})
+        if context.restored is not None:
+            _restore_callbacks(context.restored, reporting.callbacks, state)
+        coordinator.restore_control(after_epoch_begin=False)
+        coordinator.checkpointer.check()
+        callbacks.on_epoch_begin(context.restored.num_epochs if context.restored else 0, {})
+        coordinator.restore_control(after_epoch_begin=True)
     if files is not None:
         files.written = ()
     lock = lock_folder(job.checkpoints.checkpoint)

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Self, cast
 
 from torch import nn
+from torch.optim import Optimizer
 
 from nnlo.comm.base import Transport
 from nnlo.comm.virtual.world import VirtualWorld
@@ -26,14 +27,15 @@ from nnlo.manager.sharing import all_gather_tensors, broadcast_model, get_model_
 from nnlo.manager.weighting import weighted_loss, weighting_of
 from nnlo.model import ModelBuilder
 from nnlo.optim import Schedule
-from nnlo.optim.schedules import ScheduleFunction
+from nnlo.optim.schedules import ScheduleFunction, SchedulerFunction
+from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.runtime.memory import keep_freed_memory
 from nnlo.runtime.scoped import freeze_heap, skip_compiler_import
 from nnlo.tensors.flat import Layout
 from nnlo.training.algo import Algo
 from nnlo.training.callbacks import Callback, CallbackList
 from nnlo.training.config.checkpoint import CheckpointArguments
-from nnlo.training.config.core import OutputArguments, TrainingArguments
+from nnlo.training.config.core import OutputArguments, ScheduleArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.ranks import RanksArguments
@@ -72,6 +74,9 @@ class MPIManager:
         target_metric: A rule such as "val_acc,>,0.97"; see `TargetMetric`.
         seed: The seed for all random numbers.
         schedule: The learning rate schedule: a name, a `nnlo.optim.Schedule`, or a function from epoch to factor.
+        scheduler: A function from the optimizer to one of torch's learning rate schedulers.
+        scheduler_interval: Steps that after each "epoch", or after each "step" of the centre weights.
+        ema: Validates and saves an exponential moving average of the weights, with this decay per step.
         output: The folder for the run's files; None writes none.
         trial_name: A part of the names of these files; None for a time stamp.
         overwrite: Replaces existing files.
@@ -121,6 +126,7 @@ class MPIManager:
     restored = False  # whether training resumes from a checkpoint
     model: nn.Module | None = None
     recorder: EpochRecorder | None = None  # on rank 0, while it trains
+    controller: TrainingController | None = None  # on rank 0, once it trains
     history: History | None = None
     _running_call: str | None = None
 
@@ -142,6 +148,9 @@ class MPIManager:
         target_metric: str | TargetMetric | None = None,
         seed: int = TrainingArguments.seed,
         schedule: str | Schedule | ScheduleFunction | None = None,
+        scheduler: SchedulerFunction | None = None,
+        scheduler_interval: str = ScheduleArguments.scheduler_interval,
+        ema: float | None = None,
         output: str | Path | None = OutputArguments.output,
         trial_name: str | None = None,
         overwrite: bool = False,
@@ -317,6 +326,27 @@ class MPIManager:
         job = replace(self.job, loss=weighted_loss(self.job))
         return format_report(job, result, Layout.of(self.model), dry_run.worker_stats, one_process)
 
+    @property
+    def optimizer(self) -> Optimizer:
+        """For callbacks: a torch optimizer whose `param_groups` all ranks follow; it takes no steps itself."""
+        return self._require_controller().optimizer
+
+    @property
+    def lr(self) -> float:
+        """For callbacks: the first group's learning rate, which `schedule` multiplies. Setting it scales all groups."""
+        return float(self.optimizer.param_groups[0]["lr"])
+
+    @lr.setter
+    def lr(self, value: float) -> None:
+        self._require_controller().set_lr(value)
+
+    learning_rate = lr
+
+    def _require_controller(self) -> TrainingController:
+        if self.controller is None:
+            raise AttributeError("manager.lr and manager.optimizer are for callbacks: give Algo the initial settings")
+        return self.controller
+
     def stop(self, reason: str, at_once: bool = False) -> None:
         """Stop training at the next validation point; only to be called on rank 0.
 
@@ -404,6 +434,7 @@ def _recorded_settings(config: RunConfig, algo: Algo, data: Data) -> dict[str, A
         "epochs": config.training.epochs,
         "rounds": config.training.rounds,
         "schedule": config.schedule.recorded(),
+        **({} if config.ema is None else {"ema": config.ema}),
         **config.ranks.recorded(),
         **config.devices.recorded(),
         **{rule.name: str(rule) for rule in config.rules},

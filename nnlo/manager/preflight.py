@@ -81,6 +81,7 @@ def _can_use_shared_store(group: Transport, job: Job, plan: ExchangePlan) -> boo
         and group.has_shared_memory
         and job.topology.masters == 1
         and not is_ordered
+        and job.scheduler_interval == "epoch"  # else the master has to see every step anyway
     )
 
 

@@ -29,6 +29,7 @@ from nnlo.manager.sample_order import choose_order
 from nnlo.manager.weighting import has_balanced_weights, resolve_weights, weighted_loss
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.checkpointer import keep_best_monitor, measured_names
+from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.dispatch import run_role
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.replay import open_message_order
@@ -152,6 +153,7 @@ class Session:
     def _check_callbacks(self, job: Job, context: RankContext) -> None:
         CallbackList(self.reporting.callbacks).check(measured_names(job, context))
         keep_best_monitor(job, context)
+        TrainingController(job, context, CallbackList(), lambda: 0).publish()  # tries the scheduler
 
     def _gpu_ranks(self) -> list[int]:
         """The ranks that are to have a GPU, workers first."""

@@ -19,6 +19,7 @@ from nnlo.data.partition import DataSplit
 from nnlo.model import Loss, Metric, ModelBuilder
 from nnlo.model.step import sum_names
 from nnlo.optim import OptimizerSpec, ParameterGroup, Schedule
+from nnlo.optim.schedules import SchedulerFunction, choose_scheduler
 from nnlo.tensors.flat import Layout
 from nnlo.topology import Topology
 from nnlo.training.algo import Algo
@@ -77,6 +78,9 @@ class Job:
     fault_tolerance: FaultToleranceArguments
     checkpoints: CheckpointArguments
     replay: ReplayArguments
+    scheduler: SchedulerFunction | None = None
+    scheduler_interval: str = "epoch"
+    ema: float | None = None
     rounds_in_epochs: float | None = None
     built_modules: WeakSet[nn.Module] = field(default_factory=WeakSet, repr=False, compare=False)
 
@@ -116,6 +120,11 @@ class Job:
             fault_tolerance=config.fault_tolerance,
             checkpoints=config.checkpoints,
             replay=config.replay,
+            scheduler=choose_scheduler(
+                config.schedule, config.scheduler, builder.get_scheduler, config.scheduler_interval
+            ),
+            scheduler_interval=config.scheduler_interval,
+            ema=config.ema,
         )
 
     @contextmanager

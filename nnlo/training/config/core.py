@@ -188,7 +188,8 @@ class ScheduleArguments(Options):
     schedule_params: dict[str, Any] = option(
         {},
         help="parameters of the schedule, as key=value,key=value: every (epochs) and by (factor) for step; by for "
-        "exponential; end (final rate as a fraction of the initial one) for cosine, linear and log",
+        "exponential; end (final rate as a fraction of the initial one) for cosine, linear and log; by and patience "
+        "(epochs) for plateau",
         metavar="K=V,...",
     )
     warmup: float = option(
@@ -196,6 +197,18 @@ class ScheduleArguments(Options):
         help="number of epochs in which the learning rate rises from 0, before the schedule starts",
         metavar="EPOCHS",
         at_least=0,
+    )
+    scheduler_interval: str = option(
+        "epoch",
+        help="step the scheduler of the model file's get_scheduler() after each epoch, or after each update",
+        choices=lambda: ("epoch", "step"),
+    )
+    ema: float | None = option(
+        None,
+        help="validate and save an exponential moving average of the weights, with this decay per update",
+        metavar="DECAY",
+        at_least=0,
+        below=1,
     )
 
 

@@ -12,6 +12,7 @@ from nnlo.data.fold import Fold
 from nnlo.data.partition import parse_classes
 from nnlo.errors import OptionsError
 from nnlo.optim import Schedule
+from nnlo.optim.schedules import SchedulerFunction
 from nnlo.options import build_options
 from nnlo.training.callbacks import Callback, check_callbacks
 from nnlo.training.config.checkpoint import CheckpointArguments
@@ -49,6 +50,9 @@ class RunConfig:
         folder: The output folder; None to write no files.
         train_split: The share of the samples to train on, or the fold to validate on.
         schedule: The learning rate schedule.
+        scheduler: A function from the optimizer to a scheduler of torch's.
+        scheduler_interval: When that is stepped.
+        ema: The decay of the weights' moving average.
         rules: The stopping rules.
         exports: The formats to export the model in.
         callbacks: The user's callbacks.
@@ -71,6 +75,9 @@ class RunConfig:
     folder: str | os.PathLike[str] | None
     train_split: float | Fold | None
     schedule: Schedule
+    scheduler: SchedulerFunction | None
+    scheduler_interval: str
+    ema: float | None
     rules: tuple[StoppingRule, ...]
     exports: tuple[str, ...]
     callbacks: tuple[Callback, ...]
@@ -102,11 +109,13 @@ class RunConfig:
         if isinstance(callbacks, Callback):
             raise OptionsError(f"callbacks must be a list: give [{type(callbacks).__name__}()]")
         verbose = overrides.pop("verbose", False)  # the flag of this name sets the log level instead
+        scheduler = overrides.pop("scheduler", None)
         delay = overrides.pop("delay", None)
         arguments = overrides.pop("arguments", None) or {}
         fold = overrides.pop("train_split") if isinstance(overrides.get("train_split"), Fold) else None
         options: dict[str, Any] = dict(ChainMap(overrides, *map(dict, layers)))
         schedule = Schedule.of(options.pop("schedule")) if "schedule" in overrides else make_schedule(options)
+        schedule_options = build_options(ScheduleArguments, options)
         folder = options.pop("output", OutputArguments.output)
         exports = resolve_export_formats(options.pop("export", WeightsArguments.export))
         rules = make_stopping_rules(options.pop("early_stopping", None), options.pop("target_metric", None))
@@ -125,6 +134,9 @@ class RunConfig:
             folder=folder,
             train_split=data_loading.train_split if fold is None else fold,
             schedule=schedule,
+            scheduler=scheduler,
+            scheduler_interval=schedule_options.scheduler_interval,
+            ema=schedule_options.ema,
             rules=tuple(rules),
             exports=exports,
             callbacks=tuple(callbacks),
