@@ -100,6 +100,7 @@ class FlatOptimizer:
     """A torch optimizer that owns no weights: each step is given the vector that it updates in place.
 
     `scale` sets the learning rates to a multiple of the initial ones, for a schedule; `factor` is the current multiple.
+    Steps leave the parameters alone that lie in `frozen`, ranges [start, stop) of the vector.
 
     Args:
         optimizer: torch's optimizer, whose `param_groups` each step reads.
@@ -133,11 +134,14 @@ class FlatOptimizer:
         self._split_groups = split_groups
         self._initial_rates: list[Any] = [_copy_rate(group) for group in optimizer.param_groups]
         self.factor = 1.0
+        self.frozen: Sequence[Sequence[int]] = ()
         # torch wraps step() for hooks, profiler and compiler: that loads the compiler and doubles a small step's time.
         self._unwrapped_step = inspect.unwrap(type(optimizer).step)
 
     def step(self, vector: Tensor, gradient: Tensor) -> None:
         """`vector` <- Opt(vector, gradient), both of shape (n,); clipping overwrites `gradient`."""
+        for start, stop in self.frozen:
+            mark_missing(gradient[start:stop])
         missing = self._finder(gradient)
         self._clip(gradient)
         if missing or any(self._counts["skipped"].tolist()):

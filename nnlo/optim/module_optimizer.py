@@ -13,7 +13,7 @@ from nnlo.errors import NnloError, OptionsError, TrainingError, describe_with_lo
 from nnlo.optim.clip import Clip
 from nnlo.optim.flat_optimizer import FlatOptimizer
 from nnlo.optim.groups import ModelGroups
-from nnlo.tensors.missing import MissingFinder
+from nnlo.tensors.missing import MissingFinder, mark_missing
 
 #: The settings of a group that schedules change.
 _SCHEDULED = ("lr", "momentum", "betas")
@@ -88,6 +88,8 @@ class ModuleOptimizer(FlatOptimizer):
             ) from error
 
     def _step_with(self, step: Callable[[], object], vector: Tensor, gradient: Tensor) -> None:
+        for start, stop in self.frozen:
+            mark_missing(gradient[start:stop])
         missing = self._find_missing(gradient)
         self._clip(gradient)
         views = [slot.view(vector) for _, slot in self._parameters]
