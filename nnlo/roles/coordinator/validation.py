@@ -102,7 +102,7 @@ class Validator:
 
     def _probe(self, loader: BatchLoader) -> None:
         with suppress(Exception), warnings.catch_warnings(action="ignore"):  # a validation reports what is wrong
-            batches = ((batch.x, batch.y) for batch in islice(loader.iter_batches(0), 1))
+            batches = ((batch.x, batch.y, batch.samples) for batch in islice(loader.iter_batches(0), 1))
             self._evaluate(self._module, batches, self._loss, self._metrics)
 
     def has_data(self, epoch_end: bool) -> bool:
