@@ -31,7 +31,7 @@ from nnlo.roles.plan import Backend
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.checkpoint.serialize import Tree, serialize
 from nnlo.training.job import Job
-from nnlo.training.metric_monitor import LESS_IS_BETTER
+from nnlo.training.metric_monitor import MeasuredNames, known_mode
 
 
 class TrainingController:
@@ -116,7 +116,8 @@ class TrainingController:
             return None
         if self._job.scheduler_interval == "step":
             raise OptionsError("a plateau scheduler is stepped by epoch: drop --scheduler-interval step")
-        scores = [name for name in self._job.metric_names if name not in LESS_IS_BETTER]
+        measured = MeasuredNames(self._job.metrics, validates=False)
+        scores = [name for name in self._job.metric_names if known_mode(name, measured) != "min"]
         if self._scheduler.mode == "max" and not scores:
             raise OptionsError("scheduler: ReduceLROnPlateau(mode='max') has no metric to follow: give one, as acc")
         name = scores[0] if self._scheduler.mode == "max" else "loss"
