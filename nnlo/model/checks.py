@@ -224,8 +224,8 @@ def _trial_mode(module: nn.Module, loss: Loss, validates: bool = False) -> Itera
 
 
 def _parameter_addresses(module: nn.Module) -> dict[str, int]:
-    """The address of each parameter."""
-    return {name: parameter.data_ptr() for name, parameter in module.named_parameters()}
+    """The address of each trainable parameter."""
+    return {name: parameter.data_ptr() for name, parameter in module.named_parameters() if parameter.requires_grad}
 
 
 def _check_not_replaced(before: dict[str, int], after: dict[str, int]) -> None:

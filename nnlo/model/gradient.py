@@ -92,6 +92,7 @@ class DeviceGradient(BatchGradient):
 
     def __call__(self, x: Any, y: Any, sums: Tensor, samples: int | None = None) -> None:
         self._upload_state()
+        self._device_flat.cast_parameters()
         super().__call__(self._replica.moved(x), self._replica.moved(y), self._sums.zero_(), samples)
         self._gradient_staging.download(self._gradient)
         sums.add_(self._sums.to(sums.device))

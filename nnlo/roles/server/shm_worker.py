@@ -245,9 +245,9 @@ class SyncSharedMemoryWorker(SharedMemoryWorker):
     def _reply_aliases_weights(self, context: RankContext) -> bool:
         """The centre weights stay the same while any worker computes, so a model that only reads them needs no copy."""
         sample = context.train_data.sample
-        if not self._plan.weights_stay_fixed or sample is None:
+        if not self._plan.weights_stay_fixed or sample is None or context.layout.mutated:
             return False
-        batch = sample.to_batch(context.layout.dtype)
+        batch = sample.to_batch(context.layout.input_dtype)
         return not has_mutating_forward(context.module, batch.x, batch.y, self._job.loss)
 
     async def _train_step(self) -> Header:
