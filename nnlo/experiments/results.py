@@ -32,7 +32,7 @@ def expected_metrics(job: Job, validates: bool) -> set[str]:
     if not validates:
         return {"loss"}
     on_graph = GRAPH_METRICS if job.algorithm.pattern is Pattern.GOSSIP else ()
-    return {*on_graph, *(f"val_{name}" for name in job.metric_names)}
+    return {*on_graph, *(f"val_{name}" for name in job.validation_names)}
 
 
 @dataclass(frozen=True)

@@ -67,7 +67,9 @@ def _validate(job: Job, val_data: ValidationDataPlan, module: nn.Module | None, 
         job = adapt_step(job, module, sample, dtype, validates=True)
         check_fit(module, batch.x, batch.y, job.loss, job.metrics)
     replica = replica_of(module, device, (batch.x, batch.y) if batch else None, job.loss, job.metrics)
-    return Validator(module, job.loss, job.metrics, val_data.make_loader(dtype), replica=replica).evaluate()
+    return Validator(
+        module, job.loss, job.metrics, val_data.make_loader(dtype), replica=replica, seed=job.seed
+    ).evaluate()
 
 
 def measure_worker(job: Job, context: RankContext) -> dict[str, float]:

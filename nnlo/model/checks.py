@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from nnlo.errors import NnloError, OptionsError, describe_with_location
 from nnlo.model.batch_step import StepResult
+from nnlo.model.dataset_metrics import MetricAccumulators
 from nnlo.model.inputs import forward, match_input_names
 from nnlo.model.labels import (
     LABELS_ADVICE,
@@ -26,7 +27,7 @@ from nnlo.model.labels import (
     squeezed_shape,
 )
 from nnlo.model.losses import LOSSES, Loss
-from nnlo.model.metrics import CustomMetric, Metric, format_other_metrics
+from nnlo.model.metrics import CustomMetric, Metric, batch_metrics, format_other_metrics
 from nnlo.model.step import eval_mode, eval_without_grad, training_mode
 from nnlo.model.weighted_loss import WeightedLoss
 from nnlo.tensors.structure import list_arrays, map_tensors
@@ -50,7 +51,7 @@ def check_fit(module: nn.Module, x: Any, y: Any, loss: Loss, metrics: Sequence[M
 
 def check_training_fit(module: nn.Module, x: Any, y: Any, loss: Loss, metrics: Sequence[Metric] = ()) -> None:
     """Like `check_fit`, with the step of training."""
-    _check_result(run_step(module, x, y, loss), loss, metrics)
+    _check_result(run_step(module, x, y, loss), loss, batch_metrics(metrics))
 
 
 def _check_result(result: StepResult, loss: Loss, metrics: Sequence[Metric]) -> None:
@@ -60,6 +61,7 @@ def _check_result(result: StepResult, loss: Loss, metrics: Sequence[Metric]) -> 
     if metrics and (output is None or y is None):
         fix = "return 'output' and 'labels' from the step" if output is None else "give batches with labels"
         raise OptionsError(f"metric '{metrics[0].name}' needs the model's output and the labels: {fix}, or drop it")
+    accumulators = MetricAccumulators(metrics, loss)
     if result.loss is None:
         if loss.labels is not None or isinstance(loss, WeightedLoss):
             _require_tensors(f"loss '{loss.name}'", output, y)
@@ -69,7 +71,8 @@ def _check_result(result: StepResult, loss: Loss, metrics: Sequence[Metric]) -> 
     with torch.no_grad():
         if result.loss is None:
             _check_loss(loss, output, y)
-        for metric in metrics:
+        accumulators.check(output, result.labels)
+        for metric in batch_metrics(metrics):
             subject = f"metric '{metric.name}'"
             fix = f"choose other --metrics: {format_other_metrics(metric)}"
             if isinstance(metric, CustomMetric):

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from nnlo.errors import OptionsError
@@ -16,6 +17,7 @@ from nnlo.model.losses import Loss
 from nnlo.model.metrics import DatasetMetric, Metric, ObjectMetric, format_other_metrics
 from nnlo.model.user_code import user_code
 from nnlo.model.weighted_loss import WeightedLoss
+from nnlo.tensors.structure import list_arrays
 
 
 class MetricAccumulators:
@@ -31,7 +33,7 @@ class MetricAccumulators:
         for metric in self._metrics:
             with user_code(f"metric '{metric.name}'"):
                 if metric.name not in self._accumulators:
-                    self._accumulators[metric.name] = metric.make_accumulator(output)
+                    self._accumulators[metric.name] = metric.make_accumulator(_device_of(output))
                 self._update(metric, output, target)
 
     def _update(self, metric: DatasetMetric, output: Tensors, target: Tensors) -> None:
@@ -63,6 +65,10 @@ class MetricAccumulators:
             with suppress(Exception), warnings.catch_warnings(action="ignore"):  # the samples may be too few
                 value = accumulator.compute()
             _as_number(name, value)
+
+
+def _device_of(output: Any) -> torch.device:
+    return next((array.device for array in list_arrays(output) if isinstance(array, Tensor)), torch.device("cpu"))
 
 
 def _as_number(name: str, value: Any) -> float:

@@ -86,18 +86,18 @@ class CustomMetric(Metric):
 class DatasetMetric(Metric):
     """A metric that is no mean over samples, such as AUC. `function` is its subclass of `ClassScore`."""
 
-    def make_accumulator(self, output: Tensors) -> Any:
-        """A new object with `update` and `compute`, for one pass over data; `output` is that of the first batch."""
+    def make_accumulator(self, device: torch.device) -> Any:
+        """A new object with `update` and `compute`, for one pass over batches on this device."""
         return self.function(self.threshold, self.is_multilabel)
 
 
 class ObjectMetric(DatasetMetric):
     """A user's object with `update(all outputs, all labels)`, `compute()` and `reset()`. Only copies are used."""
 
-    def make_accumulator(self, output: Tensors) -> Any:
+    def make_accumulator(self, device: torch.device) -> Any:
         accumulator: Any = copy.deepcopy(self.function)
         if isinstance(accumulator, nn.Module):
-            for module in accumulator.to(first_tensor(output).device).modules():
+            for module in accumulator.to(device).modules():
                 if hasattr(module, "distributed_available_fn"):  # torchmetrics would wait for ranks that never compute
                     vars(module)["distributed_available_fn"] = lambda: False
         accumulator.reset()
@@ -181,7 +181,7 @@ def get_metrics(specs: Iterable[Any] | Mapping[str, Any], loss: Loss) -> tuple[M
     Raises:
         OptionsError: If one is none of these, or if its name cannot be used.
     """
-    if isinstance(specs, str):
+    if isinstance(specs, str) and specs:
         raise OptionsError(f"metrics must be a list of names: give ['{specs}']")
     if callable(specs) or _is_accumulator(specs):
         specs = [specs]

@@ -11,11 +11,12 @@ from torch import Tensor, nn
 
 from nnlo.errors import DataError
 from nnlo.model.batch_step import BatchWeight, StepResult, check_same_entries
+from nnlo.model.dataset_metrics import MetricAccumulators
 from nnlo.model.inputs import forward, split_labels
 from nnlo.model.labels import first_tensor
 from nnlo.model.losses import Loss, get_loss
 from nnlo.model.metric_sums import compute_means, weighted_sum_names
-from nnlo.model.metrics import Metric
+from nnlo.model.metrics import Metric, batch_metrics
 from nnlo.model.weighted_loss import WeightedLoss
 from nnlo.tensors.structure import count_samples, map_tensors
 
@@ -43,7 +44,7 @@ class GradientStep:
     ) -> None:
         self.module = module
         self.loss = get_loss(loss)
-        self.metrics = tuple(metrics)
+        self.metrics = batch_metrics(metrics)
         self._amp = amp
         self._differentiate = differentiate
         self._device = next(module.parameters()).device.type
@@ -109,6 +110,8 @@ def evaluate(
         OptionsError: if a user's step does not return the same entries for all batches.
     """
     loss = get_loss(loss)
+    accumulators = MetricAccumulators(metrics, loss)
+    metrics = batch_metrics(metrics)
     names = ("loss", *(metric.name for metric in metrics))
     sums: Tensor | None = None
     total_weight = 0.0
@@ -119,6 +122,7 @@ def evaluate(
             result = loss.step(module, x, y, validates=True)
             weight = _weight_of(result, x, y, *samples)
             total_weight += weight
+            accumulators.update(result.output, result.labels)
             if result.loss is None and isinstance(loss, WeightedLoss):
                 _, totals = loss.measure(result.output, result.labels, metrics)
                 if sums is None:
@@ -135,7 +139,7 @@ def evaluate(
             _add_sums(sums, value, result, metrics, further, weight)
     if sums is None or not (total_weight or has_weight):
         raise DataError("there is no sample to evaluate: check the list of validation files (--val-data)")
-    return compute_means(names, sums.tolist(), total_weight)
+    return compute_means(names, sums.tolist(), total_weight) | accumulators.compute()
 
 
 def predict_batch(module: nn.Module, batch: Any, input_names: Sequence[str] = ()) -> Any:
@@ -157,7 +161,7 @@ def predict_batch(module: nn.Module, batch: Any, input_names: Sequence[str] = ()
 
 def sum_names(loss: Loss, metrics: Sequence[Metric]) -> tuple[str, ...]:
     """The names of the sums that each training batch adds to: "loss", the metrics, a step's numbers, any weights."""
-    return loss.sum_names(("loss", *(metric.name for metric in metrics), *loss.step.names))
+    return loss.sum_names(("loss", *(metric.name for metric in batch_metrics(metrics)), *loss.step.names))
 
 
 def enter_training_mode(module: nn.Module) -> None:

@@ -13,10 +13,10 @@ from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
 from nnlo.model.label_weights import LabelForm, Weighting
-from nnlo.model.labels import Tensors, pair_outputs
+from nnlo.model.labels import Tensors, first_tensor, pair_outputs
 from nnlo.model.losses import Loss
 from nnlo.model.metric_sums import weighted_sum_names
-from nnlo.model.metrics import METRICS, CustomMetric, Metric
+from nnlo.model.metrics import METRICS, CustomMetric, Metric, ObjectMetric
 
 #: A weighted sum and the total weight that divides it, both float64 scalars.
 _Term = tuple[Tensor, Tensor]
@@ -51,6 +51,10 @@ class WeightedLoss(Loss, ABC):
     @abstractmethod
     def plain_labels(self, output: Tensors, target: Tensors) -> Tensors:
         """The labels as the checks of labels expect them: without sample weights, and valid where they are ignored."""
+
+    @abstractmethod
+    def weighted_labels(self, output: Tensors, target: Tensors) -> tuple[Tensor, Tensor | None]:
+        """The plain labels of the first output, and their weights in metrics; None if all count the same."""
 
     @abstractmethod
     def measure(self, output: Tensors, target: Tensors, metrics: Sequence[Metric]) -> tuple[Tensor, Tensor]:
@@ -89,6 +93,13 @@ class LabelWeightedLoss(WeightedLoss):
     def plain_labels(self, output: Tensors, target: Tensors) -> Tensors:
         labels, _ = self.weighting.split(target)
         return [form.valid_labels(array) for form, array in zip(self.forms(output, target), labels, strict=True)]
+
+    def weighted_labels(self, output: Tensors, target: Tensors) -> tuple[Tensor, Tensor | None]:
+        (stored, *_), samples = self.weighting.split(target)
+        form = self.forms(output, target)[0]
+        class_weights = (self._scales[0] if self._scales else self._default_scale).class_weights
+        class_weights = None if class_weights is None else class_weights.to(stored.device, torch.float64)
+        return form.valid_labels(stored), form.weights(stored, samples, class_weights, torch.float64)
 
     def measure(self, output: Tensors, target: Tensors, metrics: Sequence[Metric]) -> tuple[Tensor, Tensor]:
         assert self.labels is not None
@@ -138,6 +149,11 @@ class ModuleWeightedLoss(WeightedLoss):
             return target
         return target.masked_fill(target.long() == self.function.ignore_index, 0)
 
+    def weighted_labels(self, output: Tensors, target: Tensors) -> tuple[Tensor, Tensor | None]:
+        stored = first_tensor(target)
+        counts = None if stored.is_floating_point() else (stored.long() != self.function.ignore_index).unsqueeze(1)
+        return first_tensor(self.plain_labels(output, stored)), counts
+
     def measure(self, output: Tensors, target: Tensors, metrics: Sequence[Metric]) -> tuple[Tensor, Tensor]:
         value = self.function(output, target)
         assert isinstance(output, Tensor)
@@ -182,7 +198,7 @@ def apply_weighting(loss: Loss, metrics: Sequence[Metric], weighting: Weighting)
             "such as categorical_crossentropy or mse"
         )
     for metric in metrics:
-        if isinstance(metric, CustomMetric):
+        if isinstance(metric, (CustomMetric, ObjectMetric)):
             raise OptionsError(
                 f"{weighting.flags}: metric '{metric.name}' gives a mean that cannot be weighted: choose --metrics "
                 f"from {', '.join(METRICS)}"

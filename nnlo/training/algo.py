@@ -10,10 +10,10 @@ from nnlo.algos import MODES, Algorithm, Mode
 from nnlo.errors import OptionsError
 from nnlo.model import get_amp, get_loss, get_metrics
 from nnlo.model.batch_step import StepFunction
-from nnlo.model.user_code import check_name
 from nnlo.optim import NO_CLIP, OPTIMIZERS, Clip, OptimizerSpec
 from nnlo.options import Options, fields_of, flag_of
 from nnlo.training.config.core import OptimizerArguments, TrainingArguments
+from nnlo.training.metric_monitor import custom_modes
 
 DEFAULT_OPTIMIZER = "sgd"
 
@@ -26,7 +26,8 @@ class Algo:
         mode: The algorithm, by name.
         loss: A Keras name, a class of torch.nn, "module:callable" or a function of (output, labels). By default the
             `loss` of the model's output or, if it has none, "categorical_crossentropy".
-        metrics: Names of metrics, or "module:callable"; accuracy by default if the loss is for classification.
+        metrics: Names, "module:callable", functions of (output, labels), or objects with `update`, `compute` and
+            `reset`; as a dict, by their names in the history. Accuracy by default if the loss is for classification.
         step: A function of (model, batch) in place of `loss(model(x), y)`. It returns the loss, or a dict with "loss",
             further numbers to record and, optionally, "samples", the batch's weight in means.
         validation_step: The same for validation; by default, that of training is used.
@@ -50,7 +51,7 @@ class Algo:
         *,
         mode: str = TrainingArguments.mode,
         loss: str | Callable[..., Any] | None = None,
-        metrics: Sequence[str] | None = None,
+        metrics: Sequence[Any] | Mapping[str, Any] | None = None,
         step: StepFunction | None = None,
         validation_step: StepFunction | None = None,
         validate_every: int | None = None,
@@ -70,14 +71,11 @@ class Algo:
                 **{name: options.pop(name) for name in names if name in options}
             )
         self.mode_options = mode_options
-        if isinstance(metrics, str):
-            raise OptionsError(f"metrics must be a list of names: give ['{metrics}']")
-        if callable(metrics):
-            check_name("metrics", metrics)
         self.loss = get_loss(loss)
         self.loss = self.loss.with_step(replace(self.loss.step, training=step, validation=validation_step))
         self.has_default_metrics = metrics is None
-        self.metrics = get_metrics(("acc",) if metrics is None and self.loss.classifies else metrics or (), self.loss)
+        default_metrics = ("acc",) if self.loss.classifies else ()
+        self.metrics = get_metrics(default_metrics if metrics is None else metrics, self.loss)
         self.validate_every = validate_every
         self.algorithm: Algorithm = mode_spec.build(self.mode_options)
         self.amp = get_amp(amp)
@@ -114,6 +112,7 @@ class Algo:
             **self.mode_options.recorded(),
             "loss": self.loss.name,
             "metrics": [metric.name for metric in self.metrics],
+            **({"metric_modes": modes} if (modes := custom_modes(self.metrics)) else {}),
             "validate_every": self.validate_every,
             "amp": self.amp and str(self.amp).removeprefix("torch."),
             "optimizer": optimizer and {"name": optimizer.name, **optimizer.settings, "fused": optimizer.fused},

@@ -19,6 +19,7 @@ from nnlo.data.partition import DataSplit
 from nnlo.errors import OptionsError
 from nnlo.model import Loss, Metric, ModelBuilder
 from nnlo.model.metric_sums import weight_index
+from nnlo.model.metrics import batch_metrics
 from nnlo.model.step import sum_names
 from nnlo.optim import OptimizerSpec, ParameterGroup, Schedule
 from nnlo.tensors.flat import Layout
@@ -137,7 +138,7 @@ class Job:
     @property
     def metric_names(self) -> tuple[str, ...]:
         """The names of what is reported, and what users may monitor: "loss", the metrics and a step's numbers."""
-        return ("loss", *(metric.name for metric in self.metrics), *self.loss.step.names)
+        return ("loss", *(metric.name for metric in batch_metrics(self.metrics)), *self.loss.step.names)
 
     @property
     def validation_names(self) -> tuple[str, ...]:

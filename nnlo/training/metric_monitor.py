@@ -8,9 +8,11 @@ from dataclasses import dataclass
 
 from nnlo.errors import OptionsError
 from nnlo.model import METRICS, Metric
+from nnlo.model.batch_step import Step
 from nnlo.model.metrics import DatasetMetric, batch_metrics
 
 _MODES = ("min", "max")
+_DEFAULT_STEP = Step()
 
 
 class MeasuredNames(list[str]):
@@ -19,16 +21,17 @@ class MeasuredNames(list[str]):
     Args:
         metrics: The run's metrics.
         validates: Whether it has validation data.
+        step: Its step, whose further numbers are measured too.
 
     Attributes:
         metrics: The metrics, by their names without val_.
     """
 
-    def __init__(self, metrics: Sequence[Metric], validates: bool) -> None:
+    def __init__(self, metrics: Sequence[Metric], validates: bool, step: Step = _DEFAULT_STEP) -> None:
         self.metrics = {metric.name: metric for metric in metrics}
-        super().__init__(["loss", *(metric.name for metric in batch_metrics(metrics))])
+        super().__init__(["loss", *(metric.name for metric in batch_metrics(metrics)), *step.names])
         if validates:
-            self.extend(f"val_{name}" for name in ("loss", *self.metrics))
+            self.extend(f"val_{name}" for name in ("loss", *self.metrics, *step.validation_names))
 
 
 @dataclass(frozen=True)

@@ -24,7 +24,7 @@ from nnlo.training.checkpoint.serialize import Tree, serialize
 from nnlo.training.checkpoint.store import CheckpointDraft, CheckpointStore
 from nnlo.training.history import History
 from nnlo.training.job import Job
-from nnlo.training.metric_monitor import MetricMonitor, make_monitor
+from nnlo.training.metric_monitor import MeasuredNames, MetricMonitor, make_monitor
 from nnlo.version import __version__
 
 
@@ -307,4 +307,4 @@ def keep_best_monitor(job: Job, context: RankContext) -> MetricMonitor | None:
 
 def measured_names(job: Job, context: RankContext) -> list[str]:
     """The names of the losses and metrics that are measured, as in histories."""
-    return [*job.metric_names, *(f"val_{name}" for name in job.validation_names if context.val_data)]
+    return MeasuredNames(job.metrics, context.val_data is not None, job.loss.step)

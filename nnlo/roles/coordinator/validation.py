@@ -19,6 +19,7 @@ from nnlo.comm.base import Task, Transport, Waitable
 from nnlo.data.loader import BatchLoader
 from nnlo.logs import LOG
 from nnlo.model import Loss, Metric, Replica, evaluate
+from nnlo.model.metrics import DatasetMetric
 from nnlo.roles.context import RankContext
 from nnlo.roles.sync_points import SyncPointSchedule
 from nnlo.runtime.rng import has_random_draws, isolated_rng
@@ -87,6 +88,8 @@ class Validator:
         loaders = [loader for loader in (val_loader, train_loader) if loader is not None]
         if loaders:
             self.copy_objects()
+        elif unmeasured := [metric.name for metric in metrics if isinstance(metric, DatasetMetric)]:
+            LOG.warning("only validation measures %s: give --val-data or --train-split", ", ".join(unmeasured))
         self._draws = any(
             loader.draws_random_numbers or has_random_draws(partial(self._probe, loader)) for loader in loaders
         )

@@ -8,7 +8,7 @@ from nnlo import Algo, MPIManager
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.model.losses import get_loss
-from nnlo.model.metrics import METRICS, get_metric, get_metrics
+from nnlo.model.metrics import METRICS, batch_metrics, get_metric, get_metrics
 from tests.support.jobs import Built, Rows
 
 torch.set_num_threads(1)
@@ -62,7 +62,7 @@ def test_labels_of_several_classes_are_refused_in_every_batch():
     onehot = torch.tensor([[1, 0, 0], [0, 1, 0]])
     assert get_metric("acc")(torch.eye(3)[:2], onehot) == 2
     with pytest.raises(
-        OptionsError, match=r"not one-hot: .*; choose other --metrics: binary_acc, .* \(metric 'acc'\)$"
+        OptionsError, match=r"not one-hot: .*; choose other --metrics: auc, binary_acc, .* \(metric 'acc'\)$"
     ):
         get_metric("acc")(torch.eye(3)[:2], torch.tensor([[1, 1, 0], [0, 1, 0]]))
 
@@ -96,7 +96,7 @@ def test_errors_sum_each_samples_mean():
     assert get_metric("mse")(torch.tensor([[2.0], [3.0]]), torch.tensor([0.0, 0.0])) == 13.0
 
 
-@pytest.mark.parametrize("name", list(METRICS))
+@pytest.mark.parametrize("name", [metric.name for metric in batch_metrics(METRICS[name] for name in METRICS)])
 def test_every_metric_adds_up_over_batches(name):
     """On dyadic numbers: exactly."""
     metric = get_metric(name)

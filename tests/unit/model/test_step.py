@@ -234,14 +234,14 @@ def test_top5_of_five_classes_is_refused():
     check_fit(nn.Linear(6, 6), X, labels, CE, metrics)
     message = refusal(nn.Linear(6, 5), X, labels, CE, metrics)
     said = "of 5 classes, the right one is always among the best 5"
-    others = "acc, binary_acc, mae, mse or module:function"
+    others = "acc, auc, binary_acc, f1, mae, mse or module:function"
     assert message == f"{said}; choose other --metrics: {others} (metric 'top5')"
 
 
 def test_a_metric_that_does_not_fit_is_named():
     message = refusal(nn.Linear(6, 1), X, torch.tensor([0.5, 7.0]), get_loss("mse"), [get_metric("acc")])
     assert message.startswith("labels (2,) of a single output are not 0 or 1")
-    assert "; choose other --metrics: binary_acc, " in message and "--loss" not in message
+    assert "; choose other --metrics: auc, binary_acc, " in message and "--loss" not in message
     assert "(metric 'top5')" in refusal(nn.Linear(6, 1), X, torch.zeros(2), get_loss("mse"), [get_metric("top5")])
 
 
