@@ -89,7 +89,7 @@ def model_defaults(command_line: Command, source: ModelSource) -> Values:
     defaults = command_line.checked(source.defaults, origin)
     if forbidden := sorted(defaults.keys() - model_option_names()):
         raise OptionsError(f"{origin}: {flag_of(forbidden[0])} is for the command line alone: drop it there")
-    if source.get_optimizer is None:
+    if source.get_hook("get_optimizer") is None:
         return defaults
     unread = (*_OPTIMIZER_SETTINGS, "weight_decay", "worker_optimizer_params", "elastic_lr", "elastic_momentum")
     kept = {name: value for name, value in defaults.items() if name not in unread}
@@ -114,7 +114,7 @@ def resolve_layers(
     """
     of_model = model_defaults(command_line, source)
     mode = build_options(TrainingArguments, user_options, dataset_defaults, of_model).mode
-    own_optimizer = {"optimizer": MODEL_OPTIMIZER} if source.get_optimizer else {}
+    own_optimizer = {"optimizer": MODEL_OPTIMIZER} if source.get_hook("get_optimizer") else {}
     of_mode = mode_defaults(mode, {**own_optimizer, **user_options})
     of_model = drop_other_optimizer_defaults(of_model, {**of_mode, **user_options})
     defaults = drop_conflicting_defaults(mode, {**of_model, **dataset_defaults, **of_mode}, user_options)
