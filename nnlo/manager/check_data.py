@@ -17,6 +17,7 @@ from nnlo.comm.base import Transport
 from nnlo.data.base import Arrays, Data, count_rows
 from nnlo.data.buffer import map_arrays
 from nnlo.data.check import ArrayStats, CheckReport, check_file, check_generator
+from nnlo.data.datasets import DatasetData
 from nnlo.data.loader import Batch, as_batch
 from nnlo.data.partition import labels_to_classes, parse_classes
 from nnlo.data.plan import ProbeBatch
@@ -74,7 +75,7 @@ async def _check_list(
     checker: _ModelFitCheck,
 ) -> list[CheckReport]:
     """A report on each file of one list, or on each worker's generator."""
-    if data.makes_batches:
+    if data.makes_batches or isinstance(data, DatasetData):
         return await _check_generators(transport, topology, data, files, checker)
     summaries = await inspect_files(transport, data, files, flag)
     originals = dict(zip(files, names, strict=True))
@@ -98,7 +99,9 @@ def _check_file(
         return CheckReport(name, summary.samples, fault=fault)
     if not summary.samples:
         return CheckReport(name)
-    report = check_file(data, file, name, partial(checker, schema=data.schema, names=data.feature_names), checker.dtype)
+    report = check_file(
+        data, file, name, partial(checker, schema=data.schema, names=data.list_feature_members()), checker.dtype
+    )
     report.misfit = "; ".join(filter(None, [*summary.layout.unwritten, report.misfit]))
     return report
 

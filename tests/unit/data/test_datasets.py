@@ -181,7 +181,9 @@ def test_a_simulation_may_differ_between_workers_but_not_a_shuffle_with_noise():
 def test_checking_a_dataset():
     def check(x):
         data = TensorDataset(x, Y)
-        return nnlo.MPIManager(VirtualWorld(3), data, nnlo.Algo("sgd"), Builder(), 1, None, None, output=None).check_data()
+        return nnlo.MPIManager(
+            VirtualWorld(3), data, nnlo.Algo("sgd"), Builder(), 1, None, None, output=None
+        ).check_data()
 
     assert check(X)[0] == f"--train-data: {SAMPLES} samples"
     with pytest.raises(DataError, match="1 of 1"):
