@@ -272,6 +272,8 @@ def get_loss(spec: str | Callable[..., Any] | None) -> Loss:
         return replace(LOSSES[DEFAULT_LOSS], step=Step(prefers_model_loss=True))
     if callable(spec):
         name = getattr(spec, "__name__", type(spec).__name__)
+        if spec in (F.cross_entropy, F.nll_loss):  # as objects, they tell which labels their means are over
+            spec = nn.CrossEntropyLoss if spec is F.cross_entropy else nn.NLLLoss
         with user_code(f"loss '{name}'"):
             return _from_function(name, spec() if isinstance(spec, type) else spec)
     if not isinstance(spec, str):
@@ -290,7 +292,7 @@ def _from_function(name: str, function: Callable[..., Tensor]) -> Loss:
     """A user's function, which gets output and labels unchanged; one of torch's own can only mean the logits."""
     kind = next((kind for kind, cls in torch_losses().items() if isinstance(function, cls)), None)
     threshold = _from_torch(kind).threshold if kind else 0.5 if function is F.binary_cross_entropy else 0.0
-    step = Step(takes_logits=getattr(function, "__module__", "").startswith("torch.nn."))
+    step = Step(takes_logits=str(getattr(function, "__module__", "")).startswith("torch.nn."))
     return Loss(name, _require_no_parameters(name, function), None, threshold=threshold, step=step)
 
 

@@ -127,8 +127,8 @@ class LabelWeightedLoss(WeightedLoss):
 class ModuleWeightedLoss(WeightedLoss):
     """A user's instance of CrossEntropyLoss or NLLLoss, which divides by the total weight of the batch's labels.
 
-    It trains as it does in torch. Its `weight` is that of the loss alone; its `ignore_index` holds for the named
-    metrics too.
+    It trains as torch does on the joined batch. Its `weight` is that of the loss alone; its `ignore_index` holds
+    for the named metrics too.
     """
 
     function: nn.CrossEntropyLoss | nn.NLLLoss
@@ -158,6 +158,9 @@ class ModuleWeightedLoss(WeightedLoss):
         value = self.function(output, target)
         assert isinstance(output, Tensor)
         assert isinstance(target, Tensor)
+        is_plain = not metrics and self.function.weight is None and target.is_cpu and target.dtype is torch.int64
+        if is_plain and (count := int((target != self.function.ignore_index).sum())):  # far fewer calls of torch
+            return value, torch.tensor([value.item() * count, count], dtype=torch.float64)
         samples = torch.tensor(len(target), dtype=torch.float64, device=target.device)
         labels = self.plain_labels(output, target)
         assert isinstance(labels, Tensor)

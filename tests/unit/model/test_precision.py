@@ -53,7 +53,7 @@ class Overflowing:
     def __init__(self, gradient: Tensor, size: float, limit: float, loss: float = 1.0) -> None:
         self.gradient, self.size, self.limit, self.loss, self.scales = gradient, size, limit, loss, []  # type: ignore[var-annotated]
 
-    def __call__(self, x: Any, y: Any, sums: Tensor, scale: float) -> Tensor:
+    def __call__(self, x: Any, y: Any, sums: Tensor, scale: float, samples: int | None) -> Tensor:
         self.scales.append(scale)
         found = scale * self.size
         self.gradient.add_(found if found < self.limit else math.inf)

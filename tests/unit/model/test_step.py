@@ -262,7 +262,7 @@ class Odd(nn.Module):
         return self.answer
 
 
-@pytest.mark.parametrize("answer", [{"logits": X}, [X, "text"], [], None])
+@pytest.mark.parametrize("answer", [{"scores": X}, [X, "text"], [], None])
 def test_a_model_that_returns_no_tensors(answer):
     message = refusal(Odd(answer), X, torch.tensor([0, 1]), CE)
     assert message.startswith(f"the model returns {type(answer).__name__}: ")
