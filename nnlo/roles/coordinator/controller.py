@@ -171,16 +171,16 @@ class TrainingController:
             self._check_published()
         self._fingerprint = ModelFingerprint(self._context.module)
         yield
-        self.check_model()
+        self._check_model()
         self.publish()
 
     def check_callbacks(self) -> None:
         """Raises TrainingError if `on_train_batch_end` has changed something that has not taken effect."""
         if self._fingerprint is not None:
             self._check_published()
-            self.check_model()
+            self._check_model()
 
-    def check_model(self) -> None:
+    def _check_model(self) -> None:
         """Raises TrainingError if the model has changed since callbacks were last followed."""
         assert self._fingerprint is not None
         fingerprint = ModelFingerprint(self._context.module)
@@ -238,13 +238,16 @@ class TrainingController:
             settings = {name: _plain(group[name]) for name in initial}
             changed = {name: value for name, value in settings.items() if name in published or value != initial[name]}
             for name, value in changed.items():
-                self._check_setting(name, value, initial[name])
+                self._check_setting(name, value, is_new=not initial[name] and name not in published)
             has_changed |= bool(changed)
-            groups.append({"lr": settings["lr"], **changed})
+            groups.append({"lr": settings.get("lr"), **changed})
+        if has_changed and any(group["lr"] is None for group in groups):
+            raise TrainingError("a scheduler or a callback cannot change an optimizer whose groups have no 'lr'")
         return tuple(groups) if has_changed else ()
 
-    def _check_setting(self, name: str, value: Any, initial: Any) -> None:
+    def _check_setting(self, name: str, value: Any, is_new: bool) -> None:
         numbers = value if isinstance(value, tuple) else (value,)
+        is_shared = self._context.plan.backend is Backend.SHARED_MEMORY
         fault = None
         if not all(isinstance(number, float) and 0 <= number < math.inf for number in numbers):
             fault = "only numbers can be changed, to values that are finite and not negative"
@@ -252,8 +255,8 @@ class TrainingController:
             fault = "this --mode has no optimizer of torch's, so only lr can be changed"
         elif self._job.torch_optimizer is None and math.isnan(self._job.algorithm.rate):
             fault = "this --mode has no learning rate"
-        elif name == "momentum" and not initial and self._context.plan.backend is Backend.SHARED_MEMORY:
-            fault = "start with a momentum above 0, or give --transport mpi"
+        elif name == "momentum" and is_new and (is_shared or self._lr_samples()):
+            fault = "give the optimizer a momentum above 0 from the start"
         if fault:
             raise TrainingError(f"a scheduler or a callback has set the optimizer's {name} to {value!r}: {fault}")
 
@@ -266,11 +269,10 @@ class TrainingController:
                 "trainable, and freeze it in on_train_begin"
             )
         frozen = tuple((slot.offset, slot.offset + slot.size) for slot in slots if slot.name not in trainable)
-        algorithm = self._job.algorithm
-        if frozen and not (algorithm.keeps_missing or (algorithm.codec and algorithm.sends_gradient)):
+        if frozen and not self._job.algorithm.keeps_missing:
             raise TrainingError(
-                "a callback has frozen parameters, which this --mode cannot do during training: freeze them when the "
-                "model is built, or choose downpour, allreduce, local, easgd or dsgd"
+                "a callback has frozen parameters, which this --mode or --compress cannot do during training: freeze "
+                "them when the model is built, or choose downpour, allreduce, local, easgd or dsgd, uncompressed"
             )
         return frozen
 
@@ -281,7 +283,7 @@ class TrainingController:
         names = [slot.name for slot in self._context.layout.parameters]
         return {
             "groups": list(self.control.groups),
-            "initial_lrs": [group["lr"] for group in self._initial],
+            "initial_lrs": [group.get("lr") for group in self._initial],
             "frozen": [name for name in names if not self._parameters[name].requires_grad],
             "scheduler": None if self._scheduler is None else self._scheduler.state_dict(),
             "applied_lr": self.applied_lr,

@@ -175,7 +175,7 @@ class PeerCoordinator(Coordinator):
 
     def _record_round(self, stats: list[RoundStats], flags: int) -> None:
         by_peer = dict(zip(self._workers, stats, strict=True))
-        self._learning_rate = self._base_lr * self.controller.begin_step(self._lr_samples())
+        lr_samples = self._lr_samples()
         self._rounds += 1
         self.samples_done += sum(worker.samples + worker.non_finite + worker.unread for worker in stats)
         self.batches_done += sum(worker.batches for worker in stats)
@@ -195,6 +195,7 @@ class PeerCoordinator(Coordinator):
                 self.recorder.record_received(peer, worker.bytes_up)
                 self.recorder.record_sent(peer, worker.bytes_down)
         if samples and not dropped:
+            self._learning_rate = self._base_lr * self.controller.begin_step(lr_samples)
             self._update_filter.record_finite()
             updates = [self._as_update(peer, by_peer[peer]) for peer in samples]
             self._step_recorder.record(updates, self._steps, self.samples_done)
