@@ -11,7 +11,9 @@ from types import ModuleType
 from typing import Any
 
 from torch import Tensor, nn
+from torch.nn.parameter import UninitializedBuffer, is_lazy
 
+from nnlo.algos import MODES
 from nnlo.cli.predict import open_inputs, prediction_world
 from nnlo.cli.resolve import ResolvedConfig, Values, build_manager, command
 from nnlo.comm import world_comm
@@ -29,7 +31,14 @@ from nnlo.optim import name_optimizer
 from nnlo.options import build_options
 from nnlo.runtime.launcher import is_launched, launched_rank
 from nnlo.training.callbacks import Callback
-from nnlo.training.config.core import DataArguments, OutputArguments
+from nnlo.training.config.core import (
+    DataArguments,
+    OptimizerArguments,
+    OutputArguments,
+    TrainingArguments,
+    optimizer_settings,
+    option_names,
+)
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.history import History
@@ -93,6 +102,8 @@ def fit(
     optimizers = _pop_objects(options, ("optimizer", "worker_optimizer"))
     command_line = command()
     options = command_line.checked(options) | {name: name_optimizer(value) for name, value in optimizers.items()}
+    if optimizers.keys() == {"optimizer"}:
+        _give_optimizer_to_workers(options)
     if options.keys() & {"log_level", "log_file"}:
         output = build_options(OutputArguments, options)
         configure_logging(output.level, output.log_file, launched_rank())
@@ -171,7 +182,20 @@ def _choose_comm(comm: Any) -> Any:
 def _copy_model(model: nn.Module) -> nn.Module:
     """Ranks move the parameters of their models into memory that lasts only as long as the training."""
     with user_code("fit() trains a copy of the model, and copy.deepcopy(model) fails"):
-        return copy.deepcopy(model).cpu()
+        lazy = {id(buffer): UninitializedBuffer(dtype=buffer.dtype) for buffer in model.buffers() if is_lazy(buffer)}
+        return copy.deepcopy(model, lazy).cpu()  # torch cannot copy those buffers
+
+
+def _give_optimizer_to_workers(options: dict[str, Any]) -> None:
+    """In a mode whose workers have the only optimizer, `optimizer` and its settings stand for theirs, as in `Algo`."""
+    mode = MODES[options.get("mode", TrainingArguments.mode)]
+    if mode.needs_optimizer or "worker_optimizer" in options or "worker_optimizer" not in option_names(mode.options):
+        return
+    settings = optimizer_settings(build_options(OptimizerArguments, options))
+    for name in ("lr", "momentum", "weight_decay", "optimizer_params"):
+        options.pop(name, None)
+    options["worker_optimizer"] = options.pop("optimizer")
+    options["worker_optimizer_params"] = settings | options.get("worker_optimizer_params", {})
 
 
 def _pop_objects(options: dict[str, Any], names: Collection[str]) -> dict[str, Any]:

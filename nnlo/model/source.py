@@ -17,6 +17,7 @@ from torch import nn
 from nnlo.errors import OptionsError
 from nnlo.model.user_code import find_running_script, load_file, user_code
 from nnlo.registry import closest_names
+from nnlo.tensors.structure import is_array
 
 HOOKS = ("training_step", "validation_step", "get_optimizer", "get_scheduler")
 
@@ -123,10 +124,12 @@ class ModelSource:
         """The training and the validation data of get_datasets(), the latter perhaps None. Raises OptionsError."""
         result = self._call_optional("get_datasets")
         train, val = result if isinstance(result, (tuple, list)) and len(result) == 2 else (result, None)
-        if train is None or hasattr(train, "shape") or hasattr(val, "shape"):
+        if train is None:
+            raise OptionsError(f"{self._description}: the training data are None: give a Dataset, arrays or HDF5 files")
+        if is_array(train) and is_array(val) and train.shape[1:] != val.shape[1:]:
             raise OptionsError(
-                f"{self._description}: the training data and the validation data must each be a Dataset, a DataLoader, "
-                "HDF5 files or a pair of arrays: give (x, y), or TensorDataset(x) for no labels"
+                f"{self._description}: two arrays count as training and validation data, but their rows differ: for "
+                "inputs and labels, give (x, y) as the training data"
             )
         return train, val
 

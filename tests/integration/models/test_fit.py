@@ -67,6 +67,13 @@ def test_a_loader_gives_the_batch_size_unless_the_option_does(options, batch):
     assert history["arguments"]["batch"] == batch
 
 
+@pytest.mark.parametrize("mode", ["easgd", "local"])
+def test_an_optimizer_class_becomes_that_of_the_workers(mode):
+    history = nnlo.fit(nn.Linear(5, 3), (X, Y), mode=mode, **QUIET | {"optimizer": torch.optim.AdamW, "lr": 0.03})
+    assert history["arguments"]["worker_optimizer"].lower().endswith("adamw")
+    assert history["epochs"][0]["lr"] == 0.03
+
+
 def test_files_are_written_if_asked_for(tmp_path, monkeypatch):
     monkeypatch.setattr("nnlo.training.io.files.draw_curves", lambda history, path: False)
     model = nn.Linear(5, 3)

@@ -98,7 +98,14 @@ def test_the_weights_are_those_of_a_plain_loop(workload, way):
 @pytest.mark.parametrize("mode", ["downpour", "local", "dsgd"])
 def test_other_modes_lower_the_loss(workload, mode):
     before = loss_of(workload)
-    optimizer = {} if mode == "dsgd" else {"optimizer": workload.optimizer}
-    history = train(workload.model, workload.samples, workload.collate, 2, mode=mode, **optimizer, **workload.arguments)
+    history = train(
+        workload.model,
+        workload.samples,
+        workload.collate,
+        2,
+        mode=mode,
+        optimizer=workload.optimizer,
+        **workload.arguments,
+    )
     assert history["epochs"][-1]["samples"] == SAMPLES * EPOCHS
     assert loss_of(workload) < before
