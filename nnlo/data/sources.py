@@ -17,7 +17,7 @@ from torch.utils.data import (
 )
 
 from nnlo.data.base import Data, is_pair
-from nnlo.data.datasets import ArrayDataset, DatasetData, IterableData
+from nnlo.data.datasets.wrappers import ArrayDataset, DatasetData, IterableData
 from nnlo.data.h5 import H5Data
 from nnlo.errors import OptionsError
 from nnlo.tensors.structure import is_array, list_arrays

@@ -17,7 +17,7 @@ from nnlo.comm.base import Transport
 from nnlo.data.base import Arrays, Data, count_rows
 from nnlo.data.buffer import map_arrays
 from nnlo.data.check import ArrayStats, CheckReport, check_file, check_generator
-from nnlo.data.datasets import DatasetData
+from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.loader import Batch, as_batch
 from nnlo.data.partition import labels_to_classes, parse_classes
 from nnlo.data.plan import ProbeBatch

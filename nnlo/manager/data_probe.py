@@ -15,7 +15,7 @@ import numpy as np
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import Data, count_batch, split_batch
-from nnlo.data.datasets import DatasetData, rows_of
+from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.hdf5.missing import MissingDatasetError, common_missing_error
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import adopt_batch

@@ -12,8 +12,8 @@ from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.balance import has_simple_labels, label_skew, read_label_groups
 from nnlo.data.base import Data
-from nnlo.data.dataset_loader import DatasetLoader, DatasetOrder, count_epoch
-from nnlo.data.datasets import DatasetData, rows_of
+from nnlo.data.datasets.loader import DatasetLoader, DatasetOrder, count_epoch
+from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.fold import Fold
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import IndexedLoader

@@ -19,7 +19,7 @@ import nnlo
 from nnlo.comm.costs import Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data import as_data
-from nnlo.data.dataset_loader import DatasetLoader, DatasetOrder
+from nnlo.data.datasets.loader import DatasetLoader, DatasetOrder
 from nnlo.data.fold import Fold
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import GeneratorLoader

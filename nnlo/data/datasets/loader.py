@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 from nnlo.data.base import split_batch
-from nnlo.data.datasets import DatasetData, Rows, rows_of
+from nnlo.data.datasets.wrappers import DatasetData, Rows, rows_of
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import Batch, BatchLoader, PendingBatch, Submit, adopt_batch, as_batch, mix_seed
 from nnlo.data.scheduler import BatchSpan

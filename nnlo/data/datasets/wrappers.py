@@ -16,8 +16,8 @@ from torch.utils.data import DataLoader, Subset, TensorDataset, default_collate
 
 from nnlo.data.base import Arrays, Data, Span, concatenate, is_pair, split_batch
 from nnlo.data.buffer import map_arrays
+from nnlo.data.datasets.processes import LoaderProcesses, set_worker_info
 from nnlo.data.loader import iterate_isolated
-from nnlo.data.processes import LoaderProcesses, set_worker_info
 from nnlo.errors import DataError
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.structure import is_array, list_arrays, map_leaves
