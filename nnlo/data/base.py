@@ -144,6 +144,8 @@ class Data:
         needs_labels = self.has_sample_weights or self.class_weights is not None or self.ignore_label is not None
         for batch in batches:
             x, y = split_batch(batch)
+            if y is None and not self.keeps_types and _is_named_pair(batch):
+                x, y = batch
             if y is None and (needs_labels or not (self.keeps_types or hasattr(x, "to") or list_arrays(x))):
                 x, y = check_pair(source, batch)
             self._check_weights(source, y)
@@ -265,6 +267,11 @@ def is_pair(batch: Any) -> bool:
     sides = [side if type(side) in (tuple, list) else [side] for side in batch]
     lengths = {_count_array_rows(array) for side in sides for array in side}
     return all(sides) and len(lengths) == 1 and None not in lengths
+
+
+def _is_named_pair(batch: Any) -> bool:
+    """Whether a batch is a pair if named tuples are taken for plain ones."""
+    return isinstance(batch, (tuple, list)) and is_pair([as_list(side) for side in batch])
 
 
 def _count_array_rows(array: Any) -> int | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import subprocess
 import sys
-from collections import Counter
+from collections import Counter, namedtuple
 
 import numpy as np
 import psutil
@@ -282,6 +282,8 @@ def test_a_generator_may_yield_any_structure():
     reused += 1
     torch.testing.assert_close(first.x, {"x": torch.zeros(3)})
     assert (first.y, first.samples, second.y, second.samples) == (None, 3, None, 2)
+    named = GeneratorLoader(Given([namedtuple("Pair", "x y")(X, Y)]), torch.float32).read(0, 0)
+    torch.testing.assert_close((named.x, named.y), (X, Y))
     with pytest.raises(DataError, match="gives int instead of a pair"):
         GeneratorLoader(Given([1]), torch.float32).read(0, 0)
 
