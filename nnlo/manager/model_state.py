@@ -92,7 +92,7 @@ def _find_flag_losing_mutations(job: Job, plan: ExchangePlan) -> str:
     flags = {
         "--n-processes": job.topology.processes > 1,
         "--local-lr": plan.sends_gradient and getattr(getattr(job.algorithm, "options", None), "local_lr", 0),
-        "this --mode": plan.reply is ReplyContent.MERGED_UPDATE,
+        "this --mode": plan.reply is ReplyContent.MERGED_UPDATE or (plan.pulls_first and plan.reply_into_weights),
     }
     return next((flag for flag, used in flags.items() if used), "")
 

@@ -373,7 +373,8 @@ class FlatModel:
 
     def load(self, vector: Tensor, buffers: Tensor, counters: Tensor) -> None:
         """Load another rank's weights and buffers."""
-        self.gather(torch.empty_like(counters))  # validation may have replaced a buffer
+        self.gather(torch.empty_like(counters))  # validation may have replaced tensors
+        self._attach_mutated()
         self.vector.copy_(vector)
         self.buffers.copy_(buffers)
         self.write_counters(counters)
@@ -409,6 +410,11 @@ class FlatModel:
                     view.copy_(torch.where(changed, new, view))
             elif mutation is not None:
                 view.copy_(old)
+        self._attach_mutated()
+
+    def _attach_mutated(self) -> None:
+        """Make parameters views of the vector again, after a forward pass has assigned to their `data`."""
+        for parameter, view in self._mutated:
             if parameter.dtype == view.dtype:
                 parameter.data = view
 

@@ -20,6 +20,7 @@ from nnlo.data.loader import BatchLoader
 from nnlo.logs import LOG
 from nnlo.model import Loss, Metric, Replica, evaluate
 from nnlo.model.metrics import DatasetMetric
+from nnlo.model.state import preserve_state
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.sync_points import SyncPointSchedule
@@ -106,7 +107,8 @@ class Validator:
     def _probe(self, loader: BatchLoader) -> None:
         with suppress(Exception), warnings.catch_warnings(action="ignore"):  # a validation reports what is wrong
             batches = ((batch.x, batch.y, batch.samples) for batch in islice(loader.iter_batches(0), 1))
-            self._evaluate(self._module, batches, self._loss, self._metrics)
+            with preserve_state(self._module):
+                self._evaluate(self._module, batches, self._loss, self._metrics)
 
     def has_data(self, epoch_end: bool) -> bool:
         """Whether there is anything to evaluate at a sync point."""

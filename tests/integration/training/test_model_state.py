@@ -133,6 +133,15 @@ class Clipped(Base):
         return self.head(x)
 
 
+class Renormed(Base):
+    def build(self):
+        self.head.bias.data.zero_()
+
+    def forward(self, x):
+        self.head.weight.data = torch.renorm(self.head.weight.data, 2, 0, 0.5)
+        return self.head(x)
+
+
 class Lazy(Base):
     def build(self):
         self.first = nn.Sequential(nn.LazyLinear(8), nn.LazyBatchNorm1d())
@@ -141,7 +150,7 @@ class Lazy(Base):
         return self.head(self.first(x))
 
 
-KINDS = [Constants, Statistics, Teacher, Target, Late, Declared, Growing, Mixed, MaxNorm, Clipped, Lazy]
+KINDS = [Constants, Statistics, Teacher, Target, Late, Declared, Growing, Mixed, MaxNorm, Clipped, Renormed, Lazy]
 MODES = [
     {},
     {"synchronous": True},
@@ -149,7 +158,6 @@ MODES = [
     {"mode": "local"},
     {"mode": "easgd"},
     {"mode": "dsgd"},
-    {"mode": "gem"},
 ]
 
 
@@ -184,7 +192,7 @@ def assert_same_state(ours, theirs, tolerance=1e-5):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("options", MODES[:3], ids=str)
+@pytest.mark.parametrize("options", [{}, {"mode": "allreduce"}], ids=str)
 def test_one_worker_trains_as_a_plain_loop(kind, options):
     assert_same_state(train(kind, VirtualWorld(2), options).model, plain_loop(kind))
 
@@ -250,6 +258,22 @@ def test_a_checkpoint_with_constant_buffers_in_its_layout_resumes(tmp_path):
     assert_same_state(train(Normalised, checkpoint=tmp_path, restore="auto").model, plain_loop(Normalised))
 
 
+def test_only_training_and_validation_count_as_passes():
+    class Counting(Base):
+        def build(self):
+            self.register_buffer("passes", torch.zeros(()))
+
+        def forward(self, x):
+            self.passes += 1
+            return self.head(x)
+
+    manager = MPIManager(
+        None, Batches(BATCHES), Algo("sgd"), Built(Counting), 1, [], ["all"], val_data=Batches(BATCHES[:1]), output=None
+    )
+    manager.train()
+    assert manager.model.passes == len(BATCHES) + 1
+
+
 def lay_out(module):
     return Layout.of(module, find_state_changes(module, lambda: module(torch.from_numpy(X[:4]))))
 
@@ -291,9 +315,12 @@ def test_submodules_in_eval_mode_are_named(caplog):
     assert caplog.text.count("without dropout or new BatchNorm statistics: norm:") == 1
 
 
-def test_changes_to_parameters_that_would_be_lost_are_refused():
-    with pytest.raises(OptionsError, match=r"changes parameter 'embedding\.weight', which --local-lr would lose"):
-        train(MaxNorm, VirtualWorld(3), {"local_lr": 0.1, "sync_every": 2})
+@pytest.mark.parametrize(
+    ("options", "flag"), [({"local_lr": 0.1, "sync_every": 2}, "--local-lr"), ({"mode": "gem"}, "this --mode")]
+)
+def test_changes_to_parameters_that_would_be_lost_are_refused(options, flag):
+    with pytest.raises(OptionsError, match=rf"changes parameter 'embedding\.weight', which {flag} would lose"):
+        train(MaxNorm, VirtualWorld(3), options)
 
 
 @pytest.mark.parametrize("kind", [Constants, Mixed, Lazy])

@@ -81,10 +81,8 @@ def mixed() -> nn.Module:
     return nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2).double())
 
 
-def mixed_buffer() -> nn.Module:
-    module = normalised()
-    module[1].running_var = module[1].running_var.double()
-    return module
+def complex_parameter() -> nn.Module:
+    return nn.Linear(2, 2, dtype=torch.complex64)
 
 
 def complex_buffer() -> nn.Module:
@@ -93,14 +91,19 @@ def complex_buffer() -> nn.Module:
     return module
 
 
+@pytest.mark.parametrize(
+    ("make", "dtype", "numel", "words"),
+    [(mixed, torch.float64, 12, 0), (complex_buffer, torch.float32, 6, 2), (complex_parameter, torch.float32, 12, 0)],
+)
+def test_other_types_are_laid_out_as_real_numbers_or_bytes(make, dtype, numel, words) -> None:
+    layout = Layout.of(make())
+    assert (layout.dtype, layout.numel, sum(slot.size for slot in layout.counters)) == (dtype, numel, words)
+
+
 def tied_by_data() -> nn.Module:
     module = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
     module[1].weight.data = module[0].weight.data
     return module
-
-
-def complex_parameter() -> nn.Module:
-    return nn.Linear(2, 2, dtype=torch.complex64)
 
 
 @pytest.mark.parametrize(
@@ -109,10 +112,6 @@ def complex_parameter() -> nn.Module:
         (lambda: nn.Linear(2, 2).requires_grad_(False), "no parameter to train"),
         (nn.ReLU, "no parameter to train"),
         (lambda: nn.LazyLinear(2), "'weight' of the model has no shape yet: run one batch through it"),
-        (mixed, "'1.weight' of the model is torch.float64, others are torch.float32: use one float type"),
-        (mixed_buffer, "'1.running_var' of the model is torch.float64, others are torch.float32"),
-        (complex_parameter, "'weight' of the model is torch.complex64"),
-        (complex_buffer, "'phase' of the model is torch.complex64"),
         (tied_by_data, "'0.weight' and '1.weight' of the model share memory: to tie them, assign the parameter"),
     ],
 )
