@@ -207,9 +207,7 @@ def check_gradient(module: nn.Module, x: Any, y: Any, loss: Loss) -> None:
     A model may do without one in eval mode, so it is tried again in training mode.
     """
     with _trial_mode(module, loss):
-        addresses = _parameter_addresses(module)
         culprit = _find_gradient_break(module, x, y, loss)
-        _check_not_replaced(addresses, _parameter_addresses(module))
     if not culprit:
         return
     with training_mode(module):
@@ -224,21 +222,6 @@ def _trial_mode(module: nn.Module, loss: Loss, validates: bool = False) -> Itera
     is_training = loss.step.training is not None and not validates
     with training_mode(module), nullcontext() if is_training else eval_mode(module):
         yield
-
-
-def _parameter_addresses(module: nn.Module) -> dict[str, int]:
-    """The address of each trainable parameter."""
-    return {name: parameter.data_ptr() for name, parameter in module.named_parameters() if parameter.requires_grad}
-
-
-def _check_not_replaced(before: dict[str, int], after: dict[str, int]) -> None:
-    """Raises OptionsError if a forward pass has moved a parameter to other memory, where it is not trained."""
-    for name, address in after.items():
-        if before.get(name) != address:
-            raise OptionsError(
-                f"the model's forward() replaces parameter '{name}', which would then not be trained: change it in"
-                f" place, as with self.{name.rpartition('.')[2]}.data.copy_(...)"
-            )
 
 
 def _find_gradient_break(module: nn.Module, x: Any, y: Any, loss: Loss) -> str:

@@ -139,7 +139,7 @@ def find_state_changes(module: nn.Module, probe: Callable[[], object]) -> StateC
         probe: runs one forward pass. If it fails, as BatchNorm does for one sample, all buffers count as changing.
 
     Raises:
-        OptionsError: if the forward pass replaces a trainable parameter, or a declared name does not exist.
+        OptionsError: if the forward pass creates a trainable parameter, or a declared name does not exist.
     """
     changed = _list_declared(module)
     with preserve_state(module) as saved, torch.random.fork_rng(devices=[]):
@@ -160,12 +160,18 @@ def find_state_changes(module: nn.Module, probe: Callable[[], object]) -> StateC
         }
         changed |= written | (_list_suspects(module, *counts) - trained)
         exact = {name for name in changed & saved.keys() if not _can_average(saved[name].values, current.get(name))}
-        if replaced := sorted(name for name in trained if current.get(name) is not saved[name].tensor):
-            raise OptionsError(
-                f"the model's forward() replaces parameter '{replaced[0]}', which would then not be trained: change it"
-                " in place"
-            )
+        _check_same_parameters(module, {name: saved[name].tensor for name in trained})
     return StateChanges(frozenset(changed - trained), frozenset(exact - trained), frozenset(changed & trained))
+
+
+def _check_same_parameters(module: nn.Module, trained: Mapping[str, Tensor]) -> None:
+    """Raises OptionsError if the module has a trainable parameter that is not among those of before."""
+    for name, parameter in module.named_parameters():
+        if parameter.requires_grad and parameter is not trained.get(name):
+            raise OptionsError(
+                f"the model's forward() creates parameter '{name}', which would then not be trained: create it in"
+                " __init__, and change only its data"
+            )
 
 
 def _eager_mode() -> AbstractContextManager[object]:

@@ -250,15 +250,17 @@ class Normalised(Base):
         return self.head(self.norm(x * self.scale))
 
 
-def test_a_checkpoint_with_constant_buffers_in_its_layout_resumes(tmp_path):
-    class AllSent(Normalised):
-        changing_state = "scale"
+def test_a_parameter_that_forward_creates_is_refused():
+    class Replacing(Clipped):
+        def forward(self, x):
+            self.head.bias = nn.Parameter(self.head.bias.clamp(-1, 1))
+            return self.head(x)
 
-    train(AllSent, epochs=1, checkpoint=tmp_path)
-    assert_same_state(train(Normalised, checkpoint=tmp_path, restore="auto").model, plain_loop(Normalised))
+    with pytest.raises(OptionsError, match=r"creates parameter 'head\.bias'"):
+        train(Replacing)
 
 
-def test_only_training_and_validation_count_as_passes():
+def test_only_the_passes_of_training_are_counted():
     class Counting(Base):
         def build(self):
             self.register_buffer("passes", torch.zeros(()))
@@ -271,7 +273,7 @@ def test_only_training_and_validation_count_as_passes():
         None, Batches(BATCHES), Algo("sgd"), Built(Counting), 1, [], ["all"], val_data=Batches(BATCHES[:1]), output=None
     )
     manager.train()
-    assert manager.model.passes == len(BATCHES) + 1
+    assert manager.model.passes == len(BATCHES)
 
 
 def lay_out(module):

@@ -324,12 +324,7 @@ class Constrained(nn.Linear):
         return super().forward(x)
 
 
-def test_a_parameter_that_is_replaced_is_refused_as_it_would_not_be_trained():
-    with pytest.raises(OptionsError, match=r"replaces parameter 'weight', .* self\.weight\.data\.copy_"):
-        check_gradient(Constrained("replaces"), X, torch.zeros(2), get_loss("mse"))
-
-
-@pytest.mark.parametrize("how", ["always", "in training", None])
+@pytest.mark.parametrize("how", ["replaces", "always", "in training", None])
 def test_a_model_that_changes_its_weights_is_detected(module, how):
     before, state = torch.get_rng_state(), [buffer.clone() for buffer in module.buffers()]
     x = torch.rand(4, 6, generator=torch.Generator())
