@@ -17,6 +17,7 @@ from nnlo.manager.data_setup import plan_training_data, plan_validation_data
 from nnlo.manager.preflight import build_model
 from nnlo.manager.step_setup import adapt_step
 from nnlo.model import check_fit, evaluate, replica_of
+from nnlo.model.state import preserve_state
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.validation import Validator
 from nnlo.tensors.named import parameter_dtype
@@ -66,7 +67,8 @@ def _validate(job: Job, val_data: ValidationDataPlan, module: nn.Module | None, 
     if batch is not None:
         sample = val_data.sample or ProbeBatch(batch.x, batch.y)
         job = adapt_step(job, module, sample, dtype, validates=True)
-        check_fit(module, batch.x, batch.y, job.loss, job.metrics)
+        with preserve_state(module):
+            check_fit(module, batch.x, batch.y, job.loss, job.metrics)
     replica = replica_of(module, device, (batch.x, batch.y) if batch else None, job.loss, job.metrics)
     return Validator(
         module, job.loss, job.metrics, val_data.make_loader(dtype), replica=replica, seed=job.seed

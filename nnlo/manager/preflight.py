@@ -12,7 +12,7 @@ from torch import nn
 from nnlo.algos import Pattern
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
-from nnlo.data.loader import Batch, as_batch
+from nnlo.data.loader import Batch
 from nnlo.data.plan import ProbeBatch
 from nnlo.errors import OptionsError
 from nnlo.manager.data_probe import add_data_hint, read_first_batch
@@ -139,7 +139,7 @@ def _make_replica(
         raise OptionsError(
             f"forward() changes parameter '{layout.mutated[0].name}', which a GPU would lose: give --device cpu"
         )
-    batch = as_batch(sample.x, sample.y, layout.input_dtype) if sample else None
+    batch = sample.to_batch(layout.input_dtype) if sample else None
     return replica_of(module, device, (batch.x, batch.y) if batch else None, job.loss, job.metrics)
 
 
@@ -189,7 +189,7 @@ def _check_model(job: Job, module: nn.Module, layout: Layout, sample: ProbeBatch
     _check_summable(job, layout)
     if sample is not None:
         with add_data_hint(sample.schema), preserve_state(module):
-            try_model(job, module, as_batch(sample.x, sample.y, layout.input_dtype))
+            try_model(job, module, sample.to_batch(layout.input_dtype))
     return _make_groups(job, module, layout)
 
 
@@ -214,7 +214,7 @@ def _try_validation(
 ) -> None:
     """Try the model on validation samples that are not of the same types as those of training, or with a step."""
     if train_sample is None or sample.form != train_sample.form or job.loss.step.function(validates=True):
-        batch = as_batch(sample.x, sample.y, layout.input_dtype)
+        batch = sample.to_batch(layout.input_dtype)
         try:
             with preserve_state(module):
                 check_fit(module, batch.x, batch.y, job.loss, job.metrics)
@@ -260,7 +260,7 @@ async def _find_unused_on_all(
     """The names of the parameters that get a gradient from no rank's probe batch."""
 
     def unused() -> list[str] | None:
-        batch = as_batch(sample.x, sample.y, layout.input_dtype) if sample else None
+        batch = sample.to_batch(layout.input_dtype) if sample else None
         with preserve_state(module):
             return find_unused_parameters(module, batch.x, batch.y, job.loss) if batch else None
 

@@ -16,6 +16,7 @@ from nnlo.errors import OptionsError
 from nnlo.manager.data_probe import add_data_hint
 from nnlo.model.batch_step import BatchWeight, StepResult
 from nnlo.model.checks import run_step, with_input_names
+from nnlo.model.state import preserve_state
 from nnlo.training.job import Job
 from nnlo.training.recorder import NON_METRIC_KEYS
 
@@ -37,7 +38,7 @@ def adapt_step(job: Job, module: nn.Module, sample: ProbeBatch, dtype: torch.dty
     loss = with_input_names(job.loss, module, sample.feature_names)
     loss = loss.with_step(replace(loss.step, weight=BatchWeight.SAMPLES))
     gradients = [parameter.grad for parameter in module.parameters()]
-    with add_data_hint(sample.schema):
+    with add_data_hint(sample.schema), preserve_state(module):
         result = run_step(module, batch.x, batch.y, loss, validates)
     if any(parameter.grad is not before for parameter, before in zip(module.parameters(), gradients, strict=True)):
         raise OptionsError("the step calls backward(): just return the loss, since nnlo differentiates it and steps")
@@ -102,6 +103,7 @@ def _inspect_step(
     if val_sample is not None and job.loss.step.function(validates=True):
         batch = val_sample.to_batch(dtype)
         loss = with_input_names(job.loss, module, val_sample.feature_names)
-        found["validation_names"] = tuple(run_step(module, batch.x, batch.y, loss, validates=True).numbers)
+        with preserve_state(module):
+            found["validation_names"] = tuple(run_step(module, batch.x, batch.y, loss, validates=True).numbers)
         _check_names(job, found["validation_names"])
     return found

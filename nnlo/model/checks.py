@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -30,6 +30,7 @@ from nnlo.model.losses import LOSSES, Loss
 from nnlo.model.metrics import CustomMetric, Metric, batch_metrics, format_other_metrics
 from nnlo.model.step import eval_mode, eval_without_grad, training_mode
 from nnlo.model.weighted_loss import WeightedLoss
+from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.structure import list_arrays, map_tensors
 
 _AnyLoss = TypeVar("_AnyLoss", bound=Loss)
@@ -106,7 +107,7 @@ def _require_tensors(subject: str, output: Any, y: Any) -> None:
 
 
 def run_step(module: nn.Module, x: Any, y: Any, loss: Loss, validates: bool = False) -> StepResult:
-    """The step's result for a small batch, in validation or in training; the model stays as it was.
+    """The step's result for a small batch, in validation or in training.
 
     Raises:
         OptionsError: if the step fails, or the model cannot take the input.
@@ -218,12 +219,9 @@ def check_gradient(module: nn.Module, x: Any, y: Any, loss: Loss) -> None:
         raise OptionsError(f"{culprit} has no gradient to train with: drop argmax, round, detach or no_grad from it")
 
 
-@contextmanager
-def _trial_mode(module: nn.Module, loss: Loss, validates: bool = False) -> Iterator[None]:
-    """Eval mode, in which one sample is enough, except for a user's step in training; the model stays as it was."""
-    is_training = loss.step.training is not None and not validates
-    with training_mode(module), nullcontext() if is_training else eval_mode(module):
-        yield
+def _trial_mode(module: nn.Module, loss: Loss, validates: bool = False) -> AbstractContextManager[None]:
+    """Eval mode, in which one sample is enough; but a user's training step is tried in training mode."""
+    return training_mode(module) if loss.step.training and not validates else eval_mode(module)
 
 
 def _parameter_addresses(module: nn.Module) -> dict[str, int]:
@@ -284,12 +282,11 @@ def has_mutating_forward(module: nn.Module, x: Any, y: Any = None, loss: Loss | 
     """
     before = _parameter_checksums(module)
     try:
-        with training_mode(module), torch.random.fork_rng(devices=[]):
-            with torch.set_grad_enabled(loss is not None):
-                if loss is None:
-                    forward(module, x)
-                else:
-                    loss.step(module, x, y)
+        with training_mode(module), isolated_rng(0), torch.set_grad_enabled(loss is not None):
+            if loss is None:
+                forward(module, x)
+            else:
+                loss.step(module, x, y)
             return _parameter_checksums(module) != before
     except ValueError:  # BatchNorm takes no single sample in training
         return True

@@ -14,6 +14,7 @@ from nnlo.errors import OptionsError, describe_error
 from nnlo.model.checks import check_training_fit
 from nnlo.model.losses import Loss
 from nnlo.model.metrics import Metric
+from nnlo.model.state import preserve_state
 from nnlo.model.step import evaluate
 from nnlo.tensors.structure import to_device
 
@@ -66,7 +67,8 @@ def replica_of(
         replica = Replica(module, torch.device(device))
         if batch is not None:
             x, y = replica.moved(batch)
-            check_training_fit(replica.module, x, y, loss, metrics)
+            with preserve_state(replica.module):
+                check_training_fit(replica.module, x, y, loss, metrics)
     except OptionsError as error:
         raise OptionsError(f"--device: on {device} {error}") from error
     except Exception as error:
