@@ -56,7 +56,7 @@ async def prepare_rank(transport: Transport, job: Job, device: str = CPU) -> tup
     train_data = await plan_training_data(transport, job)
     val_data = await plan_validation_data(transport, job, train_data.held_out, train_data.sample)
     module = await run_on_all(transport, partial(_build_shaped_model, job, train_data.sample, transport.rank == 0))
-    val_sample = val_data and (val_data.sample or train_data.sample)
+    val_sample = (val_data.sample or train_data.sample) if val_data else None
     job = await agree_on_step(transport, job, module, parameter_dtype(module), train_data.sample, val_sample)
     plan = replace(plan, weight_index=job.weight_index)
     probe = partial(_run_forward, job, module, train_data.sample) if train_data.sample else None
