@@ -102,7 +102,8 @@ class SearchConfig:
         self.devices = build_options(DeviceArguments, user_options)
         self.device_options: dict[str, Any] = {}
         self.objective = FigureOfMerit.of(self.search.figure_of_merit)
-        self.objective.check(self._metric_names())
+        if not any(map(self.source.get_hook, ("training_step", "validation_step"))):  # else only a trial can tell
+            self.objective.check(self._metric_names())
         self._check_folds()
 
     # The search space.

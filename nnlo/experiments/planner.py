@@ -110,6 +110,8 @@ class ExperimentPlanner:
         manager = self._check_run(run)
         job = manager.job
         validates = manager.val_list is not None or job.train_split is not None or job.val_data is not job.data
+        if job.loss.step.function(validates=True):  # only a first batch shows what a user's step returns
+            return set(self.experiment.options.show)
         return expected_metrics(job, validates)
 
     def _check_and_add_graph(self, run: Run) -> None:
