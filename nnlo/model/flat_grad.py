@@ -130,11 +130,14 @@ class FlatGradients:
         gradient = parameter.grad
         view = self._large_views[index]
         parameter.grad = None
+        if index not in self._written and (gradient is None or gradient.is_sparse):
+            if gradient is None:
+                mark_missing(view)
+            else:
+                view.zero_()
+            self._written.add(index)
         if gradient is None:
             return
-        if index not in self._written and gradient.is_sparse:
-            view.zero_()
-            self._written.add(index)
         if index in self._written:
             view.add_(as_real(gradient))
         else:

@@ -14,6 +14,7 @@ from nnlo.optim.clip import Clip
 from nnlo.optim.flat_optimizer import FlatOptimizer
 from nnlo.optim.groups import ModelGroups
 from nnlo.tensors.missing import MissingFinder, mark_missing
+from nnlo.tensors.named import as_bytes, as_real, named_tensors
 
 #: The settings of a group that schedules change.
 _SCHEDULED = ("lr", "momentum", "betas")
@@ -70,14 +71,21 @@ class ModuleOptimizer(FlatOptimizer):
             raise TrainingError(f"optimizer '{self._name}' has failed: {describe_with_location(error)}") from error
 
     def check_step(self) -> None:
-        """Take a trial step, without hooks; this spoils the state. Raises OptionsError if it fails."""
+        """Take a trial step, which spoils the state. Raises OptionsError if it fails, or changes what is not trained.
+
+        Hooks run only if the model has tensors that they must not change.
+        """
         layout = self._model.layout
+        trained = {slot.name for slot in layout.parameters}
+        has_hooks = any(getattr(self.optimizer, f"_optimizer_step_{when}_hooks", None) for when in ("pre", "post"))
+        others = named_tensors(self._module).items() if has_hooks else ()
+        before = {name: as_bytes(tensor).clone() for name, tensor in others if name not in trained}
         step = type(self.optimizer).step
-        if getattr(step, "hooked", False):
+        if not before and getattr(step, "hooked", False):
             step = step.__wrapped__  # type: ignore[attr-defined]
         vector = torch.zeros(layout.numel, dtype=layout.dtype)
         for parameter, slot in self._parameters:
-            slot.view(vector).copy_(_as_real(parameter.detach()))
+            slot.view(vector).copy_(as_real(parameter.detach()))
         gradient = torch.randn(layout.numel, generator=torch.Generator().manual_seed(0)).to(vector)
         try:
             self._step_with(lambda: step(self.optimizer), vector, gradient)
@@ -86,6 +94,12 @@ class ModuleOptimizer(FlatOptimizer):
                 f"optimizer '{self._name}' cannot step ({describe_with_location(error)}): choose one whose step() "
                 "takes dense gradients and needs no closure"
             ) from error
+        after = named_tensors(self._module)
+        if changed := [name for name, old in before.items() if not torch.equal(old, as_bytes(after[name]))]:
+            raise OptionsError(
+                f"optimizer '{self._name}' changes '{changed[0]}', which is not trained: do that in the model's "
+                "forward() instead of a step hook"
+            )
 
     def _step_with(self, step: Callable[[], object], vector: Tensor, gradient: Tensor) -> None:
         for start, stop in self.frozen:
@@ -100,7 +114,7 @@ class ModuleOptimizer(FlatOptimizer):
         for (parameter, _), view in zip(self._parameters, views, strict=True):
             parameter.grad = None
             if parameter.data_ptr() != view.data_ptr():  # it has another type, or the step has assigned to `data`
-                view.copy_(_as_real(parameter.detach()))
+                view.copy_(as_real(parameter.detach()))
 
     def _find_missing(self, gradient: Tensor) -> set[str]:
         """The names of the parameters without a gradient; if marks get lost, those that seem unused and have zeros."""
@@ -155,10 +169,6 @@ class ModuleOptimizer(FlatOptimizer):
                 if number in saved["state"]:
                     self.optimizer.state[parameter].update(saved["state"][number])
         vars(self.optimizer).update(copy.deepcopy(state["attributes"]))
-
-
-def _as_real(tensor: Tensor) -> Tensor:
-    return torch.view_as_real(tensor) if tensor.is_complex() else tensor
 
 
 def _convert_like(view: Tensor, parameter: Tensor) -> Tensor:

@@ -109,6 +109,8 @@ class Buckets:
                     f"the backward pass adds to the gradient of '{self._layout.parameters[index].name}' in several "
                     "steps, when it is on its way already: give --bucket-mib 0"
                 )
+        if parameter.grad is not None and not parameter.grad.any():
+            return  # it may be marked as missing once the pass is over, so its bucket has to wait
         self._missing[number].discard(index)
         while self._has_seen_backward and not self._accumulates_twice and self._can_start_next():
             self._start_next(checked=not self._started)

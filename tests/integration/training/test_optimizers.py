@@ -90,10 +90,10 @@ CASES = {
 }
 
 
-def assert_plain(state, create, batches=SINGLE):
-    model = Experts()
+def assert_plain(state, create, make=Experts):
+    model = make()
     optimizer = create(model)
-    for x, y in batches * 2:
+    for x, y in SINGLE * 2:
         model.zero_grad()
         functional.cross_entropy(model(torch.as_tensor(x)), torch.as_tensor(y)).backward()
         optimizer.step()
@@ -199,3 +199,63 @@ def test_what_cannot_work_is_refused_in_one_line(optimizer, message):
     with pytest.raises(OptionsError, match=message) as caught:
         train_here(None, Batches(SINGLE), Algo(optimizer), Experts)
     assert "\n" not in str(caught.value)
+
+
+def test_a_hook_that_changes_a_frozen_parameter_is_refused():
+    def make():
+        model = Experts()
+        model.spare.requires_grad_(False)
+        return model
+
+    def create(model):
+        optimizer = Own(model.experts.parameters())
+        optimizer.register_step_post_hook(lambda *_: model.spare.weight.data.lerp_(model.experts[0].weight.data, 0.1))
+        return optimizer
+
+    with pytest.raises(OptionsError, match=r"changes 'spare\.weight', which is not trained"):
+        train_here(None, Batches(SINGLE), Algo(create), make)
+
+
+class Mixed(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(1)
+        self.first = nn.Linear(8, 3)
+        self.second = nn.Linear(3, 4, dtype=torch.complex64)
+        self.third = nn.Linear(4, 4, dtype=torch.float64)
+
+    def forward(self, x):
+        return self.third(self.second(self.first(x).to(torch.complex64)).abs().double())
+
+
+def test_parameters_keep_their_types():
+    state = train_here(None, Batches(SINGLE), Algo("nadam"), Mixed, epochs=2).state
+    assert_plain(state, of(torch.optim.NAdam), Mixed)
+
+
+class Blocked(torch.autograd.Function):
+    @staticmethod
+    def forward(context, x, weight):
+        return x * weight
+
+    @staticmethod
+    def backward(context, gradient):
+        return gradient, None
+
+
+class WithBlocked(nn.Linear):
+    """torch runs the hooks of `gain`, but gives it no gradient."""
+
+    def __init__(self):
+        torch.manual_seed(1)
+        super().__init__(8, 4)
+        self.gain = nn.Parameter(torch.ones(4))
+
+    def forward(self, x):
+        return Blocked.apply(super().forward(x), self.gain)
+
+
+def test_a_none_gradient_is_missing_in_buckets():
+    algo = Algo("adamw", mode="allreduce", bucket_mib=1e-6, **DECAY)
+    state = train_here(VirtualWorld(3), Batches(HALVES), algo, WithBlocked, epochs=2).state
+    assert_plain(state, of(torch.optim.AdamW, **DECAY), WithBlocked)
