@@ -39,6 +39,7 @@ class FlatGradients:
     def __init__(self, module: nn.Module, layout: Layout, vector: Tensor) -> None:
         self.vector = vector
         self._small_views: list[Tensor] = []
+        self._small_parameters: list[Tensor] = []
         self._versions: list[int] = []
         self._large_views: list[Tensor] = []
         self._written: set[int] = set()
@@ -52,6 +53,7 @@ class FlatGradients:
                 view = view.data  # with a version counter of its own, which tells whether torch has added to it
                 parameter.grad = view
                 self._small_views.append(view)
+                self._small_parameters.append(parameter)
             else:
                 parameter.grad = None
                 hook = partial(self._store_gradient, len(self._large_views))
@@ -72,6 +74,9 @@ class FlatGradients:
 
     def backward(self, loss: Tensor) -> None:
         """As `loss.backward()`, but huge linear layers write their gradients straight into the vector."""
+        for parameter, view in zip(self._small_parameters, self._small_views, strict=True):
+            if parameter.grad is not view:  # the user's step has called zero_grad()
+                parameter.grad = view
         leaves = self._register_direct_hooks(AutogradGraph(loss)) if self._direct_candidates else None
         torch.autograd.backward(loss, inputs=leaves)
 

@@ -177,7 +177,7 @@ def test_a_model_files_optimizer_is_the_default(flags, rate, tmp_path, monkeypat
     prepare_folder(tmp_path, monkeypatch)
     Path("mlp.py").write_text(
         "import torch\n"
-        "def get_model(): return torch.nn.Linear(8, 4)\n"
+        "def get_model(**_): return torch.nn.Linear(8, 4)\n"
         "def get_optimizer(model): return torch.optim.RAdam(model.parameters(), 0.125)\n"
     )
     assert run_driver("--model", "mlp.py", *flags)["epochs"][-1]["lr"] == rate
@@ -259,3 +259,12 @@ def test_a_none_gradient_is_missing_in_buckets():
     algo = Algo("adamw", mode="allreduce", bucket_mib=1e-6, **DECAY)
     state = train_here(VirtualWorld(3), Batches(HALVES), algo, WithBlocked, epochs=2).state
     assert_plain(state, of(torch.optim.AdamW, **DECAY), WithBlocked)
+
+
+def test_a_step_may_call_zero_grad():
+    def step(model, batch):
+        model.zero_grad()
+        return functional.cross_entropy(model(batch[0]), batch[1])
+
+    state = train_here(None, Batches(SINGLE), Algo("adamw", step=step, **DECAY), Experts, epochs=2).state
+    assert_plain(state, of(torch.optim.AdamW, **DECAY))
