@@ -16,7 +16,7 @@ def factors(schedule: Schedule, at: list[float], epochs: float = 8) -> list[floa
 
 
 def test_names() -> None:
-    assert list(SCHEDULES) == ["constant", "cosine", "exponential", "linear", "log", "step"]
+    assert list(SCHEDULES) == ["constant", "cosine", "exponential", "linear", "log", "plateau", "step"]
     assert Schedule.of(None) == Schedule.of("constant")
     assert Schedule.of("step", {"by": 0.5}, 1).recorded() == {"name": "step", "warmup": 1.0, "every": 10.0, "by": 0.5}
 
