@@ -51,7 +51,7 @@ def check_fit(module: nn.Module, x: Any, y: Any, loss: Loss, metrics: Sequence[M
 
 def check_training_fit(module: nn.Module, x: Any, y: Any, loss: Loss, metrics: Sequence[Metric] = ()) -> None:
     """Like `check_fit`, with the step of training."""
-    _check_result(run_step(module, x, y, loss), loss, batch_metrics(metrics))
+    _check_result(run_step(module, x, y, loss), loss, batch_metrics(metrics) if loss.step.validation else metrics)
 
 
 def _check_result(result: StepResult, loss: Loss, metrics: Sequence[Metric]) -> None:
