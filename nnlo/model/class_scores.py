@@ -101,7 +101,7 @@ def _as_columns(tensor: Tensor) -> Tensor:
 
 def _area(scores: Tensor, truth: Tensor, weights: Tensor) -> Tensor:
     """The weighted share of pairs in which the positive has a higher score than the negative; a tie counts half."""
-    _, ranks = scores.nan_to_num().unique(return_inverse=True)
+    _, ranks = torch.unique(scores.nan_to_num(), return_inverse=True)
     positives = torch.bincount(ranks, weights * truth)
     negatives = torch.bincount(ranks, weights * ~truth)
     return (positives * (negatives.cumsum(0) - negatives / 2)).sum() / (positives.sum() * negatives.sum())
