@@ -21,14 +21,14 @@ from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data import names_files
-from nnlo.data.unlabelled import DatasetInputs
 from nnlo.errors import OptionsError
 from nnlo.logs import configure_logging
-from nnlo.manager.prediction import Predictor
 from nnlo.manager.sharing import broadcast_model
 from nnlo.model import ModelSource, user_code
 from nnlo.optim import name_optimizer
 from nnlo.options import build_options
+from nnlo.prediction.inputs import DatasetInputs
+from nnlo.prediction.predictor import Predictor
 from nnlo.runtime.launcher import is_launched, launched_rank
 from nnlo.training.callbacks import Callback
 from nnlo.training.config.core import (

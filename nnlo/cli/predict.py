@@ -13,13 +13,13 @@ from nnlo.comm.base import Transport, World
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.data.hdf5.selection import FEATURES_FLAG, ArraySpec
 from nnlo.data.lists import FileList, resolve_files
-from nnlo.data.unlabelled import FileInputs
 from nnlo.errors import DataError
 from nnlo.logs import LOG
 from nnlo.manager.checks import choose_world
-from nnlo.manager.prediction import Predictor, prediction_paths
 from nnlo.model import ModelPytorch, load_model
 from nnlo.options import build_options
+from nnlo.prediction.inputs import FileInputs
+from nnlo.prediction.predictor import Predictor, prediction_paths
 from nnlo.training.config.core import DataArguments, ModelArguments, OutputArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.reading import DataLoadingArguments

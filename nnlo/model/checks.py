@@ -12,7 +12,6 @@ from torch import Tensor, nn
 
 from nnlo.errors import NnloError, OptionsError, describe_with_location
 from nnlo.model.batch_step import StepResult
-from nnlo.model.dataset_metrics import MetricAccumulators
 from nnlo.model.inputs import forward, match_input_names
 from nnlo.model.labels import (
     LABELS_ADVICE,
@@ -28,6 +27,7 @@ from nnlo.model.labels import (
 )
 from nnlo.model.losses import LOSSES, Loss
 from nnlo.model.metrics import CustomMetric, Metric, batch_metrics, format_other_metrics
+from nnlo.model.scores.dataset_metrics import MetricAccumulators
 from nnlo.model.step import eval_mode, eval_without_grad, training_mode
 from nnlo.model.weighted_loss import WeightedLoss
 from nnlo.runtime.rng import isolated_rng

@@ -16,7 +16,6 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
-from nnlo.model.class_scores import F1, Auc
 from nnlo.model.labels import (
     AccuracyLabels,
     ElementLabels,
@@ -29,6 +28,7 @@ from nnlo.model.labels import (
     is_single_logit,
 )
 from nnlo.model.losses import Loss
+from nnlo.model.scores.class_scores import F1, Auc
 from nnlo.model.user_code import check_name, load_object, user_code
 from nnlo.registry import Registry
 

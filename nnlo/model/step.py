@@ -11,12 +11,12 @@ from torch import Tensor, nn
 
 from nnlo.errors import DataError
 from nnlo.model.batch_step import BatchWeight, StepResult, check_same_entries
-from nnlo.model.dataset_metrics import MetricAccumulators
 from nnlo.model.inputs import forward, split_labels
 from nnlo.model.labels import first_tensor
 from nnlo.model.losses import Loss, get_loss
 from nnlo.model.metric_sums import compute_means, weighted_sum_names
 from nnlo.model.metrics import Metric, batch_metrics
+from nnlo.model.scores.dataset_metrics import MetricAccumulators
 from nnlo.model.state import preserve_state
 from nnlo.model.weighted_loss import WeightedLoss
 from nnlo.tensors.structure import count_samples, map_tensors

@@ -21,7 +21,7 @@ LAYERS = (
     ("training",),
     ("roles", "callbacks"),
     ("manager",),
-    ("optimize", "experiments"),
+    ("optimize", "experiments", "prediction"),
     ("cli", "doctor"),
     ("api", "main", "__main__", "drivers", "models"),
 )
