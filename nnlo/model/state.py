@@ -120,8 +120,9 @@ class _WriteRecorder(TorchFunctionMode):
             self._record(args[0] if args and (is_in_place or name in _WRITING_OPERATORS) else kwargs.get("out"))
         return func(*args, **kwargs)
 
-    def _record(self, target: object) -> None:
-        for tensor in target if isinstance(target, (list, tuple)) else [target]:
+    def _record(self, target: Any) -> None:
+        tensors: Sequence[Any] = target if isinstance(target, (list, tuple)) else [target]
+        for tensor in tensors:
             if type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided:
                 with suppress(RuntimeError):  # the tensors within torch.func's transforms have no memory
                     self._addresses.add(tensor.data_ptr())
