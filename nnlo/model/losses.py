@@ -25,7 +25,12 @@ from nnlo.model.metric_sums import weighted_sum_names
 from nnlo.model.user_code import load_function, user_code
 from nnlo.registry import Registry, closest_names
 
-DEFAULT_LOSS = "categorical_crossentropy"
+
+class _DefaultName(str):
+    """A name that the user has not given, so that the loss of a model or of a step may take its place."""
+
+
+DEFAULT_LOSS: str = _DefaultName("categorical_crossentropy")
 _EPSILON = 1e-7
 # By default torch leaves samples of class -100 out of the mean; no label has this value, so all samples count.
 _IGNORE_NONE = torch.iinfo(torch.int64).min
@@ -260,15 +265,15 @@ def get_loss(spec: str | Callable[..., Any] | None) -> Loss:
 
     Args:
         spec: a Keras name ("categorical_crossentropy", on logits), a class of torch with or without 'Loss' ("MSE"),
-            or a function (output, labels) -> mean over the samples, itself or as 'module:callable'. None stands for
-            the `loss` of the model's output or, if it has none, for "categorical_crossentropy".
+            or a function (output, labels) -> mean over the samples, itself or as 'module:callable'. None, like
+            `DEFAULT_LOSS`, stands for the `loss` of the model's output or, if it has none, for cross entropy.
 
     Raises:
         OptionsError: if there is no such loss, or it has parameters to train.
     """
     if isinstance(spec, Loss):
         return spec
-    if spec is None:
+    if spec is None or isinstance(spec, _DefaultName):
         return replace(LOSSES[DEFAULT_LOSS], step=Step(prefers_model_loss=True))
     if callable(spec):
         name = getattr(spec, "__name__", type(spec).__name__)

@@ -12,6 +12,7 @@ from nnlo.algos.worker_optimizer import WorkerOptimizerOptions
 from nnlo.errors import OptionsError
 from nnlo.model import ModelBuilder, get_amp, get_loss, get_metrics
 from nnlo.model.batch_step import StepFunction
+from nnlo.model.losses import DEFAULT_LOSS
 from nnlo.optim import NO_CLIP, OPTIMIZERS, Clip, OptimizerSpec
 from nnlo.optim.spec import MODEL_OPTIMIZER, OptimizerName, name_optimizer
 from nnlo.options import Options, fields_of, flag_of
@@ -60,7 +61,7 @@ class Algo:
         optimizer: str | Callable[..., Any] | None = DEFAULT_OPTIMIZER,
         *,
         mode: str = TrainingArguments.mode,
-        loss: str | Callable[..., Any] | None = None,
+        loss: str | Callable[..., Any] | None = DEFAULT_LOSS,
         metrics: Sequence[Any] | Mapping[str, Any] | None = None,
         step: StepFunction | None = None,
         validation_step: StepFunction | None = None,

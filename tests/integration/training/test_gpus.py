@@ -18,6 +18,7 @@ from nnlo.manager.devices import DeviceAssignment
 from nnlo.model import Replica
 from tests.support.jobs import Batches, Run, cut, labelled, same_bits, train_here
 from tests.unit.manager.test_devices import Late
+from tests.unit.manager.test_steps import Causal, Given, assert_trained_on_joined_tokens, dicts
 
 MODES: dict[str, dict[str, Any]] = {
     "downpour": {"optimizer": "adam", "lr": 0.01},
@@ -89,6 +90,13 @@ def test_the_same_bits(mode: str, processes: int, request: pytest.FixtureRequest
     assert same_bits(here.state, there.state)
     for name in ("epochs", "validations", "workers"):
         assert figures(here.history[name]) == figures(there.history[name])
+
+
+@pytest.mark.usefixtures("elsewhere")
+def test_a_model_with_its_own_loss_trains_on_dicts_by_its_tokens() -> None:
+    algo = Algo(lr=0.5, mode="allreduce")
+    run = train_here(VirtualWorld(3), Given(dicts(4)), algo, Causal, val=Given(dicts(2)))
+    assert_trained_on_joined_tokens(run)
 
 
 def figures(value: Any) -> Any:
