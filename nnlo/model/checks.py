@@ -12,7 +12,6 @@ from torch import Tensor, nn
 
 from nnlo.errors import NnloError, OptionsError, describe_with_location
 from nnlo.model.batch_step import StepResult
-from nnlo.model.dataset_metrics import MetricAccumulators
 from nnlo.model.inputs import forward, match_input_names
 from nnlo.model.labels import (
     LABELS_ADVICE,
@@ -28,6 +27,7 @@ from nnlo.model.labels import (
 )
 from nnlo.model.losses import LOSSES, Loss
 from nnlo.model.metrics import CustomMetric, Metric, batch_metrics, format_other_metrics
+from nnlo.model.scores.dataset_metrics import MetricAccumulators
 from nnlo.model.step import eval_mode, eval_without_grad, training_mode
 from nnlo.model.weighted_loss import WeightedLoss
 from nnlo.runtime.rng import isolated_rng
@@ -52,7 +52,7 @@ def check_fit(module: nn.Module, x: Any, y: Any, loss: Loss, metrics: Sequence[M
 
 def check_training_fit(module: nn.Module, x: Any, y: Any, loss: Loss, metrics: Sequence[Metric] = ()) -> None:
     """Like `check_fit`, with the step of training."""
-    _check_result(run_step(module, x, y, loss), loss, batch_metrics(metrics))
+    _check_result(run_step(module, x, y, loss), loss, batch_metrics(metrics) if loss.step.validation else metrics)
 
 
 def _check_result(result: StepResult, loss: Loss, metrics: Sequence[Metric]) -> None:
@@ -208,9 +208,7 @@ def check_gradient(module: nn.Module, x: Any, y: Any, loss: Loss) -> None:
     A model may do without one in eval mode, so it is tried again in training mode.
     """
     with _trial_mode(module, loss):
-        addresses = _parameter_addresses(module)
         culprit = _find_gradient_break(module, x, y, loss)
-        _check_not_replaced(addresses, _parameter_addresses(module))
     if not culprit:
         return
     with training_mode(module):
@@ -222,21 +220,6 @@ def check_gradient(module: nn.Module, x: Any, y: Any, loss: Loss) -> None:
 def _trial_mode(module: nn.Module, loss: Loss, validates: bool = False) -> AbstractContextManager[None]:
     """Eval mode, in which one sample is enough; but a user's training step is tried in training mode."""
     return training_mode(module) if loss.step.training and not validates else eval_mode(module)
-
-
-def _parameter_addresses(module: nn.Module) -> dict[str, int]:
-    """The address of each trainable parameter."""
-    return {name: parameter.data_ptr() for name, parameter in module.named_parameters() if parameter.requires_grad}
-
-
-def _check_not_replaced(before: dict[str, int], after: dict[str, int]) -> None:
-    """Raises OptionsError if a forward pass has moved a parameter to other memory, where it is not trained."""
-    for name, address in after.items():
-        if before.get(name) != address:
-            raise OptionsError(
-                f"the model's forward() replaces parameter '{name}', which would then not be trained: change it in"
-                f" place, as with self.{name.rpartition('.')[2]}.data.copy_(...)"
-            )
 
 
 def _find_gradient_break(module: nn.Module, x: Any, y: Any, loss: Loss) -> str:
