@@ -172,7 +172,7 @@ def test_a_progress_line_has_the_weighted_means_of_its_updates(files):
             recent.add(logs)
 
     manager_of(files, callbacks=[Collect()]).train()
-    assert recent.take()[0] == pytest.approx(expected(linear()), rel=1e-5)
+    assert recent.pop_means()[0] == pytest.approx(expected(linear()), rel=1e-5)
 
 
 def test_a_run_resumes_within_an_epoch_to_the_same_means(files, tmp_path):
