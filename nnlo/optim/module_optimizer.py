@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -18,6 +18,8 @@ from nnlo.tensors.named import as_bytes, as_real, named_tensors
 
 #: The settings of a group that schedules change.
 _SCHEDULED = ("lr", "momentum", "betas")
+#: torch's classes whose state is tensors that start at 0, except for NAdam's "mu_product".
+_ZERO_STATE = ("Adadelta", "Adafactor", "Adam", "Adamax", "AdamW", "Muon", "NAdam", "RAdam", "RMSprop", "SGD")
 
 
 class ModuleOptimizer(FlatOptimizer):
@@ -77,8 +79,7 @@ class ModuleOptimizer(FlatOptimizer):
         """
         layout = self._model.layout
         trained = {slot.name for slot in layout.parameters}
-        has_hooks = any(getattr(self.optimizer, f"_optimizer_step_{when}_hooks", None) for when in ("pre", "post"))
-        others = named_tensors(self._module).items() if has_hooks else ()
+        others = named_tensors(self._module).items() if self._has_hooks else ()
         before = {name: as_bytes(tensor).clone() for name, tensor in others if name not in trained}
         step = type(self.optimizer).step
         if not before and getattr(step, "hooked", False):
@@ -123,8 +124,37 @@ class ModuleOptimizer(FlatOptimizer):
         unused = (slot for slot in self._finder.slots if slot.name in self._model.unused)
         return {slot.name for slot in unused if not slot.view(gradient).any()}
 
+    @property
+    def has_known_state(self) -> bool:
+        """Whether `begin` can create the state; that of other optimizers may be anything, and hooks may have some."""
+        is_known = any(type(self.optimizer) is getattr(torch.optim, name, None) for name in _ZERO_STATE)
+        return is_known and not self._has_hooks
+
+    @property
+    def _has_hooks(self) -> bool:
+        has_own_step = "step" in vars(self.optimizer)
+        return has_own_step or any(getattr(self.optimizer, f"_optimizer_step_{at}_hooks", ()) for at in ("pre", "post"))
+
     def begin(self) -> None:
-        """Does nothing: only a real step is sure to create the right state."""
+        """Create the state of the parameters that have none yet, if `has_known_state`."""
+        state = self.optimizer.state
+        new = {parameter: parameter.data for parameter, _ in self._parameters if not state.get(parameter)}
+        if not (new and self.has_known_state):
+            return
+        for parameter in new:
+            parameter.data = torch.zeros_like(parameter)
+            parameter.grad = torch.ones_like(parameter)
+        self.optimizer.step()
+        for parameter, data in new.items():
+            parameter.data = data
+            parameter.grad = None
+            for name, value in state.get(parameter, {}).items():
+                value.fill_(name == "mu_product")
+
+    def state_tensors(self) -> Iterator[tuple[dict[str, Any], str, Tensor]]:
+        for parameter, _ in self._parameters:
+            state = self.optimizer.state.get(parameter, {})
+            yield from ((state, name, state[name]) for name in sorted(state) if isinstance(state[name], Tensor))
 
     def reset(self) -> None:
         """Create the optimizer anew, since it may keep state anywhere; what schedules have set stays."""
@@ -161,6 +191,7 @@ class ModuleOptimizer(FlatOptimizer):
             )
         self._set_rates(state["factor"])
         merged = [{**group, **changed} for group, changed in zip(groups, saved["param_groups"], strict=True)]
+        existing = dict(self.optimizer.state) if self.has_known_state else {}
         self.optimizer.load_state_dict({**saved, "param_groups": merged})
         # torch has copied the settings, and converted the state to the type of the parameters.
         for loaded, group, changed in zip(self.optimizer.param_groups, groups, saved["param_groups"], strict=True):
@@ -168,6 +199,9 @@ class ModuleOptimizer(FlatOptimizer):
             for parameter, number in zip(loaded["params"], changed["params"], strict=True):
                 if number in saved["state"]:
                     self.optimizer.state[parameter].update(saved["state"][number])
+        for parameter, tensors in existing.items():  # they may lie in shared memory
+            loaded = self.optimizer.state[parameter]
+            loaded.update({name: value.copy_(loaded.get(name, value)) for name, value in tensors.items()})
         vars(self.optimizer).update(copy.deepcopy(state["attributes"]))
 
 

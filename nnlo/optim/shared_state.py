@@ -10,11 +10,8 @@ from nnlo.tensors.flat import align_up
 
 
 def can_share_state(optimizer: FlatOptimizer) -> bool:
-    """Whether the state can exist before the first step, as it must if several processes are to share it.
-
-    That of an arbitrary optimizer cannot: it may hold Python objects, and begin with any values.
-    """
-    if isinstance(optimizer, ModuleOptimizer):
+    """Whether the state can exist before the first step, as it must if several processes are to share it."""
+    if isinstance(optimizer, ModuleOptimizer) and not optimizer.has_known_state:
         return False
     return not any(group.get("dampening") for group in optimizer.optimizer.param_groups)
 

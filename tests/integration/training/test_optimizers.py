@@ -11,6 +11,7 @@ from torch.nn import functional
 from nnlo import Algo, MPIManager
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
+from nnlo.optim.shared_state import share_state
 from tests.support.driving import prepare_folder, run_driver
 from tests.support.jobs import Batches, Built, cut, labelled, on_one_host, same_bits, train_here
 
@@ -125,6 +126,18 @@ def test_modes_agree_with_torch(case, world, mode, batches, options):
     optimizer, settings, create = CASES[case]
     algo = Algo(torch.optim.AdamW if case == "adamw" else optimizer, **mode, **settings)
     assert_plain(train_here(world(), Batches(batches), algo, Experts, epochs=2, **options).state, create)
+
+
+@pytest.mark.parametrize("case", ["nadam", "radam", "adafactor", "muon"])
+def test_workers_share_the_state_of_torchs_optimizers(case, monkeypatch):
+    shared = []
+    monkeypatch.setattr("nnlo.roles.shared_store.share_state", lambda *given: shared.append(share_state(*given)))
+    optimizer, settings, create = CASES[case]
+    workers = 1 if case == "muon" else 2  # its bfloat16 magnifies rounding errors
+    batches = SINGLE if workers == 1 else HALVES
+    algo = Algo(optimizer, synchronous=True, **settings)
+    assert_plain(train_here(on_one_host(workers + 1), Batches(batches), algo, Experts, epochs=2).state, create)
+    assert len(shared) == workers + 1
 
 
 @pytest.mark.parametrize("optimizer", [torch.optim.AdamW, torch.optim.Muon])
