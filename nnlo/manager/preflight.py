@@ -117,7 +117,8 @@ async def _with_shared_store(context: RankContext, job: Job) -> RankContext:
         plan = replace(plan, backend=Backend.SHARED_MEMORY)
         if job.optimizer is not None:
             optimizer = job.optimizer.build(torch.zeros(layout.numel, dtype=layout.dtype), context.groups)
-            if not can_share_state(optimizer):
+            may_gain_momentum = job.scheduler is not None and optimizer.optimizer.param_groups[0].get("momentum") == 0
+            if may_gain_momentum or not can_share_state(optimizer):
                 return context
             optimizer.begin()
             optimizer_bytes = state_bytes(optimizer)

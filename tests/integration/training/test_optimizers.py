@@ -281,3 +281,12 @@ def test_a_step_may_call_zero_grad():
 
     state = train_here(None, Batches(SINGLE), Algo("adamw", step=step, **DECAY), Experts, epochs=2).state
     assert_plain(state, of(torch.optim.AdamW, **DECAY))
+
+
+def test_a_scheduler_may_give_sgd_a_momentum_on_one_host():
+    def train(world):
+        algo = Algo("sgd", synchronous=True)
+        scheduler = partial(torch.optim.lr_scheduler.OneCycleLR, max_lr=0.1, total_steps=10)
+        return train_here(world, Batches(HALVES), algo, Experts, epochs=2, scheduler=scheduler).state
+
+    assert same_bits(train(on_one_host(3)), train(VirtualWorld(3)))
