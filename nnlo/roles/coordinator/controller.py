@@ -176,9 +176,9 @@ class TrainingController:
         self.publish()
 
     def check_callbacks(self) -> None:
-        """Raises TrainingError if `on_train_batch_end` has changed something that has not taken effect."""
+        """Raises TrainingError if a hook that is not waited for has changed something."""
+        self._check_published()
         if self._fingerprint is not None:
-            self._check_published()
             self._check_model()
 
     def _check_model(self) -> None:
