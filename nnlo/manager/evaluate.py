@@ -69,7 +69,7 @@ def _validate(job: Job, val_data: ValidationDataPlan, module: nn.Module | None, 
         check_fit(module, batch.x, batch.y, job.loss, job.metrics)
     replica = replica_of(module, device, (batch.x, batch.y) if batch else None, job.loss, job.metrics)
     return Validator(
-        module, job.loss, job.metrics, val_data.make_loader(dtype), replica=replica, seed=job.seed
+        module, job.loss, job.metrics, val_data.make_loader(dtype), replica=replica, seed=job.seed, sample=batch
     ).evaluate()
 
 

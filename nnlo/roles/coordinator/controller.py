@@ -117,7 +117,8 @@ class TrainingController:
         if self._job.scheduler_interval == "step":
             raise OptionsError("a plateau scheduler is stepped by epoch: drop --scheduler-interval step")
         measured = MeasuredNames(self._job.metrics, validates=False)
-        scores = [name for name in self._job.metric_names if known_mode(name, measured) != "min"]
+        names = self._job.validation_names if self._context.val_data else self._job.metric_names
+        scores = [name for name in names if known_mode(name, measured) != "min"]
         if self._scheduler.mode == "max" and not scores:
             raise OptionsError("scheduler: ReduceLROnPlateau(mode='max') has no metric to follow: give one, as acc")
         name = scores[0] if self._scheduler.mode == "max" else "loss"

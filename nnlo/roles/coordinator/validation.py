@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import math
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.comm.base import Task, Transport, Waitable
-from nnlo.data.loader import BatchLoader
+from nnlo.data.loader import Batch, BatchLoader, GeneratorLoader
 from nnlo.logs import LOG
 from nnlo.model import Loss, Metric, Replica, evaluate
 from nnlo.model.metrics import DatasetMetric
@@ -57,6 +57,7 @@ class Validator:
         train_loader: The training data, if they are to be evaluated at the ends of epochs.
         replica: The module's copy on a GPU, if it is to be evaluated there.
         seed: The job's seed.
+        sample: A batch to probe with in place of the first validation batch, which would start a user's generator.
 
     Attributes:
         extra_metrics: Adds further results to a validation, given a function that evaluates any module.
@@ -73,6 +74,7 @@ class Validator:
         train_loader: BatchLoader | None = None,
         replica: Replica | None = None,
         seed: int = 0,
+        sample: Batch | None = None,
     ) -> None:
         self._module = module
         self._originals = (loss, metrics)
@@ -91,8 +93,9 @@ class Validator:
             self.copy_objects()
         elif unmeasured := [metric.name for metric in metrics if isinstance(metric, DatasetMetric)]:
             LOG.warning("only validation measures %s: give --val-data or --train-split", ", ".join(unmeasured))
-        self._draws = any(
-            loader.draws_random_numbers or has_random_draws(partial(self._probe, loader)) for loader in loaders
+        probes = ([sample] if sample and loader is val_loader else loader.iter_batches(0) for loader in loaders)
+        self._draws = any(loader.draws_random_numbers for loader in loaders) or any(
+            has_random_draws(partial(self._probe, batches)) for batches in probes
         )
         self.is_exclusive |= self._draws
 
@@ -103,10 +106,10 @@ class Validator:
         except Exception:  # such as an object with an open file
             self.is_exclusive = True
 
-    def _probe(self, loader: BatchLoader) -> None:
+    def _probe(self, batches: Iterable[Batch]) -> None:
         with suppress(Exception), warnings.catch_warnings(action="ignore"):  # a validation reports what is wrong
-            batches = ((batch.x, batch.y, batch.samples) for batch in islice(loader.iter_batches(0), 1))
-            self._evaluate(self._module, batches, self._loss, self._metrics)
+            first = ((batch.x, batch.y, batch.samples) for batch in islice(batches, 1))
+            self._evaluate(self._module, first, self._loss, self._metrics)
 
     def has_data(self, epoch_end: bool) -> bool:
         """Whether there is anything to evaluate at a sync point."""
@@ -244,8 +247,10 @@ class ValidationScheduler:
         dtype = context.layout.input_dtype
         val_loader = context.val_data.make_loader(dtype) if context.val_data else None
         train_loader = context.train_data.accuracy_batches.make_loader(dtype) if job.model_accuracy else None
+        is_generated = isinstance(val_loader, GeneratorLoader) and job.loss.step.validation is None
+        sample = context.train_data.sample.to_batch(dtype) if is_generated and context.train_data.sample else None
         self.validator = Validator(
-            context.module, job.loss, job.metrics, val_loader, train_loader, context.replica, job.seed
+            context.module, job.loss, job.metrics, val_loader, train_loader, context.replica, job.seed, sample
         )
         self.on_finished: Callable[[], None] | None = None
         self._has_val_data = val_loader is not None
