@@ -20,6 +20,7 @@ from nnlo.data.loader import Batch, BatchLoader, GeneratorLoader
 from nnlo.logs import LOG
 from nnlo.model import Loss, Metric, Replica, evaluate
 from nnlo.model.metrics import DatasetMetric
+from nnlo.model.state import preserve_state
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.sync_points import SyncPointSchedule
@@ -109,7 +110,8 @@ class Validator:
     def _probe(self, batches: Iterable[Batch]) -> None:
         with suppress(Exception), warnings.catch_warnings(action="ignore"):  # a validation reports what is wrong
             first = ((batch.x, batch.y, batch.samples) for batch in islice(batches, 1))
-            self._evaluate(self._module, first, self._loss, self._metrics)
+            with preserve_state(self._module):
+                self._evaluate(self._module, first, self._loss, self._metrics)
 
     def has_data(self, epoch_end: bool) -> bool:
         """Whether there is anything to evaluate at a sync point."""
