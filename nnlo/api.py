@@ -147,7 +147,7 @@ def predict(
         raise OptionsError(f"predict() has no option '{unknown[0]}': it has {', '.join(_PREDICTION_OPTIONS)}")
     options = command().checked({"batch": getattr(data, "batch_size", None) or DataArguments.batch, **options})
     world = prediction_world(_choose_comm(comm))
-    results = []
+    results: list[Tensor | dict[str, Tensor]] = []
 
     async def run(transport: Transport) -> None:
         if not isinstance(world, VirtualWorld):
@@ -182,7 +182,7 @@ def _choose_comm(comm: Any) -> Any:
 def _copy_model(model: nn.Module) -> nn.Module:
     """Ranks move the parameters of their models into memory that lasts only as long as the training."""
     with user_code("fit() trains a copy of the model, and copy.deepcopy(model) fails"):
-        lazy = {id(buffer): UninitializedBuffer(dtype=buffer.dtype) for buffer in model.buffers() if is_lazy(buffer)}
+        lazy = {id(buffer): UninitializedBuffer().to(buffer.dtype) for buffer in model.buffers() if is_lazy(buffer)}
         return copy.deepcopy(model, lazy).cpu()  # torch cannot copy those buffers
 
 

@@ -91,7 +91,7 @@ def _find_flag_losing_mutations(job: Job, plan: ExchangePlan) -> str:
     """The flag in use, if any, with which changes of the forward pass to trainable parameters cannot be kept."""
     flags = {
         "--n-processes": job.topology.processes > 1,
-        "--local-lr": plan.sends_gradient and getattr(getattr(job.algorithm, "options", None), "local_lr", False),
+        "--local-lr": plan.sends_gradient and bool(getattr(getattr(job.algorithm, "options", None), "local_lr", None)),
         "this --mode": plan.reply is ReplyContent.MERGED_UPDATE or (plan.pulls_first and plan.reply_into_weights),
     }
     return next((flag for flag, used in flags.items() if used), "")

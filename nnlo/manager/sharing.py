@@ -12,6 +12,7 @@ from torch.nn.parameter import is_lazy
 
 from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport
+from nnlo.errors import OptionsError
 from nnlo.model import user_code
 
 
@@ -52,7 +53,10 @@ def set_model_state(model: nn.Module, state: dict[str, Any]) -> None:
                     buffer.copy_(value)
                 else:
                     setattr(owner, name, value if buffer is None else value.to(buffer.device))
-        model.load_state_dict(state, strict=False)
+        own = model.state_dict()
+        result = model.load_state_dict(state, strict=False)
+        if missing := [name for name in result.missing_keys if not is_lazy(own[name])]:
+            raise OptionsError(f"the model of rank 0 has no '{missing[0]}': build the same model on all ranks")
 
 
 def _is_writable(buffer: Tensor) -> bool:

@@ -126,7 +126,7 @@ class ModelSource:
         train, val = result if isinstance(result, (tuple, list)) and len(result) == 2 else (result, None)
         if train is None:
             raise OptionsError(f"{self._description}: the training data are None: give a Dataset, arrays or HDF5 files")
-        if is_array(train) and is_array(val) and train.shape[1:] != val.shape[1:]:
+        if val is not None and is_array(train) and is_array(val) and train.shape[1:] != val.shape[1:]:
             raise OptionsError(
                 f"{self._description}: two arrays count as training and validation data, but their rows differ: for "
                 "inputs and labels, give (x, y) as the training data"

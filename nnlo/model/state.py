@@ -123,7 +123,7 @@ class _WriteRecorder(TorchFunctionMode):
     def _record(self, target: Any) -> None:
         tensors: Sequence[Any] = target if isinstance(target, (list, tuple)) else [target]
         for tensor in tensors:
-            if type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided:
+            if isinstance(tensor, Tensor) and type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided:
                 with suppress(RuntimeError):  # the tensors within torch.func's transforms have no memory
                     self._addresses.add(tensor.data_ptr())
 

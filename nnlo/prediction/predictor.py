@@ -21,13 +21,13 @@ from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport
 from nnlo.errors import DataError, OptionsError
 from nnlo.manager.devices import assign_devices
-from nnlo.manager.preflight import parameter_dtype
 from nnlo.manager.sharing import all_gather_tensors
 from nnlo.model import user_code
 from nnlo.model.inputs import forward, match_input_names, split_labels
 from nnlo.model.step import eval_without_grad
 from nnlo.prediction.inputs import Chunk, DatasetInputs, FileInputs, split_into_chunks
 from nnlo.runtime.threads import own_placement, set_threads
+from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.structure import to_device
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.io.atomic import atomic_write, catch_write_errors

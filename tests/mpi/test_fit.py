@@ -12,6 +12,7 @@ import pytest
 import torch
 
 from nnlo.model import load_model
+from tests.integration.models.test_fit import MODEL_FILE
 from tests.mpi.launch import environment, launch
 from tests.support.driving import write_h5
 
@@ -65,6 +66,15 @@ def test_ranks_share_a_prediction(tmp_path):
     assert result.code == 0 and "1234/1234" in result.stderr, result
     with h5py.File(tmp_path / "a_predictions.h5") as file:
         torch.testing.assert_close(torch.from_numpy(file["predictions"][:]), model(x))
+
+
+@pytest.mark.parametrize("folds", ["1", "2"])
+def test_a_search_takes_the_data_of_a_model_file(folds, tmp_path):
+    (tmp_path / "net.py").write_text(MODEL_FILE)
+    (tmp_path / "space.yaml").write_text("lr: [0.01, 0.1]\n")
+    flags = "--model net.py --search-space space.yaml --hyper-opt random --num-iterations 2 --epochs 1 --batch 5"
+    result = launch(3, ["OptimizationDriver", *flags.split(), "--block-size", "2", "--n-fold", folds], cwd=tmp_path)
+    assert result.code == 0 and "best of 2 trials" in result.stdout and "val_loss" in result.stdout, result
 
 
 @pytest.mark.parametrize("example", ["language_model.py", "vae.py"])

@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
 from nnlo.cli.resolve import build_manager, command
+from nnlo.drivers import ExperimentDriver
 from nnlo.errors import OptionsError
 from tests.support.driving import write_h5
 
@@ -87,6 +88,36 @@ def test_a_lazy_model_gets_its_shapes():
     history = nnlo.fit(model, (X, Y), (X, Y), **QUIET)
     loss = nn.functional.cross_entropy(model.eval()(X), Y).item()
     assert history["epochs"][-1]["val_loss"] == pytest.approx(loss)
+
+
+class Remembering(nn.Linear):
+    def __init__(self):
+        super().__init__(5, 3)
+        self.register_buffer("sums", torch.zeros(0))
+        self.register_buffer("steps", torch.zeros(()), persistent=False)
+        self.register_buffer("mixing", torch.eye(3).to_sparse())
+
+    def forward(self, x):
+        self.sums = torch.cat([self.sums, x.sum()[None]])
+        self.steps += 1
+        return (self.mixing @ super().forward(x).T).T
+
+
+def test_buffers_of_any_kind_arrive_in_the_model():
+    model = Remembering()
+    nnlo.fit(model, (X, Y), **QUIET)
+    torch.testing.assert_close(model.sums, X.sum().repeat(2))
+    assert model.steps == 2
+
+
+def test_an_experiment_takes_the_data_of_a_model_file(tmp_path, capsys):
+    (tmp_path / "net.py").write_text(MODEL_FILE)
+    settings = "{name: e, workers: 2, model: net.py, batch: 5, epochs: 1, show: val_loss, writeout: false}"
+    (tmp_path / "e.yaml").write_text(f"experiment: {settings}\nruns:\n  - {{name: a, mode: allreduce}}\n")
+    with pytest.raises(SystemExit) as left:
+        ExperimentDriver.main(["e.yaml", "--virtual"])
+    assert left.value.code == 0
+    assert "a: val_loss " in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
