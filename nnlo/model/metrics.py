@@ -170,25 +170,25 @@ def format_other_metrics(metric: Metric) -> str:
     return f"{', '.join(name for name in METRICS if name != metric.name)} or module:function"
 
 
-def get_metrics(specs: Iterable[Any] | Mapping[str, Any], loss: Loss) -> tuple[Metric, ...]:
+def get_metrics(names: Iterable[Any] | Mapping[str, Any], loss: Loss) -> tuple[Metric, ...]:
     """The metrics that a user asks for, each once, in the order given.
 
     Args:
-        specs: Names, 'module:callable', functions of (output, labels), objects with `update`, `compute` and `reset`,
+        names: Names, 'module:callable', functions of (output, labels), objects with `update`, `compute` and `reset`,
             or collections of such objects; as a dict, with their names in histories as its keys.
         loss: Tells how outputs stand for classes.
 
     Raises:
         OptionsError: If one is none of these, or if its name cannot be used.
     """
-    if isinstance(specs, str) and specs:
-        raise OptionsError(f"metrics must be a list of names: give ['{specs}']")
-    if callable(specs) or _is_accumulator(specs):
-        specs = [specs]
-    if not isinstance(specs, Iterable):
-        raise OptionsError(f"metrics must be a list or a dict, not {specs!r}")
+    if isinstance(names, str) and names:
+        raise OptionsError(f"metrics must be a list of names: give ['{names}']")
+    if callable(names) or _is_accumulator(names):
+        names = [names]
+    if not isinstance(names, Iterable):
+        raise OptionsError(f"metrics must be a list or a dict, not {names!r}")
     metrics: dict[str, Metric] = {}
-    for position, (name, spec) in enumerate(specs.items() if isinstance(specs, Mapping) else zip(repeat(None), specs)):
+    for position, (name, spec) in enumerate(names.items() if isinstance(names, Mapping) else zip(repeat(None), names)):
         for metric in _expand(name, spec, position + 1, loss):
             _check_metric_name(metric.name)
             is_loaded_again = ":" in metric.name and spec == metric.name
