@@ -11,10 +11,13 @@ from torch import nn
 from nnlo.comm.agreement import all_gather_object, raise_on_all
 from nnlo.comm.base import Transport
 from nnlo.errors import DataError, TrainingError
+from nnlo.manager.model_state import collect_local_state
 from nnlo.manager.outputs import ResultWriter, record_failure
+from nnlo.model.local_state import LocalState
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator
 from nnlo.roles.coordinator.checkpointer import load_callback_states
+from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.dispatch import make_coordinator
 from nnlo.training.callbacks import Callback, CallbackList
 from nnlo.training.checkpoint.contents import RestoredCheckpoint
@@ -40,6 +43,7 @@ class RunState(Protocol):
     restored: bool
     model: nn.Module | None
     recorder: EpochRecorder | None
+    controller: TrainingController | None
 
     def stop(self, reason: str, at_once: bool = False) -> None: ...
 
@@ -84,11 +88,15 @@ async def run_coordinator(
     state.model = model
     state.recorder = coordinator.recorder
     state.restored = context.restored is not None
-    callbacks.on_train_begin({})
-    if context.restored is not None:
-        _restore_callbacks(context.restored, reporting.callbacks, state)
-    coordinator.checkpointer.check()
-    callbacks.on_epoch_begin(context.restored.num_epochs if context.restored else 0, {})
+    state.controller = coordinator.controller
+    with coordinator.controller.follow_callbacks():
+        callbacks.on_train_begin({})
+        if context.restored is not None:
+            _restore_callbacks(context.restored, reporting.callbacks, state)
+        coordinator.restore_control(after_epoch_begin=False)
+        coordinator.checkpointer.check()
+        callbacks.on_epoch_begin(context.restored.num_epochs if context.restored else 0, {})
+        coordinator.restore_control(after_epoch_begin=True)
     if files is not None:
         files.written = ()
     lock = lock_folder(job.checkpoints.checkpoint)
@@ -97,7 +105,9 @@ async def run_coordinator(
         coordinator.failure = coordinator.failure or _untrained_error(history)
         _record_outcome(coordinator, state, history)
         writer = ResultWriter(files, model, exports) if files is not None else None
-        write_error = await _write_results(transport, coordinator, writer, reporting, callbacks, history)
+        write_error = await _write_results(
+            transport, coordinator, context.local_state, writer, reporting, callbacks, history
+        )
     log.log_written(files.written if files else ())
     await raise_on_all(transport, coordinator.failure or write_error)
     state.recorder = None
@@ -134,6 +144,7 @@ def _record_outcome(coordinator: Coordinator, state: RunState, history: History)
 async def _write_results(
     transport: Transport,
     coordinator: Coordinator,
+    local_state: LocalState,
     writer: ResultWriter | None,
     reporting: Reporting,
     callbacks: CallbackList,
@@ -146,6 +157,8 @@ async def _write_results(
     files = reporting.files
     failed = coordinator.failure is not None
     weights_error = writer.write_weights() if writer and not failed else None
+    if await collect_local_state(transport, local_state) and writer and not failed:
+        weights_error = writer.write_weights()
     if coordinator.job.worker_accuracy:
         await raise_on_all(transport, None)
         history["workers"] = dict(filter(None, await all_gather_object(transport, None)))

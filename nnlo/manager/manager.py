@@ -3,34 +3,39 @@
 from __future__ import annotations
 
 import atexit
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, cast
 
 from torch import nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
 
+from nnlo.comm.base import Transport
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.base import Data
 from nnlo.data.fold import Fold
 from nnlo.data.lists import FileList, materialize
 from nnlo.errors import OptionsError
-from nnlo.manager.checks import check_split, check_types, choose_world, make_topology, resolve_devices
+from nnlo.manager.checks import check_split, check_types, choose_world, make_topology, resolve_devices, wrap_data
 from nnlo.manager.coordinator import Reporting
 from nnlo.manager.dry_run import DryRun, format_report
 from nnlo.manager.session import Session, TrainingResult
+from nnlo.manager.sharing import all_gather_tensors, broadcast_model, get_model_state, set_model_state
 from nnlo.manager.weighting import weighted_loss, weighting_of
 from nnlo.model import ModelBuilder
 from nnlo.optim import Schedule
-from nnlo.optim.schedules import ScheduleFunction
+from nnlo.optim.schedules import ScheduleFunction, SchedulerFunction
+from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.runtime.memory import keep_freed_memory
 from nnlo.runtime.scoped import freeze_heap, skip_compiler_import
-from nnlo.tensors.flat import Layout
 from nnlo.training.algo import Algo
 from nnlo.training.callbacks import Callback, CallbackList
 from nnlo.training.config.checkpoint import CheckpointArguments
-from nnlo.training.config.core import OutputArguments, TrainingArguments
+from nnlo.training.config.core import OutputArguments, ScheduleArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.ranks import RanksArguments
@@ -45,6 +50,7 @@ from nnlo.training.signals import SignalCatcher
 from nnlo.training.stopping import EarlyStopping, TargetMetric
 
 _DEFAULT_OUTPUT = str(OutputArguments.output)
+_RankMain = Callable[[Session, Transport], Coroutine[Any, Any, TrainingResult | None]]
 
 
 class MPIManager:
@@ -55,7 +61,8 @@ class MPIManager:
     Args:
         comm: An mpi4py communicator. None, or one of size 1, trains in this process alone with the same loops; a
             `nnlo.comm.virtual.VirtualWorld` runs all ranks in this process on a virtual clock.
-        data: Reads the training files, or generates batches.
+        data: A `Data` that reads the training files or generates batches, or anything that `nnlo.data.as_data` takes,
+            such as a Dataset, a DataLoader or a pair of arrays; `train_list` is then None.
         algo: The algorithm, with optimizer, loss and metrics.
         model_builder: Builds the model on each rank.
         num_epochs: The number of passes over the training data.
@@ -69,13 +76,17 @@ class MPIManager:
         target_metric: A rule such as "val_acc,>,0.97"; see `TargetMetric`.
         seed: The seed for all random numbers.
         schedule: The learning rate schedule: a name, a `nnlo.optim.Schedule`, or a function from epoch to factor.
+        scheduler: A function from the optimizer to one of torch's learning rate schedulers.
+        scheduler_interval: Steps that after each "epoch", or after each "step" of the centre weights.
+        ema: Validates and saves an exponential moving average of the weights, with this decay per step.
         output: The folder for the run's files; None writes none.
         trial_name: A part of the names of these files; None for a time stamp.
         overwrite: Replaces existing files.
         save_model: Writes the trained weights.
+        save_trainable_only: Leaves frozen parameters and buffers that did not change out of the saved weights.
         report: Writes an HTML report.
         export: Other formats to write the model in: "onnx", "torchscript" or "torch-export".
-        val_data: Reads the files of `val_list`; None for `data`.
+        val_data: The same for validation; None for `data`, if that reads the files of `val_list`.
         shuffle_buffer: The number of samples that are shuffled together; None for all up to 256 MiB, else 32 MiB.
         train_split: Validates on a part of the training samples instead of `val_list`. A number is the share to train
             on; a `nnlo.data.fold.Fold` is the fold to validate on.
@@ -118,13 +129,14 @@ class MPIManager:
     restored = False  # whether training resumes from a checkpoint
     model: nn.Module | None = None
     recorder: EpochRecorder | None = None  # on rank 0, while it trains
+    controller: TrainingController | None = None  # on rank 0, once it trains
     history: History | None = None
     _running_call: str | None = None
 
     def __init__(
         self,
         comm: Any,
-        data: Data,
+        data: Any,
         algo: Algo,
         model_builder: ModelBuilder,
         num_epochs: int,
@@ -139,13 +151,17 @@ class MPIManager:
         target_metric: str | TargetMetric | None = None,
         seed: int = TrainingArguments.seed,
         schedule: str | Schedule | ScheduleFunction | None = None,
+        scheduler: SchedulerFunction | None = None,
+        scheduler_interval: str = ScheduleArguments.scheduler_interval,
+        ema: float | None = None,
         output: str | Path | None = _DEFAULT_OUTPUT,
         trial_name: str | None = None,
         overwrite: bool = False,
         save_model: bool = OutputArguments.save_model,
+        save_trainable_only: bool = False,
         report: bool = False,
         export: Sequence[str] = (),
-        val_data: Data | None = None,
+        val_data: Any = None,
         shuffle_buffer: int | None = None,
         train_split: float | Fold | None = None,
         data_split: str | None = None,
@@ -210,8 +226,13 @@ class MPIManager:
         val_list: FileList,
         val_data: Data | None,
     ) -> None:
+        data, train_list = wrap_data("data", data, train_list)
+        if val_data is not None:
+            size = None if isinstance(val_data, DataLoader) else getattr(data, "batch_size", None)
+            val_data, val_list = wrap_data("val_data", val_data, val_list, size)
         check_types(data, val_data, algo, model_builder)
         check_split(config.train_split, val_list, val_data)
+        algo = algo.for_builder(model_builder)
         self.world = choose_world(comm, config.training.wait, config.training.transport)
         topology = make_topology(self.world, algo, config.ranks)
         self._config = replace(config, devices=resolve_devices(self.world, config.devices))
@@ -259,7 +280,29 @@ class MPIManager:
         self._train()
         return self.history
 
-    def _train(self) -> TrainingResult | None:
+    def train_in_place(self, model: nn.Module) -> History:
+        """Like `train`, for a builder that makes copies of `model`; returns the history on every rank.
+
+        On every rank, `model` gets the state that it has on rank 0 before the training, and the trained one after it.
+        """
+        histories = []
+
+        async def run(session: Session, transport: Transport) -> TrainingResult | None:
+            await broadcast_model(transport, model, model)
+            result = await session.train(transport)
+            await broadcast_model(transport, self.model, model)
+            histories.append((await all_gather_tensors(transport, result and result.history))[0])
+            return result
+
+        if not isinstance(self.world, VirtualWorld):
+            self._train(run)
+            return cast(History, histories[0])
+        self._train()
+        assert self.model is not None and self.history is not None
+        set_model_state(model, get_model_state(self.model))
+        return self.history
+
+    def _train(self, run: _RankMain = Session.train) -> TrainingResult | None:
         signal_handlers = self.signals if self.job.checkpoints.checkpoint is not None else nullcontext()
         with self._exclusive_call("train()"), self._observation, signal_handlers, self.job.release_on_exit():
             self.stop_training = False
@@ -268,7 +311,7 @@ class MPIManager:
             CallbackList(self.callbacks).set_manager(self)
             keep_freed_memory()
             with freeze_heap(), skip_compiler_import():
-                result = self.world.run(self._make_session().train)
+                result = self.world.run(partial(run, self._make_session()))
         self.history = result.history if result else None
         return result
 
@@ -290,7 +333,28 @@ class MPIManager:
             return None
         one_process = isinstance(self.world, VirtualWorld)
         job = replace(self.job, loss=weighted_loss(self.job))
-        return format_report(job, result, Layout.of(self.model), dry_run.worker_stats, one_process)
+        return format_report(job, result, result.layout, dry_run.worker_stats, one_process)
+
+    @property
+    def optimizer(self) -> Optimizer:
+        """For callbacks: a torch optimizer whose `param_groups` all ranks follow; it takes no steps itself."""
+        return self._require_controller().optimizer
+
+    @property
+    def lr(self) -> float:
+        """For callbacks: the first group's learning rate, which `schedule` multiplies. Setting it scales all groups."""
+        return float(self.optimizer.param_groups[0]["lr"])
+
+    @lr.setter
+    def lr(self, value: float) -> None:
+        self._require_controller().set_lr(value)
+
+    learning_rate = lr
+
+    def _require_controller(self) -> TrainingController:
+        if self.controller is None:
+            raise AttributeError("manager.lr and manager.optimizer are for callbacks: give Algo the initial settings")
+        return self.controller
 
     def stop(self, reason: str, at_once: bool = False) -> None:
         """Stop training at the next validation point; only to be called on rank 0.
@@ -379,6 +443,7 @@ def _recorded_settings(config: RunConfig, algo: Algo, data: Data) -> dict[str, A
         "epochs": config.training.epochs,
         "rounds": config.training.rounds,
         "schedule": config.schedule.recorded(),
+        **({} if config.ema is None else {"ema": config.ema}),
         **config.ranks.recorded(),
         **config.devices.recorded(),
         **{rule.name: str(rule) for rule in config.rules},

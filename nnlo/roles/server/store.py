@@ -9,7 +9,8 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import partial
+from contextlib import nullcontext
+from functools import partial, reduce
 from typing import Any
 
 import torch
@@ -20,6 +21,8 @@ from nnlo.algos.base import State
 from nnlo.comm.base import Channel
 from nnlo.comm.messages import Header, Opening
 from nnlo.compress import Codec
+from nnlo.model.metric_sums import update_weight
+from nnlo.roles.control import Control
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.plan import ExchangePlan, Order, ReplyContent
 from nnlo.roles.server.delta_encoder import DeltaEncoder
@@ -34,7 +37,8 @@ class ParameterStore(ABC):
 
     Attributes:
         state: The algorithm's state on the master, with the optimizer.
-        lr_factor: The schedule's factor of the learning rate.
+        lr_factor: The factor of the learning rate.
+        control: What rank 0 has changed, as of the last step.
     """
 
     def __init__(self, algorithm: ServerAlgorithm, plan: ExchangePlan, weights: Tensor, init: InitContext) -> None:
@@ -44,8 +48,13 @@ class ParameterStore(ABC):
         self._defers_steps = False
         self.state = algorithm.init_master(weights, init)
         self.lr_factor = 1.0
+        self.control = Control()
 
-    def set_lr_factor(self, factor: float) -> None:
+    def configure(self, control: Control, factor: float) -> None:
+        """Set what holds for the next step, and its factor of the learning rate."""
+        if control is not self.control:
+            self.control = control
+            control.configure(self.state)
         if factor != self.lr_factor:
             self.lr_factor = factor
             self._algorithm.scale(factor, self.state)
@@ -65,6 +74,12 @@ class ParameterStore(ABC):
             The algorithm's reply, shape (n,).
         """
         arena = self._make_writable()
+        if not self.control.frozen:
+            return self._step(arena, updates, workers)
+        with self.control.keep_frozen(arena.vector):
+            return self._step(arena, updates, workers)
+
+    def _step(self, arena: Arena, updates: Sequence[ReceivedUpdate], workers: int) -> Tensor:
         if len(updates) == 1:
             messages: Sequence[Sequence[ReceivedUpdate]] = (updates,)
             infos = [updates[0].info]
@@ -72,7 +87,10 @@ class ParameterStore(ABC):
         else:
             messages = _group_by_message(updates)
             infos = [update.info for update in updates]
-            vectors = [Update(self._vector(message[0]), _combined_info(message), len(message)) for message in messages]
+            index = self._plan.weight_index
+            vectors = [Update(self._vector(each[0]), combined_info(each, index), len(each)) for each in messages]
+        if arena.layout.mutations:
+            arena.layout.apply_mutations(arena.vector, _mean_buffers(messages))
         reply = merged = self._algorithm.merge(vectors, arena.vector, self.state)
         if self._defers_steps:
             self._deferred_step = partial(self._algorithm.step, arena.vector, merged, infos, self.state)
@@ -116,7 +134,8 @@ class SharedParameterStore(ParameterStore):
 
     def step_fused(self, update: ReceivedUpdate, workers: int, x: Tensor, worker_state: State) -> None:
         """Instead of `step`, change the centre weights and a worker's own, `x`, in one pass."""
-        self._algorithm.meet(x, self._arena.vector, worker_state)
+        with self.control.keep_frozen(self._arena.vector) if self.control.frozen else nullcontext():
+            self._algorithm.meet(x, self._arena.vector, worker_state)
         if self._arena.has_buffers:
             merge_buffers(self._arena, [[update]], 1 / workers)
 
@@ -286,16 +305,22 @@ def merge_buffers(arena: Arena, messages: Sequence[Sequence[ReceivedUpdate]], we
     """Move the float buffers of `arena` by `weight` towards the mean of those in the messages, weighted by samples.
 
     A synchronous step thus takes that mean, and an asynchronous one gives each sender a weight of 1 / M with M workers.
-    Integer buffers (BatchNorm's batch counter) become the largest.
+    BatchNorm's batch counters become the largest; all other state that cannot be averaged is that of the first message.
     """
     if arena.buffers.numel():
-        counts = [sum(update.header.samples for update in message) for message in messages]
-        total = sum(counts)
-        parts = [message[0].arena.buffers * (count / total) for message, count in zip(messages, counts, strict=True)]
-        arena.buffers.lerp_(torch.stack(parts).sum(0) if len(parts) > 1 else parts[0], weight)
+        arena.buffers.lerp_(_mean_buffers(messages), weight)
     if arena.counters.numel():
-        for message in messages:
-            arena.counters.copy_(arena.counters.maximum(message[0].arena.counters))
+        counters = [message[0].arena.counters for message in messages]
+        largest = reduce(torch.maximum, counters, arena.counters)
+        torch.where(arena.layout.batch_counts, largest, counters[0], out=arena.counters)
+
+
+def _mean_buffers(messages: Sequence[Sequence[ReceivedUpdate]]) -> Tensor:
+    """The mean of the float buffers in the messages, weighted by samples."""
+    counts = [sum(update.header.samples for update in message) for message in messages]
+    total = sum(counts)
+    parts = [message[0].arena.buffers * (count / total) for message, count in zip(messages, counts, strict=True)]
+    return torch.stack(parts).sum(0) if len(parts) > 1 else parts[0]
 
 
 def _group_by_message(updates: Sequence[ReceivedUpdate]) -> list[list[ReceivedUpdate]]:
@@ -306,7 +331,10 @@ def _group_by_message(updates: Sequence[ReceivedUpdate]) -> list[list[ReceivedUp
     return list(messages.values())
 
 
-def _combined_info(message: Sequence[ReceivedUpdate]) -> UpdateInfo:
-    """The description of a combined update: that of the first, with the samples of all."""
+def combined_info(message: Sequence[ReceivedUpdate], weight_index: int | None) -> UpdateInfo:
+    """The description of a combined update for merging: that of the first, with the weight of all as its samples."""
     first = message[0].info
-    return first if len(message) == 1 else first._replace(samples=sum(update.info.samples for update in message))
+    if len(message) == 1 and weight_index is None:
+        return first
+    weight: Any = sum(update_weight(update.info.samples, update.sums, weight_index) for update in message)
+    return first._replace(samples=weight)

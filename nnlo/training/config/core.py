@@ -147,7 +147,8 @@ class OptimizerArguments(Options):
 
     optimizer: str = option(
         "adam",
-        help="optimizer that updates the weights, on the master or, without one, on every worker",
+        help="optimizer that updates the weights, on the master or, without one, on every worker; also any "
+        "other of torch.optim, or get_optimizer, which is the default if the model file has that function",
         choices=lambda: OPTIMIZERS,
     )
     lr: float | None = option(
@@ -188,7 +189,8 @@ class ScheduleArguments(Options):
     schedule_params: dict[str, Any] = option(
         {},
         help="parameters of the schedule, as key=value,key=value: every (epochs) and by (factor) for step; by for "
-        "exponential; end (final rate as a fraction of the initial one) for cosine, linear and log",
+        "exponential; end (final rate as a fraction of the initial one) for cosine, linear and log; by and patience "
+        "(epochs) for plateau",
         metavar="K=V,...",
     )
     warmup: float = option(
@@ -196,6 +198,18 @@ class ScheduleArguments(Options):
         help="number of epochs in which the learning rate rises from 0, before the schedule starts",
         metavar="EPOCHS",
         at_least=0,
+    )
+    scheduler_interval: str = option(
+        "epoch",
+        help="step the scheduler of the model file's get_scheduler() after each epoch, or after each update",
+        choices=lambda: ("epoch", "step"),
+    )
+    ema: float | None = option(
+        None,
+        help="validate and save an exponential moving average of the weights, with this decay per update",
+        metavar="DECAY",
+        at_least=0,
+        below=1,
     )
 
 
@@ -214,6 +228,9 @@ class OutputArguments(Options):
         False, help="show the ranks, their data, messages and memory after one update per worker, then exit"
     )
     save_model: bool = option(True, help="save the trained weights")
+    save_trainable_only: bool = option(
+        False, help="leave frozen parameters and buffers that did not change out of the saved weights, as for LoRA"
+    )
     report: bool = option(False, help="also write a report of the run, as a self-contained web page")
     log_file: Path | None = option(None, help="also append the log of all ranks to this file", metavar="FILE")
     log_level: str = option("info", help="minimum severity of log messages to show", choices=lambda: _LOG_LEVELS)

@@ -8,7 +8,7 @@ from nnlo import Algo, MPIManager
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.model.losses import get_loss
-from nnlo.model.metrics import METRICS, get_metric, get_metrics
+from nnlo.model.metrics import METRICS, batch_metrics, get_metric, get_metrics
 from tests.support.jobs import Built, Rows
 
 torch.set_num_threads(1)
@@ -62,7 +62,7 @@ def test_labels_of_several_classes_are_refused_in_every_batch():
     onehot = torch.tensor([[1, 0, 0], [0, 1, 0]])
     assert get_metric("acc")(torch.eye(3)[:2], onehot) == 2
     with pytest.raises(
-        OptionsError, match=r"not one-hot: .*; choose other --metrics: binary_acc, .* \(metric 'acc'\)$"
+        OptionsError, match=r"not one-hot: .*; choose other --metrics: auc, binary_acc, .* \(metric 'acc'\)$"
     ):
         get_metric("acc")(torch.eye(3)[:2], torch.tensor([[1, 1, 0], [0, 1, 0]]))
 
@@ -96,7 +96,7 @@ def test_errors_sum_each_samples_mean():
     assert get_metric("mse")(torch.tensor([[2.0], [3.0]]), torch.tensor([0.0, 0.0])) == 13.0
 
 
-@pytest.mark.parametrize("name", list(METRICS))
+@pytest.mark.parametrize("name", [metric.name for metric in batch_metrics(METRICS[name] for name in METRICS)])
 def test_every_metric_adds_up_over_batches(name):
     """On dyadic numbers: exactly."""
     metric = get_metric(name)
@@ -112,7 +112,7 @@ def test_names_are_known_by_their_aliases_and_kept_once():
     assert get_metric("accuracy").name == "acc"
     names = [metric.name for metric in get_metrics(["top5", "accuracy", "acc"], get_loss("mse"))]
     assert names == ["top5", "acc"]
-    known = "choose one of acc, binary_acc, mae, mse, top5"
+    known = "choose one of acc, auc, binary_acc, f1, mae, mse, top5"
     with pytest.raises(OptionsError, match=rf"^--metrics: unknown metric 'speed': {known}$"):
         get_metric("speed")
     with pytest.raises(OptionsError, match=rf"'Accurracy': {known} \(did you mean accuracy\?\)$"):
@@ -166,8 +166,10 @@ def both(output, labels):
 @pytest.mark.parametrize(
     ("metrics", "message"),
     [
-        (error, "metrics must be a name: give 'FILE.py:error' or 'module:error', not the function itself"),
-        ([error], "metrics must be a name: give 'FILE.py:error' or 'module:error', not the function itself"),
+        ([3], "metric 1 is 3: give a name, a function of (output, labels), or an object with update, compute, reset"),
+        ({"lr": error}, "a metric cannot be called 'lr' in the history"),
+        ({"val_error": error}, "a metric cannot be called 'val_error' in the history"),
+        ([nn.L1Loss(), nn.L1Loss()], "two metrics are called 'l1_loss': give metrics as a dict"),
         (["math:no_such"], "metric 'math:no_such': 'math' has no callable 'no_such', "),
         (["val_own.py:error"], "metric 'val_own.py:error': val_ is for validation metrics: rename it, or give ./"),
     ],
