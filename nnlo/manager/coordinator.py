@@ -108,6 +108,7 @@ async def run_coordinator(
         write_error = await _write_results(
             transport, coordinator, context.local_state, writer, reporting, callbacks, history
         )
+    state.controller = None  # it holds this rank's context, with its shared memory
     log.log_written(files.written if files else ())
     await raise_on_all(transport, coordinator.failure or write_error)
     state.recorder = None

@@ -129,7 +129,7 @@ class MPIManager:
     restored = False  # whether training resumes from a checkpoint
     model: nn.Module | None = None
     recorder: EpochRecorder | None = None  # on rank 0, while it trains
-    controller: TrainingController | None = None  # on rank 0, once it trains
+    controller: TrainingController | None = None  # on rank 0, while it trains
     history: History | None = None
     _running_call: str | None = None
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from abc import ABC, abstractmethod
 from typing import Any
 
@@ -84,7 +85,8 @@ class Coordinator(ABC):
         self._step_recorder = StepRecorder(self.recorder, callbacks, self._epoch_samples)
         self._failure_detector = FailureDetector(transport, job.fault_tolerance, self.plan.sync_every, history, seconds)
         self._update_filter = UpdateFilter(self.recorder, job.max_bad_updates, job.algorithm.rate_flag)
-        self.controller = TrainingController(job, context, callbacks, self._lr_samples)
+        this = weakref.proxy(self)  # a reference cycle would keep shared memory open after the training
+        self.controller = TrainingController(job, context, callbacks, lambda: this._lr_samples())
         self.validation = ValidationScheduler(
             transport, job, context, self.recorder, callbacks, stop_request, history, self.controller
         )

@@ -116,7 +116,7 @@ class RunConfig:
         options: dict[str, Any] = dict(ChainMap(overrides, *map(dict, layers)))
         schedule = Schedule.of(options.pop("schedule")) if "schedule" in overrides else make_schedule(options)
         schedule_options = build_options(ScheduleArguments, options)
-        folder = options.pop("output", OutputArguments.output)
+        folder = options.pop("output", str(OutputArguments.output))
         exports = resolve_export_formats(options.pop("export", WeightsArguments.export))
         rules = make_stopping_rules(options.pop("early_stopping", None), options.pop("target_metric", None))
         data_loading = build_options(DataLoadingArguments, options)

@@ -97,7 +97,7 @@ def test_both_rules_together_and_their_record() -> None:
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ({"early_stopping": "val_f1,<,2"}, "--early-stopping val_f1: not measured: choose one of loss, acc, val_"),
+        ({"early_stopping": "val_iou,<,2"}, "--early-stopping val_iou: not measured: choose one of loss, acc, val_"),
         ({"target_metric": "f1,>,2"}, "--target-metric f1: not measured"),
         ({"early_stopping": "val_loss;<;2"}, "--early-stopping 'val_loss;<;2': expected metric"),
     ],

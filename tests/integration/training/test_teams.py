@@ -114,10 +114,12 @@ def test_a_generator_of_ones_own_runs_on_every_rank_of_a_team() -> None:
 
 
 class Unlike(Shuffled):
-    """As many batches as torch's generator says, which every rank seeds for itself."""
+    """As many batches as a random generator of its own says, whose draws differ between the ranks."""
+
+    rng = np.random.default_rng(0)
 
     def generate_data(self) -> Iterator[Batch]:
-        for _ in range(1 + int(torch.randint(50, ()))):
+        for _ in range(40 + int(self.rng.integers(10))):
             yield self.x[:4], self.y[:4]
 
 
@@ -129,9 +131,11 @@ def test_generators_that_differ_within_a_team_end_the_job() -> None:
 class Half(Shuffled):
     """Batches of unlike sizes."""
 
+    rng = np.random.default_rng(0)
+
     def generate_data(self) -> Iterator[Batch]:
         for _ in range(50):
-            rows = 1 + int(torch.randint(4, ()))
+            rows = 1 + int(self.rng.integers(4))
             yield self.x[:rows], self.y[:rows]
 
 

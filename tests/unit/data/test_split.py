@@ -85,8 +85,13 @@ class Noted(nn.Module):
         self.notes, self.linear = notes, nn.Linear(1, 1)
 
     def forward(self, x):
-        self.notes[self.training].append(x[:, 0].round().int().tolist())
-        return self.linear(x * 1e-3)
+        numbers = x[:, 0].round().int().tolist()
+        output = self.linear(x * 1e-3)
+        if not self.training:
+            self.notes[False].append(numbers)
+        elif output.requires_grad:  # without a backward pass, the model is only tried
+            output.register_hook(lambda _: self.notes[True].append(numbers))
+        return output
 
 
 class Numbers(Data):

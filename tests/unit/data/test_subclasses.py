@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-import torch
 from torch import nn
 
 from nnlo import Algo, Data, ModelBuilder, MPIManager
@@ -64,12 +63,12 @@ class Noting(ModelBuilder):
 
     def build_model(self):
         model = nn.Linear(1, 1)
-        model.register_forward_pre_hook(lambda module, args: self.note(args[0]) if module.training else None)
+        model.register_forward_hook(self.note)
         return model
 
-    def note(self, x):
-        if torch.is_grad_enabled():  # otherwise, the model is only tried
-            self.seen += x[:, 0].round().int().tolist()
+    def note(self, module, args, output):
+        if module.training and output.requires_grad:  # without a backward pass, the model is only tried
+            output.register_hook(lambda _: self.seen.extend(args[0][:, 0].round().int().tolist()))
 
 
 @pytest.mark.parametrize("synchronous", [False, True])

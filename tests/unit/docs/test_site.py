@@ -69,7 +69,8 @@ def test_every_block_is_one_that_is_run_or_says_why_not(page: str) -> None:
 
 @pytest.mark.parametrize("page", PAGES)
 def test_every_link_leads_somewhere(page: str) -> None:
-    for target in re.findall(r"\]\(([^)\s]+)\)", PAGES[page]):
+    prose = re.sub(r"^```.*?^```$", "", PAGES[page], flags=re.MULTILINE | re.DOTALL)
+    for target in re.findall(r"\]\(([^)\s]+)\)", prose):
         assert not re.match(r"\w+:", target), f"{target} is on another host"
         name, _, anchor = target.partition("#")
         path = (DOCS / page).parent / name if name else DOCS / page

@@ -213,7 +213,11 @@ def test_numbers_as_people_write_them(tmp_path: Path) -> None:
         ("runs:\n- name: a\n  mode: [dsgt, dsgd]\n  rho: 1", 4, "rho is read by no run here, but by mode dinno: drop"),
         ("runs:\n- name: a\n  mode: dsgd\n  graph: [star, cycle]\n  graph-p: 1", 5, "read by no run .* graph random"),
         ("runs:\n- name: a\n  schedule: [step, log]\n  schedule-params: {evry: 1}", 4, "'evry' is read by no run here"),
-        ("experiment:\n  schedule_params: {by: 1}\nruns: [{name: a}]", 2, "'by' is .* by schedule exponential, step: "),
+        (
+            "experiment:\n  schedule_params: {by: 1}\nruns: [{name: a}]",
+            2,
+            "'by' is .* by schedule exponential, plateau, step: ",
+        ),
         ("runs:\n  - name: a\n    data-split: even\n    data_split: label\n", 4, "'data_split' comes twice"),
         ("runs:\n  - name: a\n    workers: [2, 0]\n", 3, "workers must be a whole number, at least 1, not 0"),
         ("runs:\n  - name: a\n    output: here\n", 3, "'output' is not for an experiment"),

@@ -45,7 +45,7 @@ def test_the_default_is_the_validation_loss() -> None:
         (",min", "expected metric,min or metric,max"),
         ("val_loss,min,3", "expected metric,min or metric,max"),
         ("val_loss,<", "unknown direction '<': choose one of min, max"),
-        ("val_f1", "is less of it better, or more? give val_f1,min or val_f1,max"),
+        ("val_iou", "is less of it better, or more? give val_iou,min or val_iou,max"),
         ("val_loss,max", "val_loss,max: max looks for the worst val_loss: write 'val_loss,min'"),
         ("val_accuracy,min", "val_acc,min: min looks for the worst val_acc: write 'val_acc,max'"),
     ],
