@@ -305,6 +305,7 @@ def test_what_cannot_be_followed_is_refused(source, said):
         as_data(source)
 
 
+@pytest.mark.slow
 def test_loader_processes_give_the_same_batches_and_end():
     class Local(Dataset):
         def __len__(self):

@@ -103,6 +103,7 @@ assert not loaded and "hdf5plugin" in sys.modules and (x == np.arange(40.0).resh
 """
 
 
+@pytest.mark.slow
 def test_filters_of_hdf5plugin_are_loaded_on_first_need(tmp_path):
     hdf5plugin = pytest.importorskip("hdf5plugin")
     with h5py.File(tmp_path / "x.h5", "w") as file:

@@ -247,6 +247,7 @@ def test_the_site_is_built(site: Path) -> None:
         assert f'class="doc doc-object-name doc-class-name">{name}<' in python
 
 
+@pytest.mark.slow
 def test_no_page_loads_from_another_host(site: Path) -> None:
     pages = list(site.rglob("*.html"))
     for page in pages:
