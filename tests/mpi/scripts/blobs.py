@@ -34,9 +34,9 @@ class Net(torch.nn.Module):
 
     def forward(self, *inputs: torch.Tensor) -> torch.Tensor:
         x = torch.cat(inputs, dim=1)
-        if self.training:
-            SEEN.extend(x[:, 0].int().tolist())
         logits: torch.Tensor = self.dense(x[:, 1:])
+        if self.training and logits.requires_grad:  # without a backward pass, the model is only tried
+            logits.register_hook(lambda _: SEEN.extend(x[:, 0].int().tolist()))
         return logits
 
 

@@ -67,11 +67,15 @@ class Mortal(nn.Module):
         self.steps = 0
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        if self.training:
-            kill(COMM.rank, self.steps)
-            self.steps += 1
-            time.sleep(0.01)  # so that no rank has done everything before the others begin
-        return self.w[x[:, 0].long()].unsqueeze(1)
+        output = self.w[x[:, 0].long()].unsqueeze(1)
+        if self.training and output.requires_grad:  # without a backward pass, the model is only tried
+            output.register_hook(self.on_backward)
+        return output
+
+    def on_backward(self, gradient: torch.Tensor) -> None:
+        kill(COMM.rank, self.steps)
+        self.steps += 1
+        time.sleep(0.01)  # so that no rank has done everything before the others begin
 
 
 class Builder(ModelBuilder):
