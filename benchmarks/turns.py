@@ -11,7 +11,6 @@ import mmap
 import os
 import signal
 import statistics
-import struct
 import subprocess
 import sys
 import tempfile
@@ -94,7 +93,8 @@ class Contender:
                 os.kill(pid, number)
 
     def samples(self) -> int:
-        return sum(struct.unpack("q", file.read_bytes())[0] for file in self._folder.iterdir())
+        """Those of all its processes; the file of one that is just starting may be empty."""
+        return sum(int.from_bytes(file.read_bytes(), sys.byteorder) for file in self._folder.iterdir())
 
     def turn(self, seconds: float) -> float:
         """Let it compute for this long; returns its samples/s."""
