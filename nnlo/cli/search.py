@@ -42,6 +42,7 @@ from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.io.atomic import merge_write_errors
+from nnlo.training.metric_monitor import MeasuredNames
 
 #: Options that no trial's result depends on. They are not stored, and may differ when a search is resumed.
 JOB_OPTIONS = {
@@ -101,7 +102,8 @@ class SearchConfig:
         self.devices = build_options(DeviceArguments, user_options)
         self.device_options: dict[str, Any] = {}
         self.objective = FigureOfMerit.of(self.search.figure_of_merit)
-        self.objective.check(self._metric_names())
+        if not any(map(self.source.get_hook, ("training_step", "validation_step"))):  # else only a trial can tell
+            self.objective.check(self._metric_names())
         self._check_folds()
 
     # The search space.
@@ -161,7 +163,9 @@ class SearchConfig:
         train_split = build_options(DataLoadingArguments, self._options).train_split
         if self.search.n_fold > 1 and train_split is not None:
             raise OptionsError("--n-fold splits the data by itself: drop --train-split")
-        check_split(train_split, self.resolved.val_list, None)
+        check_split(train_split, self.resolved.val_list, self.resolved.val_set)
+        if self.search.fold_by == "files" and self.resolved.train_set is not None:
+            raise OptionsError("--fold-by files: get_datasets() returns no files: give --fold-by samples")
         if self.search.fold_by == "files":
             self._file_folds()
 
@@ -175,16 +179,17 @@ class SearchConfig:
         if self.search.fold_by == "files":
             files = self._file_folds()[fold.number]
             return {"train_list": list(files.train_files), "val_list": list(files.val_files), "train_split": None}
+        if self.resolved.train_set is not None:
+            return {"val_list": None}
         return {"train_list": pool_files(self.resolved.train_list, self.resolved.val_list), "val_list": None}
 
     def _metric_names(self) -> list[str]:
         """The names of the losses and metrics that a trial reports."""
-        names = ["loss", *(metric.name for metric in self.resolved.algo().metrics)]
         splits_data = (
             self.search.n_fold > 1 or build_options(DataLoadingArguments, self._options).train_split is not None
         )
-        validates = splits_data or self.resolved.val_list is not None
-        return [*names, *(f"val_{name}" for name in names if validates)]
+        validates = splits_data or self.resolved.val_list is not None or self.resolved.val_set is not None
+        return MeasuredNames(self.resolved.algo().metrics, validates)
 
     # A single trial.
 
@@ -207,9 +212,14 @@ class SearchConfig:
         """Build the manager of a trial, or of one of its folds, on the ranks of `comm`."""
         overrides = {"output": None, "verbose": False, "report": False, "checkpoint": None, **self.device_options}
         overrides |= options
+        trial_options = self.trial_options(parameters)
+        resolved = None
+        if self.resolved.train_set is not None or self.resolved.val_set is not None:  # loaded once for all trials
+            resolved = self.resolved.with_options(self._parser, trial_options)
         if self.search.n_fold > 1:
             overrides |= self._fold_data(options["train_split"])
-        return build_manager(self._parser, self.trial_options(parameters), comm, **overrides)
+            resolved = resolved and replace(resolved, val_set=None)
+        return build_manager(self._parser, trial_options, comm, resolved, **overrides)
 
     def trial_command(self, trial: Trial) -> str:
         """The shell command that trains a trial again, on as many ranks as trained it or one of its folds."""

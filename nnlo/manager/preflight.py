@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -13,17 +12,27 @@ from torch import nn
 from nnlo.algos import Pattern
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
-from nnlo.data.loader import Batch, as_batch
+from nnlo.data.loader import Batch
 from nnlo.data.plan import ProbeBatch
 from nnlo.errors import OptionsError
-from nnlo.logs import LOG
-from nnlo.manager.data_probe import add_data_hint
-from nnlo.manager.data_setup import plan_training_data, plan_validation_data
+from nnlo.manager.data_probe import add_data_hint, read_first_batch
+from nnlo.manager.data_setup import plan_training_data, plan_validation_data, unsharded_copy
+from nnlo.manager.model_state import agree_on_layout
+from nnlo.manager.step_setup import agree_on_step
 from nnlo.model import GradientStep, Replica, check_amp, check_fit, check_gradient, replica_of, user_code
-from nnlo.model.checks import find_unused_parameters
+from nnlo.model.checks import check_training_fit, find_unused_parameters, with_input_names
+from nnlo.model.local_state import LocalState
+from nnlo.model.state import (
+    has_lazy_tensors,
+    initialize_lazy_modules,
+    list_eval_submodules,
+    preserve_state,
+    warn_of_eval_mode,
+)
 from nnlo.model.step import enter_training_mode
-from nnlo.optim import OptimizerSpec, ParameterGroup, groups_of
-from nnlo.optim.groups import exclude_from_decay
+from nnlo.optim import groups_of
+from nnlo.optim.groups import ModelGroups
+from nnlo.optim.module_optimizer import ModuleOptimizer
 from nnlo.optim.shared_state import can_share_state, state_bytes
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import Backend, ExchangePlan
@@ -31,21 +40,31 @@ from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.shared_store import SharedStoreMemory, StepBarrier
 from nnlo.roles.team import form_exchange_group, form_team
 from nnlo.tensors.flat import Arena, Layout
+from nnlo.tensors.named import parameter_dtype
+from nnlo.training.checkpoint.serialize import serialize
 from nnlo.training.config.devices import CPU
 from nnlo.training.job import Job
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
 
 
-async def prepare_rank(transport: Transport, job: Job, device: str = CPU) -> RankContext:
-    """Set up this rank, which computes on `device`. Raises the same NnloError on every rank if one cannot start."""
+async def prepare_rank(transport: Transport, job: Job, device: str = CPU) -> tuple[Job, RankContext]:
+    """Set up this rank, which computes on `device`; returns the job with its adapted step, too.
+
+    Raises the same NnloError on every rank if one cannot start.
+    """
     plan = await run_on_all(transport, partial(_plan_exchange, job))
     train_data = await plan_training_data(transport, job)
     val_data = await plan_validation_data(transport, job, train_data.held_out, train_data.sample)
-    module = await run_on_all(transport, partial(build_model, job))
-    layout, groups = await run_on_all(transport, partial(make_layout, job, module, train_data.sample))
+    module = await run_on_all(transport, partial(_build_shaped_model, job, train_data.sample, transport.rank == 0))
+    val_sample = (val_data.sample or train_data.sample) if val_data else None
+    job = await agree_on_step(transport, job, module, parameter_dtype(module), train_data.sample, val_sample)
+    plan = replace(plan, weight_index=job.weight_index)
+    probe = partial(_run_forward, job, module, train_data.sample) if train_data.sample else None
+    layout = await agree_on_layout(transport, job, plan, module, probe)
+    groups = await run_on_all(transport, partial(_check_model, job, module, layout, train_data.sample))
     await _require_same_model(transport, layout)
-    if job.torch_optimizer is not None and _has_weight_decay(job.torch_optimizer, groups):
-        groups = await _exclude_unused_from_decay(transport, job, module, layout, groups, train_data.sample)
+    if _needs_unused_parameters(job, groups):
+        groups.unused = await _find_unused_on_all(transport, job, module, layout, train_data.sample)
     if val_data and val_data.sample:
         await run_on_all(transport, partial(_try_validation, job, module, layout, val_data.sample, train_data.sample))
     replica = await run_on_all(transport, partial(_make_replica, device, job, module, layout, train_data.sample))
@@ -56,8 +75,9 @@ async def prepare_rank(transport: Transport, job: Job, device: str = CPU) -> Ran
     team = await form_team(transport, job, node)
     if plan.is_in_place:
         await run_on_all(transport, partial(_require_shared_memory, group, job))
-    context = RankContext(plan, module, layout, groups, train_data, val_data, group, team, replica=replica)
-    return await _with_shared_store(context, job)
+    local_state = LocalState(replica.module if replica and node.worker else module, layout, warns=node.worker == 1)
+    context = RankContext(plan, module, layout, groups, train_data, val_data, group, team, local_state, replica=replica)
+    return job, await _with_shared_store(context, job)
 
 
 def _plan_exchange(job: Job) -> ExchangePlan:
@@ -81,6 +101,7 @@ def _can_use_shared_store(group: Transport, job: Job, plan: ExchangePlan) -> boo
         and group.has_shared_memory
         and job.topology.masters == 1
         and not is_ordered
+        and job.scheduler_interval == "epoch"  # else the master has to see every step anyway
     )
 
 
@@ -96,7 +117,8 @@ async def _with_shared_store(context: RankContext, job: Job) -> RankContext:
         plan = replace(plan, backend=Backend.SHARED_MEMORY)
         if job.optimizer is not None:
             optimizer = job.optimizer.build(torch.zeros(layout.numel, dtype=layout.dtype), context.groups)
-            if not can_share_state(optimizer):
+            may_gain_momentum = job.scheduler is not None and optimizer.optimizer.param_groups[0].get("momentum") == 0
+            if may_gain_momentum or not can_share_state(optimizer):
                 return context
             optimizer.begin()
             optimizer_bytes = state_bytes(optimizer)
@@ -114,12 +136,16 @@ def _make_replica(
     device: str, job: Job, module: nn.Module, layout: Layout, sample: ProbeBatch | None
 ) -> Replica | None:
     """The model's copy on a GPU, tried on a few samples; None on the CPU. Raises OptionsError."""
-    batch = as_batch(sample.x, sample.y, layout.dtype) if sample else None
+    if layout.mutated and device != CPU:
+        raise OptionsError(
+            f"forward() changes parameter '{layout.mutated[0].name}', which a GPU would lose: give --device cpu"
+        )
+    batch = sample.to_batch(layout.input_dtype) if sample else None
     return replica_of(module, device, (batch.x, batch.y) if batch else None, job.loss, job.metrics)
 
 
-def build_model(job: Job) -> nn.Module:
-    """The model with its initial weights, which no other rank of this process has."""
+def build_model(job: Job, warns: bool = False) -> nn.Module:
+    """The model with its initial weights, which no other rank of this process has; `warns` of parts in eval mode."""
     seed_everything(derive_seed(job.seed, SeedPurpose.MODEL))
     module = job.builder.build_model()
     if not isinstance(module, nn.Module):
@@ -128,25 +154,44 @@ def build_model(job: Job) -> nn.Module:
         with user_code("build_model() returns the same module each time, and it cannot be copied"):
             module = copy.deepcopy(module)
     job.built_modules.add(module)
+    in_eval_mode = list_eval_submodules(module) if warns else []
     enter_training_mode(module)
+    warn_of_eval_mode(in_eval_mode, module)
     return module
 
 
-def parameter_dtype(module: nn.Module) -> torch.dtype:
-    """The type of the model's first floating-point parameter, else torch's default."""
-    dtypes = (parameter.dtype for parameter in module.parameters() if parameter.is_floating_point())
-    return next(dtypes, torch.get_default_dtype())
+def _build_shaped_model(job: Job, sample: ProbeBatch | None, warns: bool) -> nn.Module:
+    """The model, in which lazy modules have got their shapes and weights from a few samples."""
+    module = build_model(job, warns)
+    if has_lazy_tensors(module):
+        with torch.random.fork_rng(devices=[]):
+            sample = sample or read_first_batch(unsharded_copy(job))  # only workers have run a generator
+        if sample is not None:
+            with user_code("the first forward pass of the model's lazy modules"):
+                initialize_lazy_modules(module, partial(_run_forward, job, module, sample))
+    return module
 
 
-def make_layout(job: Job, module: nn.Module, sample: ProbeBatch | None) -> tuple[Layout, tuple[ParameterGroup, ...]]:
+def _run_forward(job: Job, module: nn.Module, sample: ProbeBatch) -> None:
+    """One forward pass on a few samples, as in training."""
+    batch = sample.to_batch(parameter_dtype(module))
+    with_input_names(job.loss, module, sample.feature_names).step(module, batch.x, batch.y)
+
+
+def make_layout(job: Job, module: nn.Module, sample: ProbeBatch | None) -> tuple[Layout, ModelGroups]:
     """The layout of the model and its parameter groups, after it was tried on a few samples."""
     layout = Layout.of(module)
+    return layout, _check_model(job, module, layout, sample)
+
+
+def _check_model(job: Job, module: nn.Module, layout: Layout, sample: ProbeBatch | None) -> ModelGroups:
+    """Try the model with the job and a few samples; returns its parameter groups."""
     job.algorithm.wire(layout)
     _check_summable(job, layout)
     if sample is not None:
-        with add_data_hint(sample.schema):
-            try_model(job, module, as_batch(sample.x, sample.y, layout.dtype))
-    return layout, _make_groups(job, module, layout)
+        with add_data_hint(sample.schema), preserve_state(module):
+            try_model(job, module, sample.to_batch(layout.input_dtype))
+    return _make_groups(job, module, layout)
 
 
 def _check_summable(job: Job, layout: Layout) -> None:
@@ -159,7 +204,7 @@ def _check_summable(job: Job, layout: Layout) -> None:
 
 def try_model(job: Job, module: nn.Module, batch: Batch) -> None:
     """Try the model, the loss and the metrics on a small batch. Raises OptionsError."""
-    check_fit(module, batch.x, batch.y, job.loss, job.metrics)
+    check_training_fit(module, batch.x, batch.y, job.loss, job.metrics)
     check_gradient(module, batch.x, batch.y, job.loss)
     if job.amp is not None:
         check_amp(GradientStep(module, job.loss, amp=job.amp), batch.x, batch.y)
@@ -168,54 +213,61 @@ def try_model(job: Job, module: nn.Module, batch: Batch) -> None:
 def _try_validation(
     job: Job, module: nn.Module, layout: Layout, sample: ProbeBatch, train_sample: ProbeBatch | None
 ) -> None:
-    """Try the model on validation samples that are not of the same types as those it is trained on."""
-    if train_sample is None or sample.form != train_sample.form:
-        batch = as_batch(sample.x, sample.y, layout.dtype)
+    """Try the model on validation samples that are not of the same types as those of training, or with a step."""
+    if train_sample is None or sample.form != train_sample.form or job.loss.step.function(validates=True):
+        batch = sample.to_batch(layout.input_dtype)
         try:
-            check_fit(module, batch.x, batch.y, job.loss, job.metrics)
+            with preserve_state(module):
+                check_fit(module, batch.x, batch.y, job.loss, job.metrics)
         except OptionsError as error:
             raise OptionsError(f"--val-data: {error}") from error
 
 
-def _make_groups(job: Job, module: nn.Module, layout: Layout) -> tuple[ParameterGroup, ...]:
-    """The model's parameter groups. Raises OptionsError if the optimizer lacks their settings, or if there is none."""
+def _make_groups(job: Job, module: nn.Module, layout: Layout) -> ModelGroups:
+    """The model's parameter groups. Raises OptionsError if there is no optimizer for them, or if it does not work."""
     with user_code("param_groups()"):
-        groups = groups_of(module, layout, job.builder.param_groups(module))
-    if groups and job.torch_optimizer is None:
+        wanted = groups_of(module, layout, job.builder.param_groups(module))
+    groups = ModelGroups.of(wanted, module, layout, job.algorithm.keeps_missing, job.builder.get_optimizer)
+    spec = job.torch_optimizer
+    if groups and spec is None:
         raise OptionsError("the model has param_groups(), and this --mode has no optimizer of torch's to heed them")
-    if groups and job.torch_optimizer is not None:
-        job.torch_optimizer.build(torch.empty(layout.numel), groups)
+    if spec is not None and (groups or not spec.is_flat):
+        optimizer = spec.build(torch.empty(layout.numel, dtype=layout.dtype), groups)
+        if isinstance(optimizer, ModuleOptimizer):
+            if job.algorithm.worker_optimizer is not None:
+                job.algorithm.rate = optimizer.lr
+            optimizer.check_step()
+            if job.checkpoints.checkpoint is not None:
+                with user_code(f"--checkpoint: the state of optimizer '{spec.name}'"):
+                    serialize(optimizer.state_dict())
     return groups
 
 
-def _has_weight_decay(optimizer: OptimizerSpec, groups: Sequence[ParameterGroup]) -> bool:
-    """Whether the optimizer shrinks any weights."""
-    general = optimizer.build(torch.zeros(1)).optimizer.param_groups[0].get("weight_decay", 0.0)
-    return any(group.settings.get("weight_decay", general) for group in groups or [ParameterGroup({}, ())])
+def _needs_unused_parameters(job: Job, groups: ModelGroups) -> bool:
+    """Whether the probe batch has to tell which parameters get no gradient.
+
+    They are exempt from weight decay where the marks of missing gradients do not reach the optimizer. In a checkpoint
+    of format 1, they have groups of their own in any mode.
+    """
+    spec = job.torch_optimizer
+    if spec is None or not spec.may_decay(groups):
+        return False
+    return not groups.keeps_missing or (spec.is_flat and job.checkpoints.source is not None)
 
 
-async def _exclude_unused_from_decay(
-    transport: Transport,
-    job: Job,
-    module: nn.Module,
-    layout: Layout,
-    groups: tuple[ParameterGroup, ...],
-    sample: ProbeBatch | None,
-) -> tuple[ParameterGroup, ...]:
-    """The groups without weight decay for parameters that get no gradient, as torch's optimizers leave those alone."""
+async def _find_unused_on_all(
+    transport: Transport, job: Job, module: nn.Module, layout: Layout, sample: ProbeBatch | None
+) -> set[str]:
+    """The names of the parameters that get a gradient from no rank's probe batch."""
 
     def unused() -> list[str] | None:
-        batch = as_batch(sample.x, sample.y, layout.dtype) if sample else None
-        return find_unused_parameters(module, batch.x, batch.y, job.loss) if batch else None
+        batch = sample.to_batch(layout.input_dtype) if sample else None
+        with preserve_state(module):
+            return find_unused_parameters(module, batch.x, batch.y, job.loss) if batch else None
 
     gathered = await all_gather_object(transport, await run_on_all(transport, unused))
     by_rank = [set(names) for names in gathered if names is not None]
-    names = set.intersection(*by_rank) if by_rank else set[str]()
-    if not names:
-        return groups
-    if transport.rank == 0:
-        LOG.info("no gradient, and so no weight decay, for %s", ", ".join(sorted(names)))
-    return exclude_from_decay(groups, layout, names)
+    return set.intersection(*by_rank) if by_rank else set()
 
 
 async def _require_same_model(transport: Transport, layout: Layout) -> None:

@@ -17,6 +17,8 @@ from torch.utils.hooks import RemovableHandle
 
 from nnlo.model.linear_grad import AutogradGraph
 from nnlo.tensors.flat import Layout
+from nnlo.tensors.missing import mark_missing, mark_present
+from nnlo.tensors.named import as_real
 
 #: From this number of elements on, the pass over memory that is saved costs more than calling a Python hook.
 LARGE = 1 << 16
@@ -29,14 +31,16 @@ DIRECT_LINEAR_GRAD = "NNLO_DIRECT_LINEAR_GRAD"
 
 
 class FlatGradients:
-    """Collects the gradients of `module` in `vector`, shape (layout.numel,); they are 0 where a pass gives none.
+    """Collects the gradients of `module` in `vector`, shape (layout.numel,); missing ones are marked.
 
-    Call `begin`, `backward` and `end` for each batch.
+    The mark is that of `nnlo.tensors.missing`. Call `begin`, `backward` and `end` for each batch.
     """
 
     def __init__(self, module: nn.Module, layout: Layout, vector: Tensor) -> None:
         self.vector = vector
         self._small_views: list[Tensor] = []
+        self._small_parameters: list[Tensor] = []
+        self._versions: list[int] = []
         self._large_views: list[Tensor] = []
         self._written: set[int] = set()
         self._hooks: list[RemovableHandle] = []
@@ -45,14 +49,16 @@ class FlatGradients:
         allows_direct = vector.is_cpu and os.environ.get(DIRECT_LINEAR_GRAD) != "0"
         for parameter, slot in zip(self._parameters, layout.parameters, strict=True):
             view = slot.view(vector)
-            if slot.size < LARGE:
+            if slot.size < LARGE and parameter.dtype == vector.dtype:
+                view = view.data  # with a version counter of its own, which tells whether torch has added to it
                 parameter.grad = view
                 self._small_views.append(view)
+                self._small_parameters.append(parameter)
             else:
                 parameter.grad = None
                 hook = partial(self._store_gradient, len(self._large_views))
                 self._hooks.append(parameter.register_post_accumulate_grad_hook(hook))  # type: ignore[no-untyped-call]
-                if slot.size >= HUGE and parameter.dim() == 2 and allows_direct:
+                if slot.size >= HUGE and parameter.dim() == 2 and allows_direct and parameter.dtype == vector.dtype:
                     self._direct_candidates[len(self._large_views)] = parameter
                 self._large_views.append(view)
 
@@ -63,18 +69,25 @@ class FlatGradients:
         else:
             for view in self._small_views:
                 view.zero_()
+        self._versions = [view._version for view in self._small_views]
         self._written.clear()
 
     def backward(self, loss: Tensor) -> None:
         """As `loss.backward()`, but huge linear layers write their gradients straight into the vector."""
+        for parameter, view in zip(self._small_parameters, self._small_views, strict=True):
+            if parameter.grad is not view:  # the user's step has called zero_grad()
+                parameter.grad = view
         leaves = self._register_direct_hooks(AutogradGraph(loss)) if self._direct_candidates else None
         torch.autograd.backward(loss, inputs=leaves)
 
     def end(self) -> None:
-        """Finish a backward pass: zero the gradients of large parameters that got none."""
+        """Finish a backward pass: mark the gradients of the parameters that got none."""
+        for view, version in zip(self._small_views, self._versions, strict=True):
+            if view._version == version:
+                mark_missing(view)
         for index, view in enumerate(self._large_views):
             if index not in self._written:
-                view.zero_()
+                mark_missing(view)
 
     def close(self) -> None:
         """Remove the hooks and give `parameter.grad` back to torch."""
@@ -111,23 +124,27 @@ class FlatGradients:
             view.add_(dy.t().mm(x))
         else:
             torch.mm(dy.t(), x, out=view)
+            mark_present(view)
             self._written.add(index)
 
     def _store_gradient(self, index: int, parameter: Tensor) -> None:
         """Store a large parameter's gradient, or add to it: some kinds of checkpointing deliver it in several parts.
 
-        A user's own autograd function may return None, which counts as zeros.
+        A user's own autograd function may return None, which is no gradient.
         """
         gradient = parameter.grad
         view = self._large_views[index]
         parameter.grad = None
         if index not in self._written and (gradient is None or gradient.is_sparse):
-            view.zero_()
+            if gradient is None:
+                mark_missing(view)
+            else:
+                view.zero_()
             self._written.add(index)
         if gradient is None:
             return
         if index in self._written:
-            view.add_(gradient)
+            view.add_(as_real(gradient))
         else:
-            view.copy_(gradient)
+            mark_present(view.copy_(as_real(gradient)))
             self._written.add(index)

@@ -7,6 +7,7 @@ import inspect
 import os
 import pkgutil
 from collections.abc import Callable, Iterable
+from functools import cached_property
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -16,13 +17,17 @@ from torch import nn
 from nnlo.errors import OptionsError
 from nnlo.model.user_code import find_running_script, load_file, user_code
 from nnlo.registry import closest_names
+from nnlo.tensors.structure import is_array
+
+HOOKS = ("training_step", "validation_step", "get_optimizer", "get_scheduler")
 
 
 class ModelSource:
     """A model file: a Python module that defines `get_model(**params)`.
 
     It may also define `get_name()`, `get_train()`, `get_val()`, `get_features()`, `get_labels()`,
-    `param_groups(model)`, `get_model.defaults`, `get_model.data_sets` and `get_model.parameter_range`.
+    `get_datasets()`, `param_groups(model)`, the hooks of `ModelBuilder`, `get_model.defaults`,
+    `get_model.data_sets` and `get_model.parameter_range`.
 
     Args:
         module: the imported file.
@@ -113,6 +118,27 @@ class ModelSource:
     def labels(self) -> Any:
         """What get_labels() returns: a dataset's name, or (name, adaptor); None where the model names none."""
         return self._call_optional("get_labels")
+
+    @cached_property
+    def datasets(self) -> tuple[Any, Any]:
+        """The training and the validation data of get_datasets(), the latter perhaps None. Raises OptionsError."""
+        result = self._call_optional("get_datasets")
+        train, val = result if isinstance(result, (tuple, list)) and len(result) == 2 else (result, None)
+        if train is None:
+            raise OptionsError(f"{self._description}: the training data are None: give a Dataset, arrays or HDF5 files")
+        if val is not None and is_array(train) and is_array(val) and train.shape[1:] != val.shape[1:]:
+            raise OptionsError(
+                f"{self._description}: two arrays count as training and validation data, but their rows differ: for "
+                "inputs and labels, give (x, y) as the training data"
+            )
+        return train, val
+
+    def get_hook(self, name: str) -> Callable[..., Any] | None:
+        """The function `name` of the module, or None. Raises OptionsError if the name is not that of a function."""
+        hook = getattr(self._module, name, None)
+        if hook is not None and not callable(hook):
+            raise OptionsError(f"{self._description}: {name} must be a function, not {type(hook).__name__}")
+        return hook
 
     def param_groups(self, model: nn.Module) -> Any:
         """What param_groups(model) returns: the optimizer's parameter groups; None where the module has none."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 import torch
@@ -12,10 +13,10 @@ from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
 from nnlo.model.label_weights import LabelForm, Weighting
-from nnlo.model.labels import Tensors, pair_outputs
+from nnlo.model.labels import Tensors, first_tensor, pair_outputs
 from nnlo.model.losses import Loss
 from nnlo.model.metric_sums import weighted_sum_names
-from nnlo.model.metrics import METRICS, CustomMetric, Metric
+from nnlo.model.metrics import METRICS, CustomMetric, Metric, ObjectMetric
 
 #: A weighted sum and the total weight that divides it, both float64 scalars.
 _Term = tuple[Tensor, Tensor]
@@ -37,9 +38,7 @@ class WeightedLoss(Loss, ABC):
     """
 
     def __init__(self, unweighted: Loss, outputs: int = 1) -> None:
-        super().__init__(
-            unweighted.name, unweighted.function, unweighted.labels, unweighted.classifies, unweighted.threshold
-        )
+        super().__init__(**{**vars(unweighted), "unreduced": None})
         self.unweighted = unweighted
         self._outputs = outputs
 
@@ -52,6 +51,10 @@ class WeightedLoss(Loss, ABC):
     @abstractmethod
     def plain_labels(self, output: Tensors, target: Tensors) -> Tensors:
         """The labels as the checks of labels expect them: without sample weights, and valid where they are ignored."""
+
+    @abstractmethod
+    def weighted_labels(self, output: Tensors, target: Tensors) -> tuple[Tensor, Tensor | None]:
+        """The plain labels of the first output, and their weights in metrics; None if all count the same."""
 
     @abstractmethod
     def measure(self, output: Tensors, target: Tensors, metrics: Sequence[Metric]) -> tuple[Tensor, Tensor]:
@@ -91,6 +94,13 @@ class LabelWeightedLoss(WeightedLoss):
         labels, _ = self.weighting.split(target)
         return [form.valid_labels(array) for form, array in zip(self.forms(output, target), labels, strict=True)]
 
+    def weighted_labels(self, output: Tensors, target: Tensors) -> tuple[Tensor, Tensor | None]:
+        (stored, *_), samples = self.weighting.split(target)
+        form = self.forms(output, target)[0]
+        class_weights = (self._scales[0] if self._scales else self._default_scale).class_weights
+        class_weights = None if class_weights is None else class_weights.to(stored.device, torch.float64)
+        return form.valid_labels(stored), form.weights(stored, samples, class_weights, torch.float64)
+
     def measure(self, output: Tensors, target: Tensors, metrics: Sequence[Metric]) -> tuple[Tensor, Tensor]:
         assert self.labels is not None
         assert self.unweighted.unreduced is not None
@@ -117,11 +127,15 @@ class LabelWeightedLoss(WeightedLoss):
 class ModuleWeightedLoss(WeightedLoss):
     """A user's instance of CrossEntropyLoss or NLLLoss, which divides by the total weight of the batch's labels.
 
-    It trains as it does in torch. Its `weight` is that of the loss alone; its `ignore_index` holds for the named
-    metrics too.
+    It trains as torch does on the joined batch. Its `weight` is that of the loss alone; its `ignore_index` holds
+    for the named metrics too.
     """
 
     function: nn.CrossEntropyLoss | nn.NLLLoss
+
+    @property
+    def weighs_batches(self) -> bool:
+        return True
 
     @staticmethod
     def can_wrap(loss: Loss) -> bool:
@@ -135,10 +149,18 @@ class ModuleWeightedLoss(WeightedLoss):
             return target
         return target.masked_fill(target.long() == self.function.ignore_index, 0)
 
+    def weighted_labels(self, output: Tensors, target: Tensors) -> tuple[Tensor, Tensor | None]:
+        stored = first_tensor(target)
+        counts = None if stored.is_floating_point() else (stored.long() != self.function.ignore_index).unsqueeze(1)
+        return first_tensor(self.plain_labels(output, stored)), counts
+
     def measure(self, output: Tensors, target: Tensors, metrics: Sequence[Metric]) -> tuple[Tensor, Tensor]:
         value = self.function(output, target)
         assert isinstance(output, Tensor)
         assert isinstance(target, Tensor)
+        is_plain = not metrics and self.function.weight is None and target.is_cpu and target.dtype is torch.int64
+        if is_plain and (count := int((target != self.function.ignore_index).sum())):  # far fewer calls of torch
+            return value, torch.tensor([value.item() * count, count], dtype=torch.float64)
         samples = torch.tensor(len(target), dtype=torch.float64, device=target.device)
         labels = self.plain_labels(output, target)
         assert isinstance(labels, Tensor)
@@ -171,18 +193,20 @@ def apply_weighting(loss: Loss, metrics: Sequence[Metric], weighting: Weighting)
     """
     if not weighting.flags:
         return ModuleWeightedLoss(loss) if ModuleWeightedLoss.can_wrap(loss) else loss
+    if loss.step.function(validates=True):
+        raise OptionsError(f"{weighting.flags}: a step computes its own loss: weight it there, and drop this")
     if loss.unreduced is None or loss.labels is None:
         raise OptionsError(
             f"{weighting.flags}: loss '{loss.name}' gives a mean that cannot be weighted: choose a --loss by its name, "
             "such as categorical_crossentropy or mse"
         )
     for metric in metrics:
-        if isinstance(metric, CustomMetric):
+        if isinstance(metric, (CustomMetric, ObjectMetric)):
             raise OptionsError(
                 f"{weighting.flags}: metric '{metric.name}' gives a mean that cannot be weighted: choose --metrics "
                 f"from {', '.join(METRICS)}"
             )
-    return LabelWeightedLoss(loss, weighting)
+    return LabelWeightedLoss(loss.with_step(replace(loss.step, prefers_model_loss=False)), weighting)
 
 
 def _weighted_term(values: Tensor, weights: Tensor) -> _Term:

@@ -21,9 +21,9 @@ LAYERS = (
     ("training",),
     ("roles", "callbacks"),
     ("manager",),
-    ("optimize", "experiments"),
+    ("optimize", "experiments", "prediction"),
     ("cli", "doctor"),
-    ("main", "__main__", "drivers", "models"),
+    ("api", "main", "__main__", "drivers", "models"),
 )
 """The parts of nnlo, lowest first: a part imports from its own layer and from those before it."""
 

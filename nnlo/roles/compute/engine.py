@@ -7,20 +7,24 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeAlias
 
+import torch
 from torch import Tensor
 
 from nnlo.comm.base import Transport
 from nnlo.data.loader import Batch
 from nnlo.data.scheduler import BatchSpan
 from nnlo.model import BatchGradient, DeviceGradient
+from nnlo.model.metric_sums import update_weight
 from nnlo.roles.compute.prefetch import Prefetcher
 from nnlo.roles.context import RankContext
 from nnlo.tensors.flat import Arena, FlatModel
 from nnlo.training.job import Job
 from nnlo.training.seeds import get_random_state, set_random_state
 
-#: Called before or after the gradient of a batch is computed, with its number of samples.
-BatchHook: TypeAlias = Callable[[int], None]
+#: Called before or after the gradient of a batch is computed, with its number of samples; after it, with its weight.
+BatchHook: TypeAlias = Callable[[Any], None]
+#: The updates before which what is taken for constant is checked, so that a warning comes early and costs little.
+_STATE_CHECKS = frozenset(8**power for power in range(2, 9))
 
 
 @dataclass(slots=True)
@@ -77,6 +81,7 @@ class GradientEngine:
         self._delay = job.delay
         self._skips_bad_batches = job.fault_tolerance.on_bad_file == "skip"
         self._team_wait_seconds = 0.0
+        self._weight_index = job.weight_index
         self.flat = FlatModel(context.module, context.layout, x, arena.buffers, adopts=context.shared is not None)
         self._step = (
             DeviceGradient(context.replica, self.flat, gradient, job.loss, job.metrics, job.amp)
@@ -84,8 +89,10 @@ class GradientEngine:
             else BatchGradient(context.module, context.layout, gradient, job.loss, job.metrics, job.amp)
         )
         self.saved_buffers = arena.buffers.clone()
+        self._local_state = context.local_state
+        self._updates = 0
         self.prefetcher = Prefetcher(
-            transport, context.train_data.make_loader(context.layout.dtype), self._skips_bad_batches
+            transport, context.train_data.make_loader(context.layout.input_dtype), self._skips_bad_batches
         )
 
     @property
@@ -113,7 +120,11 @@ class GradientEngine:
         """
         transport = self._transport
         self._metric_sums.zero_()
+        self.flat.clear_mutations()
         self.save_buffers()
+        self._updates += 1
+        if self._updates in _STATE_CHECKS and self._local_state.warns:
+            self._local_state.find_changes()
         span = self.prefetcher.spans[0]
         result = ComputeResult(span.epoch, span.first)
         limit = max_batches if refill else min(max_batches, span.count)
@@ -155,8 +166,22 @@ class GradientEngine:
 
     def _forward_backward(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
         before(batch.samples)
-        self._step(batch.x, batch.y, self._metric_sums)
-        after(batch.samples)
+        if self._weight_index is None and not self.flat.needs_tracking:
+            self._step(batch.x, batch.y, self._metric_sums, batch.samples)
+            after(batch.samples)
+        else:
+            sums = torch.zeros_like(self._metric_sums)
+            weight = self._compute_weighted(batch.x, batch.y, sums, batch.samples)
+            self._metric_sums.add_(sums)
+            after(weight)
+
+    def _compute_weighted(self, x: Any, y: Any, sums: Tensor, samples: int) -> float:
+        """Compute a gradient, with `sums` that are zero; returns its weight in means."""
+        with self.flat.track_parameters():
+            self._step(x, y, sums, samples)
+        if self._weight_index is not None and not sums[self._weight_index]:  # a mean over nothing
+            self._gradient.zero_()
+        return update_weight(samples, sums, self._weight_index)
 
     def save_buffers(self) -> None:
         """Save the float buffers for `restore_buffers`."""
@@ -168,16 +193,20 @@ class GradientEngine:
         self.flat.buffers.copy_(self.saved_buffers)
 
     async def state_dict(self) -> dict[str, Any]:
-        """The state of the random generators, here and on a GPU, and the loss scale of fp16."""
+        """The state of the random generators, here and on a GPU, the loss scale of fp16, and unsent buffers."""
         device_state = self._replica.random_state() if self._replica else None
-        return {"random": get_random_state(), "step": self._step.state_dict(), "device": device_state}
+        state = {"random": get_random_state(), "step": self._step.state_dict(), "device": device_state}
+        local = self._local_state.state_dict()
+        return {**state, "local": local} if local else state
 
     async def load_state_dict(self, state: dict[str, Any]) -> None:
         set_random_state(state["random"])
         self._step.load_state_dict(state["step"])
+        self._local_state.load_state_dict(state.get("local", {}))
         if self._replica and state.get("device") is not None:
             self._replica.set_random_state(state["device"])
 
     async def close(self) -> None:
         """Called once there is nothing more to compute."""
         self._step.close()
+        self.flat.cast_parameters()

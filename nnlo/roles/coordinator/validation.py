@@ -2,28 +2,36 @@
 
 from __future__ import annotations
 
+import copy
 import math
-from collections.abc import Callable, Sequence
+import warnings
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import takewhile
+from itertools import islice, takewhile
 from typing import Any, Protocol, TypeAlias
 
 import torch
 from torch import Tensor, nn
 
 from nnlo.comm.base import Task, Transport, Waitable
-from nnlo.data.loader import BatchLoader
+from nnlo.data.loader import Batch, BatchLoader, GeneratorLoader
 from nnlo.logs import LOG
 from nnlo.model import Loss, Metric, Replica, evaluate
+from nnlo.model.metrics import DatasetMetric
+from nnlo.model.state import preserve_state
 from nnlo.roles.context import RankContext
+from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.sync_points import SyncPointSchedule
+from nnlo.runtime.rng import has_random_draws, isolated_rng
 from nnlo.tensors.flat import Arena, FlatModel, Layout
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.checkpoint.serialize import Tree
 from nnlo.training.history import History
 from nnlo.training.job import Job
 from nnlo.training.recorder import EpochRecorder
+from nnlo.training.seeds import SeedPurpose, derive_seed
 
 #: Computes the loss and metrics of a module on the validation data.
 Evaluate: TypeAlias = Callable[[nn.Module], "dict[str, float]"]
@@ -39,6 +47,9 @@ _PREEMPTION_POLL_SECONDS = 1.0
 class Validator:
     """Evaluates a module, which holds one snapshot at a time.
 
+    It works with copies of the loss and the metrics. If a first batch shows that it draws random numbers, each pass
+    gets the same ones, from a stream of its own.
+
     Args:
         module: The module.
         loss: Its loss.
@@ -46,10 +57,13 @@ class Validator:
         val_loader: The validation data, if there are any.
         train_loader: The training data, if they are to be evaluated at the ends of epochs.
         replica: The module's copy on a GPU, if it is to be evaluated there.
+        seed: The job's seed.
+        sample: A batch to probe with in place of the first validation batch, which would start a user's generator.
 
     Attributes:
         extra_metrics: Adds further results to a validation, given a function that evaluates any module.
         cancelled: Set to end an evaluation early whose result is no longer needed.
+        is_exclusive: Whether the process must not train meanwhile, since they would share generators or objects.
     """
 
     def __init__(
@@ -60,16 +74,44 @@ class Validator:
         val_loader: BatchLoader | None,
         train_loader: BatchLoader | None = None,
         replica: Replica | None = None,
+        seed: int = 0,
+        sample: Batch | None = None,
     ) -> None:
         self._module = module
+        self._originals = (loss, metrics)
         self._loss = loss
         self._metrics = metrics
+        self._seed = derive_seed(seed, SeedPurpose.VALIDATION)
         self._val_loader = val_loader
         self._train_loader = train_loader
         self._evaluate = replica.evaluate if replica else evaluate
         self._passes = 0
         self.extra_metrics: Callable[[Evaluate], dict[str, Any]] | None = None
         self.cancelled = False
+        self.is_exclusive = False
+        loaders = [loader for loader in (val_loader, train_loader) if loader is not None]
+        if loaders:
+            self.copy_objects()
+        elif unmeasured := [metric.name for metric in metrics if isinstance(metric, DatasetMetric)]:
+            LOG.warning("only validation measures %s: give --val-data or --train-split", ", ".join(unmeasured))
+        probes = ([sample] if sample and loader is val_loader else loader.iter_batches(0) for loader in loaders)
+        self._draws = any(loader.draws_random_numbers for loader in loaders) or any(
+            has_random_draws(partial(self._probe, batches)) for batches in probes
+        )
+        self.is_exclusive |= self._draws
+
+    def copy_objects(self) -> None:
+        """Copy the loss and the metrics in their present state; to be called on the thread that trains with them."""
+        try:
+            self._loss, self._metrics = copy.deepcopy(self._originals)
+        except Exception:  # such as an object with an open file
+            self.is_exclusive = True
+
+    def _probe(self, batches: Iterable[Batch]) -> None:
+        with suppress(Exception), warnings.catch_warnings(action="ignore"):  # a validation reports what is wrong
+            first = ((batch.x, batch.y, batch.samples) for batch in islice(batches, 1))
+            with preserve_state(self._module):
+                self._evaluate(self._module, first, self._loss, self._metrics)
 
     def has_data(self, epoch_end: bool) -> bool:
         """Whether there is anything to evaluate at a sync point."""
@@ -93,12 +135,19 @@ class Validator:
     def _run_pass(self, module: nn.Module, loader: BatchLoader) -> dict[str, float]:
         self._passes += 1  # a new epoch, so that a user's generator starts over
         wanted = takewhile(lambda _: not self.cancelled, loader.iter_batches(self._passes))
-        batches = ((batch.x, batch.y) for batch in wanted)
-        return self._evaluate(module, batches, self._loss, self._metrics)
+        batches = ((batch.x, batch.y, batch.samples) for batch in wanted)
+        with isolated_rng(self._seed) if self._draws else nullcontext():
+            return self._evaluate(module, batches, self._loss, self._metrics)
 
 
 class Snapshot:
-    """Rank 0's own copy of the model, in memory that no transport touches."""
+    """Rank 0's own copy of the model, in memory that no transport touches.
+
+    Attributes:
+        average: The moving average of the weights, shape (n,), which stands in for them; None if none is kept.
+    """
+
+    average: Tensor | None = None
 
     def __init__(self, module: nn.Module, layout: Layout) -> None:
         vector = torch.zeros(layout.numel, dtype=layout.dtype)
@@ -113,9 +162,13 @@ class Snapshot:
         arena.buffers.copy_(self._flat.buffers)
         self._flat.gather(arena.counters)
 
+    def update_average(self, weights: Tensor, decay: float) -> None:
+        """Add the weights after a step to their exponential moving average, which starts with the first of them."""
+        self.average = weights.clone() if self.average is None else self.average.lerp_(weights, 1 - decay)
+
     def copy_from(self, arena: Arena) -> None:
         """Copy weights and buffers from an arena into the module."""
-        self._flat.load(arena.vector, arena.buffers, arena.counters)
+        self._flat.load(arena.vector if self.average is None else self.average, arena.buffers, arena.counters)
 
     def state_dict(self) -> dict[str, Tensor]:
         counters = torch.zeros(self._num_counters, dtype=torch.int64)
@@ -163,10 +216,12 @@ class ValidationScheduler:
 
     Only one validation runs at a time, and no end of an epoch is skipped: each sync point waits for the validation of
     the previous one. If that makes a callback stop training, it takes effect here, however far training has gone.
+    If a scheduler or a callback may change the training, a sync point also waits for its own validation.
 
     Attributes:
         sync_points: When sync points are due.
         snapshot: The model that is validated.
+        announced_epoch: The last epoch, from 0, for which `on_epoch_begin` was called.
         on_finished: Called once, when the validation under way has ended.
     """
 
@@ -179,8 +234,10 @@ class ValidationScheduler:
         callbacks: CallbackList,
         stop_request: StopRequest,
         history: History,
+        controller: TrainingController,
     ) -> None:
         self._transport = transport
+        self._controller = controller
         self._recorder = recorder
         self._callbacks = callbacks
         self._stop_request = stop_request
@@ -189,17 +246,21 @@ class ValidationScheduler:
         self.epoch_samples = context.train_data.samples
         self.sync_points = SyncPointSchedule(self.epoch_samples, job.epochs, job.validate_every, job.rounds is not None)
         self.snapshot = Snapshot(context.module, context.layout)
-        dtype = context.layout.dtype
+        dtype = context.layout.input_dtype
         val_loader = context.val_data.make_loader(dtype) if context.val_data else None
         train_loader = context.train_data.accuracy_batches.make_loader(dtype) if job.model_accuracy else None
-        self.validator = Validator(context.module, job.loss, job.metrics, val_loader, train_loader, context.replica)
+        is_generated = isinstance(val_loader, GeneratorLoader) and job.loss.step.validation is None
+        sample = context.train_data.sample.to_batch(dtype) if is_generated and context.train_data.sample else None
+        self.validator = Validator(
+            context.module, job.loss, job.metrics, val_loader, train_loader, context.replica, job.seed, sample
+        )
         self.on_finished: Callable[[], None] | None = None
         self._has_val_data = val_loader is not None
         self._val_samples = (context.val_data.samples or 0) if context.val_data else 0
         self._pending: PendingValidation | None = None
         self._latest = _latest_validation(context.restored.history["validations"] if context.restored else [])
         self._warned = False
-        self._announced_epoch = context.restored.num_epochs if context.restored else 0
+        self.announced_epoch = context.restored.num_epochs if context.restored else 0
 
     @property
     def is_running(self) -> bool:
@@ -222,24 +283,31 @@ class ValidationScheduler:
         """
         finished = progress.finished
         if not finished and self._pending:
-            task = self._pending.task
-            began = self._transport.trace.now()
-            while not (task.ready or (is_preempted and is_preempted())):
-                await self._transport.wait([task], self._transport.clock() + _PREEMPTION_POLL_SECONDS)
-            self._transport.trace.add("validation wait", began)
-            self.collect()
+            await self._wait_unless_preempted(self._pending.task, is_preempted)
             if self.is_running:
                 return False
         while finished and self.sync_points.has_skipped_epoch(progress.samples_done):
             await self._advance(progress, False)
         await self._advance(progress, finished)
-        return self._stop_request.stop_training
+        stop = self._stop_request.stop_training  # so that a stop comes at the same point with and without the wait
+        if self._controller.awaits_validation and self._pending and not finished:
+            await self._wait_unless_preempted(self._pending.task, is_preempted if self._pending.entry else None)
+        return stop
+
+    async def _wait_unless_preempted(self, task: Task[Any], is_preempted: Callable[[], bool] | None) -> None:
+        began = self._transport.trace.now()
+        while not (task.ready or (is_preempted and is_preempted())):
+            await self._transport.wait([task], self._transport.clock() + _PREEMPTION_POLL_SECONDS)
+        self._transport.trace.add("validation wait", began)
+        self.collect()
 
     async def _advance(self, progress: TrainingProgress, finished: bool) -> None:
         await self.wait()
+        self._controller.check_callbacks()
         entry = None
         if self.sync_points.advance(progress.samples_done, progress.batches_done, finished):
             entry = self._close_epoch(self.sync_points.epochs_closed, progress)
+            self._controller.end_epoch()
         self.snapshot.copy_from(progress.arena)
         self._start(entry, progress.samples_done)
 
@@ -259,7 +327,7 @@ class ValidationScheduler:
         validated_at, results = self._latest
         if validated_at > max((epoch["samples"] for epoch in self._history["epochs"]), default=0):
             entry.update(results)
-        self._publish_epoch(entry)
+        self._publish(entry)
 
     def _start(self, entry: Entry | None, samples: int) -> None:
         """Start to validate the snapshot; `entry` is that of the epoch that ends here, if one does."""
@@ -267,16 +335,19 @@ class ValidationScheduler:
         validated_at, results = self._latest
         if entry is not None and samples == validated_at and not self._evaluates_training_set:
             entry.update(results)  # the end of a user's generator is known only after its last batch
-            self._publish_epoch(entry)
+            self._publish(entry)
             return
         if not self.validator.has_data(epoch_end):
-            self._publish_epoch(entry)
+            self._publish(entry)
             return
         if self._has_val_data:
-            self._callbacks.on_test_begin({})
+            with self._controller.follow_callbacks():
+                self._callbacks.on_test_begin({})
         seconds = entry["seconds"] if entry else self._recorder.seconds()
         cost = self._val_samples + (self.epoch_samples if epoch_end and self._evaluates_training_set else 0)
-        task = self._transport.offload(partial(self.validator.evaluate, epoch_end), "validation", cost)
+        self.validator.copy_objects()
+        start = self._transport.run_exclusive if self.validator.is_exclusive else self._transport.offload
+        task = start(partial(self.validator.evaluate, epoch_end), "validation", cost)
         self._pending = PendingValidation(task, entry, samples, seconds)
 
     @property
@@ -287,17 +358,19 @@ class ValidationScheduler:
     def defer(self) -> Tree | None:
         """Cancel the validation under way; returns what `resume` needs to start it over, None if it goes on."""
         pending = self._pending
-        if pending is None or pending.task.ready or not self.can_defer:
+        if pending is None or (pending.task.ready and not self._controller.awaits_validation) or not self.can_defer:
             return None
         self._pending = None
         self.validator.cancelled = True
         return {"entry": pending.entry, "samples": pending.samples, "weights": self.snapshot.state_dict()}
 
-    def resume(self, deferred: Tree | None) -> None:
+    async def resume(self, deferred: Tree | None) -> None:
         """Start over a validation that was deferred, if there is one."""
         if deferred is not None:
             self.snapshot.load_state_dict(deferred["weights"])
             self._start(deferred["entry"], deferred["samples"])
+            if self._controller.awaits_validation:
+                await self.wait()
 
     async def wait(self) -> None:
         """Wait for the validation under way, if there is one, and process its result."""
@@ -316,9 +389,11 @@ class ValidationScheduler:
         results = ended.task.result()
         if ended.entry is not None:
             ended.entry.update(results)
-        if self._has_val_data:
-            self._publish_validation({name: value for name, value in results.items() if name != "training_set"}, ended)
-        self._publish_epoch(ended.entry)
+        with self._controller.follow_callbacks():
+            if self._has_val_data:
+                validation = {name: value for name, value in results.items() if name != "training_set"}
+                self._publish_validation(validation, ended)
+            self._publish_epoch(ended.entry)
         if on_finished := self.on_finished:
             self.on_finished = None
             on_finished()
@@ -333,17 +408,23 @@ class ValidationScheduler:
             LOG.warning("val_loss is %g: if loss is not, look at the data with --check-data", validation["val_loss"])
         self._callbacks.on_test_end(validation)
 
+    def _publish(self, entry: Entry | None) -> None:
+        """Pass a sync point that needs no validation."""
+        with self._controller.follow_callbacks():
+            self._publish_epoch(entry)
+
     def _publish_epoch(self, entry: Entry | None) -> None:
         """Add an epoch's finished entry, if any, to the history, and call the callbacks."""
         if entry is None:
             return
         self._history["epochs"].append(entry)
-        if entry["epoch"] - 1 != self._announced_epoch:  # training went on to its end, though it was asked to stop
+        self._controller.report_epoch(entry)
+        if entry["epoch"] - 1 != self.announced_epoch:  # training went on to its end, though it was asked to stop
             self._callbacks.on_epoch_begin(entry["epoch"] - 1, {})
         self._callbacks.on_epoch_end(entry["epoch"] - 1, entry)
         if entry["epoch"] < self.sync_points.epochs and not self._stop_request.stop_training:
-            self._announced_epoch = entry["epoch"]
-            self._callbacks.on_epoch_begin(self._announced_epoch, {})
+            self.announced_epoch = entry["epoch"]
+            self._callbacks.on_epoch_begin(self.announced_epoch, {})
 
 
 def _latest_validation(validations: Sequence[Entry]) -> tuple[int, Entry]:

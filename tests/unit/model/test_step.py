@@ -234,14 +234,14 @@ def test_top5_of_five_classes_is_refused():
     check_fit(nn.Linear(6, 6), X, labels, CE, metrics)
     message = refusal(nn.Linear(6, 5), X, labels, CE, metrics)
     said = "of 5 classes, the right one is always among the best 5"
-    others = "acc, binary_acc, mae, mse or module:function"
+    others = "acc, auc, binary_acc, f1, mae, mse or module:function"
     assert message == f"{said}; choose other --metrics: {others} (metric 'top5')"
 
 
 def test_a_metric_that_does_not_fit_is_named():
     message = refusal(nn.Linear(6, 1), X, torch.tensor([0.5, 7.0]), get_loss("mse"), [get_metric("acc")])
     assert message.startswith("labels (2,) of a single output are not 0 or 1")
-    assert "; choose other --metrics: binary_acc, " in message and "--loss" not in message
+    assert "; choose other --metrics: auc, binary_acc, " in message and "--loss" not in message
     assert "(metric 'top5')" in refusal(nn.Linear(6, 1), X, torch.zeros(2), get_loss("mse"), [get_metric("top5")])
 
 
@@ -262,7 +262,7 @@ class Odd(nn.Module):
         return self.answer
 
 
-@pytest.mark.parametrize("answer", [{"logits": X}, [X, "text"], [], None])
+@pytest.mark.parametrize("answer", [{"scores": X}, [X, "text"], [], None])
 def test_a_model_that_returns_no_tensors(answer):
     message = refusal(Odd(answer), X, torch.tensor([0, 1]), CE)
     assert message.startswith(f"the model returns {type(answer).__name__}: ")
@@ -324,12 +324,7 @@ class Constrained(nn.Linear):
         return super().forward(x)
 
 
-def test_a_parameter_that_is_replaced_is_refused_as_it_would_not_be_trained():
-    with pytest.raises(OptionsError, match=r"replaces parameter 'weight', .* self\.weight\.data\.copy_"):
-        check_gradient(Constrained("replaces"), X, torch.zeros(2), get_loss("mse"))
-
-
-@pytest.mark.parametrize("how", ["always", "in training", None])
+@pytest.mark.parametrize("how", ["replaces", "always", "in training", None])
 def test_a_model_that_changes_its_weights_is_detected(module, how):
     before, state = torch.get_rng_state(), [buffer.clone() for buffer in module.buffers()]
     x = torch.rand(4, 6, generator=torch.Generator())

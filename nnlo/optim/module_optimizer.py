@@ -1,0 +1,231 @@
+"""Any torch optimizer, on the parameters of a model, which become views of the flat vector for each step."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from nnlo.errors import NnloError, OptionsError, TrainingError, describe_with_location
+from nnlo.optim.clip import Clip
+from nnlo.optim.flat_optimizer import FlatOptimizer
+from nnlo.optim.groups import ModelGroups
+from nnlo.tensors.missing import MissingFinder, mark_missing
+from nnlo.tensors.named import as_bytes, as_real, named_tensors
+
+#: The settings of a group that schedules change.
+_SCHEDULED = ("lr", "momentum", "betas")
+#: torch's classes whose state is tensors that start at 0, except for NAdam's "mu_product".
+_ZERO_STATE = ("Adadelta", "Adafactor", "Adam", "Adamax", "AdamW", "Muon", "NAdam", "RAdam", "RMSprop", "SGD")
+
+
+class ModuleOptimizer(FlatOptimizer):
+    """An optimizer that sees each parameter with its shape, and whose public `step` is called, hooks included.
+
+    It is given a copy of the model, since a master validates the original in another thread.
+
+    Args:
+        name: what messages call it.
+        create: creates the torch optimizer for a model.
+        model: the model.
+        clip: the clipping before each step.
+
+    Raises:
+        OptionsError: if `create` fails, or gives something that cannot be used.
+    """
+
+    def __init__(self, name: str, create: Callable[[nn.Module], Any], model: ModelGroups, clip: Clip) -> None:
+        self._name = name
+        self._create = create
+        self._model = model
+        super().__init__(self._create_optimizer(), (), clip)
+        self._finder = MissingFinder(model.layout.parameters)
+
+    def _create_optimizer(self) -> torch.optim.Optimizer:
+        try:
+            self._module = _copy_sharing_memory(self._model.module)
+            optimizer = self._create(self._module)
+        except NnloError:
+            raise
+        except Exception as error:
+            raise OptionsError(
+                f"optimizer '{self._name}' cannot be created: {describe_with_location(error)}"
+            ) from error
+        known = set(self._module.parameters())
+        if any(parameter not in known for group in optimizer.param_groups for parameter in group["params"]):
+            raise OptionsError(
+                f"optimizer '{self._name}' holds a tensor that is no parameter of the model it was given: create a "
+                "new optimizer from the function's argument, and make all that is trained a part of the model"
+            )
+        self._parameters = [(self._module.get_parameter(slot.name), slot) for slot in self._model.layout.parameters]
+        self._given_attributes = dict(vars(optimizer))
+        self._given_groups = [dict(group) for group in optimizer.param_groups]
+        created: torch.optim.Optimizer = optimizer
+        return created
+
+    def step(self, vector: Tensor, gradient: Tensor) -> None:
+        try:
+            self._step_with(self.optimizer.step, vector, gradient)
+        except Exception as error:
+            raise TrainingError(f"optimizer '{self._name}' has failed: {describe_with_location(error)}") from error
+
+    def check_step(self) -> None:
+        """Take a trial step, which spoils the state. Raises OptionsError if it fails, or changes what is not trained.
+
+        Hooks run only if the model has tensors that they must not change.
+        """
+        layout = self._model.layout
+        trained = {slot.name for slot in layout.parameters}
+        others = named_tensors(self._module).items() if self._has_hooks else ()
+        before = {name: as_bytes(tensor).clone() for name, tensor in others if name not in trained}
+        step = type(self.optimizer).step
+        if not before and getattr(step, "hooked", False):
+            step = step.__wrapped__  # type: ignore[attr-defined]
+        vector = torch.zeros(layout.numel, dtype=layout.dtype)
+        for parameter, slot in self._parameters:
+            slot.view(vector).copy_(as_real(parameter.detach()))
+        gradient = torch.randn(layout.numel, generator=torch.Generator().manual_seed(0)).to(vector)
+        try:
+            self._step_with(lambda: step(self.optimizer), vector, gradient)
+        except Exception as error:
+            raise OptionsError(
+                f"optimizer '{self._name}' cannot step ({describe_with_location(error)}): choose one whose step() "
+                "takes dense gradients and needs no closure"
+            ) from error
+        after = named_tensors(self._module)
+        if changed := [name for name, old in before.items() if not torch.equal(old, as_bytes(after[name]))]:
+            raise OptionsError(
+                f"optimizer '{self._name}' changes '{changed[0]}', which is not trained: do that in the model's "
+                "forward() instead of a step hook"
+            )
+
+    def _step_with(self, step: Callable[[], object], vector: Tensor, gradient: Tensor) -> None:
+        for start, stop in self.frozen:
+            mark_missing(gradient[start:stop])
+        missing = self._find_missing(gradient)
+        self._clip(gradient)
+        views = [slot.view(vector) for _, slot in self._parameters]
+        for (parameter, slot), view in zip(self._parameters, views, strict=True):
+            parameter.data = _convert_like(view, parameter)
+            parameter.grad = None if slot.name in missing else _convert_like(slot.view(gradient), parameter)
+        step()
+        for (parameter, _), view in zip(self._parameters, views, strict=True):
+            parameter.grad = None
+            if parameter.data_ptr() != view.data_ptr():  # it has another type, or the step has assigned to `data`
+                view.copy_(as_real(parameter.detach()))
+
+    def _find_missing(self, gradient: Tensor) -> set[str]:
+        """The names of the parameters without a gradient; if marks get lost, those that seem unused and have zeros."""
+        if self._model.keeps_missing:
+            return {slot.name for slot in self._finder(gradient)}
+        unused = (slot for slot in self._finder.slots if slot.name in self._model.unused)
+        return {slot.name for slot in unused if not slot.view(gradient).any()}
+
+    @property
+    def has_known_state(self) -> bool:
+        """Whether `begin` can create the state; that of other optimizers may be anything, and hooks may have some."""
+        is_known = any(type(self.optimizer) is getattr(torch.optim, name, None) for name in _ZERO_STATE)
+        return is_known and not self._has_hooks
+
+    @property
+    def _has_hooks(self) -> bool:
+        has_own_step = "step" in vars(self.optimizer)
+        return has_own_step or any(getattr(self.optimizer, f"_optimizer_step_{at}_hooks", ()) for at in ("pre", "post"))
+
+    def begin(self) -> None:
+        """Create the state of the parameters that have none yet, if `has_known_state`."""
+        state = self.optimizer.state
+        new = {parameter: parameter.data for parameter, _ in self._parameters if not state.get(parameter)}
+        if not (new and self.has_known_state):
+            return
+        for parameter in new:
+            parameter.data = torch.zeros_like(parameter)
+            parameter.grad = torch.ones_like(parameter)
+        self.optimizer.step()
+        for parameter, data in new.items():
+            parameter.data = data
+            parameter.grad = None
+            for name, value in state.get(parameter, {}).items():
+                value.fill_(name == "mu_product")
+
+    def state_tensors(self) -> Iterator[tuple[dict[str, Any], str, Tensor]]:
+        for parameter, _ in self._parameters:
+            state = self.optimizer.state.get(parameter, {})
+            yield from ((state, name, state[name]) for name in sorted(state) if isinstance(state[name], Tensor))
+
+    def reset(self) -> None:
+        """Create the optimizer anew, since it may keep state anywhere; what schedules have set stays."""
+        fresh = self._create_optimizer()
+        for old, new, given in zip(self.optimizer.param_groups, fresh.param_groups, self._given_groups, strict=True):
+            kept = {key: value for key, value in old.items() if key in _SCHEDULED or key not in new}
+            new.update(kept)
+            given.update(kept)
+        self.optimizer = fresh
+
+    def _update_group(self, index: int, settings: Mapping[str, Any]) -> None:
+        super()._update_group(index, settings)
+        self._given_groups[index].update(settings)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Of settings and attributes, only those that the optimizer has changed itself: others may be given anew."""
+        state = self.optimizer.state_dict()
+        groups = zip(state["param_groups"], self._given_groups, strict=True)
+        numbers = {key: value for key, value in vars(self.optimizer).items() if isinstance(value, int | float | Tensor)}
+        return {
+            "optimizer": {**state, "param_groups": [_find_changed(group, given) for group, given in groups]},
+            "attributes": _find_changed(numbers, self._given_attributes),
+            "factor": self.factor,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Raises OptionsError if the state is that of other parameter groups."""
+        saved = copy.deepcopy(state.get("optimizer", {"param_groups": []}))
+        groups = self.optimizer.param_groups
+        if [len(group["params"]) for group in saved["param_groups"]] != [len(group["params"]) for group in groups]:
+            raise OptionsError(
+                f"--restore: optimizer '{self._name}' has other parameter groups than that of the checkpoint: create "
+                "it as before, or start from --weights"
+            )
+        self._set_rates(state["factor"])
+        merged = [{**group, **changed} for group, changed in zip(groups, saved["param_groups"], strict=True)]
+        existing = dict(self.optimizer.state) if self.has_known_state else {}
+        self.optimizer.load_state_dict({**saved, "param_groups": merged})
+        # torch has copied the settings, and converted the state to the type of the parameters.
+        for loaded, group, changed in zip(self.optimizer.param_groups, groups, saved["param_groups"], strict=True):
+            loaded.update({key: value for key, value in group.items() if key not in changed})
+            for parameter, number in zip(loaded["params"], changed["params"], strict=True):
+                if number in saved["state"]:
+                    self.optimizer.state[parameter].update(saved["state"][number])
+        for parameter, tensors in existing.items():  # they may lie in shared memory
+            loaded = self.optimizer.state[parameter]
+            loaded.update({name: value.copy_(loaded.get(name, value)) for name, value in tensors.items()})
+        vars(self.optimizer).update(copy.deepcopy(state["attributes"]))
+
+
+def _convert_like(view: Tensor, parameter: Tensor) -> Tensor:
+    """A parameter's part of a flat vector in the parameter's type: the view itself, if that is the same."""
+    if parameter.is_complex():
+        return torch.view_as_complex(view.to(parameter.dtype.to_real(), copy=True))
+    return view.to(parameter.dtype)
+
+
+def _find_changed(values: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Those of `values` that are not what they were, or may have changed in place."""
+    return {
+        key: value
+        for key, value in values.items()
+        if key not in given or value is not given[key] or isinstance(value, Tensor)
+    }
+
+
+def _copy_sharing_memory(module: nn.Module) -> nn.Module:
+    """A copy of the module with parameter objects of its own; no tensor's memory is copied."""
+    attributes = (value for part in module.modules() for value in vars(part).values() if isinstance(value, Tensor))
+    memo: dict[int, Any] = {id(tensor): tensor for tensor in (*module.buffers(), *attributes)}
+    for parameter in module.parameters():
+        memo[id(parameter)] = nn.Parameter(parameter.data, parameter.requires_grad)
+        vars(memo[id(parameter)]).update(vars(parameter))
+    return copy.deepcopy(module, memo)
