@@ -221,6 +221,12 @@ def _wrap_hook(callback: Callback, hook: str) -> Callable[..., None]:
     return call
 
 
+def _is_called_by_another_method(cls: type, name: str) -> bool:
+    """Whether `name` is a helper of the class. An override that only calls its base's method does not count."""
+    others = (member for base in cls.__mro__ for key, member in vars(base).items() if key != name)
+    return any(name in member.__code__.co_names for member in others if hasattr(member, "__code__"))
+
+
 def check_callbacks(callbacks: Iterable[object]) -> None:
     """Raises OptionsError for anything that is not an instance of Callback, or has a hook that is never called."""
     hooks = [name for name in vars(Callback) if name.startswith("on_")]
@@ -232,7 +238,8 @@ def check_callbacks(callbacks: Iterable[object]) -> None:
                 f"callbacks: {type(callback).__name__} is not a callback: make it a subclass of nnlo.Callback"
             )
         for name in dir(callback):
-            if name.startswith("on_") and name not in hooks and callable(getattr(callback, name, None)):
+            is_unknown_hook = name.startswith("on_") and name not in hooks and callable(getattr(callback, name, None))
+            if is_unknown_hook and not _is_called_by_another_method(type(callback), name):
                 closest = difflib.get_close_matches(name, hooks, n=1, cutoff=0)[0]
                 raise OptionsError(
                     f"callback {type(callback).__name__}: {name} would never be called: rename it, perhaps to "

@@ -136,3 +136,19 @@ def test_all_are_closed_in_order_though_one_fails() -> None:
     with pytest.raises(LookupError) as caught:
         CallbackList(callbacks).close()
     assert closed == callbacks and caught.value.__notes__ == ["raised by callback Bad, close"]
+
+
+def test_a_helper_named_like_a_hook_is_accepted_only_if_the_callback_calls_it() -> None:
+    class Idle(Callback):
+        def on_improvement(self) -> None:
+            self.improved = True
+
+    class Calling(Idle):
+        def on_epoch_end(self, epoch, logs) -> None:
+            self.on_improvement()
+
+    with pytest.raises(OptionsError, match="on_improvement would never be called"):
+        CallbackList([Idle()])
+    callback = Calling()
+    CallbackList([callback]).on_epoch_end(0, {})
+    assert callback.improved
