@@ -70,7 +70,7 @@ $(VENV)/.demo $(VENV)/.test $(VENV)/.dev $(VENV)/.docs: $(VENV)/.python $(METADA
 	@touch $@
 
 $(VENV)/.demo: EXTRAS := mpi,plot
-$(VENV)/.test: EXTRAS := mpi,plot,fetch,tensorboard,hdf5plugin,monitor,optuna,export,torchmetrics,test
+$(VENV)/.test: EXTRAS := mpi,plot,fetch,tensorboard,hdf5plugin,monitor,optuna,export,torchmetrics,keras,test
 $(VENV)/.dev: EXTRAS := dev
 $(VENV)/.docs: EXTRAS := docs
 
