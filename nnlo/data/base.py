@@ -60,6 +60,8 @@ class Data:
     """
 
     shards_itself = False
+    #: Whether each step takes all samples; `batch_size` is then that of the pieces in which they are computed.
+    is_full_batch = False
     #: Whether batches reach the model as they are; otherwise arrays become tensors, with floats of the model's type.
     keeps_types = False
     #: Whether `y` is a list whose last element holds a weight for each sample: floats of shape (N,).

@@ -18,10 +18,12 @@ from nnlo.errors import OptionsError
 from nnlo.manager.data_probe import add_data_hint, read_first_batch
 from nnlo.manager.data_setup import plan_training_data, plan_validation_data, unsharded_copy
 from nnlo.manager.model_state import agree_on_layout
-from nnlo.manager.step_setup import agree_on_step
+from nnlo.manager.step_setup import agree_on_step, try_optimizer
+from nnlo.manager.steps.kinds import plan_steps
 from nnlo.model import GradientStep, Replica, check_amp, check_fit, check_gradient, replica_of, user_code
 from nnlo.model.checks import check_training_fit, find_unused_parameters, with_input_names
 from nnlo.model.local_state import LocalState
+from nnlo.model.manual.trial import TrialStep
 from nnlo.model.state import (
     has_lazy_tensors,
     initialize_lazy_modules,
@@ -32,7 +34,6 @@ from nnlo.model.state import (
 from nnlo.model.step import enter_training_mode
 from nnlo.optim import groups_of
 from nnlo.optim.groups import ModelGroups
-from nnlo.optim.module_optimizer import ModuleOptimizer
 from nnlo.optim.shared_state import can_share_state, state_bytes
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import Backend, ExchangePlan
@@ -41,7 +42,6 @@ from nnlo.roles.shared_store import SharedStoreMemory, StepBarrier
 from nnlo.roles.team import form_exchange_group, form_team
 from nnlo.tensors.flat import Arena, Layout
 from nnlo.tensors.named import parameter_dtype
-from nnlo.training.checkpoint.serialize import serialize
 from nnlo.training.config.devices import CPU
 from nnlo.training.job import Job
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
@@ -69,6 +69,8 @@ async def prepare_rank(transport: Transport, job: Job, device: str = CPU) -> tup
         await run_on_all(transport, partial(_try_validation, job, module, layout, val_data.sample, train_data.sample))
     replica = await run_on_all(transport, partial(_make_replica, device, job, module, layout, train_data.sample))
     node = job.topology.nodes[transport.rank]
+    trained = replica.module if replica else module
+    job, plan = await run_on_all(transport, partial(plan_steps, job, plan, groups, trained, train_data, node))
     leader = transport.peers[node.team[0]] if node.team else transport.id
     seed_everything(*(derive_seed(job.seed, SeedPurpose.RANK, peer) for peer in (transport.id, leader)))
     group = await form_exchange_group(transport, job, node)
@@ -205,6 +207,8 @@ def _check_summable(job: Job, layout: Layout) -> None:
 def try_model(job: Job, module: nn.Module, batch: Batch) -> None:
     """Try the model, the loss and the metrics on a small batch. Raises OptionsError."""
     check_training_fit(module, batch.x, batch.y, job.loss, job.metrics)
+    if isinstance(job.loss.step.training, TrialStep):
+        return
     check_gradient(module, batch.x, batch.y, job.loss)
     if job.amp is not None:
         check_amp(GradientStep(module, job.loss, amp=job.amp), batch.x, batch.y)
@@ -231,15 +235,8 @@ def _make_groups(job: Job, module: nn.Module, layout: Layout) -> ModelGroups:
     spec = job.torch_optimizer
     if groups and spec is None:
         raise OptionsError("the model has param_groups(), and this --mode has no optimizer of torch's to heed them")
-    if spec is not None and (groups or not spec.is_flat):
-        optimizer = spec.build(torch.empty(layout.numel, dtype=layout.dtype), groups)
-        if isinstance(optimizer, ModuleOptimizer):
-            if job.algorithm.worker_optimizer is not None:
-                job.algorithm.rate = optimizer.lr
-            optimizer.check_step()
-            if job.checkpoints.checkpoint is not None:
-                with user_code(f"--checkpoint: the state of optimizer '{spec.name}'"):
-                    serialize(optimizer.state_dict())
+    if spec is not None and (groups or not spec.is_flat) and not isinstance(job.loss.step.training, TrialStep):
+        try_optimizer(job, spec, groups)
     return groups
 
 
@@ -250,7 +247,7 @@ def _needs_unused_parameters(job: Job, groups: ModelGroups) -> bool:
     of format 1, they have groups of their own in any mode.
     """
     spec = job.torch_optimizer
-    if spec is None or not spec.may_decay(groups):
+    if spec is None or not spec.may_decay(groups) or isinstance(job.loss.step.training, TrialStep):
         return False
     return not groups.keeps_missing or (spec.is_flat and job.checkpoints.source is not None)
 

@@ -43,13 +43,13 @@ class ScaledStep:
         self.scale = INITIAL_SCALE
         self.good = 0
 
-    def __call__(self, x: Any, y: Any, sums: Tensor, samples: int | None = None) -> None:
+    def __call__(self, x: Any, y: Any, sums: Tensor, samples: int | None = None) -> Tensor:
         before = sums.clone()
         while True:
             loss = self._step(x, y, sums, self.scale, samples)
             self._gradient.div_(self.scale)
             if self._update_scale(loss):
-                return
+                return loss
             sums.copy_(before)
             self._gradient.zero_()
 

@@ -12,8 +12,9 @@ from nnlo.roles.peers.collective import CollectiveWorker
 from nnlo.roles.peers.coordinator import PeerCoordinator
 from nnlo.roles.peers.gossip import GossipWorker
 from nnlo.roles.peers.gossip_coordinator import GossipCoordinator
-from nnlo.roles.peers.worker import run_peer
-from nnlo.roles.plan import Backend, ExchangePlan, Order
+from nnlo.roles.peers.in_step import ClosureWorker, ManualWorker
+from nnlo.roles.peers.worker import PeerWorker, run_peer
+from nnlo.roles.plan import Backend, ExchangePlan, Order, StepKind
 from nnlo.roles.server.aggregator import Aggregator
 from nnlo.roles.server.async_master import AsyncMaster
 from nnlo.roles.server.master import Master
@@ -54,7 +55,13 @@ async def run_role(transport: Transport, job: Job, context: RankContext) -> None
     elif plan.pattern is Pattern.SERVER:
         await _server_worker_class(plan)(group, job, context).run()
     else:
-        await run_peer(GossipWorker if plan.pattern is Pattern.GOSSIP else CollectiveWorker, group, job, context)
+        await run_peer(_peer_worker_class(plan), group, job, context)
+
+
+def _peer_worker_class(plan: ExchangePlan) -> type[PeerWorker]:
+    if plan.averages_in_step:
+        return ManualWorker if plan.step is StepKind.MANUAL else ClosureWorker
+    return GossipWorker if plan.pattern is Pattern.GOSSIP else CollectiveWorker
 
 
 def _server_worker_class(plan: ExchangePlan) -> type[Worker]:

@@ -52,6 +52,17 @@ class Backend(Enum):
     IN_PLACE = "shared memory without a lock"
 
 
+class StepKind(Enum):
+    """How batches lead to new weights."""
+
+    #: The algorithm gets the gradient of each batch.
+    GRADIENT = "gradient"
+    #: The user's step calls its optimizers itself.
+    MANUAL = "manual"
+    #: The optimizer has the batches of an update evaluated as often as it likes.
+    CLOSURE = "closure"
+
+
 @dataclass(frozen=True, kw_only=True)
 class ExchangePlan:
     """All that the roles know of an algorithm's protocol. `ExchangePlan.of` builds and checks it.
@@ -78,6 +89,7 @@ class ExchangePlan:
         forces_buckets: Buckets are used even between ranks that share memory.
         vectors: The number of vectors of the model's size in an update.
         weight_index: Which of an update's sums is its weight in means; None if that is its number of samples.
+        step: How batches lead to new weights.
     """
 
     pattern: Pattern
@@ -104,6 +116,7 @@ class ExchangePlan:
     vectors: int = 1
 
     weight_index: int | None = None
+    step: StepKind = StepKind.GRADIENT
 
     @classmethod
     def of(cls, algorithm: Algorithm, workers: int) -> ExchangePlan:
@@ -179,6 +192,11 @@ class ExchangePlan:
     def keeps_own_buffers(self) -> bool:
         """Whether a worker ignores the buffers (BatchNorm statistics) that come with a reply."""
         return self.pulls_first or self.replies_before_step or self.is_in_place
+
+    @property
+    def averages_in_step(self) -> bool:
+        """Whether gradients are averaged within a step, as often as it needs them."""
+        return self.step is not StepKind.GRADIENT and self.sends_gradient
 
     def __str__(self) -> str:
         if self.pattern is Pattern.GOSSIP:

@@ -131,7 +131,8 @@ class Algo:
             algo.algorithm = MODES[self.mode].build(algo.mode_options)
         else:
             raise OptionsError(
-                f"the model has get_optimizer(), which --mode {self.mode} cannot use: choose another mode"
+                f"the model has get_optimizer(), which --mode {self.mode} cannot use: choose another mode, such "
+                "as allreduce, easgd or local"
             )
         return algo
 

@@ -18,6 +18,7 @@ from nnlo.data.fold import Fold
 from nnlo.data.partition import DataSplit
 from nnlo.errors import OptionsError
 from nnlo.model import Loss, Metric, ModelBuilder
+from nnlo.model.manual.trial import TrialStep, takes_optimizers
 from nnlo.model.metric_sums import weight_index
 from nnlo.model.metrics import batch_metrics
 from nnlo.model.step import sum_names
@@ -96,7 +97,7 @@ class Job:
         """The job that a manager's arguments describe, still without files. Raises OptionsError."""
         training = config.training
         data_split = config.data_loading.data_split
-        loss = _with_hooks(algo.loss, builder)
+        loss = _with_hooks(algo.loss, builder, algo.algorithm.worker_optimizer or algo.optimizer)
         return cls(
             data=data,
             val_data=data if val_data is None else copy.copy(val_data),
@@ -213,6 +214,7 @@ class Job:
         if self.rounds is None:
             return self
         span = self.rounds * self.round_batches * self.data.batch_size / samples
+        span = self.rounds if self.data.is_full_batch else span
         epochs = math.ceil(span)
         self.algorithm.check(self.topology.workers, epochs)
         self.schedule.checked(span)
@@ -236,10 +238,17 @@ class Job:
         return self.optimizer.build(torch.zeros(layout.numel, dtype=layout.dtype), groups).lr
 
 
-def _with_hooks(loss: Loss, builder: ModelBuilder) -> Loss:
+def _with_hooks(loss: Loss, builder: ModelBuilder, optimizer: OptimizerSpec | None) -> Loss:
     """The loss with the builder's steps, unless `Algo` has its own. Raises OptionsError if it would not be used."""
     training = loss.step.training or getattr(builder, "training_step", None)
     validation = loss.step.validation or getattr(builder, "validation_step", None)
     if training and not loss.step.prefers_model_loss:
         raise OptionsError(f"--loss {loss.name} is not used, since the training step computes the loss: drop it")
+    if training and takes_optimizers(training):
+        if optimizer is None:
+            raise OptionsError(
+                "a step with optimizers of its own works in --mode allreduce, local, and easgd without "
+                "--elastic-momentum: choose one of them"
+            )
+        training = TrialStep(training, lambda module: optimizer.create_for_step(builder.get_optimizer, module))
     return loss.with_step(replace(loss.step, training=training, validation=validation))

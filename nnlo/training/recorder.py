@@ -12,7 +12,7 @@ from nnlo.model.metric_sums import compute_means, has_weights, with_unit_weights
 
 Entry = dict[str, Any]
 
-_COUNT_KEYS = ("epoch", "seconds", "samples", "updates", "bytes_up", "bytes_down")
+_COUNT_KEYS = ("epoch", "seconds", "samples", "updates", "evaluations", "bytes_up", "bytes_down")
 _UNAPPLIED_KEYS = ("refused", "refused_samples", "late", "late_samples", "skipped", "skipped_samples")
 #: The keys of a history entry that are not its loss or metrics.
 NON_METRIC_KEYS = frozenset((*_COUNT_KEYS, *_UNAPPLIED_KEYS, "staleness", "samples_per_second", "lr", "ranks"))
