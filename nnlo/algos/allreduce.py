@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from typing import Any
 
 from torch import Tensor
 
@@ -68,6 +69,7 @@ class Allreduce(MeanGradient, CollectiveAlgorithm):
 
     def __init__(self, options: AllreduceOptions) -> None:
         super().__init__(options.sync_every)
+        self.options = options
         self.codec = options.codec
         self.keeps_missing = self.codec is None
         self.feedback = options.feedback
@@ -82,3 +84,7 @@ class Allreduce(MeanGradient, CollectiveAlgorithm):
 
     def refused(self, x: Tensor, state: State) -> None:
         state["samples"] = 0
+
+    def report(self, state: State) -> dict[str, Any]:
+        evaluations = getattr(state.get("optimizer"), "evaluations", 0)
+        return {"evaluations": evaluations} if evaluations else {}

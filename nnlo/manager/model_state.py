@@ -13,6 +13,7 @@ from nnlo.comm.base import Transport
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.model.local_state import LocalState
+from nnlo.model.manual.trial import TrialStep
 from nnlo.model.state import find_state_changes
 from nnlo.roles.plan import ExchangePlan, ReplyContent
 from nnlo.tensors.flat import Layout, StateChanges
@@ -49,6 +50,8 @@ async def agree_on_layout(
 
     checksums, *lists = zip(*await all_gather_object(transport, await run_on_all(transport, observe)), strict=True)
     changing, exact, mutated = (frozenset(name for names in by_rank for name in names) for by_rank in lists)
+    if isinstance(job.loss.step.training, TrialStep):  # whatever it changes in the weights is a part of its step
+        mutated = frozenset()
     changing |= {name for other in checksums for name in other if other[name] != checksums[0].get(name)}
     sends_mutations = (plan.sends_gradient or plan.mirrors_centre) and not plan.is_in_place
     changes = StateChanges(changing, exact, mutated, sends_mutations)

@@ -17,6 +17,11 @@ from nnlo.manager.data_probe import add_data_hint
 from nnlo.model.batch_step import BatchWeight, StepResult
 from nnlo.model.checks import run_step, with_input_names
 from nnlo.model.state import preserve_state
+from nnlo.model.user_code import user_code
+from nnlo.optim import OptimizerSpec
+from nnlo.optim.groups import ModelGroups
+from nnlo.optim.module_optimizer import ModuleOptimizer, NeedsClosure
+from nnlo.training.checkpoint.serialize import serialize
 from nnlo.training.job import Job
 from nnlo.training.recorder import NON_METRIC_KEYS
 
@@ -58,6 +63,24 @@ def _check_names(job: Job, names: tuple[str, ...]) -> None:
     for name in names:
         if name in taken or name.startswith(("val_", "weight of ", "loss of ")):
             raise OptionsError(f"the step returns '{name}', which has another meaning in the history: rename it")
+
+
+def try_optimizer(job: Job, spec: OptimizerSpec, groups: ModelGroups) -> None:
+    """Build the job's optimizer and try its step; notes in `groups` if that needs a closure. Raises OptionsError."""
+    optimizer = spec.build(torch.empty(groups.layout.numel, dtype=groups.layout.dtype), groups)
+    if not isinstance(optimizer, ModuleOptimizer):
+        return
+    if job.algorithm.worker_optimizer is not None:
+        job.algorithm.rate = optimizer.lr
+    try:
+        optimizer.check_step()
+    except NeedsClosure:
+        groups.needs_closure = True
+        try_optimizer(job, spec, groups)
+        return
+    if job.checkpoints.checkpoint is not None:
+        with user_code(f"--checkpoint: the state of optimizer '{spec.name}'"):
+            serialize(optimizer.state_dict())
 
 
 async def agree_on_step(

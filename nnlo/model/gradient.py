@@ -43,11 +43,15 @@ class BatchGradient:
         step = GradientStep(module, loss, metrics, amp, self._gradients.backward)
         self._step = ScaledStep(step, gradient) if amp is torch.float16 else step
 
-    def __call__(self, x: Any, y: Any, sums: Tensor, samples: int | None = None) -> None:
-        """Compute the gradient, and add to `sums`, float64 with an element for each of `sum_names`."""
+    def __call__(self, x: Any, y: Any, sums: Tensor, samples: int | None = None) -> Tensor:
+        """Compute the gradient, and add to `sums`, float64 with an element for each of `sum_names`.
+
+        Returns the value that was differentiated.
+        """
         self._gradients.begin()
-        self._step(x, y, sums, samples=samples)
+        loss = self._step(x, y, sums, samples=samples)
         self._gradients.end()
+        return loss
 
     def state_dict(self) -> dict[str, Any] | None:
         """The state of the loss scaling that float16 needs; None without it."""
@@ -90,13 +94,14 @@ class DeviceGradient(BatchGradient):
         self._weights_staging = StagingBuffer(weights, stream)
         self._gradient_staging = StagingBuffer(device_gradient, stream)
 
-    def __call__(self, x: Any, y: Any, sums: Tensor, samples: int | None = None) -> None:
+    def __call__(self, x: Any, y: Any, sums: Tensor, samples: int | None = None) -> Tensor:
         self._upload_state()
         self._device_flat.cast_parameters()
-        super().__call__(self._replica.moved(x), self._replica.moved(y), self._sums.zero_(), samples)
+        loss = super().__call__(self._replica.moved(x), self._replica.moved(y), self._sums.zero_(), samples)
         self._gradient_staging.download(self._gradient)
         sums.add_(self._sums.to(sums.device))
         self._download_buffers()
+        return loss
 
     def _upload_state(self) -> None:
         """Copy the current weights and buffers to the replica."""

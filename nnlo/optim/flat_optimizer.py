@@ -111,6 +111,9 @@ class FlatOptimizer:
         split_groups: the groups of a checkpoint in which unused parameters have groups of their own.
     """
 
+    #: How often the loss was evaluated for the steps so far, if these take a closure.
+    evaluations = 0
+
     def __init__(
         self,
         optimizer: torch.optim.Optimizer,

@@ -35,6 +35,8 @@ class ModelGroups(tuple[ParameterGroup, ...]):
         keeps_missing: whether the marks of missing gradients reach the optimizer.
         get_optimizer: the function of that name of its builder.
         unused: the names of the parameters that got no gradient from the probe batch, where that is of use.
+        needs_closure: whether the optimizer cannot step without a closure.
+        optimizers: those of a manual step, which belong to the model that is trained and so exist only once.
     """
 
     module: nn.Module
@@ -42,6 +44,8 @@ class ModelGroups(tuple[ParameterGroup, ...]):
     keeps_missing: bool
     get_optimizer: Callable[[nn.Module], Any] | None
     unused: Collection[str] = ()
+    needs_closure = False
+    optimizers: Any = None
 
     @classmethod
     def of(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -20,6 +21,21 @@ from nnlo.tensors.named import as_bytes, as_real, named_tensors
 _SCHEDULED = ("lr", "momentum", "betas")
 #: torch's classes whose state is tensors that start at 0, except for NAdam's "mu_product".
 _ZERO_STATE = ("Adadelta", "Adafactor", "Adam", "Adamax", "AdamW", "Muon", "NAdam", "RAdam", "RMSprop", "SGD")
+
+
+@contextmanager
+def explain_creation(name: str) -> Iterator[None]:
+    """Turn a failure to create the optimizer of that name into an OptionsError."""
+    try:
+        yield
+    except NnloError:
+        raise
+    except Exception as error:
+        raise OptionsError(f"optimizer '{name}' cannot be created: {describe_with_location(error)}") from error
+
+
+class NeedsClosure(OptionsError):
+    """An optimizer cannot step without a closure; it may or may not with one."""
 
 
 class ModuleOptimizer(FlatOptimizer):
@@ -45,15 +61,9 @@ class ModuleOptimizer(FlatOptimizer):
         self._finder = MissingFinder(model.layout.parameters)
 
     def _create_optimizer(self) -> torch.optim.Optimizer:
-        try:
-            self._module = _copy_sharing_memory(self._model.module)
+        with explain_creation(self._name):
+            self._module = self._choose_module()
             optimizer = self._create(self._module)
-        except NnloError:
-            raise
-        except Exception as error:
-            raise OptionsError(
-                f"optimizer '{self._name}' cannot be created: {describe_with_location(error)}"
-            ) from error
         known = set(self._module.parameters())
         if any(parameter not in known for group in optimizer.param_groups for parameter in group["params"]):
             raise OptionsError(
@@ -65,6 +75,9 @@ class ModuleOptimizer(FlatOptimizer):
         self._given_groups = [dict(group) for group in optimizer.param_groups]
         created: torch.optim.Optimizer = optimizer
         return created
+
+    def _choose_module(self) -> nn.Module:
+        return _copy_sharing_memory(self._model.module)
 
     def step(self, vector: Tensor, gradient: Tensor) -> None:
         try:
@@ -84,17 +97,12 @@ class ModuleOptimizer(FlatOptimizer):
         step = type(self.optimizer).step
         if not before and getattr(step, "hooked", False):
             step = step.__wrapped__  # type: ignore[attr-defined]
-        vector = torch.zeros(layout.numel, dtype=layout.dtype)
-        for parameter, slot in self._parameters:
-            slot.view(vector).copy_(as_real(parameter.detach()))
+        vector = self._copy_weights()
         gradient = torch.randn(layout.numel, generator=torch.Generator().manual_seed(0)).to(vector)
         try:
             self._step_with(lambda: step(self.optimizer), vector, gradient)
         except Exception as error:
-            raise OptionsError(
-                f"optimizer '{self._name}' cannot step ({describe_with_location(error)}): choose one whose step() "
-                "takes dense gradients and needs no closure"
-            ) from error
+            raise NeedsClosure(f"optimizer '{self._name}' cannot step ({describe_with_location(error)})") from error
         after = named_tensors(self._module)
         if changed := [name for name, old in before.items() if not torch.equal(old, as_bytes(after[name]))]:
             raise OptionsError(
@@ -102,20 +110,36 @@ class ModuleOptimizer(FlatOptimizer):
                 "forward() instead of a step hook"
             )
 
+    def _copy_weights(self) -> Tensor:
+        """The model's weights as a new flat vector."""
+        vector = torch.zeros(self._model.layout.numel, dtype=self._model.layout.dtype)
+        for parameter, slot in self._parameters:
+            slot.view(vector).copy_(as_real(parameter.detach()))
+        return vector
+
     def _step_with(self, step: Callable[[], object], vector: Tensor, gradient: Tensor) -> None:
+        for parameter, slot in self._parameters:
+            parameter.data = _convert_like(slot.view(vector), parameter)
+        self._set_gradients(gradient)
+        step()
+        self._write_back(vector)
+        for parameter, _ in self._parameters:
+            parameter.grad = None
+
+    def _set_gradients(self, gradient: Tensor) -> None:
         for start, stop in self.frozen:
             mark_missing(gradient[start:stop])
         missing = self._find_missing(gradient)
         self._clip(gradient)
-        views = [slot.view(vector) for _, slot in self._parameters]
-        for (parameter, slot), view in zip(self._parameters, views, strict=True):
-            parameter.data = _convert_like(view, parameter)
+        for parameter, slot in self._parameters:
             parameter.grad = None if slot.name in missing else _convert_like(slot.view(gradient), parameter)
-        step()
-        for (parameter, _), view in zip(self._parameters, views, strict=True):
-            parameter.grad = None
-            if parameter.data_ptr() != view.data_ptr():  # it has another type, or the step has assigned to `data`
-                view.copy_(as_real(parameter.detach()))
+
+    def _write_back(self, vector: Tensor) -> None:
+        """Copy the parameters to `vector` that have another type, or to whose `data` the step has assigned."""
+        start = vector.data_ptr()
+        for parameter, slot in self._parameters:
+            if parameter.data_ptr() != start + slot.offset * vector.itemsize:
+                slot.view(vector).copy_(as_real(parameter.detach()))
 
     def _find_missing(self, gradient: Tensor) -> set[str]:
         """The names of the parameters without a gradient; if marks get lost, those that seem unused and have zeros."""
@@ -178,6 +202,7 @@ class ModuleOptimizer(FlatOptimizer):
             "optimizer": {**state, "param_groups": [_find_changed(group, given) for group, given in groups]},
             "attributes": _find_changed(numbers, self._given_attributes),
             "factor": self.factor,
+            **({"evaluations": self.evaluations} if self.evaluations else {}),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -190,6 +215,7 @@ class ModuleOptimizer(FlatOptimizer):
                 "it as before, or start from --weights"
             )
         self._set_rates(state["factor"])
+        self.evaluations = state.get("evaluations", 0)
         merged = [{**group, **changed} for group, changed in zip(groups, saved["param_groups"], strict=True)]
         existing = dict(self.optimizer.state) if self.has_known_state else {}
         self.optimizer.load_state_dict({**saved, "param_groups": merged})
@@ -197,7 +223,7 @@ class ModuleOptimizer(FlatOptimizer):
         for loaded, group, changed in zip(self.optimizer.param_groups, groups, saved["param_groups"], strict=True):
             loaded.update({key: value for key, value in group.items() if key not in changed})
             for parameter, number in zip(loaded["params"], changed["params"], strict=True):
-                if number in saved["state"]:
+                if number in saved["state"] and parameter.is_cpu:
                     self.optimizer.state[parameter].update(saved["state"][number])
         for parameter, tensors in existing.items():  # they may lie in shared memory
             loaded = self.optimizer.state[parameter]

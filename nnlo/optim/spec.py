@@ -15,9 +15,11 @@ from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
 from nnlo.optim.clip import NO_CLIP, Clip
+from nnlo.optim.closure import ClosureOptimizer
 from nnlo.optim.flat_optimizer import KERNELS, FlatOptimizer, Kernel, ParameterSlice
 from nnlo.optim.groups import GROUPS_SOURCE, ModelGroups, ParameterGroup, exclude_from_decay
 from nnlo.optim.module_optimizer import ModuleOptimizer
+from nnlo.optim.optimizer_set import OptimizerSet, as_list
 from nnlo.options import flag_of, to_python_number
 from nnlo.registry import Registry
 from nnlo.runtime.scoped import skip_compiler_import
@@ -217,10 +219,13 @@ class OptimizerSpec:
     def build(self, vector: Tensor, groups: Sequence[ParameterGroup] = ()) -> FlatOptimizer:
         """An optimizer for `vector`, shape (n,); `groups`, if there are any, cover all of it. Raises OptionsError."""
         model = groups if isinstance(groups, ModelGroups) else None
+        if model is not None and isinstance(model.optimizers, OptimizerSet):
+            return model.optimizers
         if not self.is_flat:
             if model is None:
                 raise OptionsError(f"optimizer '{self.name}' needs the model: build it with the job's groups")
-            return ModuleOptimizer(self.name, partial(self._create, model), model, self.clip)
+            wrapper = ClosureOptimizer if model.needs_closure else ModuleOptimizer
+            return wrapper(self.name, partial(self._create, model), model, self.clip)
         kind = OPTIMIZERS[self.name]
         fused = self.fused and vector.dtype in FUSED_TYPES and kind.has_fused
         implementation: dict[str, Any] = {"fused": True} if fused else {"foreach": False}
@@ -251,19 +256,55 @@ class OptimizerSpec:
         if function is None:
             raise OptionsError("the model has no get_optimizer(model): define it, or name another optimizer")
         optimizer = function(module)
-        if not isinstance(optimizer, torch.optim.Optimizer):
+        if isinstance(optimizer, list | tuple):
             raise OptionsError(
-                f"optimizer '{self.name}' returns {type(optimizer).__name__}: return one torch.optim.Optimizer, with "
-                "parameter groups if settings differ; several optimizers are not supported"
+                f"optimizer '{self.name}' returns a {type(optimizer).__name__}: several optimizers need a step that "
+                "calls them, training_step(model, batch, optimizers)"
             )
-        for key, value in self.settings.items():
-            general = optimizer.defaults.get(key)
-            heirs = [group for group in optimizer.param_groups if key in group and group[key] == general]
+        self._configure([optimizer])
+        created: torch.optim.Optimizer = optimizer
+        return created
+
+    def create_for_step(self, get_optimizer: Callable[[nn.Module], Any] | None, module: nn.Module) -> Any:
+        """The third argument of a manual step: the model's optimizers, with the class or the settings of this one.
+
+        Raises:
+            OptionsError: if the model's function returns anything but optimizers, or a setting would have no effect.
+        """
+        kind = self.kind
+        function = get_optimizer if kind else self.source or get_optimizer
+        if function is None:
+            raise OptionsError(
+                "a step(model, batch, optimizers) needs a function that returns these: define get_optimizer(model), "
+                "or give it to fit() as optimizer="
+            )
+        returned = function(module)
+        optimizers = as_list(returned)
+        self._configure(optimizers)
+        if kind:
+            groups = ([{"params": group["params"]} for group in old.param_groups] for old in optimizers)
+            optimizers = [kind.torch_class(own, **kind.fixed, **self.settings) for own in groups]
+        return optimizers if isinstance(returned, list | tuple) else optimizers[0]
+
+    def _configure(self, optimizers: Sequence[Any]) -> None:
+        """Check what a function has returned and, unless a class replaces it, give it the settings."""
+        wrong = [type(item).__name__ for item in optimizers if not isinstance(item, torch.optim.Optimizer)]
+        if wrong or not optimizers:
+            raise OptionsError(
+                f"optimizer '{self.name}' returns {wrong[0] if wrong else 'an empty list'}: return one "
+                "torch.optim.Optimizer, or a list of them"
+            )
+        for key, value in () if self.kind else self.settings.items():
+            heirs = [
+                group
+                for optimizer in optimizers
+                for group in optimizer.param_groups
+                if key in group and group[key] == optimizer.defaults.get(key)
+            ]
             if not heirs:
                 raise OptionsError(f"'{key}' would change no group of optimizer '{self.name}': set it in that function")
             for group in heirs:
                 group[key] = value
-        return optimizer
 
 
 def _is_optimizer_class(value: object) -> TypeGuard[type[torch.optim.Optimizer]]:

@@ -14,9 +14,12 @@ from nnlo.comm.base import Transport
 from nnlo.data.loader import Batch
 from nnlo.data.scheduler import BatchSpan
 from nnlo.model import BatchGradient, DeviceGradient
+from nnlo.model.manual.step import ManualStep
 from nnlo.model.metric_sums import update_weight
+from nnlo.optim.groups import ModelGroups
 from nnlo.roles.compute.prefetch import Prefetcher
 from nnlo.roles.context import RankContext
+from nnlo.roles.plan import StepKind
 from nnlo.tensors.flat import Arena, FlatModel
 from nnlo.training.job import Job
 from nnlo.training.seeds import get_random_state, set_random_state
@@ -83,17 +86,22 @@ class GradientEngine:
         self._team_wait_seconds = 0.0
         self._weight_index = job.weight_index
         self.flat = FlatModel(context.module, context.layout, x, arena.buffers, adopts=context.shared is not None)
-        self._step = (
-            DeviceGradient(context.replica, self.flat, gradient, job.loss, job.metrics, job.amp)
-            if context.replica
-            else BatchGradient(context.module, context.layout, gradient, job.loss, job.metrics, job.amp)
-        )
+        self._step = self._make_step(job, context)
         self.saved_buffers = arena.buffers.clone()
         self._local_state = context.local_state
         self._updates = 0
+        self._loss: Tensor | float = 0.0  # that of the last batch, as it was differentiated
         self.prefetcher = Prefetcher(
             transport, context.train_data.make_loader(context.layout.input_dtype), self._skips_bad_batches
         )
+
+    def _make_step(self, job: Job, context: RankContext) -> BatchGradient | ManualStep:
+        if context.plan.step is StepKind.MANUAL:
+            assert isinstance(context.groups, ModelGroups)
+            return ManualStep(self.flat, context.replica, context.groups.optimizers, job.loss, job.metrics)
+        if context.replica:
+            return DeviceGradient(context.replica, self.flat, self._gradient, job.loss, job.metrics, job.amp)
+        return BatchGradient(context.module, context.layout, self._gradient, job.loss, job.metrics, job.amp)
 
     @property
     def has_batches(self) -> bool:
@@ -167,7 +175,7 @@ class GradientEngine:
     def _forward_backward(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
         before(batch.samples)
         if self._weight_index is None and not self.flat.needs_tracking:
-            self._step(batch.x, batch.y, self._metric_sums, batch.samples)
+            self._loss = self._step(batch.x, batch.y, self._metric_sums, batch.samples)
             after(batch.samples)
         else:
             sums = torch.zeros_like(self._metric_sums)
@@ -178,9 +186,10 @@ class GradientEngine:
     def _compute_weighted(self, x: Any, y: Any, sums: Tensor, samples: int) -> float:
         """Compute a gradient, with `sums` that are zero; returns its weight in means."""
         with self.flat.track_parameters():
-            self._step(x, y, sums, samples)
+            self._loss = self._step(x, y, sums, samples)
         if self._weight_index is not None and not sums[self._weight_index]:  # a mean over nothing
             self._gradient.zero_()
+            self._loss = 0.0
         return update_weight(samples, sums, self._weight_index)
 
     def save_buffers(self) -> None:

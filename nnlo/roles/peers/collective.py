@@ -103,10 +103,17 @@ class CollectiveWorker(PeerWorker):
         await super()._run_round()
 
     async def _compute(self) -> ComputeResult:
+        return await self._compute_batches()
+
+    async def _compute_batches(self) -> ComputeResult:
         if not self._has_batches:
             self.model.metric_sums.zero_()
             self._engine.save_buffers()
             return ComputeResult(0, 0)
+        if self._job.data.is_full_batch and len(spans := self._remaining_spans()) > 1:  # after a worker was lost
+            later = self._engine.prefetcher.spans[len(spans) :]
+            whole = BatchSpan(spans[0].epoch, spans[0].first, sum(span.count for span in spans))
+            await self._engine.reassign([whole, *later])
         batches = self._job.algorithm.batches(self.progress.epoch)
         return await self._engine.compute(batches, self._before_batch, self._after_batch)
 

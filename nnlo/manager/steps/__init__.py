@@ -1,0 +1,1 @@
+"""Fits a job to steps that are more than one gradient of one batch."""

@@ -1,0 +1,1 @@
+"""Manual steps: `training_step(model, batch, optimizers)`, which calls `backward` and `step` itself."""

@@ -1,0 +1,85 @@
+"""Optimizers that evaluate the loss and its gradient several times in a step, such as L-BFGS and SAM."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from nnlo.errors import OptionsError, describe_with_location
+from nnlo.optim.module_optimizer import ModuleOptimizer
+
+
+class ClosureOptimizer(ModuleOptimizer):
+    """An optimizer whose `step` is given a closure."""
+
+    def minimize(self, vector: Tensor, gradient: Tensor, loss: float, evaluate: Callable[[], float]) -> None:
+        """Take a step.
+
+        Some optimizers expect a gradient before they call the closure, and others call it first. So the first
+        evaluation is done in advance, and answers the first call unless the weights have moved by then.
+
+        Args:
+            vector: the weights, shape (n,), which are changed in place.
+            gradient: their gradient, shape (n,).
+            loss: their loss.
+            evaluate: writes the gradient at `vector` to `gradient`, and returns the loss.
+        """
+        start: Tensor | None = vector.clone()
+
+        def closure() -> Tensor:
+            nonlocal start, loss
+            self._write_back(vector)
+            if start is None or not torch.equal(start, vector):
+                loss = evaluate()
+                self.evaluations += 1
+            start = None
+            self._set_gradients(gradient.clone())
+            return torch.tensor(loss, dtype=vector.dtype)
+
+        self.evaluations += 1
+        self._step_with(lambda: self.optimizer.step(closure), vector, gradient.clone())  # type: ignore[arg-type]
+
+    def step(self, vector: Tensor, gradient: Tensor) -> None:
+        """Does nothing: `minimize` has changed the weights already."""
+
+    def check_step(self) -> None:
+        """Take a trial step on half the squared norm of the weights. Raises OptionsError if it fails."""
+        vector = self._copy_weights()
+        gradient = torch.empty_like(vector)
+
+        def evaluate() -> float:
+            return float(gradient.copy_(vector).square().sum()) / 2
+
+        try:
+            self.minimize(vector, gradient, evaluate(), evaluate)
+        except Exception as error:
+            raise OptionsError(
+                f"optimizer '{self._name}' cannot step ({describe_with_location(error)}): correct its settings, or "
+                "choose one whose step() takes dense gradients"
+            ) from error
+
+    def _list_inner(self) -> dict[str, Optimizer]:
+        """The optimizers that this one wraps, as SAM does, by the names of its attributes."""
+        return {name: value for name, value in vars(self.optimizer).items() if isinstance(value, Optimizer)}
+
+    def state_dict(self) -> dict[str, Any]:
+        inner = {
+            name: [optimizer.state.get(parameter, {}) for parameter, _ in self._parameters]
+            for name, optimizer in self._list_inner().items()
+        }
+        return {**super().state_dict(), "inner": inner}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        shared = [inner for inner in self._list_inner().values() if inner.param_groups is self.optimizer.param_groups]
+        super().load_state_dict(state)
+        for optimizer in shared:
+            optimizer.param_groups = self.optimizer.param_groups
+        for name, optimizer in self._list_inner().items():
+            for (parameter, _), saved in zip(self._parameters, copy.deepcopy(state["inner"][name]), strict=True):
+                if saved:
+                    optimizer.state[parameter] = saved

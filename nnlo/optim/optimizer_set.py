@@ -1,0 +1,212 @@
+"""The optimizers of a manual step, which that step calls itself, as one optimizer for schedules and checkpoints."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import chain, islice
+from typing import Any, TypeAlias
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from nnlo.errors import OptionsError, TrainingError
+from nnlo.optim.clip import Clip
+from nnlo.optim.flat_optimizer import FlatOptimizer
+from nnlo.optim.groups import ModelGroups
+from nnlo.optim.module_optimizer import ModuleOptimizer, explain_creation
+from nnlo.tensors.missing import is_missing, mark_missing, mark_present
+from nnlo.tensors.named import as_real
+
+#: Given the number of an optimizer, its gradient, shape (k,), and the loss of its closure or None, replaces the
+#: gradient by its mean over the workers, and returns that of the loss.
+Average: TypeAlias = Callable[[int, Tensor, float | None], float]
+
+
+def as_list(optimizers: Any) -> list[Any]:
+    """What `get_optimizer` has returned, as a list."""
+    return list(optimizers) if isinstance(optimizers, list | tuple) else [optimizers]
+
+
+def describe_unfrozen(optimizer: Optimizer, frozen: Mapping[nn.Parameter, str]) -> str:
+    """The fault if a step of `optimizer` would train one of `frozen`, which are not exchanged; else an empty string."""
+    for parameter in _list_parameters(optimizer) if frozen else ():
+        if parameter in frozen and parameter.grad is not None:
+            return (
+                f"the step trains '{frozen[parameter]}', which was frozen when the model was built: build it "
+                "trainable, and freeze it in the step"
+            )
+    return ""
+
+
+def _list_parameters(optimizer: Optimizer) -> list[nn.Parameter]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+class _Member(ModuleOptimizer):
+    """One of the optimizers, on the parameters of the model itself."""
+
+    def _choose_module(self) -> nn.Module:
+        return self._model.module
+
+
+class _AllGroups(Optimizer):
+    """Has copies of the parameter groups of several optimizers, for a scheduler or a callback to change."""
+
+    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
+        super().__init__([torch.zeros(1)], {})
+        first = optimizers[0].defaults
+        self.defaults = {key: first[key] for key in first if all(key in other.defaults for other in optimizers)}
+        self.param_groups = [dict(group) for optimizer in optimizers for group in optimizer.param_groups]
+
+
+class OptimizerSet(FlatOptimizer):
+    """Before one of the optimizers steps, and after each call of its closure, its gradients are averaged and clipped.
+
+    Args:
+        name: what messages call them.
+        create: creates one torch optimizer, or a list of them, for a model.
+        module: the model that is trained.
+        model: its description.
+        clip: the clipping, for each optimizer by itself.
+
+    Attributes:
+        given: the third argument of the step.
+
+    Raises:
+        OptionsError: if `create` fails, or gives something that cannot be used.
+    """
+
+    def __init__(
+        self, name: str, create: Callable[[nn.Module], Any], module: nn.Module, model: ModelGroups, clip: Clip
+    ) -> None:
+        self._name = name
+        self._create = partial(create, module)
+        self._clip = clip
+        self._slots = {module.get_parameter(slot.name): slot for slot in model.layout.parameters}
+        self._untrained = {value: key for key, value in module.named_parameters() if value not in self._slots}
+        self._average: tuple[Average, Tensor] | None = None
+        self.frozen = ()
+        self.given = self._create_hooked()
+        own = ModelGroups.of((), module, model.layout)
+        self._optimizers = [
+            _Member(name, partial(self._select, index), own, clip) for index in range(len(as_list(self.given)))
+        ]
+
+    def _create_hooked(self) -> Any:
+        with explain_creation(self._name):
+            given = self._create()
+        for index, optimizer in enumerate(as_list(given)):
+            optimizer.register_step_pre_hook(partial(self._before_step, index))
+        return given
+
+    def _select(self, index: int, module: nn.Module) -> Any:
+        return as_list(self.given)[index]
+
+    def average_with(self, average: Average, memory: Tensor) -> None:
+        """From now on, average gradients with that function, in `memory`, which is as long as the weights."""
+        self._average = (average, memory)
+
+    def _before_step(
+        self, index: int, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        self._prepare_gradients(index, None)
+        if len(args) > 1 and callable(args[1]):
+            args = (args[0], partial(self._evaluate, index, args[1]), *args[2:])
+        elif kwargs.get("closure"):
+            kwargs = {**kwargs, "closure": partial(self._evaluate, index, kwargs["closure"])}
+        return args, kwargs
+
+    def _evaluate(self, index: int, closure: Callable[[], Any]) -> Any:
+        loss = closure()
+        self._optimizers[index].evaluations += 1
+        mean = self._prepare_gradients(index, float(loss.detach() if isinstance(loss, Tensor) else loss or 0.0))
+        if mean is None or loss is None:
+            return loss
+        return torch.full_like(loss, mean) if isinstance(loss, Tensor) else mean
+
+    @torch.no_grad()
+    def _prepare_gradients(self, index: int, loss: float | None) -> float | None:
+        """Give an optimizer's parameters the gradients to step with; returns the mean loss, if there is averaging."""
+        optimizer = self._optimizers[index].optimizer
+        if fault := describe_unfrozen(optimizer, self._untrained):
+            raise TrainingError(fault)
+        parameters = [parameter for parameter in _list_parameters(optimizer) if parameter in self._slots]
+        for parameter in parameters if self.frozen else ():
+            if any(start <= self._slots[parameter].offset < stop for start, stop in self.frozen):
+                parameter.grad = None
+        mean = self._average_gradients(index, parameters, loss) if self._average else None
+        if self._clip.value is not None and any(parameter.grad is not None for parameter in parameters):
+            nn.utils.clip_grad_value_(parameters, self._clip.value)
+        if self._clip.norm is not None:
+            nn.utils.clip_grad_norm_(parameters, self._clip.norm)
+        return mean
+
+    def _average_gradients(self, index: int, parameters: Sequence[nn.Parameter], loss: float | None) -> float:
+        assert self._average is not None
+        average, memory = self._average
+        sizes = [self._slots[parameter].size for parameter in parameters]
+        packed = memory[: sum(sizes)]
+        pairs = [pair for pair in zip(parameters, torch.split(packed, sizes), strict=True) if pair[1].numel()]
+        for parameter, part in pairs:
+            if parameter.grad is None:
+                mark_missing(part)
+            else:
+                mark_present(part.copy_(as_real(parameter.grad.to_dense()).flatten()))
+        mean = average(index, packed, loss)
+        for parameter, part in pairs:
+            parameter.grad = None if not part[0] and is_missing(part) else torch.empty_like(parameter)
+            if parameter.grad is not None:
+                as_real(parameter.grad).copy_(part.view(self._slots[parameter].shape))
+        return mean
+
+    def step(self, vector: Tensor, gradient: Tensor) -> None:
+        """Does nothing: the manual step has changed the weights already."""
+
+    @property
+    def optimizer(self) -> Optimizer:  # type: ignore[override]
+        """A new optimizer that takes no steps, with the groups of all in their order."""
+        return _AllGroups(as_list(self.given))
+
+    @property
+    def evaluations(self) -> int:  # type: ignore[override]
+        return sum(member.evaluations for member in self._optimizers)
+
+    @property
+    def lr(self) -> float:
+        return self._optimizers[0].lr
+
+    def state_tensors(self) -> Iterator[tuple[dict[str, Any], str, Tensor]]:
+        return chain.from_iterable(member.state_tensors() for member in self._optimizers)
+
+    def reset(self) -> None:
+        """Create the optimizers anew, for the model as it was built."""
+        for parameter in self._slots:
+            parameter.requires_grad = True
+            parameter.grad = None
+        self.given = self._create_hooked()
+        for member in self._optimizers:
+            member.reset()
+
+    def scale(self, factor: float) -> None:
+        for member in self._optimizers:
+            member.scale(factor)
+
+    def set_group_settings(self, settings: Sequence[Mapping[str, Any]]) -> None:
+        remaining = iter(settings)
+        for member in self._optimizers:
+            member.set_group_settings(list(islice(remaining, len(member.optimizer.param_groups))))
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"optimizers": [member.state_dict() for member in self._optimizers]}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Raises OptionsError if the state is that of other optimizers."""
+        if len(state.get("optimizers", ())) != len(self._optimizers):
+            raise OptionsError(
+                "--restore: the step has other optimizers than that of the checkpoint: create them as before, or "
+                "start from --weights"
+            )
+        for member, saved in zip(self._optimizers, state["optimizers"], strict=True):
+            member.load_state_dict(saved)

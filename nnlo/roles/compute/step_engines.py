@@ -1,0 +1,111 @@
+"""Engines for steps that do more than use one gradient: manual steps, and those of an optimizer with a closure."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import cached_property, partial
+from typing import Any, TypeVar
+
+import torch
+
+from nnlo.data.loader import Batch
+from nnlo.data.scheduler import BatchSpan
+from nnlo.roles.compute.engine import BatchHook, ComputeResult, GradientEngine
+from nnlo.roles.compute.step_thread import StepThread
+from nnlo.tensors.structure import list_arrays, map_tensors
+
+T = TypeVar("T")
+
+#: Of the batches of one step, so many bytes stay in memory for the next evaluation; the others are read again.
+KEPT_BYTES = 256 << 20
+
+
+class PausingEngine(GradientEngine):
+    """Runs a manual step that pauses whenever it needs the other workers."""
+
+    @cached_property
+    def _thread(self) -> StepThread:
+        return StepThread()
+
+    async def _compute_batch(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
+        await self._transport.compute(lambda: None, batch.samples)  # the time of the step on a virtual clock
+        await self._thread.run(partial(self._forward_backward, batch, before, after))
+
+    async def accompany(self, batch: Batch) -> None:
+        """Run the step on a batch that does not count, in order to make the same calls as the other workers."""
+        self.flat.cast_parameters()
+        await self._thread.run(
+            partial(self._step, batch.x, batch.y, torch.zeros_like(self._metric_sums), batch.samples)
+        )
+        self._watchdog.end()
+        self._team_wait_seconds = 0.0
+
+    def wait_for(self, operation: Callable[[], Awaitable[T]]) -> T:
+        """Called within the step: await `operation()`. That time is not this worker's own."""
+        self._watchdog.end()
+        began = self._transport.clock()
+        result = self._thread.wait_for(operation)
+        self._team_wait_seconds += self._transport.clock() - began
+        self._watchdog.begin()
+        return result
+
+
+class RepeatingEngine(GradientEngine):
+    """Can compute the gradients of an update's batches again, at other weights.
+
+    Attributes:
+        loss_sum: Their losses as these were differentiated, each times the weight of its batch.
+    """
+
+    loss_sum = 0.0
+    _kept: list[Batch]
+    _room: int
+
+    async def compute(self, *arguments: Any, **keywords: Any) -> ComputeResult:
+        self._kept = []
+        self._room = KEPT_BYTES
+        self.loss_sum = 0.0
+        return await super().compute(*arguments, **keywords)
+
+    async def _compute_batch(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
+        self._room -= sum(array.nbytes for array in list_arrays([batch.x, batch.y]))
+        if self._room >= 0 or not self._kept:
+            self._kept.append(_clone(batch))
+        await super()._compute_batch(batch, before, after)
+
+    def _forward_backward(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
+        def add_loss(weight: float) -> None:
+            self.loss_sum += float(self._loss) * weight
+            after(weight)
+
+        super()._forward_backward(batch, before, add_loss)
+
+    async def repeat(self, result: ComputeResult, before: BatchHook, after: BatchHook) -> None:
+        """Do again what `compute` has done for `result`, to which the time is added."""
+        self._metric_sums.zero_()
+        self.loss_sum = 0.0
+        if not result.samples:
+            return
+        kept = len(self._kept)
+        if result.count > kept:
+            await self.reassign(
+                [BatchSpan(result.epoch, result.first + kept, result.count - kept), *self.prefetcher.spans]
+            )
+        for index in range(result.count):
+            self._watchdog.begin()
+            batch = _clone(self._kept[index]) if index < kept else await self._next_batch()
+            assert batch is not None
+            began = self._transport.clock()
+            await super()._compute_batch(batch, before, after)
+            if self._delay is not None:
+                await self._transport.wait([], self._transport.clock() + self._delay(self._transport.id))
+            result.busy += self._transport.clock() - began
+            self._transport.trace.add("compute", began, batch.samples)
+        self._watchdog.end()
+
+
+def _clone(batch: Batch) -> Batch:
+    """A copy of the batch: a loader may use its memory again, and a step may change it."""
+    x, y = map_tensors((batch.x, batch.y), torch.Tensor.clone)
+    return replace(batch, x=x, y=y)

@@ -1,0 +1,80 @@
+"""Lets synchronous code, such as an optimizer's `step`, wait for what only the coroutine of a role can await."""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections.abc import Awaitable, Callable
+from queue import SimpleQueue
+from typing import Any, NamedTuple, TypeVar
+
+import torch
+
+T = TypeVar("T")
+
+
+class _Abandoned(BaseException):
+    """Unwinds the code in the thread, when what it waits for has failed."""
+
+
+class _Outcome(NamedTuple):
+    value: Any = None
+    error: BaseException | None = None
+
+    def unwrap(self) -> Any:
+        if self.error is not None:
+            raise self.error
+        return self.value
+
+
+class StepThread:
+    """A thread that takes turns with the role: exactly one of them runs at any time, so results are reproducible.
+
+    Args:
+        is_serial: Whether torch computes on one core in it, so that sums are rounded alike on ranks with more or fewer.
+    """
+
+    def __init__(self, is_serial: bool = False) -> None:
+        self._to_thread: SimpleQueue[Any] = SimpleQueue()
+        self._to_role: SimpleQueue[Any] = SimpleQueue()
+        threads = torch.get_num_threads()
+        arguments = (self._to_thread, self._to_role, 1 if is_serial else threads)
+        threading.Thread(target=_serve, args=arguments, name="nnlo step", daemon=True).start()
+        self._to_role.get()
+        torch.set_num_threads(threads)  # each thread has its own number, but new ones take the last that was set
+        weakref.finalize(self, self._to_thread.put, None)
+
+    async def run(self, work: Callable[[], T]) -> T:
+        """Run `work` in the thread, and await what it passes to `wait_for`; raises what either of them raises."""
+        self._to_thread.put(work)
+        while not isinstance(message := self._to_role.get(), _Outcome):
+            try:
+                self._to_thread.put(_Outcome(await message()))
+            except BaseException:
+                self._abandon()
+                raise
+        result: T = message.unwrap()
+        return result
+
+    def wait_for(self, operation: Callable[[], Awaitable[T]]) -> T:
+        """Called in the thread: have the role await `operation()`, and return its result."""
+        self._to_role.put(operation)
+        result: T = self._to_thread.get().unwrap()
+        return result
+
+    def _abandon(self) -> None:
+        self._to_thread.put(_Outcome(error=_Abandoned()))
+        while not isinstance(self._to_role.get(), _Outcome):
+            self._to_thread.put(_Outcome(error=_Abandoned()))
+
+
+def _serve(to_thread: SimpleQueue[Any], to_role: SimpleQueue[Any], threads: int) -> None:
+    torch.get_num_threads()  # torch initialises a thread at its first call, which would undo the next line
+    torch.set_num_threads(threads)
+    to_role.put(None)
+    while (work := to_thread.get()) is not None:
+        try:
+            to_role.put(_Outcome(work()))
+        except BaseException as error:
+            to_role.put(_Outcome(error=error))
+        del work  # it refers to the owner, whose end is that of this thread

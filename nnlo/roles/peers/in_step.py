@@ -1,0 +1,230 @@
+"""Workers of a collective that average their gradients within a step: a manual one, or one with a closure.
+
+The weights then change before the round is complete. So each worker keeps them and the optimizer's state from before
+the round, and all return to these if a value is not finite or a worker is lost.
+"""
+
+from __future__ import annotations
+
+import math
+from abc import abstractmethod
+from collections.abc import Sequence
+from functools import cached_property, partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from nnlo.comm.base import Transport
+from nnlo.errors import TrainingError
+from nnlo.model.metric_sums import update_weight
+from nnlo.optim.closure import ClosureOptimizer
+from nnlo.optim.optimizer_set import OptimizerSet
+from nnlo.roles.compute.engine import ComputeResult
+from nnlo.roles.compute.step_engines import PausingEngine, RepeatingEngine
+from nnlo.roles.compute.step_thread import StepThread
+from nnlo.roles.peers.collective import CollectiveWorker
+from nnlo.roles.peers.reducers import Reducer, wait_for
+from nnlo.roles.peers.stats import RoundStats
+from nnlo.tensors.flat import is_all_finite
+from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
+from nnlo.tensors.structure import map_tensors
+
+#: What a worker does next, besides averaging for the optimizer of a number from 0.
+_BEGIN = -2
+_END = -1
+#: The sums of two workers' weights may differ by this share of the sum of their magnitudes, for rounding.
+_TOLERANCE = 1e-6
+
+
+class InStepMean(Reducer):
+    """Means weighted by samples, any number of times in a round, whose result is the weights `x` themselves.
+
+    Before each mean, the workers tell each other what they are about to do, so that none waits for what never comes.
+    """
+
+    def __init__(self, transport: Transport, x: Tensor) -> None:
+        self._transport = transport
+        self._x = x
+        self.reset()
+
+    def reset(self) -> None:
+        """Begin a round."""
+        self.bytes_up = self.bytes_down = 0
+        self.poisoned_sum = False
+
+    async def count_samples(self, samples: int) -> float:
+        """The sum of all workers' `samples`."""
+        return sum(count for count, _ in await self._gather(_BEGIN, samples, 0.0))
+
+    async def average(self, optimizer: int, gradient: Tensor, loss: float | None, weight: Any) -> float | None:
+        """Replace `gradient` by its mean; returns the mean loss, or None if no worker has a `weight` above 0.
+
+        Args:
+            optimizer: The number of the optimizer that it is for.
+            gradient: This worker's gradient.
+            loss: Its loss; None outside a closure.
+            weight: The samples behind both.
+        """
+        rows = await self._gather(optimizer, weight, loss or 0.0, is_closure=loss is not None)
+        total: Any = sum(count for count, _ in rows)
+        size = self._transport.size
+        if not total:
+            return None
+        if size == 1:
+            return loss or 0.0
+        if gradient.numel():
+            await wait_for(self._transport, self._transport.all_reduce(multiply_by_samples(gradient, weight)))
+            divide_by_samples(gradient, total)
+        self.bytes_up = self.bytes_down = self.bytes_up + round(2 * (size - 1) / size * gradient.nbytes)
+        return sum(count * value for count, value in rows if count) / float(total)
+
+    async def finish(self) -> None:
+        """End the step. Raises TrainingError if the workers' weights are no longer the same."""
+        if self._transport.size == 1:
+            return
+        rows = await self._gather(_END, float(self._x.sum(dtype=torch.float64)), float(self._x.norm(1)))
+        if any(abs(total - rows[0][0]) > _TOLERANCE * rows[0][1] for total, _ in rows):
+            raise TrainingError(
+                "a step has left the workers with different weights: change them only by step() of the optimizers, "
+                "or alike on all workers, or train with --mode easgd or local"
+            )
+
+    async def _gather(self, call: int, first: float, second: float, is_closure: bool = False) -> list[list[float]]:
+        """The two numbers of each worker. Raises TrainingError on all of them unless they make the same `call`."""
+        transport = self._transport
+        if transport.size == 1:
+            return [[first, second]]
+        own = torch.tensor([call, is_closure, first, second], dtype=torch.float64)
+        table = torch.zeros(transport.size, len(own), dtype=torch.float64)
+        await wait_for(transport, transport.all_gather(own, table))
+        rows = table.tolist()
+        for peer, row in zip(transport.peers, rows, strict=True):
+            if row[:2] != rows[0][:2]:
+                raise TrainingError(
+                    f"rank {transport.peers[0]} {_describe_call(*rows[0][:2])} where rank {peer} "
+                    f"{_describe_call(*row[:2])}: in --mode allreduce, make the same calls for every batch of a round"
+                )
+        return [row[2:] for row in rows]
+
+    def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
+        """The step is that of all workers, so a value that is not finite drops it for all."""
+        self.poisoned_sum |= not super().submit(vector, buffers, samples)
+        return True
+
+    async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
+        return self._x
+
+
+def _describe_call(call: float, is_closure: float) -> str:
+    if call < 0:
+        return "ends its step"
+    return f"evaluates the closure of optimizer {call:.0f}" if is_closure else f"steps optimizer {call:.0f}"
+
+
+class InStepWorker(CollectiveWorker):
+    """Takes the step while it computes; the rest of the round averages the buffers, and decides whether it counts."""
+
+    def _make_reducer(self) -> Reducer:
+        self._mean = InStepMean(self._workers, self.model.x)
+        return self._mean
+
+    async def _compute(self) -> ComputeResult:
+        self._weights_before = self.model.x.clone()
+        self._state_before = map_tensors(self.model.state["optimizer"].state_dict(), Tensor.clone)
+        self._has_begun = True
+        self._mean.reset()
+        result = await self._take_step()
+        await self._mean.finish()
+        return result
+
+    @abstractmethod
+    async def _take_step(self) -> ComputeResult:
+        """Compute this round's batches, and change the weights together with the other workers."""
+
+    def _submit_update(self, result: ComputeResult) -> bool:
+        self.model.gather_int_buffers()
+        return result.samples > 0 and self._mean.submit(self.model.x, self.model.arena.buffers, result.samples)
+
+    def _roll_back(self) -> None:
+        super()._roll_back()
+        self._engine.restore_buffers()
+        if self._has_begun:
+            self.model.x.copy_(self._weights_before)
+            self.model.state["optimizer"].reset()
+            self.model.state["optimizer"].load_state_dict(self._state_before)
+
+    def _apply(self, stats: list[RoundStats], merged: Tensor | None, bad_updates: int) -> None:
+        self._has_begun = any(worker.samples for worker in stats)
+        super()._apply(stats, merged, bad_updates)
+
+
+class ManualWorker(InStepWorker):
+    """Each `step` of an optimizer first averages the gradients of its parameters.
+
+    A worker without a batch runs the step on the samples of the checks before training, with the weight 0.
+    """
+
+    async def _take_step(self) -> ComputeResult:
+        engine = self._engine
+        if not isinstance(engine, PausingEngine):  # the job has only one worker
+            return await self._compute_batches()
+        optimizers: OptimizerSet = self.model.state["optimizer"]
+        engine.save_buffers()
+        batch = await engine.prefetcher.peek() if self._has_batches else None
+        samples = batch.samples if batch is not None and batch.fault is None else 0
+        optimizers.average_with(partial(self._average, engine, samples), self.model.gradient)
+        has_samples = await self._mean.count_samples(samples)
+        result = await self._compute_batches()
+        if has_samples and not samples:
+            assert self._context.train_data.sample is not None
+            await engine.accompany(self._context.train_data.sample.to_batch(self._context.layout.input_dtype))
+        return result
+
+    def _average(self, engine: PausingEngine, samples: int, index: int, gradient: Tensor, loss: float | None) -> float:
+        mean = engine.wait_for(partial(self._mean.average, index, gradient, loss, samples))
+        assert mean is not None
+        return mean
+
+
+class ClosureWorker(InStepWorker):
+    """Each call of the closure computes the round's batches anew, and gives the mean loss and gradient of all workers.
+
+    The history gets the loss and the metrics of the first call, at the weights from before the step.
+    """
+
+    _engine: RepeatingEngine
+
+    @cached_property
+    def _thread(self) -> StepThread:
+        return StepThread(is_serial=self._job.topology.workers > 1)
+
+    async def _take_step(self) -> ComputeResult:
+        model = self.model
+        optimizer: ClosureOptimizer = model.state["optimizer"]
+        result = await self._compute_batches()
+        loss = await self._average(result.samples)
+        if loss is None:
+            return result
+        if not (math.isfinite(loss) and is_all_finite(model.update)):
+            self._mean.poisoned_sum = True
+            return result
+        sums = model.metric_sums.clone()
+        evaluate = partial(self._thread.wait_for, partial(self._evaluate, result))
+        await self._thread.run(partial(optimizer.minimize, model.x, model.update, loss, evaluate))
+        model.metric_sums.copy_(sums)
+        return result
+
+    async def _evaluate(self, result: ComputeResult) -> float:
+        await self._engine.repeat(result, self._before_batch, self._after_batch)
+        loss = await self._average(result.samples)
+        assert loss is not None
+        return loss
+
+    async def _average(self, samples: int) -> float | None:
+        """Average the gradient of the batches that were computed last, in `model.update`; returns their mean loss."""
+        model = self.model
+        if not samples:
+            return await self._mean.average(0, model.update, 0.0, 0)
+        weight = update_weight(samples, model.metric_sums, self._plan.weight_index)
+        return await self._mean.average(0, model.make_update(), self._engine.loss_sum / weight, weight)
