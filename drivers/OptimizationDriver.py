@@ -10,6 +10,7 @@ import nnlo
 import nnlo.runtime.fast_import  # before anything imports torch
 from nnlo.algos import MODES, SHARED
 from nnlo.cli.command import Command, run
+from nnlo.cli.foreign_flags import ForeignArguments
 from nnlo.cli.search import SINGLE_TRAINING_OPTIONS, SearchConfig, print_dry_run, print_summary
 from nnlo.comm import world_comm
 from nnlo.comm.agreement import broadcast_result, run_on_all_sync
@@ -44,7 +45,7 @@ def command() -> Command:
     modes = [MODES[name].options for name in MODES]
     what = [SearchArguments, ModelArguments, ExampleArguments, DataArguments, DataLoadingArguments]
     how = [TrainingArguments, OptimizerArguments, ScheduleArguments, *SHARED, *modes, RanksArguments, DeviceArguments]
-    left = [FaultToleranceArguments, CheckpointArguments, OutputArguments, LegacyArguments]
+    left = [FaultToleranceArguments, CheckpointArguments, OutputArguments, LegacyArguments, ForeignArguments]
     sections = [*what, *how, *left]
     return Command(PROG, DESCRIPTION, sections, version=nnlo.__version__, notes=NOTES, hidden=SINGLE_TRAINING_OPTIONS)
 

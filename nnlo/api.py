@@ -145,7 +145,7 @@ def predict(
     _check_model(model)
     if unknown := sorted(options.keys() - _PREDICTION_OPTIONS):
         raise OptionsError(f"predict() has no option '{unknown[0]}': it has {', '.join(_PREDICTION_OPTIONS)}")
-    options = command().checked({"batch": getattr(data, "batch_size", None) or DataArguments.batch, **options})
+    options = {"batch": getattr(data, "batch_size", None) or DataArguments.batch, **command().checked(options)}
     world = prediction_world(_choose_comm(comm))
     results: list[Tensor | dict[str, Tensor]] = []
 

@@ -71,7 +71,15 @@ MODES.register("local", Mode(LocalOptions, Local, needs_optimizer=False, instead
 MODES.register("sign", Mode(SignOptions, Sign, needs_optimizer=True, defaults=SIGN_DEFAULTS, clips=False, votes=True))
 MODES.register(
     "vote",
-    Mode(BinnedVoteOptions, BinnedVote, needs_optimizer=True, defaults=VOTE_DEFAULTS, clips=False, votes=True),
+    Mode(
+        BinnedVoteOptions,
+        BinnedVote,
+        needs_optimizer=True,
+        defaults=VOTE_DEFAULTS,
+        clips=False,
+        votes=True,
+        warnings={"weight_decay": "shrinks the weights: the decay of the bounds is --decay-min and --decay-max"},
+    ),
 )
 MODES.register("dsgd", Mode(DsgdOptions, Dsgd, needs_optimizer=True, defaults=ALONG_GRADIENTS))
 MODES.register("dsgt", Mode(DsgtOptions, Dsgt, needs_optimizer=True, defaults=ALONG_GRADIENTS, clips=False))

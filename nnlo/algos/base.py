@@ -343,6 +343,7 @@ class Mode:
     if no other optimizer is chosen. `instead`: for a mode without `--optimizer`, what to use in place of each of its
     options. `clips`: whether the optimizer is given gradients, which can be clipped.
     `votes`: whether it is given votes, for which the rate of other modes is too high.
+    `warnings`: for options that are easily mistaken in this mode, what a user who gives one is told.
     """
 
     options: type[Options]
@@ -352,3 +353,4 @@ class Mode:
     instead: Mapping[str, str] = field(default_factory=dict)
     clips: bool = True
     votes: bool = False
+    warnings: Mapping[str, str] = field(default_factory=dict)

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from nnlo.cli.console import protect_streams
+from nnlo.cli.foreign_flags import translate_foreign_options
 from nnlo.cli.released_flags import RELEASED_FLAGS
 from nnlo.cli.short_help import SHORT_HELP
 from nnlo.errors import MpiFault, NnloError, OptionsError
@@ -178,9 +179,9 @@ class Command:
         name = name.replace("_", "-")
         flags = self._flags()
         matches = [name] if name in flags else [flag for flag in flags if flag.startswith(name)]
-        released = [flag for flag in matches if flag in RELEASED_FLAGS.get(self.parser.prog, ())]
-        if len(released) == 1:
-            matches = released
+        for release in RELEASED_FLAGS.get(self.parser.prog, ()):
+            if len(released := release.intersection(matches)) == 1:
+                matches = list(released)
         if len(matches) > 1:
             raise OptionsError(f"{name} is short for several options: choose one of {', '.join(matches)}")
         if not matches:
@@ -197,6 +198,8 @@ class Command:
         """Convert and check option values by name. Raises OptionsError, whose message begins with `source`."""
         try:
             known = {self._aliases.get(name, name): value for name, value in values.items()}
+            if "world_size" in self._fields:
+                known = translate_foreign_options(known, self._convert)
             return {name: self._convert(name, value) for name, value in known.items()}
         except OptionsError as error:
             raise OptionsError(f"{source}: {error}" if source else str(error)) from None

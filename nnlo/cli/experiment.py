@@ -72,7 +72,11 @@ class TrainingRunFactory(RunFactory):
             raise OptionsError(f"'{name}' is not for an experiment, whose runs leave all in its folder: drop it")
         if name in EXPERIMENT_OPTIONS and self._command.field(name) is None:
             raise OptionsError(f"{name} is the same for all runs: move it to 'experiment'")
-        return self._command.checked({name: value})[name]
+        checked = self._command.checked({name: value})
+        if name not in checked:
+            own = ", ".join(f"{key}: {setting}" for key, setting in checked.items())
+            raise OptionsError(f"'{name}' is a name for the command line: {f'write {own}' if own else 'drop it'}")
+        return checked[name]
 
     def can_sweep(self, name: str) -> bool:
         hint = self._command.hint(name)

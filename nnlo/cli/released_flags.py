@@ -1,7 +1,7 @@
-"""The flags of the first release, which keep their abbreviations when other flags are added.
+"""The flags of each release, which keep their abbreviations when other flags are added.
 
-A prefix is looked up among these flags first. Do not add a new flag here: it would make a prefix ambiguous that
-users' scripts rely on.
+A prefix is looked up among the flags of the oldest release first. Do not add a flag to a release: it would make a
+prefix ambiguous that users' scripts rely on.
 """
 
 _GENERAL = "help version config"
@@ -40,7 +40,17 @@ _BY_COMMAND = {
     "nnlo doctor": "data output timeout json no-json",
 }
 
-#: The flags of each command, with their leading dashes.
+_ADDED_TRAINING = """
+    help-all class-weights ignore-label feature-columns label-columns sample-axis sample-weights-name scheduler-interval
+    ema save-trainable-only no-save-trainable-only
+"""
+_ADDED_BY_COMMAND = {"TrainingDriver": f"{_ADDED_TRAINING} predict", "OptimizationDriver": _ADDED_TRAINING}
+
+#: For each command, all its flags in each release, with their leading dashes.
 RELEASED_FLAGS = {
-    command: frozenset(f"--{name}" for name in f"{_GENERAL} {names}".split()) for command, names in _BY_COMMAND.items()
+    command: [
+        frozenset(f"--{name}" for name in f"{_GENERAL} {names} {added}".split())
+        for added in ("", _ADDED_BY_COMMAND.get(command, ""))
+    ]
+    for command, names in _BY_COMMAND.items()
 }

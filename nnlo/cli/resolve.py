@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader
 
 from nnlo.algos import MODES, SHARED
 from nnlo.cli.command import Command
+from nnlo.cli.foreign_flags import ForeignArguments
 from nnlo.data import Data, H5Data, as_data, names_files
 from nnlo.data.prepare import prepare, preparers, ready
 from nnlo.errors import OptionsError
@@ -79,7 +80,7 @@ def command() -> Command:
     method = [TrainingArguments, OptimizerArguments, ScheduleArguments, *SHARED, *modes]
     runtime = [RanksArguments, DeviceArguments, FaultToleranceArguments, CheckpointArguments, ReplayArguments]
     outputs = [OutputArguments, MonitoringArguments, CallbackArguments]
-    sections = [*inputs, *method, *runtime, *outputs, LegacyArguments]
+    sections = [*inputs, *method, *runtime, *outputs, LegacyArguments, ForeignArguments]
     return Command(PROG, DESCRIPTION, sections, version=__version__, notes=NOTES)
 
 
@@ -302,6 +303,9 @@ def build_manager(
         "arguments": arguments,
     }
     config = RunConfig.of(*layers, **{**keywords, **changes})
+    for name, warning in MODES[resolved.training.mode].warnings.items():
+        if is_rank_zero and user_options.get(name):
+            LOG.warning("%s %s", flag_of(name), warning)
     weights = build_options(WeightsArguments, user_options).initial
     builder = ModelPytorch(comm, resolved.source, weights, **build_options(ModelArguments, *layers).model_params)
     data, val_data = resolved.readers(files)

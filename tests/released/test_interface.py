@@ -1,4 +1,4 @@
-"""Programs and command lines written for the release keep working. Names, optional arguments and flags may be added."""
+"""Programs and command lines written for a release keep working. Names, optional arguments and flags may be added."""
 
 import json
 from importlib import import_module
@@ -12,6 +12,8 @@ from tests.released.trainings import FORMAT1
 
 NAMES = json.loads((FORMAT1 / "names.json").read_text())
 FLAGS = json.loads((FORMAT1 / "flags.json").read_text())
+NAMES |= json.loads((FORMAT1.with_name("format2") / "names.json").read_text())
+LATER_FLAGS = json.loads((FORMAT1.with_name("format2") / "flags.json").read_text())
 
 
 def resolve(path):
@@ -89,7 +91,7 @@ def test_commands_are_installed():
 def test_flags_keep_their_keys_defaults_and_choices(command):
     current = interface.describe_flags(command)
     has_positional = any(flag.startswith("<") for flag in current)
-    for flag, released in FLAGS[command].items():
+    for flag, released in (FLAGS[command] | LATER_FLAGS.get(command, {})).items():
         assert flag in current
         if released["nargs"] is None and current[flag]["nargs"] == "+" and not has_positional:
             # One word may become several, unless the flag would then swallow a positional argument.

@@ -39,10 +39,11 @@ class DataLoadingArguments(Options):
     )
     train_split: float | None = option(
         None,
-        help="share of the training samples to train on, for runs without --val-data; the rest is used for validation",
+        help="share of the training samples to train on, for runs without --val-data; the rest is used for validation, "
+        "and 1 holds out nothing",
         metavar="SHARE",
         above=0,
-        below=1,
+        at_most=1,
     )
     data_split: str | None = option(
         None,
@@ -75,6 +76,10 @@ class DataLoadingArguments(Options):
     check_data: bool = option(
         False, help="check the files of both lists, report their contents and any problems, and exit"
     )
+
+    def check(self) -> None:
+        if self.train_split == 1:
+            object.__setattr__(self, "train_split", None)
 
     def recorded(self) -> dict[str, Any]:
         """Without `check_data`: a run with that option trains nothing, so it has no history."""

@@ -11,11 +11,12 @@ from nnlo.errors import OptionsError
 from nnlo.options import Options, option
 
 
+@pytest.mark.parametrize("release", [0, 1])
 @pytest.mark.parametrize("prog", RELEASED_FLAGS)
-def test_every_released_abbreviation_keeps_its_meaning(prog):
+def test_every_released_abbreviation_keeps_its_meaning(prog, release):
     """This fails if a released flag is dropped, or if the whole name of a new flag was an abbreviation."""
     command = command_of(prog.removeprefix("nnlo "))
-    released = RELEASED_FLAGS[prog]
+    released = RELEASED_FLAGS[prog][release]
     for flag in released:
         for prefix in (flag[:end] for end in range(3, len(flag) + 1)):
             if prefix == flag or sum(other.startswith(prefix) for other in released) == 1:

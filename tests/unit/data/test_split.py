@@ -157,9 +157,9 @@ def test_hdf5_files_are_split(tmp_path):
     assert set(seen) | set(validated) == set(range(200)) and len(seen) == 180
 
 
-@pytest.mark.parametrize("share", [0, 1, 1.5, -0.5, "half", float("nan")])
+@pytest.mark.parametrize("share", [0, 1.5, -0.5, "half", float("nan")])
 def test_shares_that_are_none(share):
-    with pytest.raises(OptionsError, match=r"--train-split must be (above 0|below 1|a number|a finite number), not"):
+    with pytest.raises(OptionsError, match=r"--train-split must be (above 0|at most 1|a number|a finite number), not"):
         trained(None, Numbers(4), ["0:40"], train_split=share)
 
 

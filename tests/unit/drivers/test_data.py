@@ -32,7 +32,7 @@ def manager(*argv: str) -> Any:
     ("argv", "parts"),
     [
         (["--train-split", "0"], ["--train-split must be above 0, not 0"]),
-        (["--train-split", "1"], ["--train-split must be below 1, not 1"]),
+        (["--train-split", "1.5"], ["--train-split must be at most 1, not 1.5"]),
         (["--train-split", "80%"], ["--train-split must be a number"]),
         (["--train-split", "0.999"], ["--train-split 0.999 leaves none of 60 samples to validate on"]),
         (["--train-split", "0.5", "--val-data", "train.list"], ["--train-split", "drop it or --val-data"]),
@@ -106,5 +106,5 @@ def test_check_data_reports_wrong_data(capsys: pytest.CaptureFixture[str]) -> No
 
 
 def test_options_made_in_python_are_checked_too() -> None:
-    with pytest.raises(Exception, match="--train-split must be below 1"):
+    with pytest.raises(Exception, match="--train-split must be at most 1"):
         DataLoadingArguments(train_split=2.0)

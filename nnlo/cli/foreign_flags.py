@@ -1,0 +1,68 @@
+"""Flags that research code for distributed training commonly has: other names of ours, or refused with ours."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from nnlo.errors import OptionsError
+from nnlo.options import Options, flag_of, option
+
+
+@dataclass(frozen=True, kw_only=True)
+class ForeignArguments(Options):
+    """Flags of other programs"""
+
+    batch_size: str | None = option(None, help="the same as --batch", metavar="N")
+    dataset: str | None = option(None, help="the same as --data", metavar="SET")
+    exp_name: str | None = option(None, help="the same as --trial-name", metavar="NAME")
+    unique_datasets: bool = option(False, help="the same as --data-split even")
+    digits: int | None = option(
+        None, help="the first N classes, dealt out whole: --classes 0-(N-1) --data-split label", metavar="N", at_least=1
+    )
+    world_size: int | None = option(None, help="refused: give mpirun -np N", metavar="N")
+    num_workers: int | None = option(None, help="refused: give mpirun one rank more than workers", metavar="N")
+    master_addr: str | None = option(None, help="refused: mpirun connects the ranks", metavar="HOST")
+    master_port: str | None = option(None, help="refused: mpirun connects the ranks", metavar="PORT")
+
+
+_OPTIMIZER_MODES = {
+    "sign_sgd": "--mode sign",
+    "compressed_sgd": "--mode vote, with one worker (mpirun -np 2)",
+    "compressed_sgd_vote": "--mode vote",
+}
+
+
+def translate_foreign_options(values: Mapping[str, Any], convert: Callable[[str, Any], Any]) -> dict[str, Any]:
+    """The options with those of `ForeignArguments` replaced by ours; `convert` checks one. Raises OptionsError."""
+    if mode := _OPTIMIZER_MODES.get(str(values.get("optimizer")).lower()):
+        raise OptionsError(f"--optimizer {values['optimizer']} is a mode here: give {mode} instead")
+    translated = {name: value for name, value in values.items() if name not in ForeignArguments.__dataclass_fields__}
+    for name in [name for name in values if name not in translated and values[name] is not None]:
+        for own, value in _own_options(name, values[name], convert).items():
+            if own in translated and convert(own, translated[own]) != convert(own, value):
+                raise OptionsError(f"{flag_of(name)} means {flag_of(own)} {value}, not {translated[own]}: drop one")
+            translated[own] = value
+    return translated
+
+
+def _own_options(name: str, value: Any, convert: Callable[[str, Any], Any]) -> dict[str, Any]:
+    """Our options for one of `ForeignArguments`. Raises OptionsError if there are none."""
+    match name:
+        case "batch_size":
+            return {"batch": value}
+        case "dataset":
+            return {"data": str(value).lower().replace("_", "-")}
+        case "exp_name":
+            return {"trial_name": value}
+        case "unique_datasets":
+            return {"data_split": "even"} if convert(name, value) else {}
+        case "digits":
+            return {"classes": f"0-{convert(name, value) - 1}", "data_split": "label"}
+        case "world_size" | "num_workers":
+            ranks = convert(name, value) + (name == "num_workers")
+            raise OptionsError(
+                f"{flag_of(name)}: the launcher sets the ranks: drop it, and start with mpirun -np {ranks}"
+            )
+    raise OptionsError(f"{flag_of(name)}: MPI connects the ranks: drop it, and start with mpirun -np N --host A,B")

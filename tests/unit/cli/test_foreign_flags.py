@@ -1,0 +1,64 @@
+"""Flags of other programs mean ours, or are refused with the line to use."""
+
+import re
+
+import pytest
+
+from nnlo.cli.experiment import TrainingRunFactory
+from nnlo.drivers import OptimizationDriver, TrainingDriver
+from nnlo.errors import OptionsError
+from tests.unit.drivers.test_bad_input import OK, folder, history, trained
+
+__all__ = ["folder"]
+
+
+@pytest.mark.parametrize("driver", [TrainingDriver, OptimizationDriver])
+@pytest.mark.parametrize(
+    ("foreign", "own"),
+    [
+        ("--batch_size 32", "--batch 32"),
+        ("--batch-size 32 --batch 32", "--batch 32"),
+        ("--dataset MNIST", "--data mnist"),
+        ("--exp_name first", "--trial-name first"),
+        ("--unique_datasets", "--data-split even"),
+        ("--digits 3", "--classes 0-2 --data-split label"),
+    ],
+)
+def test_other_names(driver, foreign, own):
+    assert driver.command().parse(foreign.split()) == driver.command().parse(own.split())
+
+
+@pytest.mark.parametrize(
+    ("line", "advice"),
+    [
+        ("--world_size 4", "mpirun -np 4"),
+        ("--num_workers 4", "mpirun -np 5"),
+        ("--master_addr localhost", "mpirun -np N --host"),
+        ("--master_port 29500", "mpirun -np N --host"),
+        ("--optimizer sign_sgd", "--mode sign"),
+        ("--optimizer compressed_sgd", "--mode vote, with one worker"),
+        ("--optimizer compressed_sgd_vote", "--mode vote instead"),
+        ("--batch-size 32 --batch 16", "--batch-size means --batch 32, not 16: drop one"),
+        ("--digits 3 --unique-datasets", "means --data-split even, not label"),
+        ("--digits 0", "--digits must be at least 1"),
+    ],
+)
+def test_refusals(line, advice):
+    with pytest.raises(OptionsError, match=re.escape(advice)):
+        TrainingDriver.command().parse(line.split())
+
+
+def test_an_experiment_is_told_our_name():
+    with pytest.raises(OptionsError, match="write batch: 32"):
+        TrainingRunFactory().check_option("batch_size", 32)
+
+
+def test_a_split_of_one_trains_on_all_samples():
+    trained(*OK, "--exp-name", "t", "--train_split", "1")
+    assert history("mlp_t_history.json")["train_samples"] == 60
+
+
+@pytest.mark.parametrize(("mode", "warnings"), [("vote", 1), ("sign", 0)])
+def test_weight_decay_is_not_the_decay_of_the_bounds(mode, warnings, capsys):
+    trained(*OK, "--mode", mode, "--weight-decay", "0.01")
+    assert capsys.readouterr().err.count("--decay-min and --decay-max") == warnings
