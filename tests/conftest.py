@@ -25,8 +25,14 @@ settings.register_profile("patient", settings(), deadline=None)
 settings.load_profile("patient")
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--device", help="the accelerator that trainings use: standin, or a real one such as cuda")
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """Data that someone prepared on this machine are not read: runs without --train-data would train on them."""
+    if config.getoption("--device") == "standin":
+        importlib.import_module("tests.support.standin")
     if not hasattr(config, "workerinput"):
         home = tempfile.TemporaryDirectory(prefix="nnlo-tests-")
         config.add_cleanup(home.cleanup)

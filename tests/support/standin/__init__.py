@@ -1,0 +1,17 @@
+"""A stand-in for an accelerator: the device type "standin", whose memory is the host's and whose kernels are the CPU's.
+
+As on a GPU, `.numpy()` fails, kernels refuse a mix of devices, backward runs on another thread, and the device has a
+random generator, pinned memory, streams and events of its own. `COUNT` has the bytes that cross and the calls that
+block. A copy with `non_blocking=True` finishes only when it is waited for: see `streams`.
+
+Importing this package registers the device with torch for the rest of the process, as the accelerator.
+`python -m tests.support.standin OPTIONS` runs TrainingDriver on it.
+Not modelled: several devices, sparse tensors, the device's memory limit, and autocast's choice of types.
+"""
+
+from tests.support.standin.kernels import DEVICE, register
+from tests.support.standin.streams import COUNT, MissingWait
+
+__all__ = ["COUNT", "DEVICE", "MissingWait"]
+
+register()

@@ -1,0 +1,220 @@
+"""Registers the stand-in with torch. Every kernel sees its arguments as host tensors of the same memory."""
+
+import weakref
+from contextlib import contextmanager, nullcontext
+from functools import cache, partial
+from types import SimpleNamespace
+
+import torch
+from torch import Tensor
+from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
+
+from tests.support.standin import streams
+from tests.support.standin.streams import COUNT
+
+NAME = "standin"
+DEVICE = f"{NAME}:0"
+aten = torch.ops.aten
+#: Kernels whose result the host needs, at least for its shape.
+_BLOCKING = {"_local_scalar_dense", "equal", "allclose", "nonzero", "masked_select", "bincount", "_unique2"}
+#: Kernels that torch would otherwise send to code for other devices.
+_OVERRIDDEN = ("convolution", "convolution_backward", "native_batch_norm", "native_layer_norm", "native_group_norm")
+#: Functions that torch composes of other kernels than for a CPU; they run as there, with their backward passes.
+_COMPOSITE = ("lstm.input", "lstm.data", "gru.input", "gru.data", "scaled_dot_product_attention", "dropout")
+_CPU_KEYS = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
+_GENERATOR = torch.Generator()
+_PINNED = weakref.WeakValueDictionary()
+_LIBRARIES = []
+
+
+def _alias(tensor, device, onto=None):
+    """The same memory, shape and strides as a tensor on `device`; `onto` is changed into that if it is given."""
+    memory = tensor.untyped_storage()
+    storage = torch._C._construct_storage_from_data_pointer(memory.data_ptr(), torch.device(device), memory.nbytes())
+    storage.owner = memory
+    if onto is None:
+        is_host = device == "cpu"
+        if is_host and not tensor.numel():  # may be resized as an `out`
+            return torch.empty(tensor.shape, dtype=tensor.dtype)
+        onto = torch.empty(0, dtype=tensor.dtype) if is_host else torch._C._acc.create_empty_tensor((0,), tensor.dtype)
+    with torch.no_grad():
+        aten.set_.source_Storage_storage_offset.redispatch(
+            _CPU_KEYS, onto, storage, tensor.storage_offset(), tensor.shape, tensor.stride()
+        )
+    torch._C._set_conj(onto, tensor.is_conj())
+    torch._C._set_neg(onto, tensor.is_neg())
+    return onto
+
+
+def on_host(tensor):
+    """A tensor of the device as one of the host, without a copy and without being counted."""
+    return tensor if tensor.is_cpu else _alias(tensor, "cpu")
+
+
+def _address(tensor):
+    return tensor.untyped_storage().data_ptr()
+
+
+def _map(function, value):
+    if isinstance(value, Tensor):
+        return function(value)
+    if isinstance(value, (list, tuple)):
+        return type(value)(_map(function, item) for item in value)
+    return torch.device("cpu") if isinstance(value, torch.device) else value
+
+
+@contextmanager
+def _own_generator():
+    """The CPU's kernels draw from the device's generator."""
+    host_state = torch.get_rng_state()
+    torch.set_rng_state(_GENERATOR.get_state())
+    try:
+        yield
+    finally:
+        _GENERATOR.set_state(torch.get_rng_state())
+        torch.set_rng_state(host_state)
+
+
+@cache
+def _describe(op):
+    """The name of a kernel, whether it only makes a view, and the context that it runs in."""
+    name = op.overloadpacket.__name__
+    is_random = torch.Tag.nondeterministic_seeded in op.tags
+    return name, op.is_view or name in ("set_", "_reshape_alias"), _own_generator if is_random else nullcontext
+
+
+def _kernel(op, *args, **kwargs):
+    name, is_view, context = _describe(op)
+    if is_view:
+        return op.redispatch(_CPU_KEYS, *args, **kwargs)
+    if name == "_copy_from":
+        return _copy(*args)
+    if name == "resize_":
+        return _resize(*args)
+    if kwargs.get("generator") is not None:
+        raise RuntimeError(f"Expected a '{NAME}' device type for generator but found 'cpu' ({op})")
+    originals = {}
+
+    def to_host(tensor):
+        if not tensor.is_cpu:
+            twin = on_host(tensor)
+            originals[id(twin)] = (tensor, twin)
+            return twin
+        if name in ("index", "index_put_", "_index_put_impl_") and tensor is not args[0]:  # torch moves them
+            COUNT["to device"] += tensor.nbytes
+        elif tensor.dim():
+            raise RuntimeError(f"Expected all tensors to be on the same device, but found {DEVICE} and cpu ({op})")
+        return tensor
+
+    def to_device(twin):
+        if id(twin) not in originals:
+            streams.note_allocation(_address(twin))
+            used.append(_address(twin))
+            return _alias(twin, DEVICE)
+        tensor = originals[id(twin)][0]
+        return tensor if tensor.shape == twin.shape else _alias(twin, DEVICE, tensor)
+
+    host_args = _map(to_host, args)
+    host_kwargs = {key: _map(to_host, value) for key, value in kwargs.items()}
+    used = [_address(tensor) for tensor, _ in originals.values()]
+    with context():
+        result = _map(to_device, op(*host_args, **host_kwargs))
+    if not name.startswith("empty"):
+        streams.note_use(used)
+    if name in _BLOCKING or (name == "index" and any(i is not None and i.dtype is torch.bool for i in args[1])):
+        COUNT["to host"] += args[0].element_size()
+        streams.block()
+    return result
+
+
+def _copy(source, target, non_blocking=False):
+    if not target.numel():
+        return target
+    streams.note_use([_address(tensor) for tensor in (source, target) if not tensor.is_cpu])
+    if source.is_cpu != target.is_cpu:
+        COUNT["to device" if source.is_cpu else "to host"] += target.nbytes
+        if non_blocking and (source if source.is_cpu else target).is_pinned():
+            streams.current_stream().add(streams.Transfer(on_host(target).data, on_host(source).data, source.is_cpu))
+            return target
+        if target.is_cpu or not non_blocking:  # memory that is not pinned is read at once, and written late
+            streams.block()
+    on_host(target).copy_(on_host(source))
+    return target
+
+
+def _resize(tensor, shape, memory_format=None):
+    if list(tensor.shape) == list(shape):
+        return tensor
+    resized = on_host(tensor).clone().resize_(shape)
+    return _alias(resized, DEVICE, tensor)
+
+
+class _Moved(torch.autograd.Function):
+    """`_alias` with a gradient."""
+
+    @staticmethod
+    def forward(context, tensor, device):
+        context.device = "cpu" if tensor.is_cpu else DEVICE
+        return _alias(tensor, device)
+
+    @staticmethod
+    def backward(context, gradient):
+        return _Moved.apply(gradient.clone(), context.device), None
+
+
+def _composite(op, *args, **kwargs):
+    def to_host(tensor):
+        if tensor.is_cpu and tensor.is_floating_point():
+            raise RuntimeError(f"Expected all tensors to be on the same device, but found {DEVICE} and cpu ({op})")
+        return tensor if tensor.is_cpu else _Moved.apply(tensor, "cpu")
+
+    with _own_generator():
+        result = op(*_map(to_host, args), **{key: _map(to_host, value) for key, value in kwargs.items()})
+    return _map(lambda tensor: _Moved.apply(tensor.clone(), DEVICE), result)
+
+
+def _pin(tensor, device=None):
+    pinned = tensor.clone()
+    _PINNED[_address(pinned)] = pinned.untyped_storage()
+    return pinned
+
+
+def _clone_storage(storage, original=torch.UntypedStorage.clone):
+    """For `copy.deepcopy`: the device has no allocator that torch could ask."""
+    if storage.device.type != NAME:
+        return original(storage)
+    return torch._C._acc.create_empty_tensor((0,), torch.uint8).set_(storage).clone().untyped_storage()
+
+
+def register():
+    module = SimpleNamespace(
+        is_available=lambda: True,
+        is_initialized=lambda: True,
+        _is_in_bad_fork=lambda: False,
+        device_count=lambda: 1,
+        current_device=lambda: 0,
+        get_amp_supported_dtype=lambda: [torch.float16, torch.bfloat16],
+        manual_seed=_GENERATOR.manual_seed,
+        manual_seed_all=_GENERATOR.manual_seed,
+        get_rng_state=lambda device=None: _GENERATOR.get_state(),
+        set_rng_state=lambda state, device=None: _GENERATOR.set_state(state),
+        **{name: getattr(streams, name) for name in ("Stream", "Event", "stream", "current_stream", "synchronize")},
+    )
+    _setup_privateuseone_for_python_backend(NAME, module)
+    every, own = torch.library.Library("_", "IMPL"), torch.library.Library("aten", "IMPL")
+    _LIBRARIES.extend((every, own))  # what they register ends with them
+    every.fallback(_kernel, "PrivateUse1")
+    every.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")
+    for name in _OVERRIDDEN:
+        own.impl(name, partial(_kernel, getattr(aten, name).default), "PrivateUse1")
+    for name in _COMPOSITE:
+        packet, _, overload = name.partition(".")
+        own.impl(
+            name, partial(_composite, getattr(getattr(aten, packet), overload or "default")), "AutogradPrivateUse1"
+        )
+    for key in ("Conjugate", "Negative"):  # torch would resolve them by another copy, without end
+        own.impl("_copy_from", torch.library.fallthrough_kernel, key)
+    own.impl("_pin_memory", _pin, "CPU")
+    own.impl("is_pinned", lambda tensor, device=None: _address(tensor) in _PINNED, "CPU")
+    torch.UntypedStorage.clone = _clone_storage
+    Tensor.record_stream = lambda tensor, stream: None
