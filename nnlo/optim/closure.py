@@ -33,11 +33,13 @@ class ClosureOptimizer(ModuleOptimizer):
 
         def closure() -> Tensor:
             nonlocal start, loss
+            own = vector.clone()  # the optimizer may have put this memory aside, and given the parameters another
             self._write_back(vector)
             if start is None or not torch.equal(start, vector):
                 loss = evaluate()
                 self.evaluations += 1
             start = None
+            vector.copy_(own)
             self._set_gradients(gradient.clone())
             return torch.tensor(loss, dtype=vector.dtype)
 

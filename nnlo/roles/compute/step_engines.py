@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import cached_property, partial
@@ -9,11 +10,13 @@ from typing import Any, TypeVar
 
 import torch
 
+from nnlo.comm.base import Transport
 from nnlo.data.loader import Batch
 from nnlo.data.scheduler import BatchSpan
 from nnlo.roles.compute.engine import BatchHook, ComputeResult, GradientEngine
 from nnlo.roles.compute.step_thread import StepThread
 from nnlo.tensors.structure import list_arrays, map_tensors
+from nnlo.training.job import Job
 
 T = TypeVar("T")
 
@@ -58,13 +61,16 @@ class RepeatingEngine(GradientEngine):
         loss_sum: Their losses as these were differentiated, each times the weight of its batch.
     """
 
-    loss_sum = 0.0
-    _kept: list[Batch]
-    _room: int
+    def __init__(self, transport: Transport, job: Job, *arguments: Any) -> None:
+        super().__init__(transport, job, *arguments)
+        self.loss_sum = 0.0
+        self._kept: list[Batch] = []
+        self._capacity = math.inf if job.data.makes_batches else KEPT_BYTES  # a generator may not repeat itself
+        self._room = self._capacity
 
     async def compute(self, *arguments: Any, **keywords: Any) -> ComputeResult:
         self._kept = []
-        self._room = KEPT_BYTES
+        self._room = self._capacity
         self.loss_sum = 0.0
         return await super().compute(*arguments, **keywords)
 
@@ -106,6 +112,6 @@ class RepeatingEngine(GradientEngine):
 
 
 def _clone(batch: Batch) -> Batch:
-    """A copy of the batch: a loader may use its memory again, and a step may change it."""
+    """A copy of the batch: a step may change it."""
     x, y = map_tensors((batch.x, batch.y), torch.Tensor.clone)
     return replace(batch, x=x, y=y)

@@ -199,7 +199,6 @@ def test_a_model_files_optimizer_is_the_default(flags, rate, tmp_path, monkeypat
 @pytest.mark.parametrize(
     ("optimizer", "message"),
     [
-        ("lbfgs", "needs no closure"),
         ("sparseadam", "takes dense gradients"),
         (lambda model: [Own(model.gate.parameters()), Own(model.experts.parameters())], "several optimizers"),
         (lambda model: Own(Experts().parameters()), "no parameter of the model"),

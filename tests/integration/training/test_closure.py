@@ -1,0 +1,182 @@
+"""Optimizers with a closure, and the full batch, against plain torch loops."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+from torch.nn.utils import parameters_to_vector
+from torch.utils.data import DataLoader, TensorDataset
+
+import nnlo
+from nnlo.comm.costs import Fault, FaultInjected, FaultKind
+from nnlo.comm.virtual import VirtualWorld
+from nnlo.errors import OptionsError
+from nnlo.experiments.results import RunResult, add_running_totals, with_evaluations
+from nnlo.roles.compute import step_engines
+from tests.support.driving import write_h5
+
+X = torch.randn(600, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+Y = X[:, :1].sin() + X[:, 1:2]
+WOLFE = partial(torch.optim.LBFGS, line_search_fn="strong_wolfe", max_iter=4)
+
+
+class Sam(torch.optim.Optimizer):
+    """Expects a gradient, moves uphill along it, and has another optimizer step with the gradient there."""
+
+    def __init__(self, params: Any) -> None:
+        super().__init__(params, {"lr": 0.1})
+        self.base = torch.optim.SGD(self.param_groups, momentum=0.9)
+        self.param_groups = self.base.param_groups
+
+    def step(self, closure: Any = None) -> None:
+        parameters = self.param_groups[0]["params"]
+        before = [parameter.data for parameter in parameters]
+        for parameter in parameters:
+            parameter.data = parameter.data + 0.05 * parameter.grad
+        closure()
+        for parameter, data in zip(parameters, before, strict=True):
+            parameter.data = data
+        self.base.step()
+
+
+class Shards(nnlo.Data):
+    """Of 10, 0, 190 and 400 samples."""
+
+    shards_itself = True
+
+    def generate_data(self) -> Iterator[Any]:
+        start, stop = (0, 10, 10, 200, 600)[self.worker :][:2]
+        for first in range(start, stop, 150):
+            yield X[first:stop][:150], Y[first:stop][:150]
+
+
+def make_model() -> nn.Module:
+    torch.manual_seed(1)
+    return nn.Sequential(nn.Linear(4, 3), nn.Tanh(), nn.Linear(3, 1)).double()
+
+
+def fit(workers: int = 1, data: Any = (X, Y), **options: Any) -> tuple[Tensor, Any]:
+    model = make_model()
+    several = {"comm": VirtualWorld(workers + 1), "mode": "allreduce"} if workers > 1 else {}
+    defaults = {"optimizer": WOLFE, "loss": "mse", "batch": "all", "epochs": 2, "verbose": False, **several}
+    history = nnlo.fit(model, data, **{**defaults, **options})
+    return parameters_to_vector(model.parameters()), history
+
+
+def plain_loop(create: Any = WOLFE, batches: Any = (slice(None),)) -> tuple[Tensor, list[float]]:
+    """The weights after two epochs, and the loss of each evaluation."""
+    model = make_model()
+    optimizer = create(model.parameters())
+    losses = []
+
+    def closure(rows: slice) -> Tensor:
+        optimizer.zero_grad()
+        loss = F.mse_loss(model(X[rows]), Y[rows])
+        loss.backward()
+        losses.append(loss.item())
+        return loss
+
+    for rows in 2 * batches:
+        if isinstance(optimizer, Sam):
+            closure(rows)
+        optimizer.step(partial(closure, rows))
+    return parameters_to_vector(model.parameters()), losses
+
+
+def assert_same(actual: Tensor, expected: Tensor) -> None:
+    torch.testing.assert_close(actual, expected, rtol=0, atol=1e-10)
+
+
+@pytest.mark.parametrize(
+    ("workers", "data", "optimizer"),
+    [
+        (4, (X, Y), WOLFE),  # three pieces: one worker has none
+        (4, Shards("all"), WOLFE),
+        (1, (X, Y), partial(torch.optim.LBFGS, lr=0.5, max_iter=3)),
+        (2, (X, Y), Sam),
+    ],
+)
+def test_the_full_batch_equals_a_plain_loop(workers: int, data: Any, optimizer: Any) -> None:
+    weights, history = fit(workers, data, optimizer=optimizer)
+    expected, losses = plain_loop(optimizer)
+    assert_same(weights, expected)
+    assert history["epochs"][0]["loss"] == pytest.approx(losses[0])
+    assert history["epochs"][-1]["evaluations"] == len(losses)
+    assert [entry["updates"] for entry in history["epochs"]] == [1, 1]
+
+
+def test_any_optimizer_takes_the_full_batch() -> None:
+    weights, history = fit(optimizer=torch.optim.Adam, epochs=None, rounds=2)
+    assert_same(weights, plain_loop(torch.optim.Adam)[0])
+    assert history["arguments"]["batch"] == "all"
+    assert "evaluations" not in history["epochs"][-1]
+
+
+def test_small_batches_and_a_round_with_nan() -> None:
+    y = Y.clone()
+    y[300] = torch.nan
+    weights, history = fit(2, DataLoader(TensorDataset(X, y), 120), batch=None)
+    assert_same(weights, plain_loop(batches=(slice(240), slice(480, None)))[0])
+    assert history["epochs"][0]["refused_samples"] == 240
+
+
+@pytest.mark.parametrize("kind", ["arrays", "files"])
+def test_what_does_not_stay_in_memory_is_read_again(kind: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(step_engines, "KEPT_BYTES", 0)
+    if kind == "files":
+        write_h5(str(tmp_path / "all.h5"), features=X.numpy(), labels=Y.numpy())
+        weights, _ = fit(1, tmp_path / "all.h5", shuffle_buffer=256)
+    else:
+        weights, _ = fit()
+    assert_same(weights, plain_loop()[0])
+
+
+@pytest.mark.parametrize("optimizer", [WOLFE, Sam])
+def test_resumes_bit_for_bit(optimizer: Any, tmp_path: Path) -> None:
+    fit(2, optimizer=optimizer, epochs=1, checkpoint=tmp_path)
+    resumed, history = fit(2, optimizer=optimizer, restore=tmp_path)
+    whole, expected = fit(2, optimizer=optimizer)
+    assert torch.equal(resumed, whole)
+    assert history["epochs"][-1]["evaluations"] == expected["epochs"][-1]["evaluations"]
+
+
+def test_a_step_is_taken_again_without_a_worker_that_is_lost_in_it() -> None:
+    world = VirtualWorld(4, faults=[Fault(2, 2, FaultKind.DIE)])
+    assert_same(fit(3, comm=world)[0], plain_loop()[0])
+
+
+def test_an_error_within_the_closure_ends_the_run() -> None:
+    with pytest.raises(FaultInjected):
+        fit(3, comm=VirtualWorld(4, faults=[Fault(2, 2, FaultKind.RAISE)]))
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"mode": "downpour", "batch": 10}, "needs a closure, does not work in this mode: give --mode allreduce"),
+        ({"mode": "easgd", "batch": 10}, "give --mode allreduce"),
+        ({"mode": "downpour", "optimizer": "adam"}, "--batch all does not work in this mode: give --mode allreduce"),
+        ({"clip_norm": 1.0}, "does not work with --clip-norm"),
+        ({"optimizer_params": {"line_search_fn": "wolf"}}, "cannot step.*strong_wolfe"),
+    ],
+)
+def test_what_cannot_work_is_refused(options: dict[str, Any], message: str) -> None:
+    with pytest.raises(OptionsError, match=message):
+        fit(2, **options)
+
+
+def test_results_of_experiments_count_evaluations_or_else_steps() -> None:
+    def last_point(optimizer: Any) -> Any:
+        epochs = fit(optimizer=optimizer)[1]["epochs"]
+        points = add_running_totals([{"samples": 1200}], epochs)
+        return with_evaluations(RunResult("run", {}, "done", 0.0, 1, points, epochs)).last
+
+    assert last_point(WOLFE)["evaluations"] == len(plain_loop()[1])
+    assert last_point("adam")["evaluations"] == 2
