@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +22,8 @@ Point = dict[str, Any]
 
 AXES = {"epoch": "epochs", "updates": "rounds", "seconds": "seconds", "bytes": "bytes"}
 """The quantities of horizontal axes: {name in a point: name of the axis}."""
+ALL_AXES = {**AXES, "evaluations": "evaluations"}
+"""The same with the evaluations of a closure, which only the points of runs with one have."""
 NODE_COUNTERS = ("forward_passes", "own_epochs")
 """What is recorded of the nodes of a graph besides metrics; shown only on request."""
 GRAPH_METRICS = ("consensus", "consensus_max", "consensus_unit", *NODE_COUNTERS)
@@ -73,7 +75,7 @@ class RunResult:
     def metrics(self, show: Sequence[str] = ()) -> list[str]:
         """The names of the metrics in its points; only those in `show`, if any are given."""
         names = dict.fromkeys(name for point in self.points for name, value in point.items() if _is_number(value))
-        known = [name for name in names if name not in (*AXES, "samples")]
+        known = [name for name in names if name not in (*ALL_AXES, "samples")]
         if not show:
             return known
         nodes: Mapping[str, Any] = next(iter(self.last.get("nodes", {}).values()), {})
@@ -97,6 +99,11 @@ class RunResult:
         fields = {name: value for name, value in vars(self).items() if value or name != "metric_modes"}
         with atomic_write(path) as scratch:
             scratch.write_text(json.dumps(_to_strict_json(fields), indent=1) + "\n", encoding="utf-8")
+
+
+def default_axes(results: Sequence[RunResult]) -> list[str]:
+    """The horizontal axes for these runs: evaluations only if they differ from the steps in any."""
+    return [*(ALL_AXES if any("evaluations" in result.last for result in results) else AXES)]
 
 
 def read_result(path: Path) -> RunResult:
@@ -149,7 +156,16 @@ def add_running_totals(points: Sequence[Mapping[str, Any]], epochs: Sequence[Map
         totals = np.cumsum([0.0, *map(count_in_epoch, epochs)])
         for point, total in zip(extended, np.interp([point["samples"] for point in points], ends, totals), strict=True):
             point[name] = float(total)
+    if any("evaluations" in entry for entry in epochs):
+        totals = np.array([0.0, *(entry.get("evaluations", 0.0) for entry in epochs)])
+        for point in extended:
+            point["evaluations"] = float(np.interp(point["samples"], ends, totals))
     return extended
+
+
+def with_evaluations(result: RunResult) -> RunResult:
+    """The result with evaluations in all points: an optimizer without a closure takes one for each step."""
+    return replace(result, points=[{"evaluations": point.get("updates"), **point} for point in result.points])
 
 
 def epoch_updates(entry: Mapping[str, Any]) -> float:

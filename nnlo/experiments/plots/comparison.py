@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from nnlo.experiments.delays import parse_delay
 from nnlo.experiments.plots.grouping import group_runs
 from nnlo.experiments.plots.lines import RunLine, assign_dashes, has_metric, is_logarithmic
-from nnlo.experiments.results import GRAPH_METRICS, RunResult, metric_value, node_ranges
+from nnlo.experiments.results import GRAPH_METRICS, RunResult, metric_value, node_ranges, with_evaluations
 from nnlo.experiments.runs import format_value
 from nnlo.training.io.atomic import atomic_write
 from nnlo.training.plots.curves import add_heading
@@ -22,7 +22,12 @@ if TYPE_CHECKING:
     from matplotlib.legend import Legend
 
 
-AXIS_LABELS = {"epoch": "epochs", "updates": "rounds", "bytes": "MB sent and got by all workers"}
+AXIS_LABELS = {
+    "evaluations": "evaluations of loss and gradient",
+    "epoch": "epochs",
+    "updates": "rounds",
+    "bytes": "MB sent and got by all workers",
+}
 METRIC_TITLES = {
     "val_loss": "validation loss",
     "val_acc": "validation accuracy",
@@ -43,10 +48,11 @@ LABEL_WIDTH = 40  # characters in a line of a legend
 
 
 def draw_metric(path: Path, title: str, results: Sequence[RunResult], metric: str, axes: Sequence[str]) -> None:
-    """Plot a metric, with a row of panels for each group of runs and a column for each of `axes` (keys of `AXES`).
+    """Plot a metric, with a row of panels for each group of runs and a column for each of `axes` (of `ALL_AXES`).
 
     The names and last values of its runs stand next to each row; runs without the metric are left out.
     """
+    results = [with_evaluations(result) for result in results]
     shown = {result.name: result for result in results if any(has_metric(point, metric) for point in result.points)}
     fixed = {name: format_options(result.options) for name, result in shown.items()}
     groups = group_runs(list(shown), fixed=fixed)

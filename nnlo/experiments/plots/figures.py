@@ -14,7 +14,7 @@ import networkx as nx
 from nnlo.experiments.file_names import METRIC_CHARACTERS, file_stems
 from nnlo.experiments.plots.comparison import draw_metric
 from nnlo.experiments.plots.lines import has_metric
-from nnlo.experiments.results import AXES, RunResult
+from nnlo.experiments.results import ALL_AXES, RunResult, default_axes
 from nnlo.training.io.atomic import atomic_write
 from nnlo.training.plots.curves import add_heading
 from nnlo.training.plots.style import COLORS, open_figure, try_drawing
@@ -148,7 +148,7 @@ def _list_plots(
     plots: dict[str, Callable[..., object]] = {}
     for metric, stem in stems.items():
         if any(has_metric(point, metric) for result in results for point in result.points):
-            plots[stem] = partial(draw_metric, metric=metric, axes=[*AXES])
-            for axis in AXES if separate else ():
-                plots[f"{stem}_{AXES[axis]}"] = partial(draw_metric, metric=metric, axes=[axis])
+            plots[stem] = partial(draw_metric, metric=metric, axes=default_axes(results))
+            for axis in default_axes(results) if separate else ():
+                plots[f"{stem}_{ALL_AXES[axis]}"] = partial(draw_metric, metric=metric, axes=[axis])
     return plots | {"staleness": _draw_staleness, "levels": _draw_levels}

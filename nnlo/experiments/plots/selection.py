@@ -10,7 +10,7 @@ import yaml
 from nnlo.errors import DataError, OptionsError
 from nnlo.experiments.file_names import METRIC_CHARACTERS, file_stems, slug
 from nnlo.experiments.plots.comparison import draw_metric
-from nnlo.experiments.results import AXES, RunResult, read_result
+from nnlo.experiments.results import ALL_AXES, AXES, RunResult, default_axes, read_result
 from nnlo.options import Options, option
 from nnlo.training.plots.style import check_plot_path
 
@@ -24,7 +24,10 @@ class PlotResultsOptions(Options):
     folders: tuple[str, ...] = option((), help="folders of experiments", metavar="FOLDER", positional=True)
     metric: str = option("val_acc", help="metric to plot", metavar="NAME")
     x: tuple[str, ...] = option(
-        (), help="quantities on the horizontal axis: epochs, rounds, seconds, bytes (default all)", metavar="NAME,..."
+        (),
+        help="quantities on the horizontal axis: epochs, rounds, seconds, bytes, evaluations (default all; the last "
+        "only if a run has an optimizer with a closure)",
+        metavar="NAME,...",
     )
     only: tuple[str, ...] = option((), help="plot only runs whose names start with one of these", metavar="NAME,...")
     output: Path | None = option(
@@ -35,7 +38,7 @@ class PlotResultsOptions(Options):
     @property
     def axes(self) -> list[str]:
         """The quantities on the horizontal axes, by their names in a result."""
-        return [name for name, label in AXES.items() if not self.x or label in self.x]
+        return [name for name, label in ALL_AXES.items() if (label in self.x if self.x else name in AXES)]
 
     @property
     def plot_path(self) -> Path:
@@ -50,8 +53,8 @@ class PlotResultsOptions(Options):
     def check(self) -> None:
         if not self.folders:
             raise OptionsError(f"name the folder of an experiment: {PROG} experiments/2026-01-31_gossip")
-        if unknown := [name for name in self.x if name not in AXES.values()]:
-            raise OptionsError(f"--x: unknown value {unknown[0]!r}: choose of {', '.join(AXES.values())}")
+        if unknown := [name for name in self.x if name not in ALL_AXES.values()]:
+            raise OptionsError(f"--x: unknown value {unknown[0]!r}: choose of {', '.join(ALL_AXES.values())}")
 
 
 def _read_selected(options: PlotResultsOptions) -> list[RunResult]:
@@ -100,7 +103,8 @@ def plot_selection(options: PlotResultsOptions) -> None:
     title = ", ".join(options.folder_names())
     results = _read_selected(options)
     has_mixed_clocks = len({result.virtual for result in results}) > 1
-    axes = [name for name in options.axes if name != "seconds" or not has_mixed_clocks]
+    chosen = options.axes if options.x else default_axes(results)
+    axes = [name for name in chosen if name != "seconds" or not has_mixed_clocks]
     try:
         draw_metric(options.plot_path, title, results, options.metric, axes)
     except OSError as error:
