@@ -21,6 +21,7 @@ from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data import names_files
+from nnlo.data.base import piece_size
 from nnlo.errors import OptionsError
 from nnlo.logs import configure_logging
 from nnlo.manager.sharing import broadcast_model
@@ -76,7 +77,8 @@ def fit(
             path, a glob or a list of paths. It has to be the same on all ranks.
         val_data: The validation data, in the same forms.
         step: `step(model, batch)` returns the loss, or a dict with "loss", further numbers to record and optionally
-            "samples", the weight of the batch in means.
+            "samples", the weight of the batch in means. `step(model, batch, optimizers)` calls `backward` and `step`
+            itself, with what the function in `optimizer` returns.
         validation_step: The same for validation; `step` by default.
         scheduler: A function from the optimizer to a torch learning rate scheduler.
         callbacks: Called on rank 0 during training.
@@ -164,7 +166,7 @@ def _make_predictor(model: nn.Module, data: Any, options: Values, verbose: bool)
     settings = build_options(DataArguments, options)
     reading = build_options(DataLoadingArguments, options)
     sources = open_inputs(data, settings.features_name, reading) if names_files(data) else [DatasetInputs(data)]
-    return Predictor(model, sources, settings.batch, build_options(DeviceArguments, options), verbose)
+    return Predictor(model, sources, piece_size(settings.batch), build_options(DeviceArguments, options), verbose)
 
 
 def _check_model(model: object) -> None:

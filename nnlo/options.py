@@ -173,8 +173,8 @@ def _convert_type(name: str, value: Any, hint: Any) -> Any:
     """`value` converted to the type of its hint, if nothing is lost by that. Raises OptionsError."""
     kind, optional = unwrap_optional(hint)
     value = to_python_number(value)
-    if value is None and optional:
-        return None
+    if (value is None and optional) or _is_literal(value, hint):
+        return value
     if kind is float and isinstance(value, int) and not isinstance(value, bool):
         return float(value)
     if kind is Path and isinstance(value, (str, Path)):
@@ -217,10 +217,15 @@ def split_paths(text: str) -> list[str]:
 
 def unwrap_optional(hint: Any) -> tuple[type, bool]:
     """The class behind a hint, and whether None is allowed: `int | None` gives `(int, True)`."""
-    optional = typing.get_origin(hint) in (typing.Union, types.UnionType)
-    if optional:
-        hint = next(a for a in typing.get_args(hint) if a is not type(None))
-    return typing.get_origin(hint) or hint, optional
+    members = typing.get_args(hint) if typing.get_origin(hint) in (typing.Union, types.UnionType) else (hint,)
+    hint = next(member for member in members if member is not type(None))
+    return typing.get_origin(hint) or hint, type(None) in members
+
+
+def _is_literal(value: Any, hint: Any) -> bool:
+    """Whether `value` is a word that the hint allows besides its type, as in `int | Literal["all"]`."""
+    literals = (member for member in typing.get_args(hint) if typing.get_origin(member) is typing.Literal)
+    return isinstance(value, str) and any(value in typing.get_args(literal) for literal in literals)
 
 
 def _has_string_names(value: Any) -> bool:
@@ -343,6 +348,8 @@ def parse_literal(text: str) -> Any:
 def parse_value(name: str, text: str, hint: Any) -> Any:
     """Convert `text`, from the command line or a file, to the type of its hint. Raises OptionsError."""
     kind, optional = unwrap_optional(hint)
+    if _is_literal(text, hint):
+        return text
     try:
         if optional and kind is not str and text.lower() in NONE:
             return None

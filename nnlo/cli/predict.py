@@ -11,6 +11,7 @@ from nnlo.cli.resolve import Values, choose_dataset, resolve_layers
 from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport, World
 from nnlo.comm.virtual.local import LocalWorld
+from nnlo.data.base import piece_size
 from nnlo.data.hdf5.selection import FEATURES_FLAG, ArraySpec
 from nnlo.data.lists import FileList, resolve_files
 from nnlo.errors import DataError
@@ -74,4 +75,6 @@ def _prepare(command_line: Command, user_options: Values, rank: int) -> tuple[Pr
     seed_everything(derive_seed(build_options(TrainingArguments, *layers).seed, SeedPurpose.MODEL))
     params = build_options(ModelArguments, *layers).model_params
     model = ModelPytorch(None, source, weights.weights, **params).build_model()
-    return Predictor(model, inputs, data.batch, build_options(DeviceArguments, user_options), verbose=True), paths
+    return Predictor(
+        model, inputs, piece_size(data.batch), build_options(DeviceArguments, user_options), verbose=True
+    ), paths

@@ -12,6 +12,7 @@ from nnlo.algos import MODES, SHARED
 from nnlo.cli.command import Command
 from nnlo.cli.foreign_flags import ForeignArguments
 from nnlo.data import Data, H5Data, as_data, names_files
+from nnlo.data.base import BatchSize
 from nnlo.data.prepare import prepare, preparers, ready
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
@@ -250,11 +251,11 @@ class ResolvedConfig:
         """The manager's `data` and `val_data`; `files` reads lists of files. Raises OptionsError and DataError."""
         is_batch_chosen = any("batch" in layer for layer in self.layers)
 
-        def reader(dataset: Any, default_batch: int, name: str) -> Data:
+        def reader(dataset: Any, default_batch: BatchSize, name: str) -> Data:
             has_own_batch = isinstance(dataset, (Data, DataLoader)) and not is_batch_chosen
             return as_data(dataset, None if has_own_batch else default_batch, name)
 
-        data = files if self.train_set is None else reader(self.train_set, files.batch_size, "train_data")
+        data = files if self.train_set is None else reader(self.train_set, files.requested_batch, "train_data")
         if self.val_set is not None:
             return data, reader(self.val_set, data.batch_size, "val_data")
         return data, None if data is files or self.val_list is None else files

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice, starmap
 from numbers import Number
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 import numpy as np
 from torch import Tensor
@@ -25,6 +25,15 @@ Arrays: TypeAlias = "Array | list[Array]"
 Span: TypeAlias = "tuple[int, int]"
 #: Seconds that a generator's samples may be counted before a warning explains the wait.
 _COUNT_WARNING_SECONDS = 10.0
+#: A number of samples, or "all" for the full batch.
+BatchSize: TypeAlias = int | Literal["all"]
+#: The samples of the full batch that are computed at once.
+PIECE_SAMPLES = 256
+
+
+def piece_size(batch: BatchSize) -> int:
+    """The number of samples that are computed at once."""
+    return PIECE_SAMPLES if batch == "all" else batch
 
 
 class Data:
@@ -49,7 +58,7 @@ class Data:
     Row i of `x` and row i of `y` are the same sample.
 
     Args:
-        batch_size: The number of samples in a batch of one worker.
+        batch_size: The number of samples in a batch of one worker, or "all" if each step is to take all samples.
         cache: A folder into which the listed files are copied before training, once on each host; the copies are
             deleted when the run ends. None for the environment's DATA_CACHE.
         copy_command: Copies one file there, for example "cp {} {}". None for the environment's DATA_COPY_COMMAND; if
@@ -77,7 +86,9 @@ class Data:
     #: What the files of the list have in common; set on a job's copy of this object once they have been inspected.
     schema: Schema | None = None
 
-    def __init__(self, batch_size: int, cache: str | Path | None = None, copy_command: str | None = None) -> None:
+    def __init__(self, batch_size: BatchSize, cache: str | Path | None = None, copy_command: str | None = None) -> None:
+        self.is_full_batch = batch_size == "all"
+        batch_size = piece_size(batch_size)
         if not isinstance(batch_size, (int, np.integer)) or batch_size < 1:
             raise OptionsError(f"--batch must be at least 1, not {batch_size!r}")
         self.batch_size = int(batch_size)
@@ -88,6 +99,11 @@ class Data:
         self.reads_worker = False
         self._worker = 0
         self._file_names: list[str] = []
+
+    @property
+    def requested_batch(self) -> BatchSize:
+        """`batch_size` as it was given."""
+        return "all" if self.is_full_batch else self.batch_size
 
     @property
     def worker(self) -> int:

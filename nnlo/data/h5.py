@@ -15,6 +15,7 @@ import numpy as np
 
 from nnlo.data.base import (
     Arrays,
+    BatchSize,
     Data,
     Span,
     as_list,
@@ -77,7 +78,7 @@ class H5Data(Data):
 
     def __init__(
         self,
-        batch_size: int,
+        batch_size: BatchSize,
         features_name: DatasetName = "features",
         labels_name: DatasetName = "labels",
         preloading: int = 0,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 from collections.abc import Mapping
 from typing import Any
@@ -16,7 +17,7 @@ from torch.utils.data import (
     SubsetRandomSampler,
 )
 
-from nnlo.data.base import Data, is_pair
+from nnlo.data.base import PIECE_SAMPLES, BatchSize, Data, is_pair
 from nnlo.data.datasets.wrappers import ArrayDataset, DatasetData, IterableData
 from nnlo.data.h5 import H5Data
 from nnlo.errors import OptionsError
@@ -25,19 +26,26 @@ from nnlo.tensors.structure import is_array, list_arrays
 DEFAULT_BATCH_SIZE = 100
 
 
-def as_data(source: Any, batch_size: int | None = None, name: str = "data") -> Data:
+def as_data(source: Any, batch_size: BatchSize | None = None, name: str = "data") -> Data:
     """The `Data` that reads a source.
 
     Args:
         source: A map-style dataset, an IterableDataset, a DataLoader, arrays or tensors of one length (one, a pair, a
             tuple or a dict), or a `Data`, which is returned as it is. For HDF5 files (see `names_files`) the result is
             an `H5Data`, and `source` is its file list.
-        batch_size: The samples in a batch of one worker; None for those of a DataLoader, or else 100.
+        batch_size: The samples in a batch of one worker; None for those of a DataLoader, or else 100. With
+            "all", each step takes all samples; a `Data` or a DataLoader then gives the pieces to compute.
         name: What the source is called in messages.
 
     Raises:
         OptionsError: If the source is none of these, or a DataLoader whose batches nnlo cannot reproduce.
     """
+    if batch_size == "all":
+        data = copy.copy(as_data(source, None if isinstance(source, DataLoader) else PIECE_SAMPLES, name))
+        data.is_full_batch = True
+        if isinstance(data, DatasetData):
+            data.drop_last = False
+        return data
     if isinstance(source, Data):
         return source
     if isinstance(source, DataLoader):

@@ -92,7 +92,9 @@ def _data_lines(job: Job, history: History, pools: Sequence[int]) -> Iterator[_L
     """The number of samples, and each worker's share of the batches."""
     workers = job.topology.workers
     batch = job.data.batch_size
-    if UNBOUNDED in pools:
+    if job.data.is_full_batch:
+        share = f"all in each step, in pieces of {batch}"
+    elif UNBOUNDED in pools:
         share = "each worker makes its own batches"
     elif len(pools) > 1:
         share = f"batches of {batch}, each worker its own: {min(pools)} to {max(pools)} an epoch"
@@ -117,7 +119,7 @@ def _exchange_lines(job: Job, layout: Layout, worker_stats: _WorkerStats) -> Ite
         updates = max(1, stats["updates"] + stats["refused"])
         up = stats["bytes_up"] // updates
         down = stats["bytes_down"] // updates
-    every = pluralize(job.algorithm.sync_every, "batch")
+    every = "epoch" if job.data.is_full_batch else pluralize(job.algorithm.sync_every, "batch")
     yield "exchange", f"a worker sends {up:,} bytes and gets {down:,}, after every {every.removeprefix('1 ')}"
 
 

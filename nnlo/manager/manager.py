@@ -439,7 +439,7 @@ def _recorded_settings(config: RunConfig, algo: Algo, data: Data) -> dict[str, A
     return {
         **algo.recorded(),
         **weighting_of(data).recorded(),
-        "batch": data.batch_size,
+        "batch": data.requested_batch,
         "epochs": config.training.epochs,
         "rounds": config.training.rounds,
         "schedule": config.schedule.recorded(),

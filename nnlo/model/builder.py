@@ -22,9 +22,9 @@ class ModelBuilder:
 
     Attributes:
         training_step: `(model, batch)` returns the loss, or a dict with "loss", further numbers to record and
-            optionally "samples", the weight of the batch in means.
+            optionally "samples", the weight of the batch in means. `(model, batch, optimizers)` steps by itself.
         validation_step: the same for validation.
-        get_optimizer: `(model)` returns a torch optimizer.
+        get_optimizer: `(model)` returns a torch optimizer or, for such a step, a list of them.
         get_scheduler: `(optimizer)` returns a torch learning rate scheduler.
     """
 

@@ -78,7 +78,7 @@ def fingerprint(
         "optimizer": job.optimizer and job.optimizer.name,
         "samples": samples,
         "split": f"data_split: {job.data_split or 'as the mode says'}, classes: {job.classes or 'all'}",
-        "batch": job.data.batch_size,
+        "batch": job.data.requested_batch,
         "grain": grain,
         "seed": job.seed,
         "files": files,

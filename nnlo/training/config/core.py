@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from nnlo.algos import MODES
 from nnlo.comm.base import TRANSPORTS, WAITS
@@ -70,7 +70,9 @@ class DataArguments(Options):
     ignore_label: int | None = option(
         None, help="leave labels of this value out of the loss and the metrics", metavar="N"
     )
-    batch: int = option(100, help="samples per batch and worker", metavar="N", at_least=1)
+    batch: int | Literal["all"] = option(
+        100, help="samples per batch and worker, or all: each step takes all training samples", metavar="N", at_least=1
+    )
     shuffle_buffer: int | None = option(
         None,
         help="number of samples to shuffle together (default all if they fit into 256 MiB, else 32 MiB of them)",

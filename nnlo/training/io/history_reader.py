@@ -21,7 +21,7 @@ _POSITION_SCHEMA = {"epoch": NUMBER, "seconds": NUMBER, "samples": NUMBER}
 _HISTORY_SCHEMA: dict[str, Any] = {
     **dict.fromkeys(("model", "trial", "outcome", "stop_reason"), str),
     **dict.fromkeys(("ranks", "parameters", "train_samples", "seconds"), NUMBER),
-    "arguments": {"mode": str, "batch": NUMBER, "optimizer": {"name": str, "lr": NUMBER}},
+    "arguments": {"mode": str, "batch": (*NUMBER, str), "optimizer": {"name": str, "lr": NUMBER}},
     "versions": {},
     "hosts": [str],
     "peak_memory_bytes": {"*": NUMBER},
