@@ -111,6 +111,19 @@ def test_settings_and_schedulers_reach_every_optimizer() -> None:
     assert_same(fit(2, mode="allreduce", lr=0.05, scheduler=scheduler)[0], plain_loop(16, create=create, decay=0.5))
 
 
+def test_each_step_is_clipped_after_the_averaging() -> None:
+    def create(model: Any) -> list[torch.optim.Optimizer]:
+        def clip(optimizer: Any, *_: Any) -> None:
+            nn.utils.clip_grad_norm_(optimizer.param_groups[0]["params"], 0.01)
+
+        optimizers = get_optimizers(model)
+        for optimizer in optimizers:
+            optimizer.register_step_pre_hook(clip)
+        return optimizers
+
+    assert_same(fit(2, mode="allreduce", clip_norm=0.01)[0], plain_loop(16, create=create))
+
+
 def test_a_round_with_nan_leaves_no_trace() -> None:
     x = X.clone()
     x[20] = torch.nan
