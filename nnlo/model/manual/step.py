@@ -43,7 +43,11 @@ class ManualStep:
         self._views = [
             (flat.module.get_parameter(slot.name), slot.view(flat.vector)) for slot in flat.layout.parameters
         ]
-        step = replace(loss.step, training=lambda *arguments: with_loss(trial.function(*arguments, optimizers.given)))
+
+        def run(module: nn.Module, batch: Any) -> dict[str, Any]:
+            return with_loss(trial.function(module, batch, optimizers.given))
+
+        step = replace(loss.step, training=run)
         self._step = GradientStep(self._module, loss.with_step(step), metrics, differentiate=lambda _: None)
 
     def __call__(self, x: Any, y: Any, sums: Tensor, samples: int | None = None) -> Tensor:
