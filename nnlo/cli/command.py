@@ -78,6 +78,8 @@ class Command:
         version: What `--version` prints; empty for no such flag.
         notes: Text for the end of the help.
         hidden: Options that are accepted but not shown.
+        by_position: Options that may be given without their flags instead, all of them and in this order, each with
+            its word for the usage line.
     """
 
     def __init__(
@@ -89,10 +91,13 @@ class Command:
         version: str = "",
         notes: str = "",
         hidden: Collection[str] = (),
+        by_position: Mapping[str, str] | None = None,
     ) -> None:
+        self._by_position = dict(by_position or {})
+        optional_words = f"[{' '.join(self._by_position.values())}] " if by_position else ""
         self.parser = _Parser(
             prog=prog,
-            usage=f"{prog} {' '.join(_format_positionals(sections))}[options]",
+            usage=f"{prog} {' '.join(_format_positionals(sections))}{optional_words}[options]",
             description=description,
             epilog=f"{notes} {_EPILOG}".strip(),
             argument_default=argparse.SUPPRESS,
@@ -151,10 +156,8 @@ class Command:
         """The options that the user gave, by field name; all others are absent. Raises OptionsError."""
         words = [self._complete_flag(word) for word in (sys.argv[1:] if argv is None else argv)]
         known, unknown = self.parser.parse_known_intermixed_args(words)
-        if unknown:
-            known_flags = self._flags() if unknown[0].startswith("-") else []
-            raise OptionsError(f"unexpected argument {unknown[0]!r}{self._suggest(unknown[0], known_flags)}")
         values = vars(known)
+        values |= self._name_words(unknown, values)
         config = values.pop("config", None)
         for name, value in values.items():
             if value == [] and not self._fields[name][0].metadata["positional"]:
@@ -163,6 +166,21 @@ class Command:
                 values[name] = Path(value)
         flags = self.checked(values)
         return flags if config is None else {**self._read_config(Path(expand_path(str(config)))), **flags}
+
+    def _name_words(self, words: Sequence[str], flagged: Collection[str]) -> dict[str, Any]:
+        """The options that the words without a flag stand for. Raises OptionsError."""
+        if not words:
+            return {}
+        if flag := next((word for word in words if word.startswith("-")), None):
+            raise OptionsError(f"unexpected argument {flag!r}{self._suggest(flag, self._flags())}")
+        form = " ".join(self._by_position.values())
+        if len(words) != len(self._by_position):
+            advice = f", and without flags, give all of {form} before them" if form else ""
+            raise OptionsError(f"unexpected argument {words[0]!r}{self._suggest(words[0], [])}{advice}")
+        values = dict(zip(self._by_position, words, strict=True))
+        if twice := next((name for name in values if name in flagged), None):
+            raise OptionsError(f"{values[twice]!r} stands for {flag_of(twice)} in {form}: drop the flag, or all words")
+        return {name: [word] if self._fields[name][0].metadata["several"] else word for name, word in values.items()}
 
     def _flags(self) -> list[str]:
         return [flag for action in self.parser._actions for flag in action.option_strings if flag.startswith("--")]

@@ -50,6 +50,8 @@ from nnlo.version import __version__
 PROG = "TrainingDriver"
 DESCRIPTION = "Train a PyTorch model on several ranks: mpirun -np 3 TrainingDriver --model mnist"
 NOTES = "A model or a ready-made data set can have defaults of its own, which take precedence over those shown here."
+#: NNLO's form of the command line.
+BY_POSITION = {"model": "MODEL", "train_data": "TRAIN.list", "val_data": "VAL.list"}
 
 Values = Mapping[str, Any]
 
@@ -80,7 +82,7 @@ def command() -> Command:
     runtime = [RanksArguments, DeviceArguments, FaultToleranceArguments, CheckpointArguments, ReplayArguments]
     outputs = [OutputArguments, MonitoringArguments, CallbackArguments]
     sections = [*inputs, *method, *runtime, *outputs, LegacyArguments]
-    return Command(PROG, DESCRIPTION, sections, version=__version__, notes=NOTES)
+    return Command(PROG, DESCRIPTION, sections, version=__version__, notes=NOTES, by_position=BY_POSITION)
 
 
 def model_defaults(command_line: Command, source: ModelSource) -> Values:
