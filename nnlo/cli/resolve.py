@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader
 
 from nnlo.algos import MODES, SHARED
 from nnlo.cli.command import Command
+from nnlo.cli.foreign_flags import ForeignArguments
 from nnlo.data import Data, H5Data, as_data, names_files
 from nnlo.data.prepare import prepare, preparers, ready
 from nnlo.errors import OptionsError
@@ -81,7 +82,7 @@ def command() -> Command:
     method = [TrainingArguments, OptimizerArguments, ScheduleArguments, *SHARED, *modes]
     runtime = [RanksArguments, DeviceArguments, FaultToleranceArguments, CheckpointArguments, ReplayArguments]
     outputs = [OutputArguments, MonitoringArguments, CallbackArguments]
-    sections = [*inputs, *method, *runtime, *outputs, LegacyArguments]
+    sections = [*inputs, *method, *runtime, *outputs, LegacyArguments, ForeignArguments]
     return Command(PROG, DESCRIPTION, sections, version=__version__, notes=NOTES, by_position=BY_POSITION)
 
 
@@ -304,6 +305,9 @@ def build_manager(
         "arguments": arguments,
     }
     config = RunConfig.of(*layers, **{**keywords, **changes})
+    for name, warning in MODES[resolved.training.mode].warnings.items():
+        if is_rank_zero and user_options.get(name):
+            LOG.warning("%s %s", flag_of(name), warning)
     weights = build_options(WeightsArguments, user_options).initial
     builder = ModelPytorch(comm, resolved.source, weights, **build_options(ModelArguments, *layers).model_params)
     data, val_data = resolved.readers(files)
