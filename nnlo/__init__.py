@@ -1,7 +1,8 @@
-"""Distributed training of torch models over MPI."""
+"""Distributed training of torch and Keras models over MPI."""
 
 from __future__ import annotations
 
+import os
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -14,7 +15,7 @@ if TYPE_CHECKING:
     from nnlo.api import fit, predict
     from nnlo.data import Data, H5Data
     from nnlo.manager import MPIManager
-    from nnlo.model import ModelBuilder, ModelPytorch
+    from nnlo.model import ModelBuilder, ModelFromJson, ModelPytorch
     from nnlo.training.algo import Algo
     from nnlo.training.callbacks import Callback
 
@@ -25,6 +26,7 @@ __all__ = [
     "H5Data",
     "MPIManager",
     "ModelBuilder",
+    "ModelFromJson",
     "ModelPytorch",
     "__version__",
     "fit",
@@ -39,11 +41,13 @@ _MODULES = {
     "H5Data": "nnlo.data",
     "MPIManager": "nnlo.manager",
     "ModelBuilder": "nnlo.model",
+    "ModelFromJson": "nnlo.model",
     "ModelPytorch": "nnlo.model",
     "fit": "nnlo.api",
     "predict": "nnlo.api",
 }
 
+os.environ.setdefault("KERAS_BACKEND", "torch")  # for a script that imports keras next
 if launched_size() > 1:
     excepthook.install()
 record_exit_codes()  # only under `mpirun --with-ft ulfm`

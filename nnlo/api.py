@@ -25,7 +25,11 @@ from nnlo.errors import OptionsError
 from nnlo.logs import configure_logging
 from nnlo.manager.sharing import broadcast_model
 from nnlo.model import ModelSource, user_code
+from nnlo.model.keras.backend import is_keras
+from nnlo.model.keras.module import KerasModule, as_torch_module
+from nnlo.model.keras.optimizer import KerasOptimizer
 from nnlo.optim import name_optimizer
+from nnlo.optim.spec import MODEL_OPTIMIZER
 from nnlo.options import build_options
 from nnlo.prediction.inputs import DatasetInputs
 from nnlo.prediction.predictor import Predictor
@@ -71,7 +75,8 @@ def fit(
     `model` has the trained ones on every rank. No file is written unless an option such as `output` names one.
 
     Args:
-        model: The model.
+        model: A torch module or a Keras model. That keeps the loss and optimizer of its `compile()`, unless others
+            are given.
         train_data: A torch `Dataset`, `IterableDataset` or `DataLoader`, a pair of arrays (x, y), or HDF5 files: a
             path, a glob or a list of paths. It has to be the same on all ranks.
         val_data: The validation data, in the same forms.
@@ -93,16 +98,19 @@ def fit(
         DataError: If the data cannot be read or the results cannot be written.
         TrainingError: If training fails.
     """
-    _check_model(model)
+    model = _check_model(model)
     if refused := [name for name in _DRIVER_OPTIONS if name in options]:
         raise OptionsError(f"{refused[0]} is an option of TrainingDriver that fit() does not have: drop it")
     options = {name: value for name, value in options.items() if value is not None}
     algo_objects = _pop_objects(options, _ALGO_OBJECTS)
     changes = _pop_objects(options, _MANAGER_OBJECTS)
     optimizers = _pop_objects(options, ("optimizer", "worker_optimizer"))
+    for name, optimizer in optimizers.items():
+        if is_keras(optimizer, "BaseOptimizer"):
+            optimizers[name] = partial(KerasOptimizer, template=optimizer)
     command_line = command()
     options = command_line.checked(options) | {name: name_optimizer(value) for name, value in optimizers.items()}
-    if optimizers.keys() == {"optimizer"}:
+    if optimizers.keys() == {"optimizer"} or (not optimizers and _choose_compiled_optimizer(model, options)):
         _give_optimizer_to_workers(options)
     if options.keys() & {"log_level", "log_file"}:
         output = build_options(OutputArguments, options)
@@ -116,7 +124,7 @@ def fit(
         validation_step=validation_step,
         get_scheduler=scheduler,
     )
-    with _keep_random_state():
+    with _keep_random_state(), _keep_own_weights(model):
         resolved = ResolvedConfig.of(command_line, options, ModelSource(module, module.__name__, "fit()"))
         resolved = replace(resolved, algo_objects=algo_objects)
         return build_manager(command_line, options, _choose_comm(comm), resolved, **changes).train_in_place(model)
@@ -142,7 +150,7 @@ def predict(
         OptionsError: If the model does not fit the data.
         DataError: If the data cannot be read.
     """
-    _check_model(model)
+    model = _check_model(model)
     if unknown := sorted(options.keys() - _PREDICTION_OPTIONS):
         raise OptionsError(f"predict() has no option '{unknown[0]}': it has {', '.join(_PREDICTION_OPTIONS)}")
     options = {"batch": getattr(data, "batch_size", None) or DataArguments.batch, **command().checked(options)}
@@ -167,11 +175,14 @@ def _make_predictor(model: nn.Module, data: Any, options: Values, verbose: bool)
     return Predictor(model, sources, settings.batch, build_options(DeviceArguments, options), verbose)
 
 
-def _check_model(model: object) -> None:
+def _check_model(model: object) -> nn.Module:
+    """The model as a torch module. Raises OptionsError."""
+    model = as_torch_module(model)
     if not isinstance(model, nn.Module):
         raise OptionsError(f"model must be a torch.nn.Module, not {model!r:.60}")
     if isinstance(model, (nn.DataParallel, nn.parallel.DistributedDataParallel)):
         raise OptionsError(f"nnlo distributes the model itself: give model.module, without {type(model).__name__}")
+    return model
 
 
 def _choose_comm(comm: Any) -> Any:
@@ -184,6 +195,17 @@ def _copy_model(model: nn.Module) -> nn.Module:
     with user_code("fit() trains a copy of the model, and copy.deepcopy(model) fails"):
         lazy = {id(buffer): UninitializedBuffer().to(buffer.dtype) for buffer in model.buffers() if is_lazy(buffer)}
         return copy.deepcopy(model, lazy).cpu()  # torch cannot copy those buffers
+
+
+def _choose_compiled_optimizer(model: nn.Module, options: dict[str, Any]) -> bool:
+    """Name the optimizer of a Keras model's `compile()` in the options, if they have none and the mode takes one."""
+    mode = MODES[options.get("mode", TrainingArguments.mode)]
+    is_taken = mode.needs_optimizer or "worker_optimizer" in option_names(mode.options)
+    is_compiled = isinstance(model, KerasModule) and getattr(model, "optimizer", None) is not None
+    if is_taken and is_compiled and not options.keys() & {"optimizer", "worker_optimizer"}:
+        options["optimizer"] = MODEL_OPTIMIZER
+        return True
+    return False
 
 
 def _give_optimizer_to_workers(options: dict[str, Any]) -> None:
@@ -207,6 +229,16 @@ def _is_plain(value: object) -> bool:
     if isinstance(value, (list, tuple)):
         return bool(value) and all(isinstance(item, str) for item in value)
     return isinstance(value, (str, int, float))
+
+
+@contextmanager
+def _keep_own_weights(model: nn.Module) -> Iterator[None]:
+    """Afterwards, a Keras model has its own weights again, and not those of a copy."""
+    try:
+        yield
+    finally:
+        if isinstance(model, KerasModule):
+            _ = model.keras_model
 
 
 @contextmanager

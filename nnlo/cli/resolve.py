@@ -17,6 +17,7 @@ from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager
 from nnlo.model import ModelPytorch, ModelSource, load_model
+from nnlo.model.keras.backend import is_keras
 from nnlo.optim.spec import MODEL_OPTIMIZER, SETTING_ALIASES
 from nnlo.options import Options, build_options, flag_of
 from nnlo.runtime.launcher import launched_rank
@@ -49,7 +50,7 @@ from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
 from nnlo.version import __version__
 
 PROG = "TrainingDriver"
-DESCRIPTION = "Train a PyTorch model on several ranks: mpirun -np 3 TrainingDriver --model mnist"
+DESCRIPTION = "Train a PyTorch or Keras model on several ranks: mpirun -np 3 TrainingDriver --model mnist"
 NOTES = "A model or a ready-made data set can have defaults of its own, which take precedence over those shown here."
 #: NNLO's form of the command line.
 BY_POSITION = {"model": "MODEL", "train_data": "TRAIN.list", "val_data": "VAL.list"}
@@ -298,7 +299,7 @@ def build_manager(
     train_list = changes.pop("train_list", resolved.train_list)
     val_list = changes.pop("val_list", resolved.val_list)
     callbacks = changes.pop("callbacks", ())
-    callbacks = [callbacks] if isinstance(callbacks, Callback) else callbacks
+    callbacks = [callbacks] if isinstance(callbacks, Callback) or is_keras(callbacks, "Callback") else callbacks
     keywords = {
         "callbacks": [*build_options(CallbackArguments, user_options).build(), *callbacks],
         "verbose": True,

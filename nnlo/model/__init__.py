@@ -1,6 +1,6 @@
 """Models: building them, their losses and metrics, gradients and evaluation."""
 
-from nnlo.model.builder import ModelBuilder, ModelPytorch
+from nnlo.model.builder import ModelBuilder, ModelFromJson, ModelPytorch
 from nnlo.model.checks import check_fit, check_gradient, output_of
 from nnlo.model.gradient import BatchGradient, DeviceGradient
 from nnlo.model.losses import LOSSES, Loss, get_loss
@@ -22,6 +22,7 @@ __all__ = [
     "Loss",
     "Metric",
     "ModelBuilder",
+    "ModelFromJson",
     "ModelPytorch",
     "ModelSource",
     "RemoteGradient",

@@ -9,7 +9,8 @@ from typing import Any
 
 from torch import nn
 
-from nnlo.model.source import HOOKS, ModelSource, load_model
+from nnlo.errors import OptionsError
+from nnlo.model.source import HOOKS, ModelSource, load_keras_file, load_model
 from nnlo.model.weight_files import load_weights
 
 
@@ -44,7 +45,7 @@ class ModelBuilder:
             cls.name = cls.__name__
 
     def build_model(self) -> nn.Module:
-        """A new torch module, the same on every rank; classifiers return logits."""
+        """A new torch module or Keras model, the same on every rank; classifiers in torch return logits."""
         raise NotImplementedError(f"{type(self).__name__} must override build_model(), which returns a torch module")
 
     def param_groups(self, model: nn.Module) -> Iterable[Mapping[str, Any]] | None:
@@ -60,8 +61,9 @@ class ModelPytorch(ModelBuilder):
 
     Args:
         comm: kept as the attribute `comm`; may be None.
-        source: the name of a ready-made model, such as "mnist", or the path of a .py file with get_model().
-        weights: the weights to start from, a .safetensors file or a state_dict written by torch.save.
+        source: the name of a ready-made model, such as "mnist", the path of a .py file with get_model(), or that
+            of a Keras model.
+        weights: the weights to start from, a .safetensors file, a state_dict written by torch.save, or a file of Keras.
         **params: the arguments of get_model().
 
     Raises:
@@ -94,3 +96,29 @@ class ModelPytorch(ModelBuilder):
     def param_groups(self, model: nn.Module) -> Iterable[Mapping[str, Any]] | None:
         groups: Iterable[Mapping[str, Any]] | None = self.source.param_groups(model)
         return groups
+
+
+class ModelFromJson(ModelPytorch):
+    """Builds the Keras model of a JSON file, as Keras 1, 2 or 3 has written it, or of a .keras file.
+
+    Args:
+        comm: kept as the attribute `comm`; may be None.
+        filename: the file.
+        custom_objects: the classes and functions that it names and Keras does not have, by name.
+        weights: the weights to start from: an .h5 or .keras file, or one that a training has written.
+
+    Raises:
+        OptionsError: if the file or Keras is missing; from `build_model`, for a layer that is unknown or holds code.
+        DataError: from `build_model`, for weights that are missing or do not fit.
+    """
+
+    def __init__(
+        self,
+        comm: object,
+        filename: str | os.PathLike[str],
+        custom_objects: Mapping[str, Any] | None = None,
+        weights: str | os.PathLike[str] | None = None,
+    ) -> None:
+        if not isinstance(filename, (str, os.PathLike)):
+            raise OptionsError(f"ModelFromJson takes one file, not {filename!r:.60}: join several models in a builder")
+        super().__init__(comm, load_keras_file(Path(filename), custom_objects), weights)

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 
 from nnlo.errors import DataError, OptionsError
 from nnlo.model.batch_step import BatchWeight, Step, StepResult
+from nnlo.model.keras.backend import is_keras
 from nnlo.model.labels import ClassLabels, ElementLabels, LabelRule, ProbabilityLabels, Tensors, pair_outputs
 from nnlo.model.metric_sums import weighted_sum_names
 from nnlo.model.user_code import load_function, user_code
@@ -81,7 +82,8 @@ class Loss:
 
     def of(self, result: StepResult) -> Tensor:
         """The loss of a batch that the step was run on."""
-        return self(result.output, result.labels) if result.loss is None else result.loss
+        value = self(result.output, result.labels) if result.loss is None else result.loss
+        return value if result.penalty is None else value + result.penalty
 
     def with_step(self, step: Step) -> Self:
         """The same loss with another step."""
@@ -293,8 +295,24 @@ def get_loss(spec: str | Callable[..., Any] | None) -> Loss:
     raise _unknown_loss_error(spec)
 
 
+@dataclass(frozen=True)
+class _KerasLoss:
+    """A loss of Keras, which takes the labels first, and as a function gives a value for each sample."""
+
+    function: Callable[..., Tensor]
+
+    @property
+    def reduction(self) -> str | None:
+        return getattr(self.function, "reduction", None)
+
+    def __call__(self, output: Tensors, target: Tensors) -> Tensor:
+        return torch.stack([self.function(labels, one).mean() for one, labels in pair_outputs(output, target)]).sum()
+
+
 def _from_function(name: str, function: Callable[..., Tensor]) -> Loss:
     """A user's function, which gets output and labels unchanged; one of torch's own can only mean the logits."""
+    if is_keras(function, "Loss") or str(getattr(function, "__module__", "")).startswith("keras."):
+        return Loss(name, _KerasLoss(function), None)
     kind = next((kind for kind, cls in torch_losses().items() if isinstance(function, cls)), None)
     threshold = _from_torch(kind).threshold if kind else 0.5 if function is F.binary_cross_entropy else 0.0
     step = Step(takes_logits=str(getattr(function, "__module__", "")).startswith("torch.nn."))

@@ -1,4 +1,4 @@
-"""Finds models: ready-made ones by name, a user's own in a .py file."""
+"""Finds models: ready-made ones by name, a user's own in a .py file or in a file of Keras."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import importlib
 import inspect
 import os
 import pkgutil
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
 from pathlib import Path
 from types import ModuleType
@@ -15,6 +15,9 @@ from typing import Any
 from torch import nn
 
 from nnlo.errors import OptionsError
+from nnlo.model.keras.backend import import_keras, select_backend
+from nnlo.model.keras.files import MODEL_SUFFIXES, read_model
+from nnlo.model.keras.module import as_torch_module
 from nnlo.model.user_code import find_running_script, load_file, user_code
 from nnlo.registry import closest_names
 from nnlo.tensors.structure import is_array
@@ -51,7 +54,7 @@ class ModelSource:
         assert self._get_model is not None
         self._check_params(self._get_model, params)
         with self._user_code():
-            model = self._get_model(**params)
+            model = as_torch_module(self._get_model(**params))
         if not isinstance(model, nn.Module):
             raise OptionsError(
                 f"{self._description}: get_model returned {type(model).__name__}, a torch.nn.Module is wanted"
@@ -186,8 +189,11 @@ def ready_made() -> list[str]:
 
 
 def load_model(spec: str | os.PathLike[str]) -> ModelSource:
-    """The model that `--model` names: a ready-made one ("mnist") or the path of a .py file. Raises OptionsError."""
+    """The model that `--model` names: a ready-made one, or a .py, .json or .keras file. Raises OptionsError."""
     text = os.fspath(spec)
+    select_backend()
+    if text.endswith(MODEL_SUFFIXES):
+        return load_keras_file(Path(text))
     if text.endswith(".py") or "/" in text or os.sep in text:
         return _from_file(Path(text))
     if text not in ready_made():
@@ -198,6 +204,17 @@ def load_model(spec: str | os.PathLike[str]) -> ModelSource:
     with user_code(what):
         module = importlib.import_module(f"nnlo.models.{text}")
     return ModelSource(module, text, what)
+
+
+def load_keras_file(path: Path, custom_objects: Mapping[str, Any] | None = None) -> ModelSource:
+    """The model in a JSON or .keras file; `custom_objects` are its own classes by name. Raises OptionsError."""
+    what = f"model file '{path}'"
+    if not path.is_file():
+        raise OptionsError(f"{what} is not there: give the path of a Keras model (--model)")
+    import_keras()
+    module = ModuleType(path.stem)
+    vars(module)["get_model"] = lambda: read_model(path, custom_objects)
+    return ModelSource(module, path.stem, what)
 
 
 def _from_file(path: Path) -> ModelSource:

@@ -20,6 +20,8 @@ from torch.torch_version import TorchVersion
 
 from nnlo.errors import DataError, describe_error
 from nnlo.logs import LOG
+from nnlo.model.keras.files import WEIGHT_SUFFIXES, load_keras_weights
+from nnlo.model.keras.module import KerasModule
 from nnlo.runtime.launcher import launched_rank
 from nnlo.tensors.named import OMITTED_KEY, compute_checksum, join_from_safetensors, memory_key, saved_name
 
@@ -37,11 +39,16 @@ def load_weights(model: nn.Module, path: Path) -> None:
 
     Every tensor must be in the file with the right shape; tied tensors may be stored once. Those that
     --save-trainable-only has left out must be in the model as they were in that training. The file fits a model with
-    and without torch.compile.
+    and without torch.compile. A Keras model takes Keras' files too.
 
     Raises:
         DataError: if the file cannot be read, or naming the tensors that do not fit.
     """
+    if isinstance(model, KerasModule) and not model.is_built:
+        raise DataError(f"weights file '{path}': the Keras model has no weights yet: begin it with keras.Input")
+    if isinstance(model, KerasModule) and path.suffix in WEIGHT_SUFFIXES and path.is_file():
+        load_keras_weights(model, path)
+        return
     stored = _read_state_dict(path)
     metadata = getattr(stored, "_metadata", {})
     own = model.state_dict()

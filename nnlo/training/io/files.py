@@ -14,10 +14,11 @@ from typing import Any
 from torch import nn
 
 from nnlo.errors import OptionsError
+from nnlo.model.keras.module import KerasModule
 from nnlo.training.io.atomic import WriteError, atomic_write, remove_if_possible, remove_stale_files
 from nnlo.training.io.export import FORMATS
 from nnlo.training.io.strict_json import dumps
-from nnlo.training.io.weights import WeightFiles, write_weights
+from nnlo.training.io.weights import WeightFiles, write_keras, write_weights
 from nnlo.training.plots.curves import draw_curves
 from nnlo.training.plots.style import try_drawing
 
@@ -77,6 +78,7 @@ class OutputFiles:
         self.report = self.path_for("report.html")
         self.timeline = self.path_for("timeline.json")
         self.weights = WeightFiles(self.path_for("weights.safetensors"), self.path_for("weights.pt"))
+        self.keras = self.path_for("model.keras")
         self.exports = {name: self.path_for(FORMATS[name].ending) for name in self.selection.exports}
         self._owners: dict[Path, object] = dict.fromkeys(self._own_paths(), self)
         self.written: tuple[Path, ...] = ()
@@ -167,6 +169,8 @@ class OutputFiles:
             self.mark_written(*(path for path in self.weights if path not in error.paths))
             raise
         self.mark_written(*self.weights)
+        if isinstance(module, KerasModule) and write_keras(self.keras, module):
+            self.mark_written(self.keras)
         return self.weights
 
     def write_curves(self, history: Mapping[str, Any]) -> Path | None:

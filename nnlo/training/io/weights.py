@@ -15,8 +15,11 @@ from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
+from nnlo.errors import describe_error
+from nnlo.logs import LOG
+from nnlo.model.keras.module import KerasModule
 from nnlo.tensors.named import OMITTED_KEY, compute_checksum, memory_key, saved_name, split_for_safetensors
-from nnlo.training.io.atomic import atomic_write, merge_write_errors, try_write
+from nnlo.training.io.atomic import WriteError, atomic_write, merge_write_errors, try_write
 
 #: For models whose files leave out what was not trained: the checksums of those tensors before training.
 _UNTRAINED: WeakKeyDictionary[nn.Module, dict[str, int]] = WeakKeyDictionary()
@@ -56,6 +59,19 @@ def write_weights(paths: WeightFiles, module: nn.Module) -> None:
 
     if error := merge_write_errors(map(try_write, (write_safetensors, write_pt))):
         raise error
+
+
+def write_keras(path: Path, module: KerasModule) -> bool:
+    """Write a .keras file; False, with a warning, if Keras cannot describe the model. Raises WriteError."""
+    try:
+        with atomic_write(path) as temporary, open(temporary, "wb") as file:
+            module.save_keras(file)
+    except WriteError:
+        raise
+    except Exception as error:
+        LOG.warning("%s is not written (%s): give the model's classes a get_config()", path, describe_error(error))
+        return False
+    return True
 
 
 @contextmanager

@@ -1,0 +1,99 @@
+"""Reads Keras' files: models as JSON or .keras, and weights."""
+
+from __future__ import annotations
+
+import json
+import re
+import textwrap
+import warnings
+import zipfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import h5py
+
+from nnlo.errors import DataError, OptionsError
+from nnlo.model.keras.backend import import_keras, is_keras
+from nnlo.model.keras.module import KerasModule
+from nnlo.model.keras.old_models import OldModelReader, code_error, unknown_class_error
+
+MODEL_SUFFIXES = (".json", ".keras")
+WEIGHT_SUFFIXES = (".h5", ".hdf5", ".keras")
+
+
+def read_model(path: Path, custom_objects: Mapping[str, Any] | None = None) -> Any:
+    """The Keras model of a JSON file, with new weights, or of a .keras file. No code in the file is run.
+
+    Raises:
+        OptionsError: If it cannot be read, or has a layer that is unknown or holds code.
+    """
+    keras = import_keras()
+    custom_objects = dict(custom_objects or {})
+    try:
+        document = _read_document(path)
+        with keras.saving.custom_object_scope(custom_objects), keras.device("cpu"), warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "Skipping variable loading for optimizer")
+            if not str(document.get("keras_version", "")).startswith(("1.", "2.")) and "module" in document:
+                _refuse_code(document)
+                is_archive = path.suffix == ".keras"
+                model = keras.saving.load_model(path) if is_archive else keras.saving.deserialize_keras_object(document)
+            else:
+                model = OldModelReader(keras, custom_objects).read(document)
+        if not is_keras(model, "Model"):
+            raise OptionsError(f"it holds a {document['class_name']}: give a whole model")
+        return model
+    except OptionsError as error:
+        raise OptionsError(f"model file '{path}': {error}") from error
+    except Exception as error:
+        if unknown := re.search(r"Could not locate \w+ '([^']+)'", str(error)):
+            raise OptionsError(f"model file '{path}': {unknown_class_error(unknown[1])}") from error
+        raise OptionsError(f"model file '{path}' cannot be read ({_shorten(error)}): export it again") from error
+
+
+def _read_document(path: Path) -> dict[str, Any]:
+    if path.suffix == ".keras":
+        with zipfile.ZipFile(path) as archive:
+            document = json.loads(archive.read("config.json"))
+    else:
+        document = json.loads(path.read_bytes())
+    if isinstance(document, str):  # json.dump(model.to_json(), file)
+        document = json.loads(document)
+    if not isinstance(document, dict) or not {"class_name", "config"} <= document.keys():
+        raise OptionsError("it holds no Keras model: write it with model.to_json() or model.save()")
+    return document
+
+
+def _refuse_code(value: Any, layer: str = "") -> None:
+    """Raises OptionsError for byte code in a document of Keras 3, even if the user has switched its safe mode off."""
+    if isinstance(value, dict):
+        if value.get("class_name") == "__lambda__":
+            raise code_error(layer)
+        layer = value.get("name", layer)
+        value = list(value.values())
+    for item in value if isinstance(value, list) else ():
+        _refuse_code(item, layer)
+
+
+def load_keras_weights(module: KerasModule, path: Path) -> None:
+    """Load a .keras file, a .weights.h5 file of Keras 3, or an .h5 file of Keras 2. Raises DataError."""
+    with module.bound() as model, warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Skipping variable loading for optimizer")
+        try:
+            has_kernels = any(is_keras(layer, "BaseConv") for layer in model._flatten_layers())
+            if has_kernels and path.suffix != ".keras" and _is_of_theano(path):
+                raise ValueError("Theano has written it, whose convolution kernels are flipped")
+            model.load_weights(path)
+        except Exception as error:
+            raise DataError(
+                f"weights file '{path}' does not fit the model ({_shorten(error)}): give weights of this model"
+            ) from error
+
+
+def _is_of_theano(path: Path) -> bool:
+    with h5py.File(path) as file:
+        return "theano" in str(file.attrs.get("backend"))
+
+
+def _shorten(error: Exception) -> str:
+    return textwrap.shorten(f"{type(error).__name__}: {error}", width=240)

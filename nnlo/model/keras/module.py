@@ -1,0 +1,268 @@
+"""Presents a Keras model as an ordinary torch module.
+
+Keras copies a model by saving and loading it, which many models do not survive. So all copies of a `KerasModule` share
+one Keras model. Each has tensors of its own, which it puts into Keras' variables for as long as it uses the model.
+"""
+
+from __future__ import annotations
+
+import inspect
+import keyword
+import re
+import shutil
+import tempfile
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import torch
+from torch import Tensor, nn
+
+from nnlo.errors import OptionsError
+from nnlo.model.keras.backend import import_keras, is_keras
+
+#: The parameter that makes a model which is not built yet a lazy module.
+_UNBUILT = "unbuilt"
+
+
+class _SharedModel:
+    """The Keras model behind a `KerasModule` and its copies."""
+
+    def __init__(self, model: Any) -> None:
+        self.keras = import_keras()
+        self.model = model
+        self.lock = threading.RLock()
+        self.variables: dict[str, Any] = {}
+        self.own_tensors: dict[str, Tensor] = {}
+        self._generators: list[Any] = []
+        self._global_generator = self.keras.random.SeedGenerator(0)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> _SharedModel:
+        return self
+
+    def find_variables(self) -> None:
+        """Name the variables by position, as Keras' own names depend on what the process has built before."""
+        layers = self.model._flatten_layers()
+        for layer in layers:
+            _check_layer(layer)
+        self._generators = [generator for layer in layers for generator in layer._seed_generators]
+        for position, variable in enumerate(self.model.weights):
+            name = f"{position}_{re.sub(r'_[0-9]+$', '', variable.name).replace('.', '_')}"
+            self.variables[name] = variable
+            self.own_tensors[name] = variable._value
+
+    def bind(self, tensors: Sequence[Tensor]) -> None:
+        for variable, tensor in zip(self.variables.values(), tensors, strict=False):
+            variable._value = tensor
+
+    @contextmanager
+    def seed_from_torch(self) -> Iterator[None]:
+        """Have Keras draw its seeds from torch's generator, which differs between workers and is in checkpoints."""
+        from keras.src.backend.common import global_state
+
+        generators = [*self._generators, self._global_generator]
+        unpatched = [generator for generator in generators if "next" not in vars(generator)]
+        previous = global_state.get_global_attribute("global_seed_generator")
+        global_state.set_global_attribute("global_seed_generator", self._global_generator)
+        for generator in unpatched:
+            generator.next = _draw_seed
+        try:
+            yield
+        finally:
+            for generator in unpatched:
+                del generator.next
+            global_state.set_global_attribute("global_seed_generator", previous)
+
+
+def _draw_seed(ordered: bool = True) -> Tensor:
+    return torch.randint(1 << 30, (2,), dtype=torch.int32)
+
+
+def _check_layer(layer: Any) -> None:
+    if getattr(layer, "stateful", False):
+        raise OptionsError(
+            f"Keras layer '{layer.name}' is stateful, and a worker's batches do not follow one another: give it "
+            "stateful=False"
+        )
+    if is_keras(layer, "TorchModuleWrapper"):
+        raise OptionsError(f"Keras layer '{layer.name}' wraps a torch module: use Keras layers alone, or torch alone")
+
+
+class KerasModule(nn.Module):
+    """A Keras model with parameters, buffers, and `train()` and `eval()` that work.
+
+    Its trainable weights are the parameters, and all others the buffers; they are named "0_kernel", "1_bias" and so on.
+    Attributes that it lacks, such as `layers`, are those of `keras_model`.
+
+    Raises:
+        OptionsError: If Keras has another backend than torch, or the model a layer that cannot be distributed.
+    """
+
+    def __init__(self, model: Any) -> None:
+        super().__init__()
+        self._shared = _SharedModel(model)
+        self._original_id = id(self)  # a copy has another
+        self._input_names = _name_inputs(model)
+        forward: Any = partial(KerasModule.forward, self)
+        kind = inspect.Parameter.POSITIONAL_OR_KEYWORD
+        forward.__signature__ = inspect.Signature([inspect.Parameter(name, kind) for name in self._input_names])
+        vars(self)["forward"] = forward
+        self.register_parameter(_UNBUILT, nn.UninitializedParameter())
+        is_graph = hasattr(getattr(model, "_functional", model), "_inputs_struct")
+        if is_graph or all(layer.built for layer in model._flatten_layers()) or (model.built and model._called):
+            self._shared.find_variables()
+            self._register_tensors()
+
+    @property
+    def is_built(self) -> bool:
+        """Whether it has its weights; a model without `keras.Input` gets them from the first batch."""
+        return _UNBUILT not in self._parameters
+
+    def _register_tensors(self) -> None:
+        shared = self._shared
+        del self._parameters[_UNBUILT]
+        trainable = {id(variable) for variable in shared.model.trainable_weights}
+        for name, tensor in shared.own_tensors.items():
+            is_trainable = id(shared.variables[name]) in trainable
+            if id(self) != self._original_id:
+                tensor = nn.Parameter(tensor.detach().to("cpu", copy=True), is_trainable)
+            if is_trainable:
+                self._parameters[name] = tensor  # type: ignore[assignment]
+            else:
+                self._buffers[name] = tensor.requires_grad_(False)
+
+    def _tensors(self) -> dict[str, Tensor]:
+        own: dict[str, Any] = {**self._parameters, **self._buffers}
+        return {name: own[name] for name in self._shared.variables if name in own}
+
+    @property
+    def keras_model(self) -> Any:
+        """The Keras model. It has this module's weights until this attribute of a copy is read."""
+        with self._shared.lock:
+            self._shared.bind(list(self._tensors().values()))
+        return self._shared.model
+
+    def __getattr__(self, name: str) -> Any:
+        try:
+            return super().__getattr__(name)
+        except AttributeError:
+            if name.startswith("_") or "_shared" not in vars(self) or not hasattr(self._shared.model, name):
+                raise
+            return getattr(self.keras_model, name)
+
+    @contextmanager
+    def bound(self, replacements: Mapping[str, Tensor] | None = None) -> Iterator[Any]:
+        """Yield the Keras model with this module's tensors or their `replacements`; no other thread can use it."""
+        shared = self._shared
+        tensors = self._tensors() | dict(replacements or {})
+        device = str(next(iter(tensors.values())).device) if tensors else "cpu"
+        with shared.lock, shared.keras.device(device), shared.seed_from_torch():
+            previous = [variable._value for variable in shared.variables.values()]
+            shared.bind(list(tensors.values()))
+            try:
+                yield shared.model
+            finally:
+                shared.bind(previous)
+
+    def forward(self, *inputs: Any, **named: Any) -> Any:
+        """The Keras model's output; several inputs are given in its order, or by their names."""
+        x = self._pack_inputs(*inputs, **named)
+        self.build_for(x)
+        with self.bound() as model:
+            return call_model(model, x, self.training)
+
+    def pack_batch(self, x: Any) -> Any:
+        """The inputs of a batch, a tensor, a list or a dict, in the structure that the Keras model takes."""
+        if isinstance(x, Mapping) and (len(self._input_names) > 1 or list(x) == list(self._input_names)):
+            return self._pack_inputs(**x)
+        is_arguments = isinstance(x, (list, tuple)) and (len(x) == 1 or len(self._input_names) > 1)
+        return self._pack_inputs(*x) if is_arguments else self._pack_inputs(x)
+
+    def _pack_inputs(self, *inputs: Any, **named: Any) -> Any:
+        """The arguments of `forward` in the structure that the Keras model takes."""
+        names = self._input_names
+        if len(names) == 1 and len(inputs) == 1 and not named:
+            return inputs[0]
+        if len(inputs) + len(named) != len(names) or not named.keys() <= set(names[len(inputs) :]):
+            given = ", ".join(named) or len(inputs)
+            raise OptionsError(f"the Keras model takes the inputs {', '.join(names)}, not {given}: give it those")
+        flat = [*inputs, *(named[name] for name in names[len(inputs) :])]
+        structure = getattr(self._shared.model, "_inputs_struct", None)
+        return flat[0] if structure is None else self._shared.keras.tree.pack_sequence_as(structure, flat)
+
+    def build_for(self, x: Any) -> None:
+        """Create the weights for inputs like `x`, unless it has them."""
+        if self.is_built:
+            return
+        with self.bound() as model:
+            if not self._shared.variables:
+                with torch.no_grad():
+                    call_model(model, x, training=False)
+                self._shared.find_variables()
+        self._register_tensors()
+
+    def _save_to_state_dict(self, destination: dict[str, Any], prefix: str, keep_vars: bool) -> None:
+        super()._save_to_state_dict(destination, prefix, keep_vars or not self.is_built)  # type: ignore[no-untyped-call]
+
+    def _load_from_state_dict(self, *arguments: Any, **keywords: Any) -> None:
+        if self.is_built:
+            super()._load_from_state_dict(*arguments, **keywords)
+
+    def load_state_dict(self, state_dict: Mapping[str, Any], strict: bool = True, assign: bool = False) -> Any:
+        if not self.is_built and self._shared.variables:  # by a copy
+            self._register_tensors()
+        return super().load_state_dict(state_dict, strict, assign)
+
+    @cached_property
+    def constraints(self) -> dict[str, Callable[[Tensor], Tensor]]:
+        """The constraint of each parameter that has one."""
+        variables = self._shared.variables
+        return {name: variables[name].constraint for name in self._parameters if variables[name].constraint}
+
+    def constrain(self, name: str, weights: Tensor) -> Tensor:
+        """What the constraint of the parameter `name` makes of `weights`."""
+        with torch.no_grad(), self._shared.keras.device(str(weights.device)):
+            return self.constraints[name](weights)
+
+    def enforce_constraints(self) -> None:
+        """Apply the constraints where they do not hold, as in a mean of weights; others keep their bits."""
+        for name, constraint in self.constraints.items():
+            weights = self.get_parameter(name).detach()
+            allowed = self.constrain(name, weights)
+            is_soft = getattr(constraint, "rate", 1) < 1
+            if not (is_soft or torch.allclose(allowed, weights, rtol=1e-6, atol=0)):
+                weights.copy_(allowed)
+
+    def save_keras(self, file: BinaryIO) -> None:
+        """Write the content of a .keras file with this module's weights."""
+        with self.bound() as model, tempfile.TemporaryDirectory(prefix="nnlo-keras-") as folder:
+            path = Path(folder) / "model.keras"  # Keras insists on this ending
+            model.save(path)
+            with path.open("rb") as saved:
+                shutil.copyfileobj(saved, file)
+
+
+def call_model(model: Any, x: Any, training: bool) -> Any:
+    """Call a Keras model as its own steps do."""
+    return model(x, training=training) if model._call_has_training_arg else model(x)
+
+
+def _name_inputs(model: Any) -> tuple[str, ...]:
+    """The names of a functional model's inputs as Python identifiers; any other model has one."""
+    structure = getattr(model, "_inputs_struct", None)
+    if structure is None:
+        return ("inputs",)
+    is_flat_dict = isinstance(structure, Mapping) and len(structure) == len(model.inputs)
+    names = sorted(structure) if is_flat_dict else [tensor.name for tensor in model.inputs]
+    return tuple(
+        name if name.isidentifier() and not keyword.iskeyword(name) else f"input_at_{position}"
+        for position, name in enumerate(names)
+    )
+
+
+def as_torch_module(model: Any) -> Any:
+    """A Keras model as a `KerasModule`; anything else as it is."""
+    return KerasModule(model) if is_keras(model, "Model") else model

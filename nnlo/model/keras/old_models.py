@@ -1,0 +1,193 @@
+"""Builds a model from the JSON of Keras 1 or 2, most of which Keras 3 does not read."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from nnlo.errors import OptionsError, describe_error
+from nnlo.model.keras.old_layers import Config, rename_class, upgrade_config
+
+_MODELS = ("Sequential", "Model", "Functional")
+#: The settings in which a layer holds other layers.
+_INNER_LAYERS = ("layer", "backward_layer", "cell", "cells")
+_MERGE_MODES = {"sum": "Add", "mul": "Multiply", "ave": "Average", "max": "Maximum"}
+#: The layers in which TensorFlow kept its own operations.
+_TENSORFLOW_LAYERS = ("TFOpLambda", "TensorFlowOpLayer", "SlicingOpLambda")
+
+
+def unknown_class_error(kind: str, subject: str = "") -> OptionsError:
+    """The error for a class that Keras does not have."""
+    return OptionsError(
+        f"{subject}{kind} is not a class or function of Keras 3: give it in custom_objects of nnlo.ModelFromJson, or "
+        "build the model in a .py file"
+    )
+
+
+def code_error(name: str) -> OptionsError:
+    """The error for a Lambda layer with byte code."""
+    return OptionsError(f"layer '{name}' is a Lambda that holds code, which is not run: build the model in a .py file")
+
+
+class OldModelReader:
+    """Creates the layers of a JSON document, and calls them as it says.
+
+    Args:
+        keras: The module.
+        custom_objects: The user's classes and functions by name.
+    """
+
+    def __init__(self, keras: Any, custom_objects: Mapping[str, Any]) -> None:
+        self._keras = keras
+        self._custom = custom_objects
+
+    def read(self, entry: Config) -> Any:
+        """The model or layer of an entry with "class_name" and "config". Raises OptionsError."""
+        kind = entry["class_name"]
+        if kind == "Sequential":
+            return self._read_sequential(entry["config"])
+        if kind in _MODELS:
+            return self._read_graph(entry["config"])
+        config = dict(entry["config"])
+        name = config.get("name", kind)
+        if "name" in config:
+            config["name"] = _valid_name(name)
+        try:
+            return self._read_layer(kind, name, config)
+        except (TypeError, ValueError) as error:
+            raise OptionsError(f"layer '{name}' ({kind}): {describe_error(error)}") from error
+
+    def _read_layer(self, kind: str, name: str, config: Config) -> Any:
+        layers = self._keras.layers
+        config.pop("batch_input_shape", None)
+        if custom := self._custom.get(kind) or self._keras.saving.get_registered_object(kind):
+            return custom.from_config(config)
+        if kind == "Lambda":
+            if not isinstance(config["function"], str) or config["function"] not in self._custom:
+                raise code_error(name)
+            return layers.Lambda(
+                self._custom[config["function"]], arguments=config.get("arguments"), name=config["name"]
+            )
+        if kind in _TENSORFLOW_LAYERS:
+            raise OptionsError(f"layer '{name}' is a {kind}, an operation of TensorFlow: build the model in a .py file")
+        if config.get("time_major"):
+            raise OptionsError(f"layer '{name}' has time_major, and batches have their samples first: set it to false")
+        if kind == "Merge":
+            return self._read_merge(name, config)
+        if kind == "TimeDistributedDense":  # a Dense layer acts on the last axis
+            kind = "Dense"
+        cls = getattr(layers, rename_class(kind), None)
+        if not isinstance(cls, type):
+            raise unknown_class_error(kind, f"layer '{name}': ")
+        inner = {key: config.pop(key) for key in _INNER_LAYERS if config.get(key)}
+        arguments = upgrade_config(self._keras, cls, config)
+        for key, value in inner.items():
+            arguments[key] = [self.read(item) for item in value] if isinstance(value, list) else self.read(value)
+        return cls(**arguments)
+
+    def _read_merge(self, name: str, config: Config) -> Any:
+        layers = self._keras.layers
+        mode = config["mode"]
+        if mode == "concat":
+            return layers.Concatenate(config["concat_axis"], name=config["name"])
+        if mode in ("dot", "cos"):
+            return layers.Dot(config["dot_axes"], normalize=mode == "cos", name=config["name"])
+        if not isinstance(mode, str) or mode not in _MERGE_MODES:
+            raise OptionsError(f"layer '{name}' is a Merge that holds code, which is not run: build it in a .py file")
+        return getattr(layers, _MERGE_MODES[mode])(name=config["name"])
+
+    def _read_input(self, entry: Config) -> Any:
+        """The input that a layer's entry describes; None if it does not."""
+        config = entry["config"]
+        if entry["class_name"] == "Sequential":
+            return self._read_input(_layers_of(config)[0])
+        shape = config.get("batch_input_shape") or config.get("batch_shape")
+        if shape is None:
+            return self._read_input(config["layer"]) if entry["class_name"] == "Bidirectional" else None
+        is_input = entry["class_name"] == "InputLayer"
+        dtype = config.get("input_dtype") or (config.get("dtype") if is_input else None)
+        shape = shape["items"] if isinstance(shape, dict) else shape
+        return self._keras.Input(shape[1:], dtype=dtype, name=_valid_name(config["name"]) if is_input else None)
+
+    def _read_sequential(self, config: Config | list[Config]) -> Any:
+        entries = _layers_of(config)
+        settings = config if isinstance(config, dict) else {}
+        layers = [self.read(entry) for entry in entries if entry["class_name"] != "InputLayer"]
+        if entries[0]["class_name"] == "Merge":  # it holds the models whose outputs it merges
+            branches = [self.read(entry) for entry in entries[0]["config"]["layers"]]
+            inputs = [[self._keras.Input(x.shape[1:], dtype=x.dtype) for x in branch.inputs] for branch in branches]
+            x = [branch(_single(own)) for branch, own in zip(branches, inputs, strict=True)]
+            for layer in layers:
+                x = layer(x)
+            return self._keras.Model([tensor for own in inputs for tensor in own], x)
+        first = self._read_input(entries[0])
+        if first is None and settings.get("build_input_shape"):
+            first = self._keras.Input(settings["build_input_shape"][1:])
+        name = _valid_name(settings["name"]) if settings.get("name") else None
+        return self._keras.Sequential(layers if first is None else [first, *layers], name=name)
+
+    def _read_graph(self, config: Config) -> Any:
+        entries = {entry["name"]: entry for entry in config["layers"]}
+        outputs: dict[tuple[str, int], list[Any]] = {}
+        pending = []
+        used = {(name, node) for name, node, *_ in _find_references([config["layers"], config["output_layers"]])}
+        for name, entry in entries.items():
+            if entry["class_name"] == "InputLayer":
+                outputs[name, 0] = [self._read_input(entry)]
+                continue
+            layer = self.read(entry)
+            if entry["class_name"] in _MODELS and (name, 0) not in used:  # its node 0 was its own graph
+                pending += [(name, node, layer, call) for node, call in enumerate(entry["inbound_nodes"], 1)]
+            else:
+                pending += [(name, node, layer, call) for node, call in enumerate(entry["inbound_nodes"])]
+        while pending:
+            ready = next((item for item in pending if _has_inputs(item[3], outputs)), None)
+            if ready is None:
+                raise OptionsError(f"layer '{pending[0][0]}' has an input that no layer gives: export the model again")
+            pending = [item for item in pending if item is not ready]
+            name, node, layer, call = ready
+            keywords = next((reference[3] for reference in _find_references(call) if len(reference) > 3), {})
+            keywords = {key: _resolve(value, outputs) for key, value in keywords.items() if value is not None}
+            outputs[name, node] = self._keras.tree.flatten(layer(_single(_resolve(call, outputs)), **keywords))
+        inputs, results = (_single(_resolve(config[key], outputs)) for key in ("input_layers", "output_layers"))
+        return self._keras.Model(inputs, results, name=_valid_name(config.get("name", "model")))
+
+
+def _layers_of(sequential: Config | list[Config]) -> list[Config]:
+    return sequential if isinstance(sequential, list) else list(sequential["layers"])
+
+
+def _valid_name(name: str) -> str:
+    return name.replace("/", "_")
+
+
+def _single(value: Any) -> Any:
+    return value[0] if isinstance(value, list) and len(value) == 1 else value
+
+
+def _is_reference(value: Any) -> bool:
+    """Whether it is [layer, node, tensor], perhaps with the keywords of a call."""
+    return isinstance(value, list) and [type(item) for item in value] in ([str, int, int], [str, int, int, dict])
+
+
+def _find_references(value: Any) -> Iterator[list[Any]]:
+    if _is_reference(value):
+        yield value
+        value = value[3:]
+    if isinstance(value, dict):  # but not those within a nested model
+        value = [item for key, item in value.items() if key != "config"]
+    for item in value if isinstance(value, list) else ():
+        yield from _find_references(item)
+
+
+def _has_inputs(call: Any, outputs: Mapping[tuple[str, int], list[Any]]) -> bool:
+    return all((name, node) in outputs for name, node, *_ in _find_references(call))
+
+
+def _resolve(value: Any, outputs: Mapping[tuple[str, int], list[Any]]) -> Any:
+    """The value with tensors in place of references."""
+    if _is_reference(value):
+        return outputs[value[0], value[1]][value[2]]
+    if isinstance(value, dict):
+        return {key: _resolve(item, outputs) for key, item in value.items()}
+    return [_resolve(item, outputs) for item in value] if isinstance(value, list) else value

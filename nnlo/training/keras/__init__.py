@@ -1,0 +1,1 @@
+"""What a training does differently for a Keras model, and Keras' callbacks."""

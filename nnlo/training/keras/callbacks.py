@@ -1,0 +1,202 @@
+"""Runs objects of `keras.callbacks` on rank 0."""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import nullcontext
+from numbers import Real
+from typing import Any
+
+import torch
+
+from nnlo.errors import OptionsError
+from nnlo.model.keras.backend import import_keras, is_keras
+from nnlo.model.keras.module import KerasModule
+from nnlo.tensors.named import compute_checksum, named_tensors
+from nnlo.training.callbacks import Callback, Logs
+from nnlo.training.metric_monitor import known_mode
+
+#: Hooks for batches that rank 0 does not see.
+_IMPOSSIBLE_HOOKS = ("on_batch_begin", "on_train_batch_begin", "on_test_batch_begin", "on_test_batch_end")
+#: What Keras' own callbacks remember from one epoch to the next.
+_COUNTERS = ("best", "best_epoch", "cooldown_counter", "stopped_epoch", "wait")
+#: Keras' further names of metrics.
+_ALIASES = {"acc": ("accuracy",), "binary_acc": ("binary_accuracy",)}
+
+
+class _ModelView:
+    """A callback's `self.model`: rank 0's model, with a stand-in for the optimizer."""
+
+    def __init__(self, model: Any, optimizer: Any) -> None:
+        vars(self).update(_model=model, optimizer=optimizer, stop_training=False)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return type(self._model)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._model, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name == "stop_training":
+            vars(self)[name] = value
+        else:
+            setattr(self._model, name, value)
+
+    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
+        return self._model(*arguments, **keywords)
+
+
+class KerasCallbacks(Callback):
+    """Calls Keras callbacks in order, with one dict of logs as Keras does.
+
+    They may stop the training, set `model.optimizer.learning_rate` and, in `on_train_end`, set the weights.
+
+    Raises:
+        OptionsError: For a callback that needs batches which rank 0 does not see.
+    """
+
+    changes_training = True
+
+    def __init__(self, callbacks: Sequence[Any]) -> None:
+        self._callbacks = callbacks
+        self._first_batch: int | None = None
+        for callback in callbacks:
+            name = type(callback).__name__
+            if hook := next((hook for hook in _IMPOSSIBLE_HOOKS if _overrides(callback, hook)), None):
+                raise OptionsError(
+                    f"callback {name}: {hook} would never be called, as workers have the batches: drop it"
+                )
+            if getattr(callback, "save_freq", "epoch") != "epoch":
+                raise OptionsError(f"callback {name}: rank 0 has the weights after each epoch: give save_freq='epoch'")
+
+    def check(self, measured: Collection[str]) -> None:
+        modes = {alias: known_mode(name, measured) for name in measured for alias in _list_names(name)}
+        for callback in self._callbacks:
+            if getattr(callback, "mode", None) == "auto":  # Keras would ask the metrics of compile()
+                callback.mode = modes.get(getattr(callback, "monitor", "")) or "auto"
+        if not all(type(callback).__module__.startswith("keras.") for callback in self._callbacks):
+            return  # a user's callback may add to the logs
+        for callback in self._callbacks:
+            monitor = getattr(callback, "monitor", None) if getattr(callback, "save_best_only", True) else None
+            if monitor is not None and monitor not in modes:
+                raise OptionsError(
+                    f"callback {type(callback).__name__}: {monitor} is not measured: monitor one of {', '.join(modes)}"
+                )
+
+    def on_train_begin(self, logs: Logs) -> None:
+        module = self.manager.model
+        self._optimizer = import_keras().optimizers.SGD()
+        model = module.keras_model if isinstance(module, KerasModule) else module
+        self._final_state: dict[str, Any] | None = None
+        self._view = _ModelView(model, self._optimizer)
+        for callback in self._callbacks:
+            callback.set_model(self._view)
+            callback.set_params({"epochs": self.manager.job.epochs, "steps": None, "verbose": 0})
+            if self.manager.restored and is_keras(callback, "CSVLogger"):
+                callback.append = True
+        self._call("on_train_begin", {})
+
+    def on_epoch_begin(self, epoch: int, logs: Logs) -> None:
+        self._first_batch = None
+        self._call("on_epoch_begin", epoch, {})
+
+    def on_test_begin(self, logs: Logs) -> None:
+        self._call("on_test_begin", {})
+
+    def on_test_end(self, logs: Logs) -> None:
+        results = {name.removeprefix("val_"): value for name, value in logs.items() if name.startswith("val_")}
+        self._call("on_test_end", self._select(results))
+
+    def on_epoch_end(self, epoch: int, logs: Logs) -> None:
+        self._call("on_epoch_end", epoch, self._select(logs))
+        if self._view.stop_training and self._final_state is None:  # updates that are under way will still be applied
+            self._final_state = copy.deepcopy(self.manager.model.state_dict())
+
+    def on_train_end(self, logs: Logs) -> None:
+        model = self.manager.model
+        before = list(map(compute_checksum, named_tensors(model).values()))
+        if self._final_state is not None:
+            model.load_state_dict(self._final_state)
+        self._call("on_train_end", self._select(logs))
+        files = self.manager.files
+        if files and files.written and before != list(map(compute_checksum, named_tensors(model).values())):
+            files.write_selected_weights(model)
+
+    def _select(self, logs: Logs) -> Logs:
+        """The loss and the metrics of an entry in the history, also under Keras' names."""
+        job = self.manager.job
+        names = {*job.metric_names, *job.validation_names}
+        selected = {key: value for key, value in logs.items() if key.startswith("val_") or key in names}
+        return {alias: value for key, value in selected.items() for alias in _list_names(key)}
+
+    def _call(self, hook: str, *arguments: Any) -> None:
+        manager = self.manager
+        module = manager.model
+        self._optimizer.learning_rate = float(manager.optimizer.param_groups[0].get("lr", math.nan))
+        rate = float(self._optimizer.learning_rate.numpy())
+        with module.bound() if isinstance(module, KerasModule) else nullcontext():
+            for callback in self._callbacks:
+                was_stopping = self._view.stop_training
+                getattr(callback, hook)(*arguments)
+                if self._view.stop_training and not was_stopping:
+                    manager.stop(type(callback).__name__, at_once=True)
+        new_rate = float(self._optimizer.learning_rate.numpy())
+        if new_rate != rate and not math.isnan(new_rate):
+            if math.isnan(rate):
+                raise OptionsError("the learning rate follows a Keras schedule, and cannot be set: drop one of them")
+            manager.lr = new_rate
+
+    def state_dict(self) -> dict[str, Any]:
+        states = []
+        for callback in self._callbacks:
+            numbers = {name: value for name in _COUNTERS if isinstance(value := getattr(callback, name, None), Real)}
+            state: Logs = {name: value if isinstance(value, int) else float(value) for name, value in numbers.items()}
+            if weights := getattr(callback, "best_weights", None):
+                state["best_weights"] = [torch.as_tensor(array) for array in weights]
+            states.append([type(callback).__name__, state])
+        return {"callbacks": states}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        unused = list(state["callbacks"])
+        for callback in self._callbacks:
+            position = next((i for i, (name, _) in enumerate(unused) if name == type(callback).__name__), None)
+            if position is not None:
+                vars(callback).update(saved := unused.pop(position)[1])
+                if "best_weights" in saved:
+                    callback.best_weights = [tensor.numpy() for tensor in saved["best_weights"]]
+
+
+class KerasBatchCallbacks(KerasCallbacks):
+    """The same with `on_train_batch_end`, for which each update waits. Batches are counted within their epoch."""
+
+    def on_train_batch_end(self, batch: int, logs: Logs) -> None:
+        if self._first_batch is None:
+            self._first_batch = batch
+        self._call("on_train_batch_end", batch - self._first_batch, self._select(logs))
+
+
+def _list_names(name: str) -> list[str]:
+    bare = name.removeprefix("val_")
+    return [name, *(name.removesuffix(bare) + alias for alias in _ALIASES.get(bare, ()))]
+
+
+def _overrides(callback: Any, hook: str) -> bool:
+    return getattr(getattr(callback, hook), "__func__", None) is not getattr(import_keras().callbacks.Callback, hook)
+
+
+def wrap_keras_callbacks(callbacks: Iterable[Any]) -> list[Any]:
+    """The callbacks, with those of Keras joined into one of nnlo's at the end."""
+    callbacks = list(callbacks)
+    own = [callback for callback in callbacks if not is_keras(callback, "Callback")]
+    of_keras = [callback for callback in callbacks if is_keras(callback, "Callback")]
+    if not of_keras:
+        return own
+    sees_batches = any(
+        _overrides(callback, hook) and not is_keras(callback, "ModelCheckpoint")
+        for callback in of_keras
+        for hook in ("on_train_batch_end", "on_batch_end")
+    )
+    return [*own, (KerasBatchCallbacks if sees_batches else KerasCallbacks)(of_keras)]
