@@ -220,7 +220,7 @@ class Easgd(ServerAlgorithm):
         return {"exchanged": update, "alpha": alpha, "optimizer": self._build_optimizer(x, place)}
 
     def _build_optimizer(self, x: Tensor, place: InitContext) -> FlatOptimizer | LookAheadSGD:
-        spec = self.options.worker_spec
+        spec = self.worker_optimizer or self.options.worker_spec
         if momentum := self.options.elastic_momentum:
             return LookAheadSGD(x, self.rate, momentum, spec.settings.get("weight_decay", 0.0))
         return spec.build(x, place.groups)

@@ -30,6 +30,7 @@ from nnlo.manager.step_setup import adapt_step
 from nnlo.model.checks import check_training_fit
 from nnlo.topology import Role, Topology
 from nnlo.training.job import Job
+from nnlo.training.keras.job import adapt_to_keras
 
 
 async def check_job_data(transport: Transport, job: Job, original: Job) -> list[str]:
@@ -132,7 +133,7 @@ class _ModelFitCheck:
     """Finds data that do not fit the model of `job`. Raises OptionsError if the model cannot be built."""
 
     def __init__(self, job: Job) -> None:
-        self._job = job
+        self._given_job = self._job = job
         self._module = build_model(job)
         self._layout, _ = make_layout(job, self._module, None)
         self._classes = None if job.classes is None else parse_classes(job.classes)
@@ -157,6 +158,7 @@ class _ModelFitCheck:
         Returns:
             What is wrong with them; empty if nothing is.
         """
+        self._job = adapt_to_keras(self._given_job, self._module, schema)
         if y is None:
             return self._try_first(ProbeBatch(x, None, schema))
         indices = np.arange(count_rows(y))

@@ -23,6 +23,7 @@ from nnlo.roles.coordinator.validation import Validator
 from nnlo.tensors.named import parameter_dtype
 from nnlo.training.config.devices import CPU
 from nnlo.training.job import Job
+from nnlo.training.keras.job import adapt_to_keras
 
 
 async def run_evaluation(
@@ -66,7 +67,7 @@ def _validate(job: Job, val_data: ValidationDataPlan, module: nn.Module | None, 
     batch = val_data.make_loader(dtype).read(0, 0)
     if batch is not None:
         sample = val_data.sample or ProbeBatch(batch.x, batch.y)
-        job = adapt_step(job, module, sample, dtype, validates=True)
+        job = adapt_step(adapt_to_keras(job, module, sample.schema), module, sample, dtype, validates=True)
         with preserve_state(module):
             check_fit(module, batch.x, batch.y, job.loss, job.metrics)
     replica = replica_of(module, device, (batch.x, batch.y) if batch else None, job.loss, job.metrics)

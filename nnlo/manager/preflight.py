@@ -21,6 +21,7 @@ from nnlo.manager.model_state import agree_on_layout
 from nnlo.manager.step_setup import agree_on_step
 from nnlo.model import GradientStep, Replica, check_amp, check_fit, check_gradient, replica_of, user_code
 from nnlo.model.checks import check_training_fit, find_unused_parameters, with_input_names
+from nnlo.model.keras.module import KerasModule, as_torch_module
 from nnlo.model.local_state import LocalState
 from nnlo.model.state import (
     has_lazy_tensors,
@@ -44,6 +45,7 @@ from nnlo.tensors.named import parameter_dtype
 from nnlo.training.checkpoint.serialize import serialize
 from nnlo.training.config.devices import CPU
 from nnlo.training.job import Job
+from nnlo.training.keras.job import adapt_to_keras
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
 
 
@@ -54,8 +56,15 @@ async def prepare_rank(transport: Transport, job: Job, device: str = CPU) -> tup
     """
     plan = await run_on_all(transport, partial(_plan_exchange, job))
     train_data = await plan_training_data(transport, job)
-    val_data = await plan_validation_data(transport, job, train_data.held_out, train_data.sample)
+    if job.validate_every == 0:
+        job = replace(job, validate_every=None)
+        val_data = None
+    else:
+        val_data = await plan_validation_data(transport, job, train_data.held_out, train_data.sample)
     module = await run_on_all(transport, partial(_build_shaped_model, job, train_data.sample, transport.rank == 0))
+    if isinstance(module, KerasModule):
+        schema = train_data.sample.schema if train_data.sample else None
+        job = await run_on_all(transport, partial(adapt_to_keras, job, module, schema, transport.rank == 0))
     val_sample = (val_data.sample or train_data.sample) if val_data else None
     job = await agree_on_step(transport, job, module, parameter_dtype(module), train_data.sample, val_sample)
     plan = replace(plan, weight_index=job.weight_index)
@@ -147,7 +156,7 @@ def _make_replica(
 def build_model(job: Job, warns: bool = False) -> nn.Module:
     """The model with its initial weights, which no other rank of this process has; `warns` of parts in eval mode."""
     seed_everything(derive_seed(job.seed, SeedPurpose.MODEL))
-    module = job.builder.build_model()
+    module = as_torch_module(job.builder.build_model())
     if not isinstance(module, nn.Module):
         raise OptionsError(f"build_model() must return a torch module, not {type(module).__name__}")
     if module in job.built_modules:

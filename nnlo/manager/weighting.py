@@ -24,6 +24,7 @@ from nnlo.model.label_weights import BALANCED, LabelForm, Weighting, balanced_cl
 from nnlo.model.weighted_loss import LabelWeightedLoss, OutputScale, apply_weighting
 from nnlo.tensors.named import parameter_dtype
 from nnlo.training.job import Job
+from nnlo.training.keras.job import adapt_to_keras
 
 #: The most elements of labels that are read at once.
 _ELEMENTS_AT_ONCE = 1 << 22
@@ -100,6 +101,7 @@ def _inspect_labels(
     batch = sample.to_batch(dtype)
     if batch.y is None:
         raise OptionsError(f"{loss.weighting.flags} is for pairs of arrays: give loss=CrossEntropyLoss(weight=...)")
+    loss = loss.with_step(adapt_to_keras(replace(job, loss=loss), module, sample.schema).loss.step)
     loss = with_input_names(loss, module, sample.feature_names)
     with add_data_hint(sample.schema):
         check_fit(module, batch.x, batch.y, loss, job.metrics)

@@ -43,6 +43,7 @@ class StepResult(NamedTuple):
         loss: The loss; None if it is that of the job's loss function for `output` and `labels`.
         weight: The batch's weight in means; None if that is its number of samples.
         numbers: The further numbers to record, by name.
+        penalty: What the model adds to the loss, such as the regularisers of Keras.
     """
 
     output: Any
@@ -50,6 +51,7 @@ class StepResult(NamedTuple):
     loss: Tensor | None = None
     weight: float | None = None
     numbers: Mapping[str, float] = {}
+    penalty: Tensor | None = None
 
 
 @dataclass(frozen=True)

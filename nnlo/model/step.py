@@ -62,7 +62,7 @@ class GradientStep:
             self.module.train()
         result = self._forward(x, y)
         if sums is not None and result.loss is None and isinstance(self.loss, WeightedLoss):
-            value, totals = self.loss.measure(result.output, result.labels, self.metrics)
+            value, totals = self.loss.measure_result(result, self.metrics)
             self._differentiate(value * scale)
             sums.add_(totals)
             return value.detach()
@@ -125,7 +125,7 @@ def evaluate(
             total_weight += weight
             accumulators.update(result.output, result.labels)
             if result.loss is None and isinstance(loss, WeightedLoss):
-                _, totals = loss.measure(result.output, result.labels, metrics)
+                _, totals = loss.measure_result(result, metrics)
                 if sums is None:
                     names = weighted_sum_names(names, 1 if isinstance(result.output, Tensor) else len(result.output))
                 sums = totals if sums is None else sums + totals

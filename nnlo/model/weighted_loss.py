@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
+from nnlo.model.batch_step import StepResult
 from nnlo.model.label_weights import LabelForm, Weighting
 from nnlo.model.labels import Tensors, first_tensor, pair_outputs
 from nnlo.model.losses import Loss
@@ -47,6 +48,14 @@ class WeightedLoss(Loss, ABC):
 
     def sum_names(self, metric_names: tuple[str, ...]) -> tuple[str, ...]:
         return weighted_sum_names(metric_names, self._outputs)
+
+    def measure_result(self, result: StepResult, metrics: Sequence[Metric]) -> tuple[Tensor, Tensor]:
+        """`measure` for what a step has computed, with its penalty."""
+        value, sums = self.measure(result.output, result.labels, metrics)
+        if result.penalty is None:
+            return value, sums
+        sums[0] += result.penalty.detach() * sums[len(sums) // 2]
+        return value + result.penalty, sums
 
     @abstractmethod
     def plain_labels(self, output: Tensors, target: Tensors) -> Tensors:

@@ -42,7 +42,7 @@ class Algo:
         step: A function of (model, batch) in place of `loss(model(x), y)`. It returns the loss, or a dict with "loss",
             further numbers to record and, optionally, "samples", the batch's weight in means.
         validation_step: The same for validation; by default, that of training is used.
-        validate_every: Also validates after every so many batches, not only at the ends of epochs.
+        validate_every: Also validates after every so many batches, not only at the ends of epochs; 0 for never.
         clip_norm: Limits the norm of the gradient that the optimizer gets.
         clip_value: Limits each of its elements.
         amp: The workers' mixed precision, "bf16" or "fp16".

@@ -19,6 +19,7 @@ from nnlo.comm.base import Task, Transport, Waitable
 from nnlo.data.loader import Batch, BatchLoader, GeneratorLoader
 from nnlo.logs import LOG
 from nnlo.model import Loss, Metric, Replica, evaluate
+from nnlo.model.keras.module import KerasModule
 from nnlo.model.metrics import DatasetMetric
 from nnlo.model.state import preserve_state
 from nnlo.roles.context import RankContext
@@ -169,6 +170,8 @@ class Snapshot:
     def copy_from(self, arena: Arena) -> None:
         """Copy weights and buffers from an arena into the module."""
         self._flat.load(arena.vector if self.average is None else self.average, arena.buffers, arena.counters)
+        if isinstance(self.module, KerasModule):
+            self.module.enforce_constraints()
 
     def state_dict(self) -> dict[str, Tensor]:
         counters = torch.zeros(self._num_counters, dtype=torch.int64)

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from nnlo.errors import OptionsError
+from nnlo.model.keras.backend import is_keras_class
 from nnlo.model.user_code import load_object, user_code
 from nnlo.options import Options, option
 from nnlo.training.callbacks import Callback
@@ -53,7 +54,7 @@ def load_callback(spec: str) -> Callback:
     """An instance of the class that 'package.module:Class' or 'file.py:Class' names. Raises OptionsError."""
     flag = f"--callback {spec}"
     kind = load_object(spec, flag, "Class", fits=lambda value: isinstance(value, type))
-    if not issubclass(kind, Callback):
+    if not (issubclass(kind, Callback) or is_keras_class(kind, "Callback")):
         raise OptionsError(f"{flag}: {kind.__name__} is not a callback: make it a subclass of nnlo.Callback")
     with user_code(flag):
         callback: Callback = kind()

@@ -23,7 +23,9 @@ class ModelArguments(Options):
     """Model"""
 
     model: str = option(
-        "mnist", help=f"a ready-made model ({', '.join(ready_made())}) or a .py file that defines get_model()"
+        "mnist",
+        help=f"a ready-made model ({', '.join(ready_made())}), a .py file that defines get_model(), or a Keras model "
+        "as .json or .keras",
     )
     model_params: dict[str, Any] = option(
         {}, help="arguments for the model's get_model(), as key=value,key=value or a JSON object", metavar="K=V,..."
@@ -97,7 +99,10 @@ class TrainingArguments(Options):
         at_least=1,
     )
     validate_every: int | None = option(
-        None, help="also validate after every N batches, not only at the end of each epoch", metavar="N", at_least=1
+        None,
+        help="also validate after every N batches, not only at the end of each epoch; 0 turns validation off",
+        metavar="N",
+        at_least=0,
     )
     early_stopping: str | None = option(
         None,

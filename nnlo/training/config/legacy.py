@@ -12,7 +12,9 @@ from nnlo.options import Options, option
 class LegacyArguments(Options):
     """Compatibility with NNLO"""
 
-    backend: str = option("torch", help="the deep learning framework", choices=lambda: ("torch",))
+    backend: str = option(
+        "torch", help="has no effect: the model tells its framework", choices=lambda: ("torch", "keras")
+    )
     thread_validation: bool = option(True, help="validate in the background during training; this cannot be turned off")
 
     def check(self) -> None:

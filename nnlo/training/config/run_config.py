@@ -11,6 +11,7 @@ from typing import Any
 from nnlo.data.fold import Fold
 from nnlo.data.partition import parse_classes
 from nnlo.errors import OptionsError
+from nnlo.model.keras.backend import is_keras
 from nnlo.optim import Schedule
 from nnlo.optim.schedules import SchedulerFunction
 from nnlo.options import build_options
@@ -23,6 +24,7 @@ from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.weights import WeightsArguments
 from nnlo.training.io.export import resolve_export_formats
+from nnlo.training.keras.callbacks import wrap_keras_callbacks
 from nnlo.training.profiling.session import MonitoringArguments
 from nnlo.training.replay import ReplayArguments
 from nnlo.training.stopping import StoppingRule, make_stopping_rules
@@ -106,7 +108,7 @@ class RunConfig:
         if overrides.get("classes") is not None:
             parse_classes(overrides["classes"])
         callbacks = overrides.pop("callbacks", ())
-        if isinstance(callbacks, Callback):
+        if isinstance(callbacks, Callback) or is_keras(callbacks, "Callback"):
             raise OptionsError(f"callbacks must be a list: give [{type(callbacks).__name__}()]")
         verbose = overrides.pop("verbose", False)  # the flag of this name sets the log level instead
         scheduler = overrides.pop("scheduler", None)
@@ -139,7 +141,7 @@ class RunConfig:
             ema=schedule_options.ema,
             rules=tuple(rules),
             exports=exports,
-            callbacks=tuple(callbacks),
+            callbacks=tuple(wrap_keras_callbacks(callbacks)),
             verbose=verbose,
             delay=delay,
             arguments=arguments,

@@ -16,7 +16,9 @@ class WeightsArguments(Options):
     """Weights"""
 
     weights: Path | None = option(
-        None, help="start from the weights in this file: .safetensors, or a state_dict as .pt", metavar="FILE"
+        None,
+        help="start from the weights in this file: .safetensors, a state_dict as .pt, or Keras' .h5 or .keras",
+        metavar="FILE",
     )
     evaluate: Path | None = option(
         None,

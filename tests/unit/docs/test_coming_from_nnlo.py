@@ -53,7 +53,7 @@ def test_its_flags_are_taken(folder: Path, capsys: pytest.CaptureFixture[str]) -
 @pytest.mark.parametrize(
     ("flags", "said"),
     [
-        (["--backend", "keras"], "--backend: unknown value 'keras': choose one of torch"),
+        (["--backend", "jax"], "--backend: unknown value 'jax': choose one of torch, keras"),
         (["--no-thread-validation"], "--no-thread-validation: validation always runs beside the training: drop it"),
     ],
 )

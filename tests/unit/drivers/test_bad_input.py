@@ -88,7 +88,7 @@ def refused(folder: Path, capsys: pytest.CaptureFixture[str]) -> Driver:
         ("--sync-every 0", ["--sync-every must be at least 1, not 0"]),
         ("--sync-every -1", ["--sync-every must be at least 1, not -1"]),
         ("--local-lr 0.1", ["--local-lr", "--sync-every 2"]),
-        ("--validate-every 0", ["--validate-every must be at least 1, not 0"]),
+        ("--validate-every -1", ["--validate-every must be at least 0, not -1"]),
         ("--shuffle-buffer 0", ["--shuffle-buffer must be at least 1, not 0"]),
         ("--seed -1", ["--seed must be at least 0, not -1"]),
         ("--lr -1", ["--lr must be at least 0"]),
