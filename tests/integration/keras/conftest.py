@@ -1,0 +1,10 @@
+import pytest
+
+from nnlo.model.keras.backend import select_backend
+
+select_backend()
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
