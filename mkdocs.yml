@@ -43,6 +43,7 @@ nav:
   - Tutorial: tutorial.md
   - How to:
       - Bring your PyTorch code: howto/pytorch.md
+      - Bring your Keras model: howto/keras.md
       - Your data: howto/data.md
       - Your model: howto/model.md
       - Choose a mode: howto/modes.md
