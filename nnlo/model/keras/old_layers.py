@@ -103,6 +103,8 @@ def _upgrade_value(keras: Any, key: str, value: Any) -> Any:
 def _upgrade_object(keras: Any, key: str, value: Config) -> Any:
     if value.get("class_name") == "__tuple__":
         return _as_tuples(value)
+    if value.get("type") == "ndarray":
+        return value["value"]
     if "class_name" in value:
         settings = {name: item for name, item in value["config"].items() if name != "dtype"}
         return {"class_name": value["class_name"], "config": settings}

@@ -8,7 +8,6 @@ from typing import Any
 from nnlo.errors import OptionsError, describe_error
 from nnlo.model.keras.old_layers import Config, rename_class, upgrade_config
 
-_MODELS = ("Sequential", "Model", "Functional")
 #: The settings in which a layer holds other layers.
 _INNER_LAYERS = ("layer", "backward_layer", "cell", "cells")
 _MERGE_MODES = {"sum": "Add", "mul": "Multiply", "ave": "Average", "max": "Maximum"}
@@ -46,7 +45,7 @@ class OldModelReader:
         kind = entry["class_name"]
         if kind == "Sequential":
             return self._read_sequential(entry["config"])
-        if kind in _MODELS:
+        if "input_layers" in entry["config"]:
             return self._read_graph(entry["config"])
         config = dict(entry["config"])
         name = config.get("name", kind)
@@ -79,6 +78,8 @@ class OldModelReader:
         cls = getattr(layers, rename_class(kind), None)
         if not isinstance(cls, type):
             raise unknown_class_error(kind, f"layer '{name}': ")
+        if isinstance(config.get("activation"), dict) and hasattr(layers, config["activation"]["class_name"]):
+            config["activation"] = self.read(config["activation"])
         inner = {key: config.pop(key) for key in _INNER_LAYERS if config.get(key)}
         arguments = upgrade_config(self._keras, cls, config)
         for key, value in inner.items():
@@ -103,7 +104,7 @@ class OldModelReader:
             return self._read_input(_layers_of(config)[0])
         shape = config.get("batch_input_shape") or config.get("batch_shape")
         if shape is None:
-            return self._read_input(config["layer"]) if entry["class_name"] == "Bidirectional" else None
+            return self._read_input(config["layer"]) if "layer" in config else None
         is_input = entry["class_name"] == "InputLayer"
         dtype = config.get("input_dtype") or (config.get("dtype") if is_input else None)
         shape = shape["items"] if isinstance(shape, dict) else shape
@@ -136,10 +137,8 @@ class OldModelReader:
                 outputs[name, 0] = [self._read_input(entry)]
                 continue
             layer = self.read(entry)
-            if entry["class_name"] in _MODELS and (name, 0) not in used:  # its node 0 was its own graph
-                pending += [(name, node, layer, call) for node, call in enumerate(entry["inbound_nodes"], 1)]
-            else:
-                pending += [(name, node, layer, call) for node, call in enumerate(entry["inbound_nodes"])]
+            first = int(isinstance(layer, self._keras.Model) and (name, 0) not in used)  # node 0 was its own graph
+            pending += [(name, node, layer, call) for node, call in enumerate(entry["inbound_nodes"], first)]
         while pending:
             ready = next((item for item in pending if _has_inputs(item[3], outputs)), None)
             if ready is None:
@@ -148,7 +147,10 @@ class OldModelReader:
             name, node, layer, call = ready
             keywords = next((reference[3] for reference in _find_references(call) if len(reference) > 3), {})
             keywords = {key: _resolve(value, outputs) for key, value in keywords.items() if value is not None}
-            outputs[name, node] = self._keras.tree.flatten(layer(_single(_resolve(call, outputs)), **keywords))
+            x = _single(_resolve(call, outputs))
+            if isinstance(x, list) and isinstance(layer, (self._keras.layers.RNN, self._keras.layers.Bidirectional)):
+                x, *keywords["initial_state"] = x
+            outputs[name, node] = self._keras.tree.flatten(layer(x, **keywords))
         inputs, results = (_single(_resolve(config[key], outputs)) for key in ("input_layers", "output_layers"))
         return self._keras.Model(inputs, results, name=_valid_name(config.get("name", "model")))
 

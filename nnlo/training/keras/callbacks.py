@@ -133,6 +133,8 @@ class KerasCallbacks(Callback):
         return {alias: value for key, value in selected.items() for alias in _list_names(key)}
 
     def _call(self, hook: str, *arguments: Any) -> None:
+        if self._final_state is not None and hook != "on_train_end":
+            return  # for Keras, the training is over
         manager = self.manager
         module = manager.model
         self._optimizer.learning_rate = float(manager.optimizer.param_groups[0].get("lr", math.nan))

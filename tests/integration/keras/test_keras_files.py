@@ -105,6 +105,25 @@ def test_an_old_gru_keeps_its_gates_also_when_it_is_saved():
     torch.testing.assert_close(keras.saving.load_model("m.keras")(x), state)
 
 
+def test_states_and_keywords_of_calls_in_keras_2():
+    leaky = layer("LeakyReLU", "k", alpha=0.1)
+    entries = [
+        layer("InputLayer", "i", batch_input_shape=[None, 3, 4], dtype="float32", ragged=False),
+        layer("LSTM", "e", [["i", 0, 0, {}]], units=2, return_state=True),
+        layer("LSTM", "d", [["i", 0, 0, {}], ["e", 0, 1, {}], ["e", 0, 2, {}]], units=2, return_sequences=True),
+        layer("MultiHeadAttention", "a", [["d", 0, 0, {"value": ["i", 0, 0]}]], num_heads=2, key_dim=2,
+              attention_axes=[1], query_shape=[None, 3, 2], value_shape=[None, 3, 4], output_shape=None),
+        layer("LayerNormalization", "n", [["a", 0, 0, {}]], axis=[2]),
+        layer("Dense", "f", [["n", 0, 0, {}]], units=2, activation=leaky),
+        layer("ReLU", "r", [["f", 0, 0, {}]], max_value={"type": "ndarray", "value": 6.0}),
+    ]  # fmt: skip
+    model = build(graph("m", entries, [["i", 0, 0]], [["r", 0, 0]]))
+    x = torch.randn(2, 3, 4)
+    e, d, a, n, f, r = map(model.get_layer, "edanfr")
+    torch.testing.assert_close(model(x), r(f(n(a(d(x, initial_state=e(x)[1:]), x)))))
+    assert (f.activation.negative_slope, r.max_value) == (0.1, 6.0)
+
+
 def test_wrappers_of_keras_2_train():
     lstm = layer("LSTM", "l", units=2, return_sequences=True, recurrent_activation="hard_sigmoid", time_major=False)
     entries = [
