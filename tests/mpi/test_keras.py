@@ -32,7 +32,8 @@ def test_a_team_trains_it_to_a_target(tmp_path, env):
 
 
 def test_a_search_with_folds_goes_on(tmp_path, env):
-    line = ["OptimizationDriver", *MODEL, *["--block-size", "2", "--n-fold", "2", "--epochs", "1", "--checkpoint", "saved"]]
+    flags = "--block-size 2 --n-fold 2 --epochs 1 --checkpoint saved"
+    line = ["OptimizationDriver", *MODEL, *flags.split()]
     for trials, more in ((1, []), (2, ["--opt-restore"])):
         result = launch(3, [*line, "--num-iterations", str(trials), *more], cwd=tmp_path, env=env, timeout=150)
         assert result.code == 0 and f"best of {trials} trial" in result.stdout, result
