@@ -110,7 +110,7 @@ class KerasModule(nn.Module):
         kind = inspect.Parameter.POSITIONAL_OR_KEYWORD
         forward.__signature__ = inspect.Signature([inspect.Parameter(name, kind) for name in self._input_names])
         vars(self)["forward"] = forward
-        self.register_parameter(_UNBUILT, nn.UninitializedParameter())
+        self.register_parameter(_UNBUILT, nn.UninitializedParameter())  # type: ignore[arg-type]
         is_graph = hasattr(getattr(model, "_functional", model), "_inputs_struct")
         if is_graph or all(layer.built for layer in model._flatten_layers()) or (model.built and model._called):
             self._shared.find_variables()
@@ -205,7 +205,7 @@ class KerasModule(nn.Module):
         self._register_tensors()
 
     def _save_to_state_dict(self, destination: dict[str, Any], prefix: str, keep_vars: bool) -> None:
-        super()._save_to_state_dict(destination, prefix, keep_vars or not self.is_built)  # type: ignore[no-untyped-call]
+        super()._save_to_state_dict(destination, prefix, keep_vars or not self.is_built)
 
     def _load_from_state_dict(self, *arguments: Any, **keywords: Any) -> None:
         if self.is_built:

@@ -48,7 +48,7 @@ class OldModelReader:
         if "input_layers" in entry["config"]:
             return self._read_graph(entry["config"])
         config = dict(entry["config"])
-        name = config.get("name", kind)
+        name = str(config.get("name", kind))
         if "name" in config:
             config["name"] = _valid_name(name)
         try:
@@ -145,7 +145,7 @@ class OldModelReader:
                 raise OptionsError(f"layer '{pending[0][0]}' has an input that no layer gives: export the model again")
             pending = [item for item in pending if item is not ready]
             name, node, layer, call = ready
-            keywords = next((reference[3] for reference in _find_references(call) if len(reference) > 3), {})
+            keywords: Config = next((reference[3] for reference in _find_references(call) if len(reference) > 3), {})
             keywords = {key: _resolve(value, outputs) for key, value in keywords.items() if value is not None}
             x = _single(_resolve(call, outputs))
             if isinstance(x, list) and isinstance(layer, (self._keras.layers.RNN, self._keras.layers.Bidirectional)):
