@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from numbers import Integral, Real
-from typing import Any
+from typing import Any, TypeVar
 
 from nnlo.errors import OptionsError
+
+_T = TypeVar("_T")
 
 
 def whole(model: str, name: str, value: Any, least: int, most: int | None = None) -> int:
@@ -30,6 +33,20 @@ def yes_or_no(model: str, name: str, value: Any) -> bool:
     if not isinstance(value, bool):
         raise OptionsError(f"model '{model}': {name} is {value}, give true or false")
     return value
+
+
+def positive(model: str, name: str, value: Any) -> float:
+    """`value` as a float above 0. Raises OptionsError, naming the model and the parameter."""
+    if isinstance(value, bool) or not isinstance(value, Real) or not 0 < float(value) < math.inf:
+        raise OptionsError(f"model '{model}': {name} is {value}, give a number above 0")
+    return float(value)
+
+
+def one_of(model: str, name: str, value: Any, choices: Mapping[str, _T]) -> _T:
+    """The choice that `value` names. Raises OptionsError, naming the model and the parameter."""
+    if not isinstance(value, str) or value not in choices:
+        raise OptionsError(f"model '{model}': {name} is {value}, give {' or '.join(choices)}")
+    return choices[value]
 
 
 def _is_between(value: float, least: float, most: float | None) -> bool:

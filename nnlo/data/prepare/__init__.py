@@ -9,14 +9,15 @@ To add a data set, write a module with its `load` function and register it below
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
-from nnlo.data.prepare import cifar10, digits, mnist
+from nnlo.data.prepare import cifar10, cifar100, digits, fashion_mnist, imagenet, mnist, showers
 from nnlo.data.prepare.base import Prepared, Preparer
 from nnlo.data.prepare.home import data_home, listed_files, prepared
 from nnlo.data.prepare.writer import Images, Samples, Split, write_data_set
 from nnlo.errors import DataError, OptionsError
-from nnlo.options import expand_user
+from nnlo.options import expand_user, flag_of
 from nnlo.registry import Registry
 
 __all__ = [
@@ -38,6 +39,13 @@ preparers.register("mnist", Preparer(mnist.load, pieces=(24, 4), suits={"batch":
 preparers.register(
     "cifar10", Preparer(cifar10.load, pieces=(25, 5), suits={"batch": 100, "epochs": 20}, model="cifar10")
 )
+preparers.register("fashion-mnist", Preparer(fashion_mnist.load, (24, 4), {"batch": 100, "epochs": 10}, "lenet"))
+preparers.register("cifar100", Preparer(cifar100.load, (25, 5), {"batch": 100, "epochs": 20}, "lenet"))
+preparers.register("imagenet32", Preparer(partial(imagenet.load, 32), (10, 1), {"batch": 64, "epochs": 15}, "lenet"))
+preparers.register("imagenet64", Preparer(partial(imagenet.load, 64), (10, 1), {"batch": 64, "epochs": 15}, "lenet"))
+preparers.register(
+    "showers", Preparer(showers.load, (4, 1), {}, "gan3d", at_hand=True, settings=("size", "samples"), alias="3d")
+)
 
 
 def ready(names: Sequence[str]) -> str | None:
@@ -54,6 +62,7 @@ def prepare(
     train_pieces: int | None = None,
     test_pieces: int | None = None,
     overwrite: bool = False,
+    **settings: int,
 ) -> Prepared:
     """Write a data set as HDF5 files with their lists, unless it is complete already.
 
@@ -64,20 +73,29 @@ def prepare(
         train_pieces: The number of files for the training samples; the default depends on the data set.
         test_pieces: The same for the test samples.
         overwrite: Whether to replace a complete data set.
+        **settings: What only some data sets have: the `size` of showers, and the number of `samples` to train on.
 
     Returns:
         The data set on disk.
 
     Raises:
-        OptionsError: For an unknown name or impossible numbers of files.
+        OptionsError: For an unknown name, impossible numbers of files, or settings that would have no effect.
         DataError: If source files cannot be used, or the folder cannot be written.
     """
     name = preparers.canonical(name)
     folder = data_home() if dest is None else expand_user(dest).absolute()
-    if not overwrite and prepared(name, folder) is not None:
-        return _check_piece_counts(_describe_data_set(name, folder), train_pieces, test_pieces)
     preparer = preparers[name]
-    split = preparer.load(None if source is None else expand_user(source))
+    is_kept = not overwrite and prepared(name, folder) is not None
+    for setting, value in settings.items():
+        if setting not in preparer.settings:
+            raise OptionsError(f"{flag_of(setting)} is not read by '{name}': drop it")
+        if is_kept:
+            raise OptionsError(
+                f"{flag_of(setting)} {value}: {name} is in {folder} already: give --overwrite, or --dest"
+            )
+    if is_kept:
+        return _check_piece_counts(_describe_data_set(name, folder), train_pieces, test_pieces)
+    split = preparer.load(None if source is None else expand_user(source), **settings)
     counts = zip((train_pieces, test_pieces), preparer.pieces, strict=True)
     train, test = (default if count is None else count for count, default in counts)
     write_data_set(name, folder, split, (train, test), overwrite=overwrite)

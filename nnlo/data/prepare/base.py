@@ -17,18 +17,22 @@ class Preparer:
     """How one data set is made.
 
     Attributes:
-        load: Returns its samples, given the user's folder of downloaded files or None.
+        load: Returns its samples, given the user's folder of downloaded files or None, and any `settings`.
         pieces: The default numbers of files for the training and the test samples.
         suits: Defaults for training options, by name, that suit a data set of this size.
         model: A ready-made model that takes its samples.
         at_hand: Whether it can be made without source files and without a download.
+        settings: The options of GetData that only this data set reads.
+        alias: GetData also writes its lists as train_ALIAS.list and test_ALIAS.list, by default in the current folder.
     """
 
-    load: Callable[[Path | None], Split]
+    load: Callable[..., Split]
     pieces: tuple[int, int]
     suits: Mapping[str, int]
     model: str = "mnist"
     at_hand: bool = False
+    settings: tuple[str, ...] = ()
+    alias: str = ""
 
 
 @dataclass(frozen=True)

@@ -11,6 +11,8 @@ import math
 import sys
 import tempfile
 import zlib
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +23,8 @@ from nnlo.data.prepare.base import import_pooch
 from nnlo.data.prepare.writer import Images, Split
 from nnlo.errors import DataError
 
+SIDE = 28
+CLASSES = 10
 UNSIGNED_BYTES = 0x08
 # Hashes of the decompressed content, since each mirror compresses the files differently.
 SHA256 = {
@@ -60,59 +64,83 @@ def parse_idx(content: bytes, path: Path) -> NDArray[np.uint8]:
 
 
 def load(source: Path | None = None) -> Split:
-    """The training and test samples, each of shape (28, 28, 1), from the folder `source`, or downloaded if it is None.
+    """The training and test samples; see `IdxFiles.load`."""
+    return IdxFiles("MNIST", MIRRORS, _require_digits).load(source)
 
-    Raises DataError for files that are missing, damaged or not MNIST's, OptionsError where fetching needs pooch.
+
+def _require_digits(content: bytes, path: Path, name: str) -> None:
+    if (digest := hashlib.sha256(content).hexdigest()) != SHA256[name]:
+        raise DataError(f"{path}: not MNIST's (sha256 of the content is {digest}): other data sets use the same names")
+
+
+@dataclass(frozen=True)
+class IdxFiles:
+    """A data set in four files with the names and the format of MNIST's.
+
+    Attributes:
+        title: What messages call it.
+        mirrors: The addresses of folders with its files.
+        verify: Gets the content, path and name of a file, and raises DataError if it is of another data set.
+        md5: The checksums of downloads, by name.
     """
-    if source is not None:
-        return _read_folder(source)
-    with tempfile.TemporaryDirectory(prefix="nnlo-mnist-") as scratch:
-        _download(Path(scratch))
-        return _read_folder(Path(scratch))
 
+    title: str
+    mirrors: Sequence[str]
+    verify: Callable[[bytes, Path, str], None]
+    md5: Mapping[str, str] = field(default_factory=dict)
 
-def _read_folder(folder: Path) -> Split:
-    paths = {name: _find_file(folder, name) for name in SHA256}
-    if missing := [f"{name}.gz" for name, path in paths.items() if path is None]:
-        raise DataError(f"--source {folder}: no {', '.join(missing)} there: name the folder of MNIST's four files")
-    arrays = [_read_verified(path, name) for name, path in paths.items() if path is not None]
-    pairs = (arrays[0], arrays[1]), (arrays[2], arrays[3])
-    return Split(*(Images(images[..., np.newaxis], labels, classes=10) for images, labels in pairs))
+    def load(self, source: Path | None) -> Split:
+        """The training and test samples, each (28, 28, 1), from the folder `source`, or downloaded if it is None.
+
+        Raises DataError for files that are missing, damaged or of another data set, OptionsError without pooch.
+        """
+        if source is not None:
+            return self._read_folder(source)
+        pooch = import_pooch(self.title, "its files")
+        with tempfile.TemporaryDirectory(prefix="nnlo-mnist-") as scratch:
+            for name in SHA256:
+                self._download_file(pooch, Path(scratch), name)
+            return self._read_folder(Path(scratch))
+
+    def _read_folder(self, folder: Path) -> Split:
+        paths = {name: _find_file(folder, name) for name in SHA256}
+        if missing := [f"{name}.gz" for name, path in paths.items() if path is None]:
+            raise DataError(
+                f"--source {folder}: no {', '.join(missing)} there: name the folder of {self.title}'s four files"
+            )
+        arrays = [self._read_verified(path, name) for name, path in paths.items() if path is not None]
+        pairs = (arrays[0], arrays[1]), (arrays[2], arrays[3])
+        for images, labels in pairs:
+            if labels.ndim != 1 or images.shape != (len(labels), SIDE, SIDE) or (labels >= CLASSES).any():
+                raise DataError(
+                    f"--source {folder}: images {images.shape} with labels {labels.shape} up to "
+                    f"{labels.max(initial=0)} are not {self.title}'s: download it again"
+                )
+        return Split(*(Images(images[..., np.newaxis], labels, CLASSES) for images, labels in pairs))
+
+    def _read_verified(self, path: Path, name: str) -> NDArray[Any]:
+        """The array in `path`, whose content must be that of the file `name`. Raises DataError."""
+        content = read_decompressed(path)
+        array = parse_idx(content, path)
+        self.verify(content, path, name)
+        return array
+
+    def _download_file(self, pooch: Any, folder: Path, name: str) -> None:
+        """Download a file from the first mirror that delivers it intact. Raises DataError when every mirror fails."""
+        file = f"{name}.gz"
+        checksum = f"md5:{self.md5[name]}" if self.md5 else None
+        failures = []
+        for mirror in self.mirrors:
+            try:
+                pooch.retrieve(mirror + file, checksum, file, folder, progressbar=sys.stderr.isatty())
+                self._read_verified(folder / file, name)
+                return
+            except (OSError, ValueError, DataError) as error:
+                (folder / file).unlink(missing_ok=True)
+                failures.append(f"{mirror} {type(error).__name__}")
+        raise DataError(f"cannot fetch {file} ({'; '.join(failures)}): download it yourself and use --source")
 
 
 def _find_file(folder: Path, name: str) -> Path | None:
     """The file `name` in `folder`, compressed or not; None if it is missing."""
     return next((path for path in (folder / f"{name}.gz", folder / name) if path.is_file()), None)
-
-
-def _read_verified(path: Path, name: str) -> NDArray[Any]:
-    """The array in `path`, whose content must be that of MNIST's file `name`. Raises DataError."""
-    content = read_decompressed(path)
-    array = parse_idx(content, path)
-    if (digest := hashlib.sha256(content).hexdigest()) != SHA256[name]:
-        raise DataError(f"{path}: not MNIST's (sha256 of the content is {digest}): other data sets use the same names")
-    return array
-
-
-def _download(folder: Path) -> None:
-    """Download the four files into `folder`, each from the first mirror that delivers it intact.
-
-    Raises OptionsError without pooch, DataError when every mirror fails.
-    """
-    pooch = import_pooch("MNIST", "its files")
-    for name in SHA256:
-        _download_file(pooch, folder, name)
-
-
-def _download_file(pooch: Any, folder: Path, name: str) -> None:
-    file = f"{name}.gz"
-    failures = []
-    for mirror in MIRRORS:
-        try:
-            pooch.retrieve(mirror + file, None, file, folder, progressbar=sys.stderr.isatty())
-            _read_verified(folder / file, name)
-            return
-        except (OSError, ValueError, DataError) as error:
-            (folder / file).unlink(missing_ok=True)
-            failures.append(f"{mirror} {type(error).__name__}")
-    raise DataError(f"cannot fetch {file} ({'; '.join(failures)}): download it yourself and use --source")

@@ -27,6 +27,8 @@ from nnlo.data.prepare.home import list_paths, prepared
 from nnlo.errors import DataError, OptionsError
 
 _PIECE_NAME = re.compile(r"(train|test)_\d{3,}\.h5")
+#: The most samples that are converted at a time.
+_BLOCK_SAMPLES = 1024
 
 
 class Samples(Protocol):
@@ -70,9 +72,13 @@ class Images:
 
 @dataclass(frozen=True)
 class ConcatenatedSamples:
-    """Several parts with samples of the same form, concatenated without copying all of them at once."""
+    """Several parts with samples of the same form, concatenated without copying all of them at once.
+
+    `class_names`, if any, are written to every piece as the dataset of that name.
+    """
 
     parts: tuple[Samples, ...]
+    class_names: tuple[str, ...] = ()
 
     def __len__(self) -> int:
         return sum(len(part) for part in self.parts)
@@ -120,17 +126,21 @@ def write_part(name: str, part: str, scratch: Path, samples: Samples, count: int
     bounds = [len(samples) * i // count for i in range(count + 1)]
     names = [f"{part}_{i:03d}.h5" for i in range(count)]
     for piece, (start, stop) in zip(names, itertools.pairwise(bounds), strict=True):
-        _write_piece(scratch / piece, samples.arrays(start, stop))
+        _write_piece(scratch / piece, samples, start, stop)
     list_path = scratch / f"{part}_{name}.list"
     list_path.write_text("".join(f"{name}/{piece}\n" for piece in names), encoding="utf-8")
     _sync_to_disk(list_path)
 
 
-def _write_piece(path: Path, arrays: Mapping[str, NDArray[Any]]) -> None:
-    """Write one HDF5 file with an uncompressed dataset for each array."""
+def _write_piece(path: Path, samples: Samples, start: int, stop: int) -> None:
+    """Write samples [start, stop) to one HDF5 file, with an uncompressed dataset for each of their arrays."""
     with h5py.File(path, "w", locking=False) as file:
-        for key, array in arrays.items():
-            file.create_dataset(key, data=array)
+        for first in range(start, stop, _BLOCK_SAMPLES):
+            for key, array in samples.arrays(first, min(first + _BLOCK_SAMPLES, stop)).items():
+                dataset = file.require_dataset(key, (stop - start, *array.shape[1:]), array.dtype)
+                dataset[first - start : first - start + len(array)] = array
+        if names := getattr(samples, "class_names", ()):
+            file.create_dataset("class_names", data=names, dtype=h5py.string_dtype())
     _sync_to_disk(path)
 
 

@@ -40,7 +40,7 @@ def manager(*argv: str) -> Any:
         (["--copy-command", "cp {} {}"], ["--copy-command needs --cache-data"]),
         (["--cache-data", "c", "--copy-command", "cp {}"], ["--copy-command 'cp {}' must have two {}"]),
         (["--data", "digits"], ["--data digits has files of its own: drop it, or --train-data"]),
-        (["--data", "letters"], ["--data: unknown value 'letters': choose one of cifar10, digits, mnist"]),
+        (["--data", "letters"], ["--data: unknown value 'letters': choose one of cifar10, cifar100, digits, "]),
         (["--cache-data", "file"], ["--cache-data", "/file: cannot write there"]),
     ],
 )
