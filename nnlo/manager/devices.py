@@ -13,6 +13,7 @@ import torch
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.errors import OptionsError
+from nnlo.logs import LOG
 from nnlo.training.config.devices import AUTO, CPU, DeviceArguments
 
 
@@ -54,6 +55,11 @@ async def assign_devices(
     )
     devices = await all_gather_object(transport, own_device)
     return DeviceAssignment(devices, describe_devices(visible_by_rank, devices))
+
+
+def warn_of_unused_master_gpu(options: DeviceArguments, assignment: DeviceAssignment) -> None:
+    if options.master_gpu and not assignment.description:
+        LOG.warning("--master-gpu: there is no GPU, so validation runs on the CPU, like the training")
 
 
 def choose_devices(

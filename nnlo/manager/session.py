@@ -20,7 +20,14 @@ from nnlo.logs import LOG
 from nnlo.manager.check_data import check_job_data
 from nnlo.manager.coordinator import Reporting, RunState, run_coordinator
 from nnlo.manager.data_cache import CachedFiles
-from nnlo.manager.devices import DeviceAssignment, VisibleDevices, assign_devices, choose_devices, describe_devices
+from nnlo.manager.devices import (
+    DeviceAssignment,
+    VisibleDevices,
+    assign_devices,
+    choose_devices,
+    describe_devices,
+    warn_of_unused_master_gpu,
+)
 from nnlo.manager.evaluate import measure_worker, run_evaluation
 from nnlo.manager.model_state import collect_local_state
 from nnlo.manager.outputs import prepare_exports
@@ -253,6 +260,7 @@ class Session:
         LOG.info("exchange: %s", context.plan)
         if assignment.description:
             LOG.info("GPUs: %s", assignment.description)
+        warn_of_unused_master_gpu(self.config.devices, assignment)
 
     def _begin_history(
         self,

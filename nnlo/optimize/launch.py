@@ -13,7 +13,7 @@ from nnlo.comm.mpi.world import MpiWorld
 from nnlo.data.fold import Fold
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager
-from nnlo.manager.devices import DeviceAssignment, assign_devices
+from nnlo.manager.devices import DeviceAssignment, assign_devices, warn_of_unused_master_gpu
 from nnlo.optimize.block import TrialTrainer
 from nnlo.optimize.cross_validation import FoldTrainer, fold_group_of
 from nnlo.optimize.plan import SearchPlan, run_search
@@ -65,6 +65,8 @@ def assign_device(comm: Any, blocks: Blocks, options: DeviceArguments) -> dict[s
     MpiWorld(comm).run(main)
     if comm.rank == 0 and assignments[0].description:
         LOG.info("GPUs: %s", assignments[0].description)
+    if comm.rank == 0:
+        warn_of_unused_master_gpu(options, assignments[0])
     device = assignments[0].devices[comm.rank]
     return {"device": device, "max_gpus": None, "master_gpu": device != CPU and comm.rank in masters}
 

@@ -24,7 +24,7 @@ class DeviceArguments(Options):
         metavar="DEVICE",
     )
     max_gpus: int | None = option(None, help="GPUs to use on each host (default all)", metavar="N", at_least=1)
-    master_gpu: bool = option(False, help="let rank 0 validate on a GPU as well")
+    master_gpu: bool = option(False, help="let rank 0 validate on a GPU as well, if the job has any")
 
     def check(self) -> None:
         if not _DEVICE.fullmatch(self.device):
@@ -38,7 +38,7 @@ class DeviceArguments(Options):
     @property
     def requires_gpu(self) -> bool:
         """Whether GPUs are required."""
-        return self.device not in (AUTO, CPU) or self.max_gpus is not None or self.master_gpu
+        return self.device not in (AUTO, CPU) or self.max_gpus is not None
 
     @property
     def gpu_index(self) -> int | None:

@@ -7,12 +7,16 @@ from dataclasses import dataclass
 from nnlo.errors import OptionsError
 from nnlo.options import Options, option
 
+#: The --loss of NNLO's command lines for a model whose step computes its own.
+DUMMY_LOSS = "dummy"
+
 
 @dataclass(frozen=True, kw_only=True)
 class LegacyArguments(Options):
     """Compatibility with NNLO"""
 
     backend: str = option("torch", help="the deep learning framework", choices=lambda: ("torch",))
+    tf: bool = option(False, help="has no effect: every model runs on torch")
     thread_validation: bool = option(True, help="validate in the background during training; this cannot be turned off")
 
     def check(self) -> None:
