@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.cli.command import Command
+from nnlo.cli.model_params import read_model_params
 from nnlo.cli.resolve import Values, choose_dataset, resolve_layers
 from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport, World
@@ -67,11 +68,14 @@ def _prepare(command_line: Command, user_options: Values, rank: int) -> tuple[Pr
     layers = resolve_layers(command_line, source, {}, user_options)
     data = build_options(DataArguments, *layers)
     features = choose_dataset("features", data.features_name, source.features, user_options, rank == 0)
-    inputs = open_inputs(weights.predict, features, build_options(DataLoadingArguments, user_options))
+    reading = build_options(DataLoadingArguments, user_options)
+    inputs = open_inputs(weights.predict, features, reading)
     paths = prediction_paths([file.file for file in inputs], output.output, output.overwrite)
     if weights.weights is None and rank == 0:
         LOG.warning("--predict without --weights: the model has the weights that get_model() gives it")
     seed_everything(derive_seed(build_options(TrainingArguments, *layers).seed, SeedPurpose.MODEL))
-    params = build_options(ModelArguments, *layers).model_params
+    name = ArraySpec.of(features, FEATURES_FLAG, ()).name
+    found = read_model_params(source, [inputs[0].file], name, data.labels_name, reading)
+    params = found | build_options(ModelArguments, *layers).model_params
     model = ModelPytorch(None, source, weights.weights, **params).build_model()
     return Predictor(model, inputs, data.batch, build_options(DeviceArguments, user_options), verbose=True), paths

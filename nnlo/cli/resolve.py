@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader
 
 from nnlo.algos import MODES, SHARED
 from nnlo.cli.command import Command
+from nnlo.cli.model_params import read_model_params
 from nnlo.data import Data, H5Data, as_data, names_files
 from nnlo.data.prepare import prepare, preparers, ready
 from nnlo.errors import OptionsError
@@ -37,7 +38,7 @@ from nnlo.training.config.core import (
 )
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
-from nnlo.training.config.legacy import LegacyArguments
+from nnlo.training.config.legacy import DUMMY_LOSS, LegacyArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.run_config import RunConfig
@@ -74,15 +75,15 @@ _RECORDED: tuple[type[Options], ...] = (
 )
 
 
-def command() -> Command:
-    """The command line of TrainingDriver."""
+def command(prog: str = PROG, description: str = DESCRIPTION) -> Command:
+    """The command line of TrainingDriver, perhaps under another name."""
     modes = [MODES[name].options for name in MODES]
     inputs = [ModelArguments, WeightsArguments, DataArguments, DataLoadingArguments]
     method = [TrainingArguments, OptimizerArguments, ScheduleArguments, *SHARED, *modes]
     runtime = [RanksArguments, DeviceArguments, FaultToleranceArguments, CheckpointArguments, ReplayArguments]
     outputs = [OutputArguments, MonitoringArguments, CallbackArguments]
     sections = [*inputs, *method, *runtime, *outputs, LegacyArguments]
-    return Command(PROG, DESCRIPTION, sections, version=__version__, notes=NOTES, by_position=BY_POSITION)
+    return Command(prog, description, sections, version=__version__, notes=NOTES, by_position=BY_POSITION)
 
 
 def model_defaults(command_line: Command, source: ModelSource) -> Values:
@@ -114,6 +115,8 @@ def resolve_layers(
     Defaults that the given options replace in --optimizer-params, contradict or leave without effect, are dropped.
     Raises OptionsError.
     """
+    if user_options.get("loss") == DUMMY_LOSS and source.get_hook("training_step"):
+        user_options = {name: value for name, value in user_options.items() if name != "loss"}
     of_model = model_defaults(command_line, source)
     mode = build_options(TrainingArguments, user_options, dataset_defaults, of_model).mode
     own_optimizer = {"optimizer": MODEL_OPTIMIZER} if source.get_hook("get_optimizer") else {}
@@ -296,6 +299,10 @@ def build_manager(
     arguments |= {"features_name": files.features_name, "labels_name": files.labels_name}
     train_list = changes.pop("train_list", resolved.train_list)
     val_list = changes.pop("val_list", resolved.val_list)
+    reading = build_options(DataLoadingArguments, user_options)
+    found = read_model_params(resolved.source, train_list or val_list, files.features_name, files.labels_name, reading)
+    params = found | build_options(ModelArguments, *layers).model_params
+    arguments["model_params"] = found | arguments["model_params"]
     callbacks = changes.pop("callbacks", ())
     callbacks = [callbacks] if isinstance(callbacks, Callback) else callbacks
     keywords = {
@@ -305,7 +312,7 @@ def build_manager(
     }
     config = RunConfig.of(*layers, **{**keywords, **changes})
     weights = build_options(WeightsArguments, user_options).initial
-    builder = ModelPytorch(comm, resolved.source, weights, **build_options(ModelArguments, *layers).model_params)
+    builder = ModelPytorch(comm, resolved.source, weights, **params)
     data, val_data = resolved.readers(files)
     return MPIManager.from_config(config, comm, data, resolved.algo(), builder, train_list, val_list, val_data)
 

@@ -101,10 +101,18 @@ class SearchConfig:
         self.blocks = Blocks.of(comm.size, self.search.block_size)
         self.devices = build_options(DeviceArguments, user_options)
         self.device_options: dict[str, Any] = {}
-        self.objective = FigureOfMerit.of(self.search.figure_of_merit)
-        if not any(map(self.source.get_hook, ("training_step", "validation_step"))):  # else only a trial can tell
-            self.objective.check(self._metric_names())
+        self.objective = self._choose_objective()
         self._check_folds()
+
+    def _choose_objective(self) -> FigureOfMerit:
+        """The figure of merit that is given, else the model's, else the validation loss. Raises OptionsError."""
+        of_model = self.source.figure_of_merit
+        is_given = "figure_of_merit" in self._options
+        measured = self._metric_names()
+        objective = FigureOfMerit.of(self.search.figure_of_merit if is_given or not of_model else of_model, measured)
+        if not any(map(self.source.get_hook, ("training_step", "validation_step"))):  # else only a trial can tell
+            objective.check(measured)
+        return objective
 
     # The search space.
 
@@ -189,7 +197,7 @@ class SearchConfig:
             self.search.n_fold > 1 or build_options(DataLoadingArguments, self._options).train_split is not None
         )
         validates = splits_data or self.resolved.val_list is not None or self.resolved.val_set is not None
-        return MeasuredNames(self.resolved.algo().metrics, validates)
+        return MeasuredNames(self.resolved.algo().with_model_metrics(self.source.metrics).metrics, validates)
 
     # A single trial.
 

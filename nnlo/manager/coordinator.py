@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Protocol
 
 from torch import nn
@@ -12,7 +13,7 @@ from nnlo.comm.agreement import all_gather_object, raise_on_all
 from nnlo.comm.base import Transport
 from nnlo.errors import DataError, TrainingError
 from nnlo.manager.model_state import collect_local_state
-from nnlo.manager.outputs import ResultWriter, record_failure
+from nnlo.manager.outputs import ResultWriter, draw_samples, record_failure
 from nnlo.model.local_state import LocalState
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator
@@ -104,7 +105,8 @@ async def run_coordinator(
         await coordinator.run()
         coordinator.failure = coordinator.failure or _untrained_error(history)
         _record_outcome(coordinator, state, history)
-        writer = ResultWriter(files, model, exports) if files is not None else None
+        draw = partial(draw_samples, job, context, model)
+        writer = ResultWriter(files, model, exports, draw) if files is not None else None
         write_error = await _write_results(
             transport, coordinator, context.local_state, writer, reporting, callbacks, history
         )

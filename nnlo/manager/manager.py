@@ -232,7 +232,7 @@ class MPIManager:
             val_data, val_list = wrap_data("val_data", val_data, val_list, size)
         check_types(data, val_data, algo, model_builder)
         check_split(config.train_split, val_list, val_data)
-        algo = algo.for_builder(model_builder)
+        algo = algo.with_model_metrics(model_builder.model_metrics).for_builder(model_builder)
         self.world = choose_world(comm, config.training.wait, config.training.transport)
         topology = make_topology(self.world, algo, config.ranks)
         self._config = replace(config, devices=resolve_devices(self.world, config.devices))
@@ -246,6 +246,7 @@ class MPIManager:
         output = config.output
         self.overwrite = output.overwrite
         selection = OutputSelection(output.save_model, output.report, config.observation.timeline, config.exports)
+        selection = replace(selection, samples=model_builder.draw_samples is not None)
         selection.check_folder(config.folder)
         self.files: OutputFiles | None = None
         if config.folder is not None:

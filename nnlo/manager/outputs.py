@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from logging import ERROR, INFO
+from pathlib import Path
 
 from torch import nn
 
@@ -13,20 +14,29 @@ from nnlo.errors import DataError, describe_error
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import read_first_batch
 from nnlo.manager.data_setup import unsharded_copy
+from nnlo.model.step import eval_without_grad
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator
+from nnlo.runtime.rng import isolated_rng
 from nnlo.training.history import PREEMPTED, History
-from nnlo.training.io.atomic import WriteError, try_overwrite
+from nnlo.training.io.atomic import WriteError, atomic_write, try_overwrite
 from nnlo.training.io.export import ModelExporter, export_inputs
 from nnlo.training.io.files import OutputFiles
 from nnlo.training.job import Job
+from nnlo.training.plots.curves import add_heading
+from nnlo.training.plots.style import open_figure, try_drawing
 from nnlo.training.profiling.timeline import RankSpans, write_timeline
+
+_SAMPLES_INCHES = (9.2, 5.0)
 
 
 class ResultWriter:
-    """Writes the files of a training that has ended with the weights in `model`."""
+    """Writes the files of a training that has ended with the weights in `model`; `draw` writes the model's picture."""
 
-    def __init__(self, files: OutputFiles, model: nn.Module, exports: ModelExporter | None) -> None:
+    def __init__(
+        self, files: OutputFiles, model: nn.Module, exports: ModelExporter | None, draw: Callable[[Path], bool]
+    ) -> None:
+        self._draw = draw
         self._files = files
         self._model = model
         self._exports = exports
@@ -44,9 +54,28 @@ class ResultWriter:
         )
         if exports and not failed:
             writers.append(lambda: files.mark_written(*exports.write(self._model)))
+        if files.selection.samples and not failed:
+            writers.append(self._write_samples)
         if spans:
             writers.append(lambda: files.mark_written(write_timeline(files.timeline, spans)))
         return [try_overwrite(write) for write in writers]
+
+    def _write_samples(self) -> None:
+        if try_drawing(self._files.samples, self._draw):
+            self._files.mark_written(self._files.samples)
+
+
+def draw_samples(job: Job, context: RankContext, model: nn.Module, path: Path) -> bool:
+    """Write the picture that the builder draws of the trained model; False if there are no validation data."""
+    if context.val_data is None or job.builder.draw_samples is None:
+        return False
+    loader = context.val_data.make_loader(context.layout.input_dtype)
+    batches = (batch.x if batch.y is None else (batch.x, batch.y) for batch in loader.iter_batches(0))
+    with atomic_write(path) as scratch, open_figure(scratch, _SAMPLES_INCHES) as figure:
+        with eval_without_grad(model), isolated_rng(job.seed):
+            job.builder.draw_samples(model, batches, figure)
+        add_heading(figure, job.builder.name, "the trained model, and the validation data")
+    return True
 
 
 def prepare_exports(files: OutputFiles | None, job: Job, context: RankContext) -> ModelExporter | None:

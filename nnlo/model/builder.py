@@ -26,6 +26,9 @@ class ModelBuilder:
         validation_step: the same for validation.
         get_optimizer: `(model)` returns a torch optimizer.
         get_scheduler: `(optimizer)` returns a torch learning rate scheduler.
+        model_metrics: metrics that belong to the model. They replace the default ones, and those of `Algo` add to them.
+        draw_samples: `(model, batches, figure)` draws on a matplotlib figure, given the trained model in eval mode and
+            an iterator over the validation batches. The run saves the picture at its end.
     """
 
     name: str = "model"
@@ -34,6 +37,8 @@ class ModelBuilder:
     validation_step: Callable[..., Any] | None = None
     get_optimizer: Callable[..., Any] | None = None
     get_scheduler: Callable[..., Any] | None = None
+    model_metrics: Any = None
+    draw_samples: Callable[..., Any] | None = None
 
     def __init__(self, comm: object = None) -> None:
         self.comm = comm
@@ -81,6 +86,8 @@ class ModelPytorch(ModelBuilder):
         self.weights = None if weights is None else Path(weights)
         self.params = params
         self.name = self.source.name
+        self.model_metrics = self.model_metrics or self.source.metrics
+        self.draw_samples = self.draw_samples or self.source.draw
         for hook in HOOKS:
             if getattr(self, hook) is None:  # a method of a subclass wins over the file
                 setattr(self, hook, self.source.get_hook(hook))

@@ -26,8 +26,8 @@ class ModelSource:
     """A model file: a Python module that defines `get_model(**params)`.
 
     It may also define `get_name()`, `get_train()`, `get_val()`, `get_features()`, `get_labels()`,
-    `get_datasets()`, `param_groups(model)`, the hooks of `ModelBuilder`, `get_model.defaults`,
-    `get_model.data_sets` and `get_model.parameter_range`.
+    `get_datasets()`, `param_groups(model)`, the hooks of `ModelBuilder`, and attributes of `get_model`: `defaults`,
+    `data_sets`, `parameter_range`, `params_from_data`, `metrics`, `figure_of_merit` and `draw`.
 
     Args:
         module: the imported file.
@@ -98,6 +98,33 @@ class ModelSource:
         value = getattr(self._get_model, "parameter_range", None)
         with self._user_code():
             return list((value() if callable(value) else value) or [])
+
+    @property
+    def metrics(self) -> Any:
+        """The model's own metrics, in any form that `Algo` takes; None if it has none."""
+        return getattr(self._get_model, "metrics", None)
+
+    @property
+    def figure_of_merit(self) -> str | None:
+        """What a search optimises by default, written as for --figure-of-merit; None if the model does not say."""
+        value = getattr(self._get_model, "figure_of_merit", None)
+        if not isinstance(value, str | None):
+            raise OptionsError(f"{self._description}: get_model.figure_of_merit must be a name, not {value!r}")
+        return value
+
+    @property
+    def draw(self) -> Callable[..., Any] | None:
+        """The function that draws the trained model's samples; see `ModelBuilder.draw_samples`."""
+        return getattr(self._get_model, "draw", None)
+
+    @property
+    def takes_params_from_data(self) -> bool:
+        return hasattr(self._get_model, "params_from_data")
+
+    def params_from_data(self, features: Any, labels: Any) -> dict[str, Any]:
+        """The arguments of get_model that suit these HDF5 datasets or groups; `labels` may be None."""
+        with self._user_code():
+            return dict(self._get_model.params_from_data(features, labels))  # type: ignore[union-attr]
 
     @property
     def train_list(self) -> Any:

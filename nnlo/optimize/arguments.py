@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.objective import DEFAULT_OBJECTIVE, FigureOfMerit
+from nnlo.optimize.objective import DEFAULT_OBJECTIVE
 from nnlo.optimize.pruners import PRUNERS, check_folds
 from nnlo.optimize.search import MAX_FAILURES
 from nnlo.optimize.searchers import SEARCHERS, Searcher
@@ -41,7 +41,8 @@ class SearchArguments(Options):
     )
     figure_of_merit: str = option(
         DEFAULT_OBJECTIVE,
-        help="the metric of the history to optimize, and whether less or more of it is better",
+        help="the metric of the history to optimize, and whether less or more of it is better; a model can "
+        "have a default of its own",
         metavar="METRIC[,min|max]",
     )
     n_fold: int = option(
@@ -83,7 +84,6 @@ class SearchArguments(Options):
     )
 
     def check(self) -> None:
-        FigureOfMerit.of(self.figure_of_merit)
         check_folds(self.pruner, self.n_fold)
         _ = self.seconds
 

@@ -39,13 +39,18 @@ class FigureOfMerit:
     mode: str
 
     @classmethod
-    def of(cls, text: str = DEFAULT_OBJECTIVE) -> FigureOfMerit:
-        """Parse "metric,min", "metric,max", or "metric" if its direction is known. Raises OptionsError."""
+    def of(cls, text: str = DEFAULT_OBJECTIVE, measured: Collection[str] = ()) -> FigureOfMerit:
+        """Parse "metric,min", "metric,max", or "metric" if its name or one of the `measured` tells the direction.
+
+        Raises OptionsError.
+        """
         parts = [part.strip() for part in text.split(",")]
         if len(parts) > 2 or not all(parts):
             raise OptionsError(f"{FLAG} {text!r}: expected metric,min or metric,max, such as '{DEFAULT_OBJECTIVE}'")
         name = canonical_metric_name(parts[0])
-        return cls(name, parts[1] if len(parts) == 2 else infer_mode(name, FLAG))
+        figure = cls(name, parts[1] if len(parts) == 2 else infer_mode(name, FLAG, measured))
+        figure._check_direction(known_mode(name, measured))
+        return figure
 
     def __post_init__(self) -> None:
         """Raises OptionsError if a metric has the wrong direction, such as the largest loss."""

@@ -119,6 +119,16 @@ class Algo:
         if options and not mode_spec.needs_optimizer:
             raise OptionsError(f"--mode {self.mode} has no setting '{min(options)}': it has {_join_flags(names)}")
 
+    def with_model_metrics(self, metrics: Any) -> Algo:
+        """This algorithm with a model's own metrics, if any, in place of the default ones. Raises OptionsError."""
+        if metrics is None:
+            return self
+        algo = copy.copy(self)
+        both = (*get_metrics(metrics, self.loss), *(() if self.has_default_metrics else self.metrics))
+        algo.metrics = tuple({metric.name: metric for metric in both}.values())
+        algo.has_default_metrics = False
+        return algo
+
     def for_builder(self, builder: ModelBuilder) -> Algo:
         """This algorithm with the builder's `get_optimizer`, unless an optimizer was chosen. Raises OptionsError."""
         if builder.get_optimizer is None or not self._has_default_optimizer:

@@ -1,4 +1,4 @@
-"""Images as CIFAR and the downsampled ImageNet store them: a row of bytes with the red, green and blue plane of each."""
+"""Images as CIFAR and the downsampled ImageNet store them: each a row of its red, green and blue plane."""
 
 from __future__ import annotations
 

@@ -30,6 +30,7 @@ class OutputSelection:
     report: bool = False
     timeline: bool = False
     exports: tuple[str, ...] = ()
+    samples: bool = False
 
     def check_folder(self, folder: str | os.PathLike[str] | None) -> None:
         """Raises OptionsError if there is no folder for the files that are asked for."""
@@ -74,6 +75,7 @@ class OutputFiles:
         self.stem = file_stem(model_name, self.trial_name)
         self.history = self.path_for("history.json")
         self.curves = self.path_for("curves.png")
+        self.samples = self.path_for("samples.png")
         self.report = self.path_for("report.html")
         self.timeline = self.path_for("timeline.json")
         self.weights = WeightFiles(self.path_for("weights.safetensors"), self.path_for("weights.pt"))
@@ -85,6 +87,7 @@ class OutputFiles:
         """The files that the run itself writes, without those of callbacks."""
         paths = [self.history, *(self.weights if self.selection.weights else ()), self.curves, *self.exports.values()]
         paths += [self.report] if self.selection.report else []
+        paths += [self.samples] if self.selection.samples else []
         return paths + ([self.timeline] if self.selection.timeline else [])
 
     @property
