@@ -79,10 +79,13 @@ def predict(command_line: Command, user_options: Values) -> None:
         print(f"predictions for {pluralize(len(paths), 'file')}:", *paths, sep="\n  ", flush=True)
 
 
-def train(argv: Sequence[str] | None = None) -> None:
-    """Do what the command line asks for: train, or else check the data, make a dry run, evaluate or predict."""
-    command_line = command()
-    user_options = run_on_all_sync(lambda: command_line.parse(argv), undo=lambda _: None)
+def train(argv: Sequence[str] | None = None, command_line: Command | None = None, **fixed: str) -> None:
+    """Do what the command line asks for: train, or else check the data, make a dry run, evaluate or predict.
+
+    `fixed` are options that replace those of the user.
+    """
+    command_line = command_line or command()
+    user_options = run_on_all_sync(lambda: command_line.parse(argv), undo=lambda _: None) | fixed
     if user_options.get("predict") is not None:
         predict(command_line, user_options)
         return

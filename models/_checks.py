@@ -35,10 +35,10 @@ def yes_or_no(model: str, name: str, value: Any) -> bool:
     return value
 
 
-def positive(model: str, name: str, value: Any) -> float:
-    """`value` as a float above 0. Raises OptionsError, naming the model and the parameter."""
-    if isinstance(value, bool) or not isinstance(value, Real) or not 0 < float(value) < math.inf:
-        raise OptionsError(f"model '{model}': {name} is {value}, give a number above 0")
+def non_negative(model: str, name: str, value: Any) -> float:
+    """`value` as a float, 0 or more. Raises OptionsError, naming the model and the parameter."""
+    if isinstance(value, bool) or not isinstance(value, Real) or not 0 <= float(value) < math.inf:
+        raise OptionsError(f"model '{model}': {name} is {value}, give 0 or more")
     return float(value)
 
 
