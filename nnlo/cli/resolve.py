@@ -10,8 +10,10 @@ from torch.utils.data import DataLoader
 
 from nnlo.algos import MODES, SHARED
 from nnlo.cli.command import Command
+from nnlo.cli.foreign_flags import ForeignArguments
 from nnlo.cli.model_params import read_model_params
 from nnlo.data import Data, H5Data, as_data, names_files
+from nnlo.data.base import BatchSize
 from nnlo.data.prepare import prepare, preparers, ready
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
@@ -82,7 +84,7 @@ def command(prog: str = PROG, description: str = DESCRIPTION) -> Command:
     method = [TrainingArguments, OptimizerArguments, ScheduleArguments, *SHARED, *modes]
     runtime = [RanksArguments, DeviceArguments, FaultToleranceArguments, CheckpointArguments, ReplayArguments]
     outputs = [OutputArguments, MonitoringArguments, CallbackArguments]
-    sections = [*inputs, *method, *runtime, *outputs, LegacyArguments]
+    sections = [*inputs, *method, *runtime, *outputs, LegacyArguments, ForeignArguments]
     return Command(prog, description, sections, version=__version__, notes=NOTES, by_position=BY_POSITION)
 
 
@@ -254,11 +256,11 @@ class ResolvedConfig:
         """The manager's `data` and `val_data`; `files` reads lists of files. Raises OptionsError and DataError."""
         is_batch_chosen = any("batch" in layer for layer in self.layers)
 
-        def reader(dataset: Any, default_batch: int, name: str) -> Data:
+        def reader(dataset: Any, default_batch: BatchSize, name: str) -> Data:
             has_own_batch = isinstance(dataset, (Data, DataLoader)) and not is_batch_chosen
             return as_data(dataset, None if has_own_batch else default_batch, name)
 
-        data = files if self.train_set is None else reader(self.train_set, files.batch_size, "train_data")
+        data = files if self.train_set is None else reader(self.train_set, files.requested_batch, "train_data")
         if self.val_set is not None:
             return data, reader(self.val_set, data.batch_size, "val_data")
         return data, None if data is files or self.val_list is None else files
@@ -311,6 +313,9 @@ def build_manager(
         "arguments": arguments,
     }
     config = RunConfig.of(*layers, **{**keywords, **changes})
+    for name, warning in MODES[resolved.training.mode].warnings.items():
+        if is_rank_zero and user_options.get(name):
+            LOG.warning("%s %s", flag_of(name), warning)
     weights = build_options(WeightsArguments, user_options).initial
     builder = ModelPytorch(comm, resolved.source, weights, **params)
     data, val_data = resolved.readers(files)
