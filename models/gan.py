@@ -146,7 +146,7 @@ def _parameter_range() -> list[Any]:
     ]
 
 
-get_model.defaults = {"mode": "allreduce", "batch": 128, "epochs": 20}  # type: ignore[attr-defined]
+get_model.defaults = {"mode": "allreduce", "lr": 1e-3, "batch": 128, "epochs": 20}  # type: ignore[attr-defined]
 get_model.metrics = [Modes, SlicedWasserstein]  # type: ignore[attr-defined]
 get_model.figure_of_merit = "val_sliced_wasserstein"  # type: ignore[attr-defined]
 get_model.draw = draw  # type: ignore[attr-defined]

@@ -265,7 +265,7 @@ def _parameter_range() -> list[Any]:
     ]
 
 
-get_model.defaults = {"mode": "allreduce", "batch": 16, "epochs": 5}  # type: ignore[attr-defined]
+get_model.defaults = {"mode": "allreduce", "lr": 1e-3, "batch": 16, "epochs": 5}  # type: ignore[attr-defined]
 get_model.data_sets = ("showers",)  # type: ignore[attr-defined]
 get_model.params_from_data = _params_from_data  # type: ignore[attr-defined]
 get_model.metrics = [ShowerError]  # type: ignore[attr-defined]

@@ -19,6 +19,7 @@ from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager
 from nnlo.model import ModelPytorch, ModelSource, load_model
+from nnlo.model.manual.trial import takes_optimizers
 from nnlo.optim.spec import MODEL_OPTIMIZER, SETTING_ALIASES
 from nnlo.options import Options, build_options, flag_of
 from nnlo.runtime.launcher import launched_rank
@@ -124,12 +125,26 @@ def resolve_layers(
     own_optimizer = {"optimizer": MODEL_OPTIMIZER} if source.get_hook("get_optimizer") else {}
     of_mode = mode_defaults(mode, {**own_optimizer, **user_options})
     of_model = drop_other_optimizer_defaults(of_model, {**of_mode, **user_options})
+    of_model = {**of_model, **_replacement_rate(command_line, source, user_options)}
     defaults = drop_conflicting_defaults(mode, {**of_model, **dataset_defaults, **of_mode}, user_options)
     applicable = drop_inapplicable({**defaults, **user_options}, user_options, ())
     for name in user_options.get("optimizer_params", {}):
         applicable.pop(SETTING_ALIASES.get(name, name), None)
     layers = (of_mode, dataset_defaults, of_model)
     return user_options, *({name: applicable[name] for name in layer if name in applicable} for layer in layers)
+
+
+def _replacement_rate(command_line: Command, source: ModelSource, user_options: Values) -> Values:
+    """The model's default `lr` for a class that the user puts in the place of the optimizers of its manual step.
+
+    torch's own rates would not do: that of RMSprop is ten times what a GAN can take.
+    """
+    if "lr" not in source.defaults or not takes_optimizers(source.get_hook("training_step")):
+        return {}
+    rate = command_line.checked({"lr": source.defaults["lr"]})
+    if user_options.get("worker_optimizer", MODEL_OPTIMIZER) != MODEL_OPTIMIZER:
+        return {"worker_optimizer_params": rate}
+    return rate if user_options.get("optimizer", MODEL_OPTIMIZER) != MODEL_OPTIMIZER else {}
 
 
 def mode_defaults(mode: str, user_options: Values) -> Values:

@@ -15,9 +15,10 @@ from nnlo.cli.resolve import ResolvedConfig, build_manager
 from nnlo.data.fold import Fold
 from nnlo.data.lists import summarize_files
 from nnlo.errors import OptionsError
-from nnlo.logs import configure_logging
+from nnlo.logs import LOG, configure_logging
 from nnlo.manager import MPIManager
 from nnlo.manager.checks import check_split
+from nnlo.model.manual.trial import takes_optimizers
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments, check_searcher_options
 from nnlo.optimize.command import build_command
 from nnlo.optimize.cross_validation import FileFold, file_folds, fold_groups, pool_files
@@ -112,6 +113,12 @@ class SearchConfig:
         objective = FigureOfMerit.of(self.search.figure_of_merit if is_given or not of_model else of_model, measured)
         if not any(map(self.source.get_hook, ("training_step", "validation_step"))):  # else only a trial can tell
             objective.check(measured)
+        if takes_optimizers(self.source.get_hook("training_step")) and objective.name.endswith("loss"):
+            problem = f"{objective.name} says little of networks that train against each other"
+            if of_model and objective.name != of_model.partition(",")[0]:
+                raise OptionsError(f"--figure-of-merit {problem}: drop it, to search by {of_model}")
+            if not (is_given or of_model) and launched_rank() == 0:
+                LOG.warning("%s: for a GAN, name a metric of its samples with --figure-of-merit", problem)
         return objective
 
     # The search space.
