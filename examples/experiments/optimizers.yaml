@@ -1,28 +1,30 @@
-# Optimizers and batch sizes up to the full gradient, by one worker and by four.
+# Adam, SGD and L-BFGS train LeNet, alone and on four workers; the plots compare them by time, epochs and evaluations.
 #
 #   ExperimentDriver examples/experiments/optimizers.yaml --virtual
 #   mpirun -np 5 ExperimentDriver examples/experiments/optimizers.yaml
 #
-# A batch is one worker's: four workers with batches of 8 take steps of the same size as one with batches of 32, and with
-# batches of 360 each step is the full gradient of all 1,437 digits.
+# A batch is one worker's, so four workers with batches of 16 take steps of the same size as one with batches of 64.
+# L-BFGS takes one step an epoch, on all samples, with five iterations and a line search.
 
 experiment:
-  data: digits   # or mnist, where GetData mnist has made it
-  model: conv1
+  data: digits   # or imagenet32, after GetData imagenet32 --source FOLDER: LeNet takes its sizes from the files
+  model: lenet
   seed: 1
   epochs: 12
   mode: allreduce
 
 runs:
-  - {name: SGD step=32, optimizer: sgd, lr: 0.1, workers: 1, batch: 32}
-  - {name: SGD step=32 by four, optimizer: sgd, lr: 0.1, workers: 4, batch: 8}
-  - {name: Adagrad step=32, optimizer: adagrad, lr: 0.02, workers: 1, batch: 32}
-  - {name: Adagrad step=32 by four, optimizer: adagrad, lr: 0.02, workers: 4, batch: 8}
-  - {name: Adam step=32, optimizer: adam, lr: 2e-3, workers: 1, batch: 32}
-  - {name: Adam step=32 by four, optimizer: adam, lr: 2e-3, workers: 4, batch: 8}
-  - {name: SGD step=all, optimizer: sgd, lr: 0.1, workers: 1, batch: 1437}
-  - {name: SGD step=all by four, optimizer: sgd, lr: 0.1, workers: 4, batch: 360}
-  - {name: Adagrad step=all, optimizer: adagrad, lr: 0.02, workers: 1, batch: 1437}
-  - {name: Adagrad step=all by four, optimizer: adagrad, lr: 0.02, workers: 4, batch: 360}
-  - {name: Adam step=all, optimizer: adam, lr: 2e-3, workers: 1, batch: 1437}
-  - {name: Adam step=all by four, optimizer: adam, lr: 2e-3, workers: 4, batch: 360}
+  - {name: Adam alone, optimizer: adam, lr: 1e-3, workers: 1, batch: 64}
+  - {name: Adam on four, optimizer: adam, lr: 1e-3, workers: 4, batch: 16}
+  - {name: SGD alone, optimizer: sgd, lr: 0.1, workers: 1, batch: 64}
+  - {name: SGD on four, optimizer: sgd, lr: 0.1, workers: 4, batch: 16}
+  - name: L-BFGS alone
+    optimizer: lbfgs
+    optimizer_params: {line_search_fn: strong_wolfe, max_iter: 5}
+    workers: 1
+    batch: all
+  - name: L-BFGS on four
+    optimizer: lbfgs
+    optimizer_params: {line_search_fn: strong_wolfe, max_iter: 5}
+    workers: 4
+    batch: all

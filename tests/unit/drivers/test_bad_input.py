@@ -246,7 +246,10 @@ def test_a_report_where_one_is_wanted(folder: Path, capsys: pytest.CaptureFixtur
 
 
 def test_get_data_names_the_sets(capsys: pytest.CaptureFixture[str]) -> None:
-    for argv, said in (([], "GetData digits or GetData mnist"), (["digit"], "choose one of cifar10, cifar100, digits, ")):
+    for argv, said in (
+        ([], "GetData digits or GetData mnist"),
+        (["digit"], "choose one of cifar10, cifar100, digits, "),
+    ):
         with pytest.raises(SystemExit) as left:
             GetData.main(argv)
         assert left.value.code == 2 and said in capsys.readouterr().err

@@ -19,11 +19,14 @@ SMALL = {"height": 16, "width": 12, "channels": 2}
 SHAPES = {
     "cifar10": (32, 32, 3),
     "conv1": (28, 28, 1),
+    "lenet": (28, 28, 1),
     "mlp": (28, 28, 1),
     "mnist": (28, 28, 1),
     "topclass": (150, 94, 5),
+    "vanilla_cnn": (28, 28, 1),
 }
-"""The form of a sample, for each of the ready-made models at its defaults."""
+"""The form of a sample, for each of the ready-made classifiers at its defaults."""
+CLASSIFIERS = [name for name in ready_made() if not name.startswith("gan")]
 
 
 def count(module: nn.Module) -> int:
@@ -31,10 +34,10 @@ def count(module: nn.Module) -> int:
 
 
 def drawn(name: str) -> dict[str, Any]:
-    return {one.name: one.rvs(random_state=1)[0] for one in load_model(name).parameter_range}
+    return {one.name: one.rvs(1, random_state=1)[0] for one in load_model(name).parameter_range}
 
 
-@pytest.mark.parametrize("name", ready_made())
+@pytest.mark.parametrize("name", CLASSIFIERS)
 def test_defaults_suit_the_model(name: str) -> None:
     source = load_model(name)
     loss, model = get_loss(str(source.defaults["loss"])), source.get_model(**drawn(name))
@@ -45,7 +48,7 @@ def test_defaults_suit_the_model(name: str) -> None:
     assert set(evaluate(model, [(x, y)], loss, [get_metric("acc")])) == {"loss", "acc"}
 
 
-@pytest.mark.parametrize("name", ready_made())
+@pytest.mark.parametrize("name", CLASSIFIERS)
 def test_ranges_name_parameters_and_every_end_builds(name: str) -> None:
     source = load_model(name)
     known = inspect.signature(source._get_model).parameters
@@ -60,6 +63,24 @@ def test_conv1_has_its_layers() -> None:
     model = load_model("conv1").get_model()
     shapes = [tuple(parameter.shape) for parameter in model.parameters() if parameter.dim() > 1]
     assert shapes == [(3, 1, 5, 5), (64, 432), (10, 64)] and count(model) == 28_440
+
+
+@pytest.mark.parametrize(
+    ("name", "size", "channels", "classes", "parameters"),
+    [
+        ("lenet", 28, 1, 10, 61_706),
+        ("lenet", 32, 3, 1000, 146_156),
+        ("lenet", 64, 3, 1000, 422_636),
+        ("vanilla_cnn", 28, 1, 10, 3_217_226),
+    ],
+)
+def test_sizes_of_images(name: str, size: int, channels: int, classes: int, parameters: int) -> None:
+    model = load_model(name).get_model(size=size, channels=channels, classes=classes).eval()
+    pixels = torch.randint(256, (2, size, size, channels), dtype=torch.uint8)
+    assert count(model) == parameters
+    assert model(pixels).shape == (2, classes) and torch.equal(model(pixels), model(pixels / 255))
+    with pytest.raises(OptionsError, match="give --model-params size=40,channels=2"):
+        model(torch.rand(1, 40, 40, 2))
 
 
 def test_cifar10_has_its_layers() -> None:
