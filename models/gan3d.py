@@ -224,10 +224,9 @@ def validation_step(model: CalorimeterGan, batch: Batch) -> dict[str, Any]:
 
 
 def _name_losses(g_losses: list[Tensor], d_losses: list[Tensor]) -> dict[str, Tensor]:
-    """The means of each network's losses by name; "loss" is the generator's."""
-    names = ["loss", "g_classification", "g_energy", "g_sum", "d_loss", "d_classification", "d_energy", "d_sum"]
-    means = torch.cat([torch.stack(losses).detach().mean(0) for losses in (g_losses, d_losses)])
-    return dict(zip(names, means, strict=True))
+    """The means of each network's loss, and of its part for real or fake; "loss" is the generator's."""
+    means = torch.cat([torch.stack(losses).detach().mean(0)[:2] for losses in (g_losses, d_losses)])
+    return dict(zip(("loss", "g_classification", "d_loss", "d_classification"), means, strict=True))
 
 
 def draw(model: CalorimeterGan, batches: Iterable[Batch], figure: Any) -> None:
