@@ -50,6 +50,7 @@ nav:
       - Compare trainings: howto/experiments.md
       - Search hyperparameters: howto/search.md
       - Learning rates and stopping: howto/rates.md
+      - Train a GAN: howto/gan.md
       - L-BFGS and the full batch: howto/lbfgs.md
       - Watch a run: howto/watching.md
       - Callbacks: howto/callbacks.md
