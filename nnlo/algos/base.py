@@ -225,12 +225,14 @@ class ServerAlgorithm(Algorithm):
     #: Every worker takes part in every step, even without a batch, since each keeps a copy of the centre's state.
     lockstep = False
     #: Workers may take the centre's steps themselves, in memory that all ranks share. Each of them then calls
-    #: `init_master`, whose state must hold nothing that changes except for the optimizer.
+    #: `init_master`, whose state must hold nothing that changes except for the optimizer and the `accumulators`.
     workers_may_step = False
     #: Workers that step themselves call `meet` instead of `send`, `receive`, `merge` and `step`.
     meets = False
     #: The number of updates that a synchronous step does not wait for.
     backup_workers = 0
+    #: The number of updates that `step` adds up before it changes the centre weights. Versions count each of them.
+    aggregate = 1
 
     @property
     def follows(self) -> bool:
@@ -268,6 +270,13 @@ class ServerAlgorithm(Algorithm):
     @abstractmethod
     def init_master(self, w: Tensor, place: InitContext) -> State:
         """The initial state of the master."""
+
+    def accumulators(self, w: Tensor) -> dict[str, Tensor]:
+        """New entries of the master's state, by name, in which `step` adds up updates."""
+        return {}
+
+    def flush(self, w: Tensor, state: State) -> None:
+        """Apply to `w`, in place, the updates that `step` has added up and not applied yet."""
 
     def accepts(self, lineage: UpdateInfo, state: State) -> bool:
         """Whether an update may be applied; if not, its sender starts again from the centre weights."""

@@ -18,6 +18,14 @@ Options for an update a with staleness d, where w_i are the weights that worker 
     backup workers K    synchronous; a step waits only for the first M - K gradients computed at w,
                         and refuses the others when they arrive        Chen et al. 2016
 
+With aggregate K (n-softsync with n = M / K, Zhang et al. 2016), the master replies to each update at once, but changes
+w only with every K-th, by the mean of those since the last change, from whichever workers:
+
+    master   w <- Opt(w, sum c_i a_i / sum c_i) with c_i = b_i, at the rate eta
+
+Versions and d still count updates. The rule for staleness divides b_i by a function of the changes of w among these d
+to give c_i, and multiplies eta by sum c_i / sum b_i. The k < K updates left at the end are applied at the rate eta k/K.
+
 Pipelined, a worker computes at the weights of the last reply but one: with one worker, w_{t+1} = Opt(w_t, g(w_{t-1})).
 
 With compressed replies, worker i holds weights v_i close to w: the master sends C(w - v_i), which both ends add to v_i.
@@ -25,10 +33,12 @@ With compressed replies, worker i holds weights v_i close to w: the master sends
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from nnlo.algos.base import InitContext, ServerAlgorithm, ServerOptions, State, Update, UpdateInfo, mean
@@ -39,6 +49,8 @@ from nnlo.errors import OptionsError
 from nnlo.optim import FlatOptimizer
 from nnlo.options import option
 from nnlo.tensors.flat import Layout
+from nnlo.tensors.missing import mark_missing
+from nnlo.tensors.ops import samples_per_unit
 
 #: What the learning rate is divided by, as a function of an update's staleness.
 DIVISORS: dict[str, Callable[[int], int]] = {
@@ -58,6 +70,13 @@ class DownpourOptions(ServerOptions, CompressOptions):
         at_least=0.0,
     )
 
+    aggregate: int | None = option(
+        None,
+        help="change the weights only with every K-th update, by the mean of the last K from whichever workers; nobody "
+        "waits (default 1, or what --scale auto chooses)",
+        metavar="K",
+        at_least=1,
+    )
     staleness: str = option(
         "none",
         help="divide the learning rate of an update that is D steps late by D (inverse) or by D + 1 (inverse-plus-one)",
@@ -111,6 +130,9 @@ class DownpourOptions(ServerOptions, CompressOptions):
         if self.synchronous and (late := self._staleness_flags):
             raise OptionsError(f"{late[0]} has no effect with --synchronous, which applies no late update: drop one")
 
+    def recorded(self) -> dict[str, Any]:
+        return {name: value for name, value in super().recorded().items() if name != "aggregate" or value}
+
     @property
     def down(self) -> CodecSpec | None:
         return CodecSpec.of(self.compress_down, "--compress-down")
@@ -138,6 +160,7 @@ class DownpourOptions(ServerOptions, CompressOptions):
     def _staleness_flags(self) -> list[str]:
         """The flags in use that set how stale updates are applied."""
         given = {
+            "--aggregate": (self.aggregate or 1) > 1,
             "--staleness": self.staleness != "none",
             "--max-staleness": self.max_staleness is not None,
             "--delay-compensation": self.delay_compensation > 0,
@@ -163,6 +186,7 @@ class Downpour(MeanGradient, ServerAlgorithm):
         self.pipelined = options.pipeline
         self.reply_is_weights = not (self.reply_is_move or self.pipelined)
         self.backup_workers = options.backup_workers
+        self.aggregate = options.aggregate or 1
         self.keeps_x = not options.local_lr
         self._max_staleness = 0 if options.backup_workers else options.max_staleness
         self.divisor = DIVISORS[options.staleness]
@@ -205,7 +229,13 @@ class Downpour(MeanGradient, ServerAlgorithm):
             x.copy_(reply)
 
     def init_master(self, w: Tensor, place: InitContext) -> State:
-        return {"optimizer": place.build_optimizer(w), "known": {}}
+        return {"optimizer": place.build_optimizer(w), "known": {}, **self.accumulators(w)}
+
+    def accumulators(self, w: Tensor) -> dict[str, Tensor]:
+        """The sum of c_i a_i, and its totals: the number of updates, the sum of b_i and that of c_i."""
+        if self.aggregate == 1:
+            return {}
+        return {"partial_sum": torch.zeros_like(w), "partial_totals": torch.zeros(3, dtype=torch.float64)}
 
     def accepts(self, lineage: UpdateInfo, state: State) -> bool:
         return self._max_staleness is None or lineage.delay <= self._max_staleness
@@ -221,20 +251,53 @@ class Downpour(MeanGradient, ServerAlgorithm):
 
     def step(self, w: Tensor, merged: Tensor, lineages: Sequence[UpdateInfo], state: State) -> Tensor:
         """Updates that an aggregator has combined count as that many steps, taken at the same weights."""
-        optimizer: FlatOptimizer = state["optimizer"]
-        factor = optimizer.factor
+        if self.aggregate > 1:
+            self._accumulate(w, merged, lineages, state)
+            return w
         steps = 1 if self.synchronous else len(lineages)
         late = self.divisor(lineages[0].delay if len(lineages) == 1 else max(one.delay for one in lineages))
-        if late == steps:
-            optimizer.step(w, merged)
-            return w
-        optimizer.scale(factor * steps / late)
-        optimizer.step(w, merged)
-        optimizer.scale(factor)
+        _step_scaled(state["optimizer"], w, merged, steps, late)
         return w
+
+    def _accumulate(self, w: Tensor, merged: Tensor, lineages: Sequence[UpdateInfo], state: State) -> None:
+        totals = state["partial_totals"].numpy()
+        held = int(totals[0])
+        delay = max(one.delay for one in lineages) * len(lineages)  # an aggregator's message is one version
+        samples = sum(one.samples for one in lineages)
+        weight = samples / self.divisor(max(0, math.ceil((delay - held) / self.aggregate)))
+        if not held:
+            mark_missing(state["partial_sum"])
+        state["partial_sum"].add_(merged, alpha=weight / samples_per_unit(w))
+        totals += (len(lineages), samples, weight)
+        if totals[0] >= self.aggregate:
+            _apply_partial_sum(w, state, self.aggregate)
+
+    def flush(self, w: Tensor, state: State) -> None:
+        """The sum may also be from the checkpoint of a run with a larger `aggregate`."""
+        if "partial_totals" in state and (held := int(state["partial_totals"][0])):
+            _apply_partial_sum(w, state, max(held, self.aggregate))
 
     def answered(self, worker: int, w: Tensor, state: State) -> None:
         """Copy the worker's weights for delay compensation, since the centre's change in place."""
         if self.options.delay_compensation:
             known: dict[int, Tensor] = state["known"]
             known[worker] = known[worker].copy_(w) if worker in known else w.clone()
+
+
+def _apply_partial_sum(w: Tensor, state: State, full: int) -> None:
+    """Step with the mean of the updates that were added up, at the whole rate if they are `full` in number."""
+    updates, samples, weight = state["partial_totals"].tolist()
+    state["partial_totals"].zero_()
+    gradient = state["partial_sum"].div_(weight / samples_per_unit(w))
+    _step_scaled(state["optimizer"], w, gradient, updates * weight, full * samples)
+
+
+def _step_scaled(optimizer: FlatOptimizer, w: Tensor, gradient: Tensor, times: float, divisor: float) -> None:
+    """Take a step at `times / divisor` of the optimizer's rate."""
+    if times == divisor:
+        optimizer.step(w, gradient)
+        return
+    factor = optimizer.factor
+    optimizer.scale(factor * times / divisor)
+    optimizer.step(w, gradient)
+    optimizer.scale(factor)

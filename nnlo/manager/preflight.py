@@ -39,7 +39,7 @@ from nnlo.roles.plan import Backend, ExchangePlan
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.shared_store import SharedStoreMemory, StepBarrier
 from nnlo.roles.team import form_exchange_group, form_team
-from nnlo.tensors.flat import Arena, Layout
+from nnlo.tensors.flat import Arena, Layout, align_up
 from nnlo.tensors.named import parameter_dtype
 from nnlo.training.checkpoint.serialize import serialize
 from nnlo.training.config.devices import CPU
@@ -122,6 +122,8 @@ async def _with_shared_store(context: RankContext, job: Job) -> RankContext:
                 return context
             optimizer.begin()
             optimizer_bytes = state_bytes(optimizer)
+        accumulators = job.server.accumulators(torch.empty(layout.numel, dtype=layout.dtype, device="meta"))
+        optimizer_bytes += sum(align_up(value.nbytes) for value in accumulators.values())
     sums = len(job.sum_names)
     workers = group.peers[1:]
     store_bytes = SharedStoreMemory.header_bytes(sums) + optimizer_bytes + Arena.nbytes(layout, sums)

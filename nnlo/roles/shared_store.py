@@ -19,7 +19,7 @@ from __future__ import annotations
 import struct
 import threading
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import NamedTuple
 
@@ -100,7 +100,7 @@ class SharedStoreMemory:
     Args:
         memory: Zeroed uint8 that all ranks share: `header_bytes(sums)`, the optimizer's state, then an arena.
         sums: The number of sums (loss and metrics) that come with an update.
-        state_bytes: The size of the optimizer's state.
+        state_bytes: The size of the optimizer's state and the algorithm's accumulators.
         lock: The mutex at the start of `memory`.
         peer: This rank.
 
@@ -129,11 +129,20 @@ class SharedStoreMemory:
         """The size of the lock, the control fields and the journal."""
         return MUTEX_BYTES + _CONTROL_BYTES + JOURNAL_CAPACITY * _entry_bytes(sums)
 
-    def share_optimizer(self, state: State, copy_values: bool) -> None:
-        """Move the optimizer of a master's `state` into shared memory; one rank has to `copy_values` there."""
-        if len(self._optimizer_state):
+    def share_optimizer(self, state: State, accumulators: Iterable[str], copy_values: bool) -> None:
+        """Move the optimizer and these entries of a master's `state` into shared memory.
+
+        One rank has to `copy_values` there.
+        """
+        memory = self._optimizer_state
+        for name in accumulators:
+            value = state[name]
+            view = memory[: value.nbytes].view(value.dtype)
+            state[name] = view.copy_(value) if copy_values else view
+            memory = memory[align_up(value.nbytes) :]
+        if len(memory):
             state["optimizer"].begin()
-            share_state(state["optimizer"], self._optimizer_state, copy_values)
+            share_state(state["optimizer"], memory, copy_values)
 
     def read_field(self, field: int) -> int:
         return self._fields[field]

@@ -116,6 +116,8 @@ TABLE = [
     own("gem", {"gem_lr": 0.05, "gem_variant": "code"}),
     Row("downpour", {"staleness": "inverse-plus-one", "max_staleness": 4}, digits={"lr": 0.3}, quadratic={"lr": 0.1}),
     Row("downpour", {"delay_compensation": 0.5}),
+    Row("downpour", {"aggregate": 3}, digits={"lr": 0.3}, quadratic={"lr": 0.1}),
+    Row("downpour", {"aggregate": 3}, digits={"lr": 0.3}, quadratic={"lr": 0.1}, direct=True),
     Row("downpour", {"synchronous": True, "backup_workers": 1}, digits={"lr": 0.3}, quadratic={"lr": 0.1}, workers=2),
     Row("allreduce", digits={"lr": 0.3}, quadratic={"lr": 0.1}),
     Row("allreduce", {"sync_every": 2}, digits={"lr": 0.4}, quadratic={"lr": 0.2}),

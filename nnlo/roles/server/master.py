@@ -159,6 +159,8 @@ class Master(Coordinator):
         if not (self.finished or self._stopping):
             self.failure = TrainingError("every worker is lost")
         elif not isinstance(self.failure, Preempted):
+            if self.finished:  # perhaps by the loss of a worker, without a step
+                self._store.flush()
             await self._run_sync_point()
 
     async def _wait(self, sources: Sequence[Waitable], began: float) -> list[Waitable]:
@@ -309,6 +311,8 @@ class Master(Coordinator):
         if not (at_sync_point or is_stepwise):
             self._reply_to_step(replies)
         self._store.finish_step()
+        if at_sync_point and self.finished:
+            self._store.flush()
         if applied:
             self._step_recorder.record(applied, self._store.version - 1, self.samples_done)
         if is_stepwise:

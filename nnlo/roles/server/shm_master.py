@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import torch
+
 from nnlo.algos import UpdateInfo
 from nnlo.comm.base import Transport, Waitable
 from nnlo.data.scheduler import BatchSpan
@@ -52,7 +54,7 @@ class SharedMemoryMaster(Master):
         assert context.shared is not None
         self._shared: SharedStoreMemory = context.shared
         self._barrier = context.barrier
-        self._shared.share_optimizer(self._store.state, copy_values=True)
+        self._shared.share_optimizer(self._store.state, job.server.accumulators(torch.empty(0)), copy_values=True)
         self._shared.set_counters(self._store.version, self.samples_done, self.batches_done)
         self._unrecorded: list[JournalEntry] = []
         self._doorbell = transport.doorbell(lambda: True)

@@ -241,6 +241,11 @@ class MasterStore(ParameterStore):
             self._deferred_step()
             self._deferred_step = None
 
+    def flush(self) -> None:
+        """Apply the updates that the algorithm has added up for a step that will not be complete."""
+        if self._algorithm.aggregate > 1:
+            self._algorithm.flush(self._make_writable().vector, self.state)
+
     def send_buffer(self, channel: Channel, header: Opening, buffer: SendBuffer) -> None:
         """Send what `apply` has returned."""
         (self._encoded_replies if self._reply_codec else self._centre).send(channel, header, buffer)
@@ -297,6 +302,8 @@ class MasterStore(ParameterStore):
         if state["replies"] is not None:  # workers that shared the centre got no replies
             self._reply_codec_state = state["replies"]
         load_algorithm_state(self.state, state["algorithm"])
+        if self._algorithm.aggregate == 1:  # no later step would apply a partial sum
+            self._algorithm.flush(self.arena.vector, self.state)
         if self.deltas:
             self.deltas.load_state_dict(state["moves"], peers)
 
