@@ -97,7 +97,7 @@ def test_a_checkpoint_keeps_the_partial_sum(k: int, direct: bool, tmp_path: Path
     """The first epoch ends with two updates in the sum; a run without --aggregate applies them at once."""
     x, y = integers(20)
     batches = cut(x, y, [4] * 5)
-    whole = run_of(1, direct, Batches(batches), {"aggregate": 3}, epochs=2, checkpoint=tmp_path, keep=9)
+    whole = run_of(1, direct, Batches(batches), {"aggregate": 3}, epochs=2, checkpoint=tmp_path, checkpoint_interval=1)
     first = min(path for path in tmp_path.iterdir() if path.is_dir())
     resumed = run_of(1, direct, Batches(batches), {"aggregate": k}, epochs=2, restore=first)
     expected = whole.model if k == 3 else one_process([*cut(x, y, [12, 8]), *batches])
