@@ -25,6 +25,7 @@ from nnlo.algos.gem import Gem, GemOptions
 from nnlo.algos.gossip import GossipAlgorithm, Value
 from nnlo.algos.hogwild import Hogwild
 from nnlo.algos.local import Local, LocalOptions
+from nnlo.algos.scaling import scale_by_root, scale_downpour, scale_gradients, scale_local_steps
 from nnlo.algos.sign import Sign, SignOptions
 from nnlo.algos.vote import BinnedVote, BinnedVoteOptions
 from nnlo.algos.voting import VoteOptions
@@ -63,12 +64,17 @@ def downpour(options: DownpourOptions) -> ServerAlgorithm:
 
 
 MODES: Registry[Mode] = Registry("mode")
-MODES.register("downpour", Mode(DownpourOptions, downpour, needs_optimizer=True), aliases=("sgd",))
+MODES.register(
+    "downpour", Mode(DownpourOptions, downpour, needs_optimizer=True, scale=scale_downpour), aliases=("sgd",)
+)
 MODES.register("easgd", Mode(EasgdOptions, Easgd, needs_optimizer=False, instead=ELASTIC))
-MODES.register("gem", Mode(GemOptions, Gem, needs_optimizer=False, instead=ENERGY))
-MODES.register("allreduce", Mode(AllreduceOptions, Allreduce, needs_optimizer=True))
-MODES.register("local", Mode(LocalOptions, Local, needs_optimizer=False, instead=WORKERS_OWN))
-MODES.register("sign", Mode(SignOptions, Sign, needs_optimizer=True, defaults=SIGN_DEFAULTS, clips=False, votes=True))
+MODES.register("gem", Mode(GemOptions, Gem, needs_optimizer=False, instead=ENERGY, scale=scale_by_root))
+MODES.register("allreduce", Mode(AllreduceOptions, Allreduce, needs_optimizer=True, scale=scale_gradients))
+MODES.register("local", Mode(LocalOptions, Local, needs_optimizer=False, instead=WORKERS_OWN, scale=scale_local_steps))
+MODES.register(
+    "sign",
+    Mode(SignOptions, Sign, needs_optimizer=True, defaults=SIGN_DEFAULTS, clips=False, votes=True, scale=scale_by_root),
+)
 MODES.register(
     "vote",
     Mode(
@@ -78,6 +84,7 @@ MODES.register(
         defaults=VOTE_DEFAULTS,
         clips=False,
         votes=True,
+        scale=scale_by_root,
         warnings={"weight_decay": "shrinks the weights: the decay of the bounds is --decay-min and --decay-max"},
     ),
 )

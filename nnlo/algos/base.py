@@ -351,7 +351,8 @@ class Mode:
     `defaults`: values of options that suit the mode and override those of the model; its optimizer settings apply only
     if no other optimizer is chosen. `instead`: for a mode without `--optimizer`, what to use in place of each of its
     options. `clips`: whether the optimizer is given gradients, which can be clipped.
-    `votes`: whether it is given votes, for which the rate of other modes is too high.
+    `votes`: whether it is given votes, for which the rate of other modes is too high. `scale`: its rule in
+    `nnlo.algos.scaling`; None if nothing changes with the number of workers.
     `warnings`: for options that are easily mistaken in this mode, what a user who gives one is told.
     """
 
@@ -362,4 +363,5 @@ class Mode:
     instead: Mapping[str, str] = field(default_factory=dict)
     clips: bool = True
     votes: bool = False
+    scale: Callable[[Any, Any], Any] | None = None
     warnings: Mapping[str, str] = field(default_factory=dict)

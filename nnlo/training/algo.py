@@ -16,8 +16,9 @@ from nnlo.model.losses import DEFAULT_LOSS
 from nnlo.optim import NO_CLIP, OPTIMIZERS, Clip, OptimizerSpec
 from nnlo.optim.spec import MODEL_OPTIMIZER, OptimizerName, name_optimizer
 from nnlo.options import Options, fields_of, flag_of
-from nnlo.training.config.core import OptimizerArguments, TrainingArguments
+from nnlo.training.config.core import OptimizerArguments, ScheduleArguments, TrainingArguments
 from nnlo.training.metric_monitor import custom_modes
+from nnlo.training.scale import AutoScale, has_rate
 
 
 class _DefaultName(str):
@@ -47,6 +48,8 @@ class Algo:
         clip_value: Limits each of its elements.
         amp: The workers' mixed precision, "bf16" or "fp16".
         fused: Uses torch's fused optimizer step, which is faster and differs from the plain one in the last bits.
+        scale: "auto" fits the learning rate, its warm-up and how updates are combined to the number of workers; "off"
+            does not. By default "auto", unless there is a rate, a scheduler, or an optimizer from the user's code.
         mode_options: The mode's settings as one object, instead of keywords.
         **options: Settings of the optimizer (`lr` or `learning_rate`, `momentum`, `weight_decay`, ...) or of the mode,
             by the names of its flags (`sync_every=4`). `elastic_force` differs from its flag: it is not divided by
@@ -70,6 +73,7 @@ class Algo:
         clip_value: float | None = None,
         amp: str | None = None,
         fused: bool = OptimizerArguments.fused,
+        scale: str | None = None,
         mode_options: Options | None = None,
         **options: Any,
     ) -> None:
@@ -77,6 +81,9 @@ class Algo:
         self.mode = MODES.canonical(mode)
         mode_spec = MODES[self.mode]
         names = [field.name for field in fields_of(mode_spec.options)]
+        self._scale = ScheduleArguments(scale=scale).scale
+        #: The settings that the user has chosen, by name, as opposed to the defaults of a mode or a model.
+        self.chosen: Mapping[str, Any] = {**_changed_options(mode_options), **options}
         is_unset = optimizer is DEFAULT_OPTIMIZER or optimizer is None
         self._has_default_optimizer = is_unset and "worker_optimizer" not in options
         optimizer = None if optimizer is None else name_optimizer(optimizer)
@@ -104,6 +111,7 @@ class Algo:
         self.amp = get_amp(amp)
         clip = Clip(clip_norm, clip_value)
         self._given_settings = options
+        self._optimizer_name = optimizer
         settings = {**_optimizer_defaults(mode_spec, optimizer, options), **options}
         self.optimizer = self._make_optimizer(optimizer, settings, fused, clip) if mode_spec.needs_optimizer else None
         if not mode_spec.needs_optimizer and optimizer not in (None, DEFAULT_OPTIMIZER):
@@ -125,6 +133,7 @@ class Algo:
             return self
         algo = copy.copy(self)
         if self.optimizer is not None:
+            algo._optimizer_name = MODEL_OPTIMIZER
             algo.optimizer = OptimizerSpec.of(MODEL_OPTIMIZER, self._given_settings, clip=self.optimizer.clip)
         elif isinstance(self.mode_options, WorkerOptimizerOptions):
             algo.mode_options = replace(self.mode_options, worker_optimizer=MODEL_OPTIMIZER)
@@ -134,6 +143,15 @@ class Algo:
                 f"the model has get_optimizer(), which --mode {self.mode} cannot use: choose another mode"
             )
         return algo
+
+    def auto_scale(self, has_scheduler: bool, has_warmup: bool) -> AutoScale | None:
+        """The request to scale a run, which may have a scheduler or a warm-up of the user's; None if it is off."""
+        name = getattr(self.mode_options, "worker_optimizer", self._optimizer_name)
+        gives_rate = has_rate(self.chosen) or has_scheduler or _brings_rate(name)
+        if self._scale == "off" or (gives_rate and not self._scale):
+            return None
+        given = {name for name, value in self.chosen.items() if value is not None}
+        return AutoScale(MODES[self.mode], self.mode_options, given, self._scale == "auto", not has_warmup)
 
     def _make_optimizer(self, name: str | None, settings: dict[str, Any], fused: bool, clip: Clip) -> OptimizerSpec:
         if not isinstance(name, str):
@@ -159,6 +177,21 @@ class Algo:
             "clip_norm": optimizer and optimizer.clip.norm,
             "clip_value": optimizer and optimizer.clip.value,
         }
+
+
+def _brings_rate(optimizer: str | None) -> bool:
+    """Whether an optimizer is a function of the user's, or a class other than torch's, and so has its own rate."""
+    if not isinstance(optimizer, OptimizerName):
+        return optimizer == MODEL_OPTIMIZER
+    return not (isinstance(optimizer.source, type) and optimizer.source.__module__.startswith("torch.optim."))
+
+
+def _changed_options(options: Options | None) -> dict[str, Any]:
+    """Those of these options that do not have their defaults."""
+    if options is None:
+        return {}
+    values = ((field, getattr(options, field.name)) for field in fields_of(type(options)))
+    return {field.name: value for field, value in values if value not in (field.default, {})}
 
 
 def _optimizer_defaults(mode_spec: Mode, optimizer: str | None, settings: Mapping[str, Any]) -> dict[str, Any]:

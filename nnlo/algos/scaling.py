@@ -1,0 +1,104 @@
+"""The rules of `--scale auto`: how each mode adapts to the number of workers M.
+
+A step that combines n updates is a step with n times the batch, so its rate grows with n:
+
+    SGD                      n, up to 8,192 samples a step         Goyal et al. 2017, arXiv 1706.02677
+    other optimizers, votes  sqrt n, up to 32,768 samples a step   You et al. 2020, arXiv 1904.00962
+    local, gem               sqrt n, likewise                      Yu et al. 2019, arXiv 1807.06629;
+                                                                   Hoffer et al. 2017, arXiv 1705.08741
+
+It rises linearly from the base rate during a tenth of the run, and for at most the 5 epochs of Goyal et al.
+
+Asynchronous Downpour does not bear the staleness of many workers, least of all with momentum (Mitliagkas et al. 2016,
+arXiv 1605.09774), so its steps become synchronous (Chen et al. 2016, arXiv 1604.00981). Where they cannot, each
+combines K = M / 2 updates, and the rate is divided by the staleness M / K (Zhang et al. 2016, arXiv 1511.05950).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from nnlo.algos.base import SyncEveryOptions
+from nnlo.algos.downpour import DownpourOptions
+from nnlo.errors import OptionsError
+
+#: From this number of workers on, asynchronous steps are too stale.
+MANY_WORKERS = 8
+_LINEAR_LIMIT = 8_192
+_ROOT_LIMIT = 32_768
+
+
+@dataclass(frozen=True)
+class Situation:
+    """What the rules go by.
+
+    Attributes:
+        workers: The number of workers.
+        batch: The samples in a batch of one of them.
+        is_sgd: Whether `--optimizer` is SGD, with or without momentum.
+        given: The options of the mode that the user has set.
+        keeps_steps: Whether asynchronous steps have to stay so, since something counts them or a run goes on.
+    """
+
+    workers: int
+    batch: int
+    is_sgd: bool = False
+    given: Collection[str] = ()
+    keeps_steps: bool = False
+
+
+@dataclass(frozen=True)
+class Adaptation:
+    """What a rule gives: the factor of the learning rate, and options of the mode by name."""
+
+    rate: float = 1.0
+    options: dict[str, Any] = field(default_factory=dict)
+
+
+def _growth(updates: float, options: SyncEveryOptions, situation: Situation, is_linear: bool) -> float:
+    """The factor of the rate for steps that combine so many updates."""
+    limit = (_LINEAR_LIMIT if is_linear else _ROOT_LIMIT) / (situation.batch * options.sync_every)
+    times = max(1.0, min(updates, limit))
+    return times if is_linear else math.sqrt(times)
+
+
+def scale_gradients(options: SyncEveryOptions, situation: Situation) -> Adaptation:
+    """The optimizer steps with the mean gradient of all workers."""
+    return Adaptation(_growth(situation.workers, options, situation, situation.is_sgd))
+
+
+def scale_by_root(options: SyncEveryOptions, situation: Situation) -> Adaptation:
+    """The size of a step does not follow that of the mean gradient."""
+    return Adaptation(_growth(situation.workers, options, situation, is_linear=False))
+
+
+def scale_local_steps(options: SyncEveryOptions, situation: Situation) -> Adaptation:
+    """Between two exchanges a worker has to bear the rate alone, so it grows the less, the rarer they are."""
+    return Adaptation(_growth(situation.workers / options.sync_every, options, situation, is_linear=False))
+
+
+def scale_downpour(options: DownpourOptions, situation: Situation) -> Adaptation:
+    """Bound the staleness if there are many workers, and fit the rate to the updates in a step."""
+    workers = situation.workers
+    if options.synchronous:
+        return Adaptation(_growth(workers - options.backup_workers, options, situation, situation.is_sgd))
+    if options.hogwild or (options.aggregate is None and workers < MANY_WORKERS):
+        return Adaptation()
+    if _may_become_synchronous(options, situation):
+        return replace(scale_gradients(options, situation), options={"synchronous": True})
+    updates = options.aggregate or workers // 2
+    rate = _growth(updates, options, situation, situation.is_sgd) / max(1.0, workers / updates)
+    return Adaptation(max(1.0, rate), {} if options.aggregate else {"aggregate": updates})
+
+
+def _may_become_synchronous(options: DownpourOptions, situation: Situation) -> bool:
+    if situation.keeps_steps or "synchronous" in situation.given or options.aggregate or options.pipeline:
+        return False
+    try:
+        replace(options, synchronous=True)
+    except OptionsError:  # the user has chosen how to treat stale updates
+        return False
+    return True

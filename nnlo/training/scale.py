@@ -1,0 +1,112 @@
+"""`--scale auto`: applies the rules of `nnlo.algos.scaling` to a run, which keeps their result when it is resumed."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from nnlo.algos import Algorithm, Mode
+from nnlo.algos.scaling import Situation
+from nnlo.options import Options, flag_of
+
+#: The options that are a learning rate, and those whose settings may hold one.
+_RATES = frozenset(("lr", "learning_rate", "local_lr", "elastic_lr", "gem_lr", "outer_lr"))
+_SETTINGS = ("optimizer_params", "worker_optimizer_params")
+#: The rules leave runs with so few workers alone.
+_FEW_WORKERS = 2
+_WARMUP_SHARE = 0.1
+_LONGEST_WARMUP = 5.0
+
+
+def has_rate(options: Mapping[str, Any]) -> bool:
+    """Whether these options, by name, set a learning rate."""
+    return any(
+        value is not None and name in _RATES
+        for values in (options, *(options.get(name) or {} for name in _SETTINGS))
+        for name, value in values.items()
+    )
+
+
+@dataclass(frozen=True)
+class Scale:
+    """What was chosen for a run. Histories, checkpoints and records store the attributes by their names.
+
+    Attributes:
+        workers: The number of workers that it was chosen for.
+        rate: The factor of all learning rates.
+        warmup: The epochs in which that factor rises from 1.
+        options: Options of the mode, by name.
+    """
+
+    workers: int
+    rate: float
+    warmup: float
+    options: dict[str, Any] = field(default_factory=dict)
+
+    def factor(self, epoch: float) -> float:
+        """The factor of the learning rate at this epoch, which has a fraction."""
+        return 1 + (self.rate - 1) * epoch / self.warmup if epoch < self.warmup else self.rate
+
+    def within(self, epochs: float) -> Scale:
+        """The same for a run of only so many epochs."""
+        return replace(self, warmup=min(self.warmup, _WARMUP_SHARE * epochs))
+
+    def __str__(self) -> str:
+        parts = [flag_of(name) + ("" if value is True else f" {value}") for name, value in self.options.items()]
+        if self.rate != 1:
+            ramp = f" after a warm-up of {self.warmup:.3g} epochs" if self.warmup else ""
+            parts.append(f"{self.rate:.3g} times the learning rate{ramp}")
+        return f"for {self.workers} workers, {' and '.join(parts)}"
+
+
+@dataclass(frozen=True)
+class AutoScale:
+    """The request to scale a run.
+
+    Attributes:
+        mode: The mode.
+        options: Its options.
+        given: Those of them that the user has set.
+        is_explicit: Whether the user has asked for it.
+        warms_up: False if the user has set the warm-up.
+    """
+
+    mode: Mode
+    options: Options
+    given: Collection[str]
+    is_explicit: bool
+    warms_up: bool = True
+
+    def choose(self, situation: Situation, epochs: float, earlier: Mapping[str, Any] | None) -> Scale | None:
+        """The scale of a run; None if nothing changes.
+
+        Args:
+            situation: The run.
+            epochs: Its length.
+            earlier: The fingerprint of the run that it resumes or repeats, if any. The scale stays what it was there,
+                unless the user asks for one and the number of workers is another.
+        """
+        kept: dict[str, Any] = {}
+        if earlier is not None:
+            saved = Scale(**earlier["scale"]) if earlier.get("scale") else None
+            if not self.is_explicit or (saved and saved.workers == situation.workers):
+                return saved and replace(saved, options=self._unset(saved.options))
+            kept = self._unset({"synchronous": True}) if saved and saved.options.get("synchronous") else {}
+            situation = replace(situation, keeps_steps=True)
+        rate = 1.0
+        if self.mode.scale and situation.workers > _FEW_WORKERS:
+            adaptation = self.mode.scale(replace(self.options, **kept), replace(situation, given=self.given))
+            rate = adaptation.rate
+            kept |= adaptation.options
+        if rate == 1 and not kept:
+            return None
+        return Scale(situation.workers, rate, _LONGEST_WARMUP * (self.warms_up and rate != 1), kept).within(epochs)
+
+    def _unset(self, options: Mapping[str, Any]) -> dict[str, Any]:
+        """Those of these options that the mode has, and the user has left alone."""
+        return {key: value for key, value in options.items() if hasattr(self.options, key) and key not in self.given}
+
+    def build(self, scale: Scale) -> Algorithm:
+        """The algorithm with the options of `scale`. Raises OptionsError if they contradict the user's."""
+        return self.mode.build(replace(self.options, **scale.options))
