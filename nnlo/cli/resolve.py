@@ -320,7 +320,7 @@ def make_algo(
     optimizer = build_options(OptimizerArguments, *layers)
     objects = objects or {}
     has_optimizer = MODES[training.mode].needs_optimizer
-    return Algo(
+    algo = Algo(
         optimizer.optimizer if has_optimizer else None,
         mode=training.mode,
         loss=objects.get("loss", model.loss if any("loss" in layer for layer in layers) else None),
@@ -330,9 +330,12 @@ def make_algo(
         clip_norm=optimizer.clip_norm if has_optimizer else None,
         clip_value=optimizer.clip_value if has_optimizer else None,
         fused=optimizer.fused,
+        scale=build_options(ScheduleArguments, *layers).scale,
         mode_options=build_options(MODES[training.mode].options, *layers),
         **(optimizer_settings(optimizer) if has_optimizer else {}),
     )
+    algo.chosen = layers[0]
+    return algo
 
 
 def make_data(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
@@ -27,6 +28,7 @@ from nnlo.training.io.atomic import merge_write_errors
 from nnlo.training.io.export import ModelExporter
 from nnlo.training.io.files import OutputFiles
 from nnlo.training.job import Job
+from nnlo.training.loggers.learning_check import LearningCheck
 from nnlo.training.loggers.progress import ProgressLogger
 from nnlo.training.loggers.run_log import RunLogger
 from nnlo.training.profiling.session import ProfilingSession
@@ -82,7 +84,8 @@ async def run_coordinator(
     files = reporting.files
     log = RunLogger(job, history)
     progress = [ProgressLogger(job.epochs, context.train_data.samples)] if reporting.verbose else []
-    callbacks = CallbackList([*reporting.callbacks, log, *progress])
+    check = LearningCheck(job, lambda: state.recorder.first_loss if state.recorder else math.nan)
+    callbacks = CallbackList([*reporting.callbacks, log, check, *progress])
     coordinator = make_coordinator(job, context, callbacks, state, history)
     model = coordinator.validation.snapshot.module
     state.model = model

@@ -16,6 +16,7 @@ from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.formatting import format_size, pluralize
 from nnlo.training.history import History
 from nnlo.training.job import Job
+from nnlo.training.scale import Scale
 
 #: What the report calls ranks: singular and plural.
 _ROLE_NAMES = {
@@ -60,6 +61,7 @@ def format_report(
         *_rank_lines(job, history),
         *_data_lines(job, history, result.epoch_batches),
         ("protocol", str(result.plan)),
+        *([("scale", str(Scale(**history["scale"])))] if "scale" in history else []),
         *_exchange_lines(job, layout, worker_stats),
         *_memory_lines(history, one_process),
     ]

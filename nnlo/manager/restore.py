@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
-from nnlo.errors import Finished, OptionsError
+from nnlo.errors import DataError, Finished, OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.outputs import ResultWriter, prepare_exports
 from nnlo.roles.context import RankContext
@@ -15,6 +17,7 @@ from nnlo.training.checkpoint.store import CheckpointStore, SavedCheckpoint
 from nnlo.training.io.atomic import merge_write_errors
 from nnlo.training.io.files import OutputFiles
 from nnlo.training.job import Job
+from nnlo.training.replay import read_recorded_run
 
 
 def is_restart(source: Path | None, files: OutputFiles | None) -> bool:
@@ -30,6 +33,24 @@ def is_restart(source: Path | None, files: OutputFiles | None) -> bool:
         or bool(store.list_names())
         or (files is not None and store.read_status("output") == files.prefix)
     )
+
+
+def earlier_fingerprint(job: Job) -> dict[str, Any] | None:
+    """The fingerprint of the run that a job resumes or repeats; None if there is none, or it cannot be read.
+
+    What is wrong with a checkpoint or a record is reported when it is loaded.
+    """
+    source = job.checkpoints.source
+    folders = []
+    if source is not None:
+        is_single = SavedCheckpoint.is_checkpoint(source)
+        folders = [source] if is_single else [source / name for name in CheckpointStore(source).list_names()]
+    for folder in reversed(folders):
+        with suppress(DataError, KeyError, TypeError, ValueError):
+            return dict(SavedCheckpoint(folder).manifest["job"])
+    with suppress(DataError):
+        return read_recorded_run(job.replay.replay).job_info if job.replay.replay else None
+    return None
 
 
 def open_checkpoint_folder(folder: Path, source: Path | None, overwrite: bool) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -25,7 +25,7 @@ from nnlo.manager.evaluate import measure_worker, run_evaluation
 from nnlo.manager.model_state import collect_local_state
 from nnlo.manager.outputs import prepare_exports
 from nnlo.manager.preflight import prepare_rank
-from nnlo.manager.restore import is_restart, load_checkpoint, open_checkpoint_folder
+from nnlo.manager.restore import earlier_fingerprint, is_restart, load_checkpoint, open_checkpoint_folder
 from nnlo.manager.sample_order import choose_order
 from nnlo.manager.weighting import has_balanced_weights, resolve_weights, weighted_loss
 from nnlo.roles.context import RankContext
@@ -121,6 +121,7 @@ class Session:
         assignment = await self._assign_devices(transport, self._gpu_ranks())
         with CachedFiles(await run_on_all(transport, self._job_with_files)) as cache:
             job = await resolve_weights(transport, await cache.copy_files(transport))
+            job = await _scale(transport, job)
             job, context = await prepare_rank(transport, job, assignment.devices[transport.rank])
             select_saved_tensors(context.module, self.config.output.save_trainable_only and transport.rank == 0)
             job = await run_on_all(transport, partial(job.with_rounds_in_epochs, context.train_data.samples))
@@ -137,6 +138,10 @@ class Session:
                 return None
             self._log_start(context, assignment)
             history = self._begin_history(transport.peers, context, places, threads, assignment.devices)
+            if job.scale:
+                LOG.info("--scale auto: %s", job.scale)
+                history["scale"] = asdict(job.scale)
+                history["arguments"] |= {"scale": "auto", **job.scale.options}
             try:
                 await run_coordinator(transport, job, context, self.state, self.reporting, exports, history)
             finally:
@@ -280,6 +285,14 @@ class Session:
             train_samples=context.train_data.samples,
             val_samples=context.val_data.samples if context.val_data else 0,
         )
+
+
+async def _scale(transport: Transport, job: Job) -> Job:
+    """The job as --scale auto fits it to the number of workers, or as the run that it goes on with was fitted."""
+    if job.auto_scale is None or (job.checkpoints.source is None and job.replay.replay is None):
+        return job.scaled(None)
+    earlier = await _run_on_rank_zero(transport, partial(earlier_fingerprint, job))
+    return await run_on_all(transport, partial(job.scaled, (await all_gather_object(transport, earlier))[0]))
 
 
 async def _gather_places(transport: Transport) -> list[Placement]:

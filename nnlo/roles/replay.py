@@ -142,7 +142,7 @@ def open_message_order(job: Job, plan: ExchangePlan, settings: Mapping[str, Any]
     assert job.replay.replay is not None
     source = f"{flag} {job.replay.replay}"
     recorded = read_recorded_run(job.replay.replay)
-    for name, value in settings.items():
+    for name, value in {**settings, "scale": settings.get("scale")}.items():
         if (before := recorded.job_info.get(name)) != value:
             raise OptionsError(f"{source}: {name} was {before} then and is {value} now: give the same")
     return ReplayOrder(recorded, source)

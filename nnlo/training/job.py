@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from typing import Any
 from weakref import WeakSet
 
 import torch
 from torch import nn
 
 from nnlo.algos import Algorithm, CollectiveAlgorithm, GossipAlgorithm, InitContext, ServerAlgorithm
+from nnlo.algos.scaling import Situation
 from nnlo.data.base import Data
 from nnlo.data.fold import Fold
 from nnlo.data.partition import DataSplit
@@ -30,6 +32,7 @@ from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.run_config import RunConfig
 from nnlo.training.replay import ReplayArguments
+from nnlo.training.scale import AutoScale, Scale
 from nnlo.training.seeds import SeedPurpose, derive_seed
 
 #: The default size of the shuffle buffer, in bytes of samples.
@@ -51,6 +54,8 @@ class Job:
         checkpoints: Which checkpoints to keep, and which one to resume from.
         replay: The file to record the run in, or the recorded run to repeat.
         has_default_metrics: The user has named no metrics, so a step or a model with a loss of its own has none.
+        auto_scale: The request to fit the job to its number of workers; None if there is none.
+        scale: What `scaled` has made of it; None if nothing has changed.
         built_modules: The modules that ranks of this process have built, each of which needs one of its own.
     """
 
@@ -87,6 +92,8 @@ class Job:
     ema: float | None = None
     rounds_in_epochs: float | None = None
     has_default_metrics: bool = False
+    auto_scale: AutoScale | None = None
+    scale: Scale | None = None
     built_modules: WeakSet[nn.Module] = field(default_factory=WeakSet, repr=False, compare=False)
 
     @classmethod
@@ -132,7 +139,19 @@ class Job:
             ),
             scheduler_interval=config.scheduler_interval,
             ema=config.ema,
+            auto_scale=algo.auto_scale(bool(config.scheduler or builder.get_scheduler), config.has_warmup),
         )
+
+    def scaled(self, earlier: Mapping[str, Any] | None) -> Job:
+        """The job after `auto_scale`. `earlier`: the fingerprint of a run that it resumes. Raises OptionsError."""
+        if self.auto_scale is None:
+            return self
+        kind = self.optimizer.kind if self.optimizer else None
+        is_sgd = kind is not None and issubclass(kind.torch_class, torch.optim.SGD)
+        counts_steps = self.rounds is not None or self.ema is not None or self.scheduler_interval == "step"
+        situation = Situation(self.topology.workers, self.data.batch_size, is_sgd, keeps_steps=counts_steps)
+        scale = self.auto_scale.choose(situation, self.epochs, earlier)
+        return replace(self, scale=scale, algorithm=self.auto_scale.build(scale)) if scale else self
 
     @contextmanager
     def release_on_exit(self) -> Iterator[None]:
@@ -191,7 +210,8 @@ class Job:
 
     def schedule_factor(self, clock: int, samples: int) -> float:
         """The schedule's factor for learning rates when the master's clock is at `clock`, with `samples` per epoch."""
-        return self.schedule.factor(clock / samples, self.rounds_in_epochs or self.epochs)
+        factor = self.schedule.factor(clock / samples, self.rounds_in_epochs or self.epochs)
+        return factor * self.scale.factor(clock / samples) if self.scale else factor
 
     def schedule_clock(self, clock: int, steps: int, samples: int) -> int:
         """The clock by which schedules go, after this number of centre steps.
@@ -216,7 +236,7 @@ class Job:
         epochs = math.ceil(span)
         self.algorithm.check(self.topology.workers, epochs)
         self.schedule.checked(span)
-        return replace(self, epochs=epochs, rounds_in_epochs=span)
+        return replace(self, epochs=epochs, rounds_in_epochs=span, scale=self.scale and self.scale.within(span))
 
     @property
     def round_batches(self) -> int:

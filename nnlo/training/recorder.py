@@ -50,7 +50,12 @@ class EpochRecorder:
     Args:
         metric_names: The names of the sums that come with each update, of which the first is "loss".
         clock: The training time, in seconds. The first epoch begins when the recorder is created.
+
+    Attributes:
+        first_loss: The loss of the run's first step; NaN before that, and in a resumed run.
     """
+
+    first_loss = math.nan
 
     def __init__(self, metric_names: Sequence[str], clock: Callable[[], float]) -> None:
         self.metric_names = tuple(metric_names)

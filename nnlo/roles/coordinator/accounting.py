@@ -43,6 +43,8 @@ class StepRecorder:
             peer, _, staleness, samples = update.info
             self._recorder.record_update(peer, samples, update.sums, staleness, update.header.busy_us * 1e-6)
         self._recorder.record_step()
+        if not step:
+            self._recorder.first_loss = self._logs(updates, samples_done)["loss"]
         if self._callbacks.has_batch_hooks:
             self._callbacks.on_train_batch_end(step, self._logs(updates, samples_done))
 

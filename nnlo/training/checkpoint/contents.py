@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
@@ -83,6 +83,7 @@ def fingerprint(
         "seed": job.seed,
         "files": files,
         "order": order,
+        **({"scale": asdict(job.scale)} if job.scale else {}),
     }
 
 

@@ -199,6 +199,12 @@ class ScheduleArguments(Options):
         metavar="EPOCHS",
         at_least=0,
     )
+    scale: str | None = option(
+        None,
+        help="auto: fit the learning rate, its warm-up and how updates are combined to the number of workers, from 3 "
+        "on; off: do not (default auto, unless a rate, a scheduler or get_optimizer is given)",
+        choices=lambda: ("auto", "off"),
+    )
     scheduler_interval: str = option(
         "epoch",
         help="step the scheduler of the model file's get_scheduler() after each epoch, or after each update",

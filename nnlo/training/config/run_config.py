@@ -50,6 +50,7 @@ class RunConfig:
         folder: The output folder; None to write no files.
         train_split: The share of the samples to train on, or the fold to validate on.
         schedule: The learning rate schedule.
+        has_warmup: Whether the user has set its warm-up, even to 0.
         scheduler: A function from the optimizer to a scheduler of torch's.
         scheduler_interval: When that is stepped.
         ema: The decay of the weights' moving average.
@@ -75,6 +76,7 @@ class RunConfig:
     folder: str | os.PathLike[str] | None
     train_split: float | Fold | None
     schedule: Schedule
+    has_warmup: bool
     scheduler: SchedulerFunction | None
     scheduler_interval: str
     ema: float | None
@@ -134,6 +136,7 @@ class RunConfig:
             folder=folder,
             train_split=data_loading.train_split if fold is None else fold,
             schedule=schedule,
+            has_warmup="warmup" in options or schedule.warmup > 0,
             scheduler=scheduler,
             scheduler_interval=schedule_options.scheduler_interval,
             ema=schedule_options.ema,
