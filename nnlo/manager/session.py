@@ -142,6 +142,8 @@ class Session:
                 LOG.info("--scale auto: %s", job.scale)
                 history["scale"] = asdict(job.scale)
                 history["arguments"] |= {"scale": "auto", **job.scale.options}
+            elif job.auto_scale and job.auto_scale.is_explicit:
+                LOG.info("--scale auto: nothing to change for this mode and number of workers")
             try:
                 await run_coordinator(transport, job, context, self.state, self.reporting, exports, history)
             finally:
