@@ -72,7 +72,7 @@ GRAPH = {order: (4, sgd(mode="dsgd", dsgd_order=order, dsgd_mu=0.5)) for order i
 
 
 def algo_of(options: dict[str, Any]) -> Algo:
-    return Algo(options.get("optimizer", "sgd"), **{k: v for k, v in options.items() if k != "optimizer"})
+    return Algo(**{"optimizer": "sgd", "scale": "off", **options})
 
 
 def kept_in(folder: Path) -> list[Path]:

@@ -40,7 +40,7 @@ def one_hot(comm: VirtualWorld, epochs: int = 1, algo: Mapping[str, Any] = SGD, 
     x = np.arange(SAMPLES, dtype="float64")[:, None]
     data = Rows(x, np.full((SAMPLES, 1), -1000.0), BATCH)
     return train_here(
-        comm, data, Algo(loss="mae", metrics=(), **algo), lambda: OneHot(SAMPLES), epochs=epochs, **manager
+        comm, data, Algo(loss="mae", metrics=(), scale="off", **algo), lambda: OneHot(SAMPLES), epochs=epochs, **manager
     )
 
 

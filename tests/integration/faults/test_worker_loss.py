@@ -170,7 +170,7 @@ def test_whoever_dies_when_the_others_do_every_sample_once(seed: int) -> None:
     run = train_here(
         VirtualWorld(size, costs=costs, faults=faults, seed=seed),
         Rows(x, np.full((SAMPLES, 1), -1000.0), BATCH),
-        Algo(loss="mae", metrics=(), **algo),
+        Algo(loss="mae", metrics=(), scale="off", **algo),
         lambda: OneHot(SAMPLES),
         epochs=3,
         num_masters=masters,
@@ -185,7 +185,7 @@ def test_one_that_hangs_and_cannot_end_itself_is_lost(options: dict[str, Any]) -
     costs = Costs(compute=lambda rank, samples: samples * (0.2 if rank == 1 else 1e-3), notice=0.01)
     world = VirtualWorld(4, costs=costs, faults=[Fault(2, 3, FaultKind.STALL, seconds=100.0)])
     data = Rows(np.arange(SAMPLES, dtype="float64")[:, None], np.full((SAMPLES, 1), -1000.0), BATCH)
-    algo = Algo(**{"optimizer": "sgd", "loss": "mae", "metrics": (), **options})
+    algo = Algo(**{"optimizer": "sgd", "loss": "mae", "metrics": (), "scale": "off", **options})
     run = train_here(world, data, algo, lambda: OneHot(SAMPLES), epochs=6, stall_timeout=10.0)
     (lost,) = run.history["lost"]
     assert lost["rank"] == 2 and 20 <= lost["seconds"] < 30

@@ -54,9 +54,8 @@ def trained(dying: dict[int, float], **algo: Any) -> tuple[Any, list[tuple[int, 
     x = np.arange(SAMPLES, dtype="float64")[:, None]
     data, watched = Rows(x, np.full((SAMPLES, 1), FAR), BATCH), Validations()
     half = {"schedule": lambda epoch: 0.5}
-    run = train_here(
-        comm, data, Algo(loss="mae", metrics=(), **algo), Counting, epochs=EPOCHS, val=data, callbacks=[watched], **half
-    )
+    unscaled = Algo(loss="mae", metrics=(), scale="off", **algo)
+    run = train_here(comm, data, unscaled, Counting, epochs=EPOCHS, val=data, callbacks=[watched], **half)
     assert run.history["outcome"] == "done" and {one["rank"] for one in run.history["lost"]} <= dying.keys()
     assert [entry["samples"] for entry in run.history["epochs"]] == [SAMPLES, 2 * SAMPLES]
     return run, watched.seen
