@@ -225,12 +225,14 @@ class ServerAlgorithm(Algorithm):
     #: Every worker takes part in every step, even without a batch, since each keeps a copy of the centre's state.
     lockstep = False
     #: Workers may take the centre's steps themselves, in memory that all ranks share. Each of them then calls
-    #: `init_master`, whose state must hold nothing that changes except for the optimizer.
+    #: `init_master`, whose state must hold nothing that changes except for the optimizer and the `accumulators`.
     workers_may_step = False
     #: Workers that step themselves call `meet` instead of `send`, `receive`, `merge` and `step`.
     meets = False
     #: The number of updates that a synchronous step does not wait for.
     backup_workers = 0
+    #: The number of updates that `step` adds up before it changes the centre weights. Versions count each of them.
+    aggregate = 1
 
     @property
     def follows(self) -> bool:
@@ -268,6 +270,13 @@ class ServerAlgorithm(Algorithm):
     @abstractmethod
     def init_master(self, w: Tensor, place: InitContext) -> State:
         """The initial state of the master."""
+
+    def accumulators(self, w: Tensor) -> dict[str, Tensor]:
+        """New entries of the master's state, by name, in which `step` adds up updates."""
+        return {}
+
+    def flush(self, w: Tensor, state: State) -> None:
+        """Apply to `w`, in place, the updates that `step` has added up and not applied yet."""
 
     def accepts(self, lineage: UpdateInfo, state: State) -> bool:
         """Whether an update may be applied; if not, its sender starts again from the centre weights."""
@@ -342,7 +351,8 @@ class Mode:
     `defaults`: values of options that suit the mode and override those of the model; its optimizer settings apply only
     if no other optimizer is chosen. `instead`: for a mode without `--optimizer`, what to use in place of each of its
     options. `clips`: whether the optimizer is given gradients, which can be clipped.
-    `votes`: whether it is given votes, for which the rate of other modes is too high.
+    `votes`: whether it is given votes, for which the rate of other modes is too high. `scale`: its rule in
+    `nnlo.algos.scaling`; None if nothing changes with the number of workers.
     `warnings`: for options that are easily mistaken in this mode, what a user who gives one is told.
     """
 
@@ -353,4 +363,5 @@ class Mode:
     instead: Mapping[str, str] = field(default_factory=dict)
     clips: bool = True
     votes: bool = False
+    scale: Callable[[Any, Any], Any] | None = None
     warnings: Mapping[str, str] = field(default_factory=dict)
