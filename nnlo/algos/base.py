@@ -233,6 +233,8 @@ class ServerAlgorithm(Algorithm):
     backup_workers = 0
     #: The number of updates that `step` adds up before it changes the centre weights. Versions count each of them.
     aggregate = 1
+    #: Entries of the master's state that count elements until `report`; those of several servers are added up.
+    tallies: frozenset[str] = frozenset()
 
     @property
     def follows(self) -> bool:
@@ -250,6 +252,13 @@ class ServerAlgorithm(Algorithm):
         None if replies are the centre weights, uncompressed.
         """
         return None
+
+    def slicing_conflict(self, clips_norm: bool) -> str | None:
+        """The flag that keeps several servers from each stepping a slice of the weights; None if they can.
+
+        They can if `merge` and `step` treat each element by itself. `clips_norm`: whether --clip-norm is given.
+        """
+        return "this --mode, which needs all weights on one server"
 
     def shared_wire(self, layout: Layout) -> IntegerLevels | None:
         """How updates lie in memory that all ranks share; None if they are vectors of the weights' type."""

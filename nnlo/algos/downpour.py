@@ -228,6 +228,13 @@ class Downpour(MeanGradient, ServerAlgorithm):
         elif x.data_ptr() != reply.data_ptr():
             x.copy_(reply)
 
+    def slicing_conflict(self, clips_norm: bool) -> str | None:
+        if self.in_place:
+            return "--hogwild"
+        if clips_norm and self.options.delay_compensation:
+            return "--clip-norm and --delay-compensation, since no rank knows the norm of a corrected gradient"
+        return None
+
     def init_master(self, w: Tensor, place: InitContext) -> State:
         return {"optimizer": place.build_optimizer(w), "known": {}, **self.accumulators(w)}
 

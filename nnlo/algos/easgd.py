@@ -273,6 +273,9 @@ class Easgd(ServerAlgorithm):
     def combine(self, updates: Sequence[Update]) -> Tensor:
         return total(updates)
 
+    def slicing_conflict(self, clips_norm: bool) -> str | None:
+        return None
+
     def init_master(self, w: Tensor, place: InitContext) -> State:
         if place.index == 0 and (warning := self.options.instability(place.workers)):
             LOG.warning("%s", warning)

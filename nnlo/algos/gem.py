@@ -147,6 +147,9 @@ class Gem(ServerAlgorithm):
     def combine(self, updates: Sequence[Update]) -> Tensor:
         return total(updates)
 
+    def slicing_conflict(self, clips_norm: bool) -> str | None:
+        return None
+
     def init_master(self, w: Tensor, place: InitContext) -> State:
         return {}
 

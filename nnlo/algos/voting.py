@@ -69,6 +69,7 @@ class Voting(MeanGradient, ServerAlgorithm, CollectiveAlgorithm):
     gathers = True
     fixed = frozenset(("seed", "index", "levels", "vote", "floats"))
     alike = frozenset(("optimizer", "steps", "usages"))
+    tallies = frozenset(("usages",))
 
     def __init__(self, options: VoteOptions, most: int, zero: str, count: bool = False) -> None:
         super().__init__(options.sync_every)
@@ -122,6 +123,9 @@ class Voting(MeanGradient, ServerAlgorithm, CollectiveAlgorithm):
 
     def combine(self, updates: Sequence[Update]) -> Tensor:
         return total(updates)
+
+    def slicing_conflict(self, clips_norm: bool) -> str | None:
+        return "--rand-zero or --zero random, whose coins depend on all votes" if self.zero == "random" else None
 
     def init_master(self, w: Tensor, place: InitContext) -> State:
         return self.replica(w, place, counts=True)

@@ -14,6 +14,7 @@ import dataclasses
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from enum import Enum
 from typing import Any, ClassVar, Generic, TypeAlias, TypeVar
 
 import torch
@@ -23,9 +24,18 @@ from nnlo.errors import OptionsError
 from nnlo.options import Options, flag_of, parse_params
 from nnlo.registry import Registry
 from nnlo.tensors.flat import Layout
+from nnlo.tensors.slices import LayoutSlice
 
 State: TypeAlias = "dict[str, Any]"
 SettingsT = TypeVar("SettingsT", bound=Options)
+
+
+class Scope(Enum):
+    """What the encoding of an element depends on; slices that keep that together are encoded as within the whole."""
+
+    ELEMENT = "element"
+    TENSOR = "tensor"
+    VECTOR = "vector"
 
 
 class Codec(ABC, Generic[SettingsT]):
@@ -35,12 +45,14 @@ class Codec(ABC, Generic[SettingsT]):
         Settings: the class of its settings.
         needs_feedback: whether error feedback is used unless the user says otherwise.
         types: the types of vectors that it accepts.
+        scope: what the encoding of an element depends on.
         nbytes: the size of an encoded vector.
     """
 
     Settings: ClassVar[type[Options]] = Options
     needs_feedback: ClassVar[bool] = True
     types: ClassVar[tuple[torch.dtype, ...]] = (torch.float32, torch.float64)
+    scope: ClassVar[Scope] = Scope.VECTOR
     nbytes: int
 
     def __init__(self, settings: SettingsT, layout: Layout) -> None:
@@ -68,6 +80,18 @@ class Codec(ABC, Generic[SettingsT]):
     @abstractmethod
     def decode(self, memory: Tensor, out: Tensor) -> None:
         """Decode `memory` into `out`, shape (n,), of the type of the layout or of `room`."""
+
+
+class SliceableCodec(Codec[SettingsT]):
+    """A codec whose encoded vectors can be cut into slices, each of which decodes to its elements of the whole."""
+
+    @abstractmethod
+    def cut(self, memory: Tensor, part: LayoutSlice, out: Tensor) -> int:
+        """Copy a slice of the encoded vector in `memory` to the start of `out`; returns its size in bytes."""
+
+    def as_slice_of(self, whole: Layout) -> Codec[Any]:
+        """For a codec with the layout of a slice: the one that decodes what is `cut` from a vector of `whole`."""
+        return self
 
 
 class Reduction(Codec[SettingsT]):

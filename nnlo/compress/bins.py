@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from nnlo.compress.base import State
+from nnlo.compress.base import Scope, State
 from nnlo.compress.norms import max_abs, mean_abs
 from nnlo.compress.packing import pack
 from nnlo.compress.scaled import ScaledLevels, store_codes
@@ -33,6 +33,7 @@ class Bins(ScaledLevels[BinsOptions]):
     """2^b - 1 levels, 0 among them; 2 for one bit."""
 
     Settings = BinsOptions
+    scope = Scope.TENSOR
 
     def __init__(self, settings: BinsOptions, layout: Layout) -> None:
         super().__init__(settings, layout, settings.bits, half=max(1, 2**settings.bits - 2) / 2)

@@ -7,16 +7,18 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from nnlo.compress.base import Codec, State
+from nnlo.compress.base import Scope, SliceableCodec, State
 from nnlo.options import Options
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.ops import iter_blocks
+from nnlo.tensors.slices import LayoutSlice
 
 
-class Half(Codec[Options]):
+class Half(SliceableCodec[Options]):
     """The vector in a narrower type; values out of its range become the largest that it has."""
 
     needs_feedback = False
+    scope = Scope.ELEMENT
     narrow: ClassVar[torch.dtype]
 
     def __init__(self, settings: Options, layout: Layout) -> None:
@@ -30,6 +32,9 @@ class Half(Codec[Options]):
 
     def decode(self, memory: Tensor, out: Tensor) -> None:
         out.copy_(memory.view(self.narrow))
+
+    def cut(self, memory: Tensor, part: LayoutSlice, out: Tensor) -> int:
+        return len(out.copy_(memory[2 * part.start : 2 * part.stop]))
 
 
 class Fp16(Half):

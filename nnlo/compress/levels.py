@@ -10,13 +10,14 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from nnlo.compress.base import Codec, State
-from nnlo.compress.packing import LookupDecoder, pack, packed_bytes, unpack
+from nnlo.compress.base import Codec, Scope, SliceableCodec, State
+from nnlo.compress.packing import LookupDecoder, cut_packed, pack, packed_bytes, unpack
 from nnlo.errors import OptionsError
 from nnlo.options import Options, option
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.fused import run_fused
 from nnlo.tensors.ops import iter_blocks
+from nnlo.tensors.slices import LayoutSlice
 
 #: Types of integers, the smallest first.
 _INTEGER_TYPES = (torch.int8, torch.int16, torch.int32, torch.int64)
@@ -35,11 +36,12 @@ class LevelSettings(Options):
         return (2 * self.most + self.zeros - 1).bit_length()
 
 
-class PackedLevels(Codec[LevelSettings]):
+class PackedLevels(SliceableCodec[LevelSettings]):
     """For vectors that hold only levels; half-precision types allow only -1, 0 and 1, whose sums they can count."""
 
     Settings = LevelSettings
     needs_feedback = False
+    scope = Scope.ELEMENT
     types = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
     def __init__(self, settings: LevelSettings, layout: Layout) -> None:
@@ -80,6 +82,10 @@ class PackedLevels(Codec[LevelSettings]):
         unpack(memory, self.settings.bits, self._codes)
         for codes, target in iter_blocks(self._codes, out):
             target.copy_(self._decode_codes(codes.to(self._integer_type)))
+
+    def cut(self, memory: Tensor, part: LayoutSlice, out: Tensor) -> int:
+        cut_packed(memory, self.layout.numel, self.settings.bits, part.start, part.stop, out)
+        return len(out)
 
     def _run_fused(self, name: str, levels: Tensor, memory: Tensor) -> bool:
         bits = self.settings.bits

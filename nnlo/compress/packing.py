@@ -56,13 +56,35 @@ def unpack(memory: Tensor, bits: int, out: Tensor) -> None:
             np.add(target[block], above << shift, out=target[block], casting="unsafe")
 
 
+def cut_packed(memory: Tensor, n: int, bits: int, start: int, stop: int, out: Tensor) -> None:
+    """Write codes `start` to `stop - 1` of the `n` that are packed in `memory` to `out`, packed as well."""
+    source = memory.numpy()
+    target = out.numpy()
+    for width in _plane_widths(bits):
+        first, shift = divmod(start * width, 8)
+        size = packed_bytes(stop - start, width)
+        target[:size] = source[first : first + size]
+        if shift:
+            following = source[first + 1 : first + size + 1]
+            target[:size] >>= shift
+            target[: len(following)] |= following << 8 - shift
+        source = source[packed_bytes(n, width) :]
+        target = target[size:]
+
+
+def _plane_widths(bits: int) -> Iterator[int]:
+    while bits:
+        width = next(width for width in (16, 8, bits) if width <= bits)
+        yield width
+        bits -= width
+
+
 def _planes(n: int, bits: int) -> Iterator[tuple[slice, int, int, slice]]:
     """For each block and plane of n codes: which codes, their lowest bit, how many bits, and which bytes."""
     for first in range(0, n, BLOCK):
         count = min(BLOCK, n - first)
         shift = start = 0
-        while shift < bits:
-            width = next(width for width in (16, 8, bits - shift) if width <= bits - shift)
+        for width in _plane_widths(bits):
             begin = start + first * width // 8
             yield slice(first, first + count), shift, width, slice(begin, begin + packed_bytes(count, width))
             shift = shift + width

@@ -8,13 +8,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from nnlo.compress.base import Codec, SettingsT
-from nnlo.compress.packing import packed_bytes, unpack
+from nnlo.compress.base import SettingsT, SliceableCodec
+from nnlo.compress.packing import cut_packed, packed_bytes, unpack
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.ops import iter_blocks
+from nnlo.tensors.slices import LayoutSlice
 
 
-class ScaledLevels(Codec[SettingsT]):
+class ScaledLevels(SliceableCodec[SettingsT]):
     """Code c of an element stands for (c - half) / half times the scale of its tensor.
 
     T tensors with n elements in total take T scales of the layout's type and ceil(n bits / 8) bytes.
@@ -48,6 +49,13 @@ class ScaledLevels(Codec[SettingsT]):
         for index, part in self._tensors(out):
             for (block,) in iter_blocks(part):
                 block.sub_(self.half).div_(self.half).mul_(scales[index])
+
+    def cut(self, memory: Tensor, part: LayoutSlice, out: Tensor) -> int:
+        scales, packed = self._split_message(memory)
+        own = scales[part.parameters.start : part.parameters.stop].view(torch.uint8)
+        out[: len(own)] = own
+        cut_packed(packed, self.layout.numel, self.bits, part.start, part.stop, out[len(own) :])
+        return len(out)
 
 
 def store_codes(values: Tensor, codes: Tensor) -> None:

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from nnlo.compress.base import State
+from nnlo.compress.base import Scope, State
 from nnlo.compress.norms import mean_abs
 from nnlo.compress.packing import pack
 from nnlo.compress.scaled import ScaledLevels
@@ -21,6 +21,8 @@ from nnlo.tensors.flat import Layout
 
 class ScaledSign(ScaledLevels[Options]):
     """The two levels -scale and scale."""
+
+    scope = Scope.TENSOR
 
     def __init__(self, settings: Options, layout: Layout) -> None:
         super().__init__(settings, layout, bits=1, half=0.5)

@@ -13,13 +13,15 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from nnlo.compress.base import Codec, State
+from nnlo.compress.base import Codec, SliceableCodec, State
 from nnlo.errors import OptionsError
 from nnlo.options import Options, option
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.ops import BLOCK
+from nnlo.tensors.slices import LayoutSlice
 
 _INDEX_TYPE = torch.int32
+_COUNT_BYTES = torch.int64.itemsize
 #: The distance between the elements of a sample: a prime, so that it does not follow a column of a layer's weights.
 STRIDE = 251
 
@@ -34,7 +36,7 @@ class TopkOptions(Options):
     ratio: float = option(0.01, help="the part of all elements that is sent", above=0.0, at_most=1.0)
 
 
-class Topk(Codec[TopkOptions]):
+class Topk(SliceableCodec[TopkOptions]):
     """Sends the k = max(1, round(ratio n)) largest elements of the whole vector; of equal magnitudes the first ones."""
 
     Settings = TopkOptions
@@ -70,6 +72,36 @@ class Topk(Codec[TopkOptions]):
     def decode(self, memory: Tensor, out: Tensor) -> None:
         values, indices = self._split_message(memory)
         out.zero_().index_copy_(0, indices.long(), values)
+
+    def cut(self, memory: Tensor, part: LayoutSlice, out: Tensor) -> int:
+        values, indices = self._split_message(memory)
+        first, stop = np.searchsorted(indices.numpy(), (part.start, part.stop)).tolist()
+        out[:_COUNT_BYTES].view(torch.int64).fill_(stop - first)
+        own_values, own_indices = _split_slice(out, self.layout.dtype)
+        own_values.copy_(values[first:stop])
+        torch.sub(indices[first:stop], part.start, out=own_indices)
+        return _COUNT_BYTES + own_values.nbytes + own_indices.nbytes
+
+    def as_slice_of(self, whole: Layout) -> Codec[TopkOptions]:
+        return _TopkSlice(self.settings, self.layout, Topk(self.settings, whole).k)
+
+
+class _TopkSlice(Topk):
+    """Decodes those of the `k` largest elements of a whole vector that lie in a slice; their number comes first."""
+
+    def __init__(self, settings: TopkOptions, layout: Layout, k: int) -> None:
+        super().__init__(settings, layout)
+        self.nbytes = _COUNT_BYTES + min(k, layout.numel) * (layout.dtype.itemsize + _INDEX_TYPE.itemsize)
+
+    def _split_message(self, memory: Tensor) -> tuple[Tensor, Tensor]:
+        return _split_slice(memory, self.layout.dtype)
+
+
+def _split_slice(memory: Tensor, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
+    """The values and indices in the message of a slice."""
+    count = int(memory[:_COUNT_BYTES].view(torch.int64))
+    end = _COUNT_BYTES + count * dtype.itemsize
+    return memory[_COUNT_BYTES:end].view(dtype), memory[end : end + count * _INDEX_TYPE.itemsize].view(_INDEX_TYPE)
 
 
 def _estimate_threshold(values: Values, k: int) -> float:

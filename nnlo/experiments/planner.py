@@ -94,7 +94,7 @@ class ExperimentPlanner:
         """Build a manager of the run on a virtual world, and check that it can train."""
         assert run.workers is not None
         run.delay.check_workers(run.workers)
-        masters = run.masters_and_team_size[0] - 1
+        masters = run.rank_counts[0] - 1
         if masters > 0 and run.workers % masters:
             raise OptionsError(f"{run.workers} workers cannot be divided equally among {masters} masters: change one")
         manager = self.build_manager(run, VirtualWorld(run.ranks))
@@ -167,7 +167,7 @@ class ExperimentPlanner:
         options = self.experiment.options
         delay = None
         if type(run.delay) is not BatchDelay:
-            nodes = Topology.of(run.ranks, *run.masters_and_team_size).nodes
+            nodes = Topology.of(run.ranks, *run.rank_counts).nodes
             delay = make_delay_sampler(run.delay, _seed_of(run), [node.worker for node in nodes])
         changes = {"output": None, "verbose": options.verbose, "report": False, "delay": delay}
         manager = self._factory.build_manager(run.options, comm, **changes)

@@ -125,7 +125,7 @@ def result_from_history(run: Run, history: Mapping[str, Any], virtual: bool) -> 
         run.recorded(),
         _divergence_outcome(points) or history["outcome"],
         history["seconds"],
-        Topology.of(history["ranks"], *(history["arguments"][name] for name in ("n_masters", "n_processes"))).workers,
+        Topology.of_arguments(history["ranks"], history["arguments"]).workers,
         add_running_totals(points, epochs),
         epochs,
         virtual,

@@ -103,20 +103,20 @@ class Run:
         return f"{slug(self.name)}.json"
 
     @property
-    def masters_and_team_size(self) -> tuple[int, int]:
-        """The number of masters, and of ranks in each worker."""
+    def rank_counts(self) -> tuple[int, int, int]:
+        """The number of masters, of ranks in each worker, and of servers."""
         ranks = build_options(RanksArguments, self.options)
-        return ranks.n_masters, ranks.n_processes
+        return ranks.n_masters, ranks.n_processes, ranks.n_servers
 
     @property
     def ranks(self) -> int:
         """How many ranks it takes; 0 if its number of workers is not set."""
-        return 0 if self.workers is None else Topology.taken(self.workers, *self.masters_and_team_size)
+        return 0 if self.workers is None else Topology.taken(self.workers, *self.rank_counts)
 
     def max_workers(self, ranks: int) -> int:
         """The largest number of workers that fit into `ranks` ranks."""
-        masters, processes = self.masters_and_team_size
-        return (ranks - masters) // processes
+        masters, processes, servers = self.rank_counts
+        return (ranks - Topology.taken(0, masters, processes, servers)) // processes
 
     def recorded(self) -> dict[str, Any]:
         """The run in the format of the experiment file."""

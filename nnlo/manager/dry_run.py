@@ -10,6 +10,8 @@ from nnlo.algos import Pattern
 from nnlo.data.scheduler import UNBOUNDED
 from nnlo.manager.session import TrainingResult
 from nnlo.roles.server.wire import WireFormat
+from nnlo.roles.shards.partition import norm_limit, slice_wire, slices_of
+from nnlo.roles.shards.sizing import advise_servers, server_bytes
 from nnlo.tensors.flat import Arena, Layout
 from nnlo.topology import Role
 from nnlo.training.callbacks import Callback, Logs
@@ -21,9 +23,12 @@ from nnlo.training.job import Job
 _ROLE_NAMES = {
     Role.HEAD: ("master", ""),
     Role.MASTER: ("aggregator", "aggregators"),
+    Role.SERVER: ("server", "servers"),
     Role.WORKER: ("worker", "workers"),
     Role.MEMBER: ("team member", "team members"),
 }
+#: The speeds of links, in Gbit/s, for which the report advises a number of servers.
+_LINKS = (1, 10, 100)
 _STOP_REASON = "a dry run"
 _WorkerStats = Mapping[int, Mapping[str, Any]]
 _Line = tuple[str, str]
@@ -61,6 +66,8 @@ def format_report(
         *_data_lines(job, history, result.epoch_batches),
         ("protocol", str(result.plan)),
         *_exchange_lines(job, layout, worker_stats),
+        *_server_lines(job, layout),
+        *_advice_lines(job, layout, worker_stats),
         *_memory_lines(history, one_process),
     ]
     width = max(len(name) for name, _ in lines)
@@ -119,6 +126,35 @@ def _exchange_lines(job: Job, layout: Layout, worker_stats: _WorkerStats) -> Ite
         down = stats["bytes_down"] // updates
     every = pluralize(job.algorithm.sync_every, "batch")
     yield "exchange", f"a worker sends {up:,} bytes and gets {down:,}, after every {every.removeprefix('1 ')}"
+
+
+def _server_lines(job: Job, layout: Layout) -> Iterator[_Line]:
+    """With several servers, a line for each group of consecutive ones whose slices are alike."""
+    if job.topology.servers == 1:
+        return
+    texts = [
+        f"{wire.layout.numel:,} parameters, {format_size(server_bytes(job, wire))} and the optimizer's state; gets up "
+        f"to {wire.update_bytes:,} bytes of an update and sends {wire.reply_bytes:,}"
+        for wire in (slice_wire(job, layout, part) for part in slices_of(job, layout))
+    ]
+    for text, group in groupby(range(len(texts)), key=texts.__getitem__):
+        first, *others = group
+        yield (f"servers {first}-{others[-1]}", f"each {text}") if others else (f"server {first}", text)
+
+
+def _advice_lines(job: Job, layout: Layout, worker_stats: _WorkerStats) -> Iterator[_Line]:
+    """How many servers would keep up with workers on other hosts, if the job could have several."""
+    topology = job.topology
+    if job.algorithm.pattern is not Pattern.SERVER or topology.masters > 1 or topology.workers == 1:
+        return
+    timed = [stats["busy_seconds"] / stats["updates"] for stats in worker_stats.values() if stats.get("updates")]
+    if not timed or job.server.slicing_conflict(clips_norm=norm_limit(job) is not None):
+        return
+    wire = WireFormat.for_messages(job, layout)
+    counts = (
+        f"{advise_servers(wire, topology.workers, min(timed), link * 1e9 / 8)} at {link} Gbit/s" for link in _LINKS
+    )
+    yield "advice", f"between hosts, --n-servers {', '.join(counts)}, if an update takes {min(timed):.2g} s as here"
 
 
 def _memory_lines(history: History, one_process: bool) -> Iterator[_Line]:

@@ -70,6 +70,7 @@ class MPIManager:
         val_list: The validation files, in the same forms; None for none.
         num_masters: Above 1, rank 0 is the root of `num_masters - 1` aggregators, which share the workers.
         num_processes: The ranks of each worker; each of them computes a part of every batch.
+        num_servers: The parameter servers, ranks 0 to `num_servers - 1`, each of which holds a slice of the weights.
         rounds: The number of steps of the centre weights to train for, instead of `num_epochs`.
         callbacks: Called on rank 0 during training.
         early_stopping: A rule such as "val_loss,~<,4"; see `EarlyStopping`.
@@ -145,6 +146,7 @@ class MPIManager:
         num_masters: int = RanksArguments.n_masters,
         num_processes: int = RanksArguments.n_processes,
         *,
+        num_servers: int = RanksArguments.n_servers,
         rounds: int | None = None,
         callbacks: Sequence[Callback] = (),
         early_stopping: str | EarlyStopping | None = None,

@@ -37,10 +37,12 @@ from nnlo.optim.shared_state import can_share_state, state_bytes
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import Backend, ExchangePlan
 from nnlo.roles.server.wire import WireFormat
+from nnlo.roles.shards.partition import plan_slices, without_model
 from nnlo.roles.shared_store import SharedStoreMemory, StepBarrier
 from nnlo.roles.team import form_exchange_group, form_team
 from nnlo.tensors.flat import Arena, Layout, align_up
 from nnlo.tensors.named import parameter_dtype
+from nnlo.topology import Role
 from nnlo.training.checkpoint.serialize import serialize
 from nnlo.training.config.devices import CPU
 from nnlo.training.job import Job
@@ -70,13 +72,17 @@ async def prepare_rank(transport: Transport, job: Job, device: str = CPU) -> tup
     replica = await run_on_all(transport, partial(_make_replica, device, job, module, layout, train_data.sample))
     node = job.topology.nodes[transport.rank]
     leader = transport.peers[node.team[0]] if node.team else transport.id
-    seed_everything(*(derive_seed(job.seed, SeedPurpose.RANK, peer) for peer in (transport.id, leader)))
+    numbers = map(job.topology.rank_with_one_server, (transport.id, leader))
+    seed_everything(*(derive_seed(job.seed, SeedPurpose.RANK, number) for number in numbers))
     group = await form_exchange_group(transport, job, node)
     team = await form_team(transport, job, node)
     if plan.is_in_place:
         await run_on_all(transport, partial(_require_shared_memory, group, job))
     local_state = LocalState(replica.module if replica and node.worker else module, layout, warns=node.worker == 1)
     context = RankContext(plan, module, layout, groups, train_data, val_data, group, team, local_state, replica=replica)
+    if job.topology.servers > 1:
+        context = replace(context, slices=await run_on_all(transport, partial(plan_slices, job, context)))
+        return job, without_model(job, context) if node.role is Role.SERVER else context
     return job, await _with_shared_store(context, job)
 
 

@@ -269,7 +269,7 @@ class Session:
             trial=files.trial_name if files else None,
             arguments={**self.config.arguments, **self.settings},
             seed=self.job.seed,
-            seeds=seeds_by_purpose(self.job.seed, peers),
+            seeds=seeds_by_purpose(self.job.seed, peers, self.job.topology.rank_with_one_server),
             ranks=len(places),
             hosts=[host for host, _ in places],
             threads=threads,

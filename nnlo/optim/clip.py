@@ -26,12 +26,13 @@ class Clip:
             if limit is not None and not (isinstance(limit, (int, float)) and 0 < limit < math.inf):
                 raise OptionsError(f"--clip-{name} must be a finite number above 0, not {limit!r}")
 
-    def __call__(self, gradient: Tensor) -> None:
-        """Clip `gradient` in place."""
+    def __call__(self, gradient: Tensor, norm: float | None = None) -> None:
+        """Clip `gradient` in place; if it is a slice, `norm` is that of the whole, after clipping by value."""
         if self.value is not None:
             gradient.clamp_(-self.value, self.value)
         if self.norm is not None:
-            gradient.mul_((self.norm / (torch.linalg.vector_norm(gradient) + 1e-6)).clamp_(max=1.0))
+            size = torch.linalg.vector_norm(gradient) if norm is None else gradient.new_tensor(norm)
+            gradient.mul_((self.norm / (size + 1e-6)).clamp_(max=1.0))
 
 
 NO_CLIP = Clip()

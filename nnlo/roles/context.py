@@ -18,6 +18,7 @@ from nnlo.roles.shared_store import SharedStoreMemory, StepBarrier
 from nnlo.roles.team import Team
 from nnlo.runtime.watchdog import Watchdog
 from nnlo.tensors.flat import Layout
+from nnlo.tensors.slices import LayoutSlice
 from nnlo.training.checkpoint.contents import RestoredCheckpoint, fingerprint
 from nnlo.training.job import Job
 from nnlo.training.signals import SignalCatcher
@@ -29,7 +30,7 @@ class RankContext:
 
     Attributes:
         plan: The exchange protocol.
-        module: The model.
+        module: The model; on a server other than rank 0, nothing of its values.
         layout: Where its parameters and buffers lie in flat memory.
         groups: Its parameter groups.
         train_data: The training data.
@@ -46,6 +47,7 @@ class RankContext:
         message_order: The order in which rank 0 receives messages.
         watchdog: Ends this rank if it hangs.
         replica: The model's copy on this rank's GPU, if it has one.
+        slices: The slice of each server, if there are several.
     """
 
     plan: ExchangePlan
@@ -66,6 +68,7 @@ class RankContext:
     message_order: MessageOrder = field(default_factory=MessageOrder)
     watchdog: Watchdog = field(default_factory=Watchdog)
     replica: Replica | None = None
+    slices: tuple[LayoutSlice, ...] = ()
 
     def fingerprint(self, job: Job) -> dict[str, Any]:
         """What a checkpoint or a record stores to recognise the job that wrote it."""

@@ -13,7 +13,7 @@ from nnlo.roles.peers.coordinator import PeerCoordinator
 from nnlo.roles.peers.gossip import GossipWorker
 from nnlo.roles.peers.gossip_coordinator import GossipCoordinator
 from nnlo.roles.peers.worker import run_peer
-from nnlo.roles.plan import Backend, ExchangePlan, Order
+from nnlo.roles.plan import Backend, Order
 from nnlo.roles.server.aggregator import Aggregator
 from nnlo.roles.server.async_master import AsyncMaster
 from nnlo.roles.server.master import Master
@@ -21,6 +21,9 @@ from nnlo.roles.server.pipelined_worker import PipelinedWorker
 from nnlo.roles.server.shm_master import SharedMemoryMaster
 from nnlo.roles.server.shm_worker import AsyncSharedMemoryWorker, SyncSharedMemoryWorker
 from nnlo.roles.server.worker import Worker
+from nnlo.roles.shards.master import ShardedMaster
+from nnlo.roles.shards.server import SliceServer
+from nnlo.roles.shards.worker import PipelinedShardedWorker, ShardedWorker
 from nnlo.topology import Role
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.history import History
@@ -36,6 +39,8 @@ def make_coordinator(
     role: type[Master | PeerCoordinator]
     if plan.pattern is not Pattern.SERVER:
         role = GossipCoordinator if plan.pattern is Pattern.GOSSIP else PeerCoordinator
+    elif context.slices:
+        role = ShardedMaster
     elif plan.backend is Backend.MESSAGES:
         role = AsyncMaster if AsyncMaster.supports(job, context) else Master
     else:
@@ -51,13 +56,18 @@ async def run_role(transport: Transport, job: Job, context: RankContext) -> None
         await TeamMember(transport, job, context).run()
     elif job.topology.nodes[transport.rank].role is Role.MASTER:
         await Aggregator(group, job, context).run()
+    elif job.topology.nodes[transport.rank].role is Role.SERVER:
+        await SliceServer(group, job, context).run()
     elif plan.pattern is Pattern.SERVER:
-        await _server_worker_class(plan)(group, job, context).run()
+        await _server_worker_class(context)(group, job, context).run()
     else:
         await run_peer(GossipWorker if plan.pattern is Pattern.GOSSIP else CollectiveWorker, group, job, context)
 
 
-def _server_worker_class(plan: ExchangePlan) -> type[Worker]:
+def _server_worker_class(context: RankContext) -> type[Worker]:
+    plan = context.plan
+    if context.slices:
+        return PipelinedShardedWorker if plan.order is Order.PIPELINED else ShardedWorker
     if plan.backend is Backend.MESSAGES:
         return PipelinedWorker if plan.order is Order.PIPELINED else Worker
     return SyncSharedMemoryWorker if plan.is_synchronous else AsyncSharedMemoryWorker

@@ -9,13 +9,17 @@ the host, and only one message for all of them goes to the root. With 11 ranks, 
 
 A size that leaves ranks over is refused, and so is one that gives the aggregators different numbers of workers: how
 much an aggregator's updates weigh at the root, and how long the root waits for them, would depend on its rank.
+
+With S > 1 servers (--n-servers), ranks 0 to S - 1 each hold a slice of the centre weights, and the workers follow.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
 from functools import cached_property
+from typing import Any
 
 from nnlo.errors import OptionsError
 
@@ -25,6 +29,7 @@ class Role(Enum):
 
     HEAD = "head"  # rank 0: the master, or the root above the aggregators
     MASTER = "master"  # an aggregator, between the root and its own workers
+    SERVER = "server"  # holds a slice of the centre weights, as rank 0 does
     WORKER = "worker"  # trains; the leader of a team where workers are teams
     MEMBER = "member"  # computes for the leader of its team
 
@@ -52,31 +57,40 @@ class Topology:
     masters: int
     processes: int
     nodes: tuple[Node, ...]
+    servers: int = 1
 
     @classmethod
-    def of(cls, size: int, masters: int = 1, processes: int = 1) -> Topology:
-        """The tree of `size` ranks with so many `masters`, the root among them, and `processes` ranks per worker.
+    def of(cls, size: int, masters: int = 1, processes: int = 1, servers: int = 1) -> Topology:
+        """The tree of `size` ranks with so many `masters` or `servers`, rank 0 among them, and `processes` per worker.
 
         Raises OptionsError if the ranks cannot be divided like this, with sizes that can.
         """
         check_counts(masters, processes)
+        if servers > 1:
+            return cls(masters, processes, tuple(_assign_sharded_roles(size, masters, processes, servers)), servers)
         if not _is_valid_size(size, masters, processes):
             raise OptionsError(_invalid_size_message(size, masters, processes))
         return cls(masters, processes, tuple(_assign_roles(size, masters, processes)))
 
-    @staticmethod
-    def least(masters: int, processes: int) -> int:
-        """The smallest valid size, in which every master has one worker."""
-        return masters + _size_step(masters, processes)
+    @classmethod
+    def of_arguments(cls, size: int, arguments: Mapping[str, Any]) -> Topology:
+        """The tree of a run of `size` ranks, from the arguments in its history."""
+        return cls.of(size, *(arguments.get(name) or 1 for name in ("n_masters", "n_processes", "n_servers")))
 
     @staticmethod
-    def taken(workers: int, masters: int, processes: int) -> int:
-        """How many ranks so many workers take, with their masters."""
-        return masters + workers * processes
+    def least(masters: int, processes: int, servers: int = 1) -> int:
+        """The smallest valid size, in which every master has one worker."""
+        return masters + servers - 1 + _size_step(masters, processes)
+
+    @staticmethod
+    def taken(workers: int, masters: int, processes: int, servers: int = 1) -> int:
+        """How many ranks so many workers take, with their masters or servers."""
+        return masters + servers - 1 + workers * processes
 
     def __str__(self) -> str:
         """In words: "a master and 4 workers"."""
         masters = f"a head of {_pluralize(self.masters - 1, 'master')}" if self.masters > 1 else "a master"
+        masters = f"{self.servers} servers" if self.servers > 1 else masters
         each = f" of {self.processes} ranks" if self.processes > 1 else ""
         return f"{masters} and {_pluralize(self.workers, 'worker')}{each}"
 
@@ -101,7 +115,11 @@ class Topology:
     @cached_property
     def exchange_group(self) -> Topology:
         """The tree of only those ranks that exchange updates, renumbered: all but the members of teams."""
-        return Topology.of(self.masters + self.workers, self.masters)
+        return Topology.of(self.taken(self.workers, self.masters, 1, self.servers), self.masters, 1, self.servers)
+
+    def rank_with_one_server(self, rank: int) -> int:
+        """The rank that this one would have with one server; seeds and checkpoints go by it."""
+        return max(0, rank - self.servers + 1)
 
     @property
     def crew(self) -> Topology:
@@ -123,6 +141,25 @@ def _assign_roles(size: int, masters: int, processes: int) -> list[Node]:
         for lead in block_leads:
             worker += 1
             nodes += _team_nodes(lead, processes, start if has_aggregators else 0, worker)
+    return nodes
+
+
+def _assign_sharded_roles(size: int, masters: int, processes: int, servers: int) -> list[Node]:
+    """The same with several servers. Raises OptionsError."""
+    flag = f"--n-servers {servers}"
+    if masters > 1:
+        raise OptionsError(f"{flag} does not go with --n-masters {masters}: drop one")
+    if size <= servers or (size - servers) % processes:
+        below = servers + max(1, (size - servers) // processes) * processes
+        each = f" of {processes} ranks each" if processes > 1 else ""
+        raise OptionsError(
+            f"{flag}: {size} ranks do not divide into {servers} servers and workers{each}: start {below} or "
+            f"{below + processes} (every {processes} more will do)"
+        )
+    leads = tuple(range(servers, size, processes))
+    nodes = [Node(0, Role.HEAD, None, leads), *(Node(rank, Role.SERVER, 0, ()) for rank in range(1, servers))]
+    for worker, lead in enumerate(leads, 1):
+        nodes += _team_nodes(lead, processes, 0, worker)
     return nodes
 
 

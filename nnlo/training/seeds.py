@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import IntEnum
 from typing import Any
 
@@ -26,9 +26,9 @@ def derive_seed(seed: int, purpose: SeedPurpose, peer: int = 0) -> int:
     return int(np.random.SeedSequence([seed, purpose, peer]).generate_state(1, np.uint64)[0]) >> 1
 
 
-def seeds_by_purpose(seed: int, peers: Sequence[int]) -> dict[str, Any]:
-    """The seeds of a job by purpose, as its history records them."""
-    ranks = {str(peer): derive_seed(seed, SeedPurpose.RANK, peer) for peer in peers}
+def seeds_by_purpose(seed: int, peers: Sequence[int], number: Callable[[int], int] = int) -> dict[str, Any]:
+    """The seeds of a job by purpose, as its history records them; a peer's is derived from its `number`."""
+    ranks = {str(peer): derive_seed(seed, SeedPurpose.RANK, number(peer)) for peer in peers}
     return {
         "model": derive_seed(seed, SeedPurpose.MODEL),
         "shuffle": derive_seed(seed, SeedPurpose.SHUFFLE),

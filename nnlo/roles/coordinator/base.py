@@ -142,8 +142,11 @@ class Coordinator(ABC):
     def _end_step(self, applied: bool) -> None:
         """Follow a step of a stepwise training, whose result is in `arena` unless no update was `applied`."""
         if applied and self.job.ema is not None:
-            self.validation.snapshot.update_average(self.arena.vector, self.job.ema)
+            self._update_average(self.job.ema)
         self.controller.end_step(applied)
+
+    def _update_average(self, decay: float) -> None:
+        self.validation.snapshot.update_average(self.arena.vector, decay)
 
     def restore_control(self, after_epoch_begin: bool) -> None:
         """Undo what callbacks have changed in hooks that the run had been through before its checkpoint."""

@@ -75,18 +75,13 @@ class Master(Coordinator):
     ) -> None:
         plan = context.plan
         tree = job.topology.exchange_group
-        if tree.behind:
-            wire = WireFormat.for_aggregator(job, plan, context.layout, tree.behind)
-        else:
-            wire = WireFormat.for_worker(job, plan, context.layout)
+        self._store = self._make_store(transport, job, context)
+        wire = self._store.wire
         self._links = open_links(transport, tree, wire, context.barrier.slots if context.barrier else {})
         self._all_links = dict(self._links)  # the update of a worker that is gone may still be pending
         self._link_of: dict[Waitable, WorkerLink] = {link.channel: link for link in self._links.values()}
         self._channels = list(dict.fromkeys(link.channel for link in self._links.values()))
         workers = list(self._links)
-        init = job.init_context(0, len(workers), context.layout, context.groups)
-        shared_weights = context.shared.weights if context.shared else None
-        self._store = MasterStore(job.server, plan, wire, init, transport.alloc, shared_weights)
         super().__init__(transport, job, context, callbacks, stop_request, history)
 
         self._scheduler = BatchScheduler(
@@ -112,6 +107,16 @@ class Master(Coordinator):
         self._signalled = False
         self._stopping = False
         self._restore()
+
+    def _make_store(self, transport: Transport, job: Job, context: RankContext) -> MasterStore:
+        plan = context.plan
+        if behind := job.topology.behind:
+            wire = WireFormat.for_aggregator(job, plan, context.layout, behind)
+        else:
+            wire = WireFormat.for_worker(job, plan, context.layout)
+        init = job.init_context(0, job.topology.workers, context.layout, context.groups)
+        shared_weights = context.shared.weights if context.shared else None
+        return MasterStore(job.server, plan, wire, init, transport.alloc, shared_weights)
 
     @property
     def arena(self) -> Arena:
@@ -338,9 +343,13 @@ class Master(Coordinator):
     async def _run_sync_point(self) -> None:
         """Pass a sync point if one is due, perhaps left over from a checkpoint; training may stop there."""
         if self._sync_points.is_due(self.samples_done, self.batches_done, self.finished):
+            await self._gather_centre()
             can_preempt = self.job.checkpoints.checkpoint and self.job.replay.replay is None
             stop = await self.validation.run_sync_point(self, self._preemption_requested if can_preempt else None)
             self._stopping |= stop or self.finished
+
+    async def _gather_centre(self, for_checkpoint: bool = False) -> None:
+        """Bring `arena` up to date, and `for_checkpoint` the store's state too; see `ShardedMaster`."""
 
     def _queue_replies(self, replies: Mapping[int, Reply | None]) -> None:
         """Accept the next messages of these workers, and reply to those that expect it."""
@@ -419,6 +428,7 @@ class Master(Coordinator):
             preempting = self._signalled and not over
             await self.checkpointer.begin(self.samples_done, self._store.version, over, preempting)
             await self._snapshots.collect_states(self._links, self.checkpointer)
+            await self._gather_centre(for_checkpoint=True)
             self.checkpointer.commit(self.state_dict(), preempting)
             if preempting:
                 await self._preempt()

@@ -91,7 +91,7 @@ class ParameterStore(ABC):
             vectors = [Update(self._vector(each[0]), combined_info(each, index), len(each)) for each in messages]
         if arena.layout.mutations:
             arena.layout.apply_mutations(arena.vector, _mean_buffers(messages))
-        reply = merged = self._algorithm.merge(vectors, arena.vector, self.state)
+        reply = merged = self._merge(vectors, arena.vector)
         if self._defers_steps:
             self._deferred_step = partial(self._algorithm.step, arena.vector, merged, infos, self.state)
         else:
@@ -99,6 +99,9 @@ class ParameterStore(ABC):
         if arena.has_buffers:
             merge_buffers(arena, messages, 1.0 if self._plan.is_synchronous else len(updates) / workers)
         return reply
+
+    def _merge(self, updates: Sequence[Update], weights: Tensor) -> Tensor:
+        return self._algorithm.merge(updates, weights, self.state)
 
     @abstractmethod
     def _make_writable(self) -> Arena:
@@ -175,7 +178,7 @@ class MasterStore(ParameterStore):
         allocate: Callable[[int], Tensor],
         shared_weights: Tensor | None = None,
     ) -> None:
-        self._wire = wire
+        self.wire = wire
         self._centre = CopyOnWriteWeights(
             lambda: wire.weights_arena(allocate(wire.weights_bytes) if shared_weights is None else shared_weights)
         )
@@ -268,7 +271,7 @@ class MasterStore(ParameterStore):
 
     def _vector(self, update: ReceivedUpdate) -> Tensor:
         if self._decoder is None:
-            return self._wire.plain_vector(update.arena)
+            return self.wire.plain_vector(update.arena)
         if self._plan.is_synchronous:
             return self._decoded[update.info.sender]
         return self._decode(self._decoder, update.arena, 0)

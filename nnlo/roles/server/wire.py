@@ -84,6 +84,11 @@ class WireFormat:
         """What is sent of a reply."""
         return HEADER_BYTES if self.shares_weights else self.reply_bytes
 
+    @property
+    def longest_reply_bytes(self) -> int:
+        """The room for any message to a worker: a codec may enlarge a vector."""
+        return max(self.weights_message_bytes, self.reply_message_bytes)
+
     def weights_arena(self, storage: Tensor) -> Arena:
         return Arena(self.layout, self.sums, storage)
 

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from nnlo.comm import tags
-from nnlo.comm.base import SendRequest, Transport
+from nnlo.comm.base import Channel, SendRequest, Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.compress import Compressor
 from nnlo.data.scheduler import BatchSpan
@@ -68,9 +68,8 @@ class Worker:
 
         tree = job.topology.exchange_group
         node = tree.nodes[transport.rank]
-        self._wire = wire = WireFormat.for_worker(job, plan, context.layout)
-        longest_reply = max(wire.weights_message_bytes, wire.reply_message_bytes)  # a codec may enlarge a vector
-        self._channel = transport.channel(transport.peers[node.parent or tags.MASTER], tags.EXCHANGE, longest_reply)
+        self._wire, self._channel = self._connect(context, transport.peers[node.parent or tags.MASTER])
+        wire = self._wire
         incoming = context.shared.weights if context.shared else self._channel.incoming
         self._centre = wire.weights_arena(incoming)
         self._reply_arena = wire.reply_arena(incoming)
@@ -102,6 +101,11 @@ class Worker:
         self._control_receiver = ControlReceiver(transport, context.layout)
         self._held_reply: Header | None = None  # one that a pipelined worker processes only after a checkpoint
         self._needs_version = False
+
+    def _connect(self, context: RankContext, master: int) -> tuple[WireFormat, Channel]:
+        """Open the channel to this worker's master or aggregator; returns the format of its messages, too."""
+        wire = WireFormat.for_worker(self._job, self._plan, context.layout)
+        return wire, self.transport.channel(master, tags.EXCHANGE, wire.longest_reply_bytes)
 
     def _reply_aliases_weights(self, context: RankContext) -> bool:
         """Whether the model computes with the memory in which the centre weights appear."""

@@ -28,7 +28,7 @@ from nnlo.training.replay import ReplayArguments
 from nnlo.training.stopping import StoppingRule, make_stopping_rules
 
 #: The keywords of `MPIManager` whose options have other names.
-_OPTION_NAMES = {"num_epochs": "epochs", "num_masters": "n_masters", "num_processes": "n_processes"}
+_OPTION_NAMES = {"num_epochs": "epochs", **{f"num_{name}": f"n_{name}" for name in ("masters", "processes", "servers")}}
 #: Keywords that take more than their options do: any truth value, any path-like object, a number as a name.
 _CONVERSIONS: dict[str, Callable[[Any], Any]] = {
     **dict.fromkeys(("overwrite", "save_model", "report", "model_accuracy", "worker_accuracy"), bool),

@@ -65,8 +65,9 @@ def _describe_workers(history: History) -> str:
         return ""
     hosts = len(set(map(str, history.get("hosts") or ())))
     arguments = history.get("arguments") or {}
-    topology = Topology.of(ranks, arguments.get("n_masters") or 1, arguments.get("n_processes") or 1)
+    topology = Topology.of_arguments(ranks, arguments)
     masters = pluralize(topology.masters, "master") if topology.masters > 1 else "master"
+    masters = pluralize(topology.servers, "server") if topology.servers > 1 else masters
     team = f" of {topology.processes} ranks" if topology.processes > 1 else ""
     where = f" on {pluralize(hosts, 'host')}" if hosts else ""
     return f"{masters} and {pluralize(topology.workers, 'worker')}{team}{where}"

@@ -1,0 +1,74 @@
+"""Divides a flat vector into consecutive slices of nearly equal length, one for each parameter server."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from itertools import pairwise
+
+from torch import Tensor
+
+from nnlo.tensors.flat import Layout, TensorSlot
+
+#: Slices begin at multiples of this where they can, so that vector instructions round each element as in the whole.
+_ALIGNMENT = 64
+
+
+@dataclass(frozen=True)
+class LayoutSlice:
+    """The elements [start, stop) of a flat vector.
+
+    Attributes:
+        parameters: the positions in the whole layout of the parameters that lie in it, whole or in part.
+        layout: its own layout, in which a part of a parameter has one axis. The first slice has all buffers.
+    """
+
+    start: int
+    stop: int
+    parameters: range
+    layout: Layout
+
+    @classmethod
+    def of(cls, whole: Layout, start: int, stop: int) -> LayoutSlice:
+        offsets = [slot.offset for slot in whole.parameters]
+        members = range(bisect_right(offsets, start) - 1, bisect_left(offsets, stop))
+        slots = []
+        for slot in whole.parameters[members.start : members.stop]:
+            first = max(slot.offset, start)
+            size = min(slot.offset + slot.size, stop) - first
+            slots.append(TensorSlot(slot.name, slot.shape if size == slot.size else (size,), first - start))
+        layout = replace(whole, parameters=tuple(slots), mutated=())
+        return cls(start, stop, members, replace(layout, buffers=(), counters=()) if start else layout)
+
+    def view(self, vector: Tensor) -> Tensor:
+        """Its elements of a whole vector."""
+        return vector[self.start : self.stop]
+
+    def clip(self, ranges: Iterable[Sequence[int]]) -> tuple[tuple[int, int], ...]:
+        """What lies in it of these ranges [start, stop) of the whole vector, counted from its own start."""
+        inside = ((max(start, self.start), min(stop, self.stop)) for start, stop in ranges)
+        return tuple((start - self.start, stop - self.start) for start, stop in inside if start < stop)
+
+
+def split_layout(layout: Layout, count: int, keeps_tensors: bool) -> tuple[LayoutSlice, ...]:
+    """Divide a layout into slices, none of them empty.
+
+    Args:
+        layout: the layout.
+        count: the number of slices; there are fewer if the layout does not allow so many.
+        keeps_tensors: whether slices end only where parameters do.
+    """
+    total = layout.numel
+    step = min(_ALIGNMENT, 1 << max(1, total // count).bit_length() - 1)
+    places = [slot.offset for slot in layout.parameters if slot.size] if keeps_tensors else range(0, total, step)
+    count = min(count, len(places))
+    chosen = [0]
+    for remaining in range(count - 1, 0, -1):
+        start = places[chosen[-1]]
+        ideal = start + (total - start) / (remaining + 1)
+        above = min(bisect_left(places, ideal), len(places) - 1)
+        nearest = above if places[above] - ideal <= ideal - places[above - 1] else above - 1
+        chosen.append(min(max(nearest, chosen[-1] + 1), len(places) - remaining))
+    edges = [*(places[index] for index in chosen), total]
+    return tuple(LayoutSlice.of(layout, start, stop) for start, stop in pairwise(edges))
