@@ -48,6 +48,8 @@ OTHERS: dict[str, dict[str, Any]] = {
     "local": {"mode": "local", "sync_every": 2},
     "vote --exchange collective": {"optimizer": "sgd", "lr": 0.01, "mode": "vote", "exchange": "collective"},
 }
+SHARDED = "--n-servers 3"
+SERVER |= {f"{mode} {SHARDED}": options for mode, options in SERVER.items()}
 MODES = SERVER | OTHERS
 
 
@@ -72,13 +74,18 @@ class Builder(ModelBuilder):
         return Weights()
 
 
+def count_servers(mode: str) -> int:
+    return 3 if SHARDED in mode else 1
+
+
 def schedule(number: int) -> tuple[str, VirtualWorld, int, set[int]]:
     """The mode, the ranks with their faults, the number of masters, and the ranks that may be lost."""
     chance = random.Random(number)
     mode = list(MODES)[number % len(MODES)]
-    masters = 3 if mode in SERVER and "--backup" not in mode and chance.random() < 0.25 else 1
-    size = 7 if masters > 1 else chance.randint(3, 9)
-    workers = [rank for rank in range(1, size) if masters == 1 or rank not in (1, 4)]
+    servers = count_servers(mode)
+    masters = 3 if mode in SERVER and servers == 1 and "--backup" not in mode and chance.random() < 0.25 else 1
+    size = 7 if masters > 1 else servers + chance.randint(2, 8)
+    workers = [rank for rank in range(servers, size) if masters == 1 or rank not in (1, 4)]
     faults = []
     for rank in chance.sample(workers, chance.randint(1, len(workers) - 1)):
         hangs = mode in SERVER and masters == 1 and chance.random() < 0.3
@@ -88,7 +95,7 @@ def schedule(number: int) -> tuple[str, VirtualWorld, int, set[int]]:
         faults.append(Fault(rank, chance.randint(0, 12), kind, seconds))
     costs = Costs(
         compute=1e-3, jitter=chance.random(), latency=chance.choice((1e-6, 1e-3)), spread=chance.choice((0.0, 3e-3)),
-        notice=chance.choice((1e-5, 0.01, 0.3)),
+        notice=chance.choice((1e-5, 0.01, 0.3)), bandwidth=chance.choice((1e5, 1e9)),
     )  # fmt: skip
     return mode, VirtualWorld(size, costs=costs, faults=faults, seed=number), masters, {one.peer for one in faults}
 
@@ -97,7 +104,7 @@ def run_with_faults(number: int) -> tuple[str, int, str | None]:
     """The mode, the number of lost workers, and what is wrong; None if nothing is."""
     mode, world, masters, struck = schedule(number)
     algo = Algo(**{"optimizer": None, "loss": "mae", "metrics": (), **MODES[mode]})
-    given = {"num_masters": masters, "stall_timeout": STALL, "output": None}
+    given = {"num_masters": masters, "num_servers": count_servers(mode), "stall_timeout": STALL, "output": None}
     manager = MPIManager(world, Samples(BATCH), algo, Builder(), EPOCHS, ["all"], None, **given)
     try:
         history = manager.train()
@@ -108,7 +115,9 @@ def run_with_faults(number: int) -> tuple[str, int, str | None]:
     if samples != EPOCHS * SAMPLES:
         return mode, len(lost), f"{samples} samples in the stead of {EPOCHS * SAMPLES}"
     missing = int((manager.model.state_dict()["w"] == 0).sum())
-    if missing and "--backup" not in mode:  # which discards late gradients
+    # With several servers, the last asynchronous update of a lost worker may reach only some of them.
+    partial = len(lost) * BATCH * algo.algorithm.sync_every if SHARDED in mode and not algo.algorithm.synchronous else 0
+    if missing > partial and "--backup" not in mode:  # which discards late gradients
         return mode, len(lost), f"{missing} samples were not trained on"
     return mode, len(lost), f"lost, but not struck: {sorted(lost - struck)}" if lost - struck else None
 

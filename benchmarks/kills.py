@@ -41,6 +41,10 @@ MODES = {
     "sign": "--mode sign",
     "vote": "--mode vote",
     "downpour --n-masters 3": f"{SGD} --n-masters 3",
+    "downpour --n-servers 2": f"{SGD} --n-servers 2",
+    "downpour --synchronous --n-servers 2": f"{SGD} --synchronous --n-servers 2",
+    "gem --n-servers 2": "--mode gem --n-servers 2",
+    "sign --n-servers 2": "--mode sign --n-servers 2",
     "allreduce": f"{SGD} --mode allreduce",
     "allreduce --compress topk": f"{SGD} --mode allreduce --compress topk:ratio=0.1",
     "local": "--mode local --sync-every 4",
@@ -69,7 +73,7 @@ def main() -> None:
                 chance = random.Random(f"{arguments.seed} {mode} {len(found[mode])}")
                 job = KillScenario(mode, arguments.workers, arguments.transport, arguments.mpirun, chance)
                 found[mode].append(job.run(listed, Path(folder)))
-                print(f"{killed(found[mode])}/{arguments.kills}  {mode:26} {found[mode][-1]}", flush=True)
+                print(f"{killed(found[mode])}/{arguments.kills}  {mode:36} {found[mode][-1]}", flush=True)
                 if found[mode][-1]["fault"] and not found[mode][-1]["killed"]:
                     sys.exit("the job failed before any worker was killed: is --mpirun that of Open MPI?")
     print(table(found))
@@ -100,10 +104,11 @@ class KillScenario:
 
     def __init__(self, mode: str, workers: int, transport: str, mpirun: str, chance: random.Random) -> None:
         tree = "--n-masters" in mode
-        self.ranks = 7 if tree else workers + 1
+        servers = 2 if "--n-servers" in mode else 1
+        self.ranks = 7 if tree else workers + servers
         self._flags = [*shlex.split(MODES[mode]), "--transport", transport]
         self._mark, self._mpirun = f"{MARK}={uuid.uuid4().hex}", mpirun
-        mortal = [rank for rank in range(1, self.ranks) if not tree or rank not in (1, 4)]
+        mortal = [rank for rank in range(servers, self.ranks) if not tree or rank not in (1, 4)]
         self._victims = chance.sample(mortal, chance.randint(1, len(mortal) - 1))
         self._moments = sorted(chance.uniform(0, LATEST) for _ in self._victims)
         self._killed: list[int] = []

@@ -59,7 +59,8 @@ def search(argv: Sequence[str] | None = None) -> None:
     # Only one rank loads the space, since scikit-optimize takes seconds to import.
     space = space_from_json(broadcast_result(lambda: config.load_space().recorded()))
     plan = run_on_all_sync(lambda: config.build_plan(space), undo=lambda _: None)
-    config.device_options = assign_device(comm, config.blocks, config.devices)
+    servers = user_options.get("n_servers", RanksArguments.n_servers)
+    config.device_options = assign_device(comm, config.blocks, config.devices, servers)
     if config.output.dry_run:
         print_dry_run(comm, config, space, plan.trials)
         return

@@ -229,8 +229,6 @@ class Downpour(MeanGradient, ServerAlgorithm):
             x.copy_(reply)
 
     def slicing_conflict(self, clips_norm: bool) -> str | None:
-        if self.in_place:
-            return "--hogwild"
         if clips_norm and self.options.delay_compensation:
             return "--clip-norm and --delay-compensation, since no rank knows the norm of a corrected gradient"
         return None

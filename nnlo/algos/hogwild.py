@@ -52,6 +52,9 @@ class Hogwild(ServerAlgorithm):
     def wire(self, layout: Layout) -> Codec[Any]:
         return _EmptyCodec(Options(), layout)
 
+    def slicing_conflict(self, clips_norm: bool) -> str | None:
+        return "--hogwild"
+
     def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
         return {"optimizer": place.build_optimizer(x), "said": torch.zeros(1)}
 

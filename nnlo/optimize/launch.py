@@ -48,13 +48,14 @@ def launch_search(
         return MpiWorld(comm).run(lambda transport: run_search(transport, blocks, plan.create_search, trainer, signals))
 
 
-def assign_device(comm: Any, blocks: Blocks, options: DeviceArguments) -> dict[str, Any]:
+def assign_device(comm: Any, blocks: Blocks, options: DeviceArguments, servers: int = 1) -> dict[str, Any]:
     """The device of this rank, as arguments for its trials' managers; blocks on one host take its GPUs in turn.
 
-    Every rank of `comm` calls this. Raises the same OptionsError on every rank.
+    The first `servers` ranks of a block are no workers. Every rank of `comm` calls this, and all raise the same
+    OptionsError.
     """
     masters = [blocks.head(number) for number in range(1, blocks.count + 1)]
-    workers = [rank for rank in range(1, comm.size) if rank not in masters]
+    workers = [rank for rank in range(1, comm.size) if rank - blocks.head(blocks.block(rank)) >= servers]
     assignments: list[DeviceAssignment] = []
 
     async def main(transport: Transport) -> None:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from nnlo import Algo
+from nnlo.algos import Pattern
 
 
 @dataclass(frozen=True)
@@ -15,6 +16,7 @@ class Row:
     `distance`: how close to the quadratic's minimum it comes, `accuracy`: what it reaches on the digits' test set.
     `moves`: whether it moves weights whose gradient is 0, as votes do that have no zero. `workers`: the fewest.
     `together`: its ranks are on one host; `direct`: and its workers apply their updates themselves.
+    `servers`: the number of parameter servers.
     """
 
     mode: str
@@ -30,11 +32,12 @@ class Row:
     workers: int = 1
     together: bool = False
     direct: bool = False
+    servers: int = 1
 
     @property
     def id(self) -> str:
         options = (f"{key}={value}" for key, value in self.options.items())
-        return "-".join([self.mode, *options, *["direct"] * self.direct])
+        return "-".join([self.mode, *options, *["direct"] * self.direct, *["servers"] * (self.servers > 1)])
 
     def algo(self, loss: str, settings: dict[str, Any], **more: Any) -> Algo:
         return Algo(self.optimizer, mode=self.mode, loss=loss, **{**self.options, **settings}, **more)
@@ -205,3 +208,14 @@ TABLE = [
     gossip("choco", {"compress": "fp16", "error_feedback": None, "sync_every": 2}),
     *(gossip("choco", {"compress": codec, "choco_gamma": 0.3}) for codec in ("sign", "topk:ratio=0.3", "qsgd", "bins")),
 ]
+
+
+def can_shard(row: Row) -> bool:
+    """Whether the row has a parameter server, and none of the settings that --n-servers refuses."""
+    options = row.options
+    is_refused = row.together or options.get("rand_zero") or (options.get("synchronous") and "compress_down" in options)
+    return row.algo("mse", row.quadratic).algorithm.pattern is Pattern.SERVER and not (is_refused or row.direct)
+
+
+#: The same rows with several servers, for the columns that train.
+SHARDED = [replace(row, servers=2) for row in TABLE if can_shard(row)]

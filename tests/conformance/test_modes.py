@@ -23,10 +23,11 @@ from nnlo.errors import OptionsError
 from nnlo.options import fields_of
 from nnlo.topology.graphs import GraphOptions
 from tests.conformance.ranks import Ranks
-from tests.conformance.table import TABLE, Row
+from tests.conformance.table import SHARDED, TABLE, Row
 from tests.support.jobs import Batch, Rows, Run, on_one_host, same_bits, train_here
 
 each_row = pytest.mark.parametrize("row", TABLE, ids=lambda row: row.id)
+each_training = pytest.mark.parametrize("row", TABLE + SHARDED, ids=lambda row: row.id)
 
 
 def test_every_mode_has_a_row() -> None:
@@ -69,7 +70,7 @@ def linear(dtype: torch.dtype = torch.float32) -> nn.Module:
 
 
 def world(row: Row, workers: int = 3) -> VirtualWorld:
-    ranks, costs = tuple(range(workers + 1)), Costs(compute=1e-3, jitter=0.2)
+    ranks, costs = tuple(range(workers + row.servers)), Costs(compute=1e-3, jitter=0.2)
     if row.direct:
         return on_one_host(len(ranks), costs=costs)
     hosts = [Host(ranks, cores=len(ranks))] if row.together else [Host((rank,)) for rank in ranks]
@@ -79,12 +80,11 @@ def world(row: Row, workers: int = 3) -> VirtualWorld:
 def on_quadratic(row: Row, workers: int = 3, epochs: int | None = None, make: Callable[[], nn.Module] = linear) -> Run:
     x, y = quadratic()
     algo = row.algo("mse", row.quadratic, metrics=())
-    return train_here(
-        world(row, workers), Rows(x, y, 8), algo, make, epochs=epochs or row.quadratic_epochs, val=Rows(x, y, 64)
-    )
+    options = {"epochs": epochs or row.quadratic_epochs, "val": Rows(x, y, 64), "num_servers": row.servers}
+    return train_here(world(row, workers), Rows(x, y, 8), algo, make, **options)
 
 
-@each_row
+@each_training
 def test_converges_on_a_quadratic(row: Row) -> None:
     run = on_quadratic(row)
     assert run.history["epochs"][0]["loss"] > 0.5
@@ -104,18 +104,19 @@ def perceptron() -> nn.Module:
     return nn.Sequential(nn.Linear(64, 32), nn.ReLU(), nn.Linear(32, 10))
 
 
-@each_row
+@each_training
 def test_learns_the_digits(row: Row) -> None:
     (x, y), (tx, ty) = digits()
     algo = row.algo("categorical_crossentropy", row.digits)
-    run = train_here(world(row), Rows(x, y, 16), algo, perceptron, epochs=row.digits_epochs, val=Rows(tx, ty, 357))
+    options = {"epochs": row.digits_epochs, "val": Rows(tx, ty, 357), "num_servers": row.servers}
+    run = train_here(world(row), Rows(x, y, 16), algo, perceptron, **options)
     assert run.last["val_acc"] >= row.accuracy
 
 
 # What holds for any number of workers.
 
 
-@each_row
+@each_training
 @pytest.mark.parametrize("workers", [1, 2, 7])
 def test_any_number_of_workers(workers: int, row: Row) -> None:
     if workers < row.workers:
@@ -123,18 +124,18 @@ def test_any_number_of_workers(workers: int, row: Row) -> None:
     run = on_quadratic(row, workers, epochs=3)
     assert [entry["samples"] for entry in run.history["epochs"]] == [192, 384, 576]
     assert run.history["outcome"] == "done"
-    assert set(run.history["epochs"][0]["ranks"]) == {str(1 + worker) for worker in range(workers)}
+    assert set(run.history["epochs"][0]["ranks"]) == {str(row.servers + worker) for worker in range(workers)}
     assert run.last["val_loss"] < run.history["epochs"][0]["loss"]
 
 
-@each_row
+@each_training
 def test_same_seed_same_bits(row: Row) -> None:
     first, second = on_quadratic(row, epochs=2), on_quadratic(row, epochs=2)
     assert same_bits(first.state, second.state)
     assert first.history["epochs"] == second.history["epochs"]
 
 
-@each_row
+@each_training
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=str)
 def test_types_and_shapes_are_kept(dtype: torch.dtype, row: Row) -> None:
     run = on_quadratic(row, epochs=2, make=lambda: linear(dtype))
@@ -144,7 +145,7 @@ def test_types_and_shapes_are_kept(dtype: torch.dtype, row: Row) -> None:
     }
 
 
-@each_row
+@each_training
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16], ids=str)
 def test_half_types_train_or_are_refused(dtype: torch.dtype, row: Row) -> None:
     """Codecs and levels beyond 1 are not for them, and MPI cannot add up bfloat16."""
@@ -172,7 +173,7 @@ class Still(nn.Module):
         return 0.0 * self.inner(x)
 
 
-@each_row
+@each_training
 def test_zero_gradients_leave_the_weights_as_they_are(row: Row) -> None:
     run = on_quadratic(row, epochs=2, make=Still)
     assert same_bits(run.state, Still().state_dict()) != row.moves

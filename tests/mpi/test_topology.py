@@ -1,4 +1,4 @@
-"""Teams of ranks and heads of masters over real MPI."""
+"""Teams of ranks, heads of masters and several servers over real MPI."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from tests.support.jobs import labelled
 
 test_teams = bodies_test("bodies_teams.py", ranks=(5,), seconds=60.0)
 test_trees = bodies_test("bodies_trees.py", ranks=(7,), seconds=60.0, others=())
+test_servers = bodies_test("bodies_servers.py", ranks=(4,), seconds=120.0)
 
 MODEL = ["TrainingDriver", "--model", "mlp", "--model-params", "inputs=8,hidden=4,classes=4", "--train-data", "x.list"]
 

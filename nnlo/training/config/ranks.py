@@ -26,6 +26,7 @@ class RanksArguments(Options):
         help="number of parameter servers: ranks 0 to S - 1 each hold a slice of the weights and of the optimizer's "
         "state, and so share the traffic; --dry-run advises a number",
         metavar="S",
+        also="num_servers",
         at_least=1,
     )
     n_processes: int = option(

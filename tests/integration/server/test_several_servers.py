@@ -64,19 +64,20 @@ def assert_close(first: Run, second: Run) -> None:
 SGD = {"optimizer": "sgd", "lr": 0.05, "momentum": 0.9, "weight_decay": 0.01}
 TOGETHER = {**SGD, "synchronous": True}
 #: The number of workers, and the algorithm. One asynchronous worker is as repeatable as several synchronous ones.
+#: torch's fused steps round the last few elements of a range differently, which shows where slices move these.
 SAME = {
     "synchronous": (3, TOGETHER),
-    "adam": (3, {"optimizer": "adam", "lr": 0.01, "synchronous": True, "clip_value": 0.1}),
+    "adam": (3, {"optimizer": "adam", "lr": 0.01, "synchronous": True, "clip_value": 0.1, "fused": False}),
     "shapes": (2, {"optimizer": "adafactor", "synchronous": True}),
     "function": (2, {"optimizer": grouped, "synchronous": True}),
     "pipeline": (2, {**TOGETHER, "pipeline": True}),
     "topk": (2, {**TOGETHER, "compress": "topk:ratio=0.1", "compress_down": "fp16"}),
-    "qsgd": (2, {**TOGETHER, "compress": "qsgd:levels=300", "compress_down": "sign"}),
+    "qsgd": (2, {**TOGETHER, "compress": "qsgd:levels=300", "compress_down": "sign", "fused": False}),
     "easgd": (3, {"mode": "easgd", "synchronous": True, "sync_every": 2}),
     "easgd, compressed": (2, {"mode": "easgd", "synchronous": True, "compress": "bins:bits=3"}),
     "sign": (3, {"mode": "sign"}),
     "vote": (2, {"mode": "vote", "count_usages": True, "optimizer": "adam"}),
-    "asynchronous": (1, {**SGD, "compress_down": "bf16", "pipeline": True}),
+    "asynchronous": (1, {**SGD, "compress_down": "bf16"}),
     "aggregate": (1, {**SGD, "aggregate": 4}),
     "asynchronous easgd": (1, {"mode": "easgd"}),
     "gem": (1, {"mode": "gem"}),

@@ -20,7 +20,7 @@ def test_the_signature_has_the_defaults_of_the_options():
 def test_every_keyword_is_an_option_or_is_known_by_name():
     """A keyword that is neither would be ignored."""
     others = {name for name in DEFAULTS if command().field(name) is None}
-    assert others == {"num_masters", "num_processes", "callbacks", "scheduler", "delay", "arguments"}
+    assert others == {"num_masters", "num_processes", "num_servers", "callbacks", "scheduler", "delay", "arguments"}
 
 
 def test_keywords_override_layers_and_earlier_layers_later_ones():

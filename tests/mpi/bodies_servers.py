@@ -1,0 +1,61 @@
+"""Bodies for test_topology.py: several parameter servers over real MPI, against one on the virtual clock."""
+
+from __future__ import annotations
+
+import tempfile
+from typing import Any
+
+import torch
+from mpi4py import MPI
+from torch import nn
+
+import nnlo
+from nnlo.comm.virtual import VirtualWorld
+from tests.mpi.bodies_teams import algo
+from tests.support.jobs import Rows, Run, labelled, same_bits, train, train_here
+
+X, Y = labelled(65)
+SERVERS = 2
+TRANSPORTS = ("auto", "mpi")
+
+
+def wide() -> nn.Module:
+    """Its slices are too long to be sent before the receiver asks for them."""
+    return nn.Sequential(nn.Linear(8, 4000), nn.Dropout(0.2), nn.Linear(4000, 4))
+
+
+def trained(comm: Any, mode: str, options: dict[str, Any], epochs: int = 2, **more: Any) -> Run | None:
+    return train(comm, Rows(X, Y, 10), algo(mode, **options), wide, epochs=epochs, num_servers=SERVERS, **more)
+
+
+def body_synchronous_runs_resume_and_equal_those_of_one_server(comm: MPI.Intracomm) -> None:
+    with tempfile.TemporaryDirectory() as own:
+        folder = comm.bcast(own)
+        for mode, options in (("downpour", {"synchronous": True, "clip_norm": 1.0}), ("sign", {})):
+            runs = []
+            for transport in TRANSPORTS:
+                given = {"transport": transport, "checkpoint": f"{folder}/{mode}-{transport}"}
+                trained(comm, mode, options, epochs=1, **given)
+                runs.append(trained(comm, mode, options, restore="auto", **given))
+            if runs[0] and runs[1]:
+                world = VirtualWorld(comm.size - SERVERS + 1)
+                one = train_here(world, Rows(X, Y, 10), algo(mode, **options), wide, epochs=2)
+                assert same_bits(runs[0].state, runs[1].state)
+                torch.testing.assert_close(runs[0].state, one.state)
+        comm.Barrier()
+
+
+def body_asynchronous_training_takes_every_sample(comm: MPI.Intracomm) -> None:
+    cases = (("downpour", {"pipeline": True, "max_staleness": 2, "compress": "topk"}), ("gem", {}), ("easgd", {}))
+    for transport in TRANSPORTS:
+        for mode, options in cases:
+            if run := trained(comm, mode, options, transport=transport):
+                assert run.last["samples"] == 2 * len(Y)
+                assert set(run.last["ranks"]) <= {str(rank) for rank in range(SERVERS, comm.size)}
+
+
+def body_fit_leaves_the_weights_on_servers_too(comm: MPI.Intracomm) -> None:
+    model = nn.Linear(8, 4)
+    history = nnlo.fit(model, (X, Y), comm=comm, num_servers=SERVERS, epochs=1, batch=10, verbose=False)
+    assert history["arguments"]["n_servers"] == SERVERS
+    assert len({str(weights) for weights in comm.allgather(model.weight.tolist())}) == 1
