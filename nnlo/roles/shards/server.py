@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from nnlo.algos import UpdateInfo
 from nnlo.comm import tags
 from nnlo.comm.base import Transport, Waitable
-from nnlo.comm.messages import Header, Kind
+from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.errors import PeerLost, TrainingError
 from nnlo.roles.blob_channel import BlobChannel
 from nnlo.roles.context import RankContext
@@ -50,6 +50,7 @@ class SliceServer:
         self._transport = transport
         self._plan = context.plan
         self._algorithm = job.server
+        self._signals = context.signals
         self._keeps_order = context.plan.is_synchronous or bool(job.replay.record or job.replay.replay)
         self._timeout = job.fault_tolerance.stall_timeout * context.plan.sync_every or math.inf  # half of rank 0's
         self._store = SliceStore(transport, job, context)
@@ -229,16 +230,19 @@ class SliceServer:
         staleness = max(update.info.delay for update in updates)
         self._transport.trace.add("step", began, version, len(updates), samples, staleness)
 
-    def _send_weights(self, workers: list[int], restart: bool) -> None:
+    def _header(self, kind: Kind) -> Header:
+        """That of a reply. The worker tells rank 0 if this rank has caught a signal that preempts the job."""
         wire = self._store.wire
-        header = (
-            Header(Kind.WEIGHTS, nbytes=wire.weights_bytes) if restart else Header(Kind.REPLY, nbytes=wire.reply_bytes)
-        )
+        flags = Flag.SIGNALLED if self._signals.caught else Flag.NONE
+        return Header(kind, flags, nbytes=wire.weights_bytes if kind is Kind.WEIGHTS else wire.reply_bytes)
+
+    def _send_weights(self, workers: list[int], restart: bool) -> None:
+        header = self._header(Kind.WEIGHTS if restart else Kind.REPLY)
         for peer in self._present.intersection(workers):
             self._store.send_weights(self._links[peer].channel, header, (peer,), restart)
 
     def _send_result(self, workers: list[int], version: int) -> None:
-        header = Header(Kind.REPLY, nbytes=self._store.wire.reply_bytes)
+        header = self._header(Kind.REPLY)
         for peer in self._present.intersection(workers):
             result = self._results[version]
             self._store.send_buffer(self._links[peer].channel, header, result)

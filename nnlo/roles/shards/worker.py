@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 
 from torch import Tensor
 
 from nnlo.comm import tags
 from nnlo.comm.base import Channel, SendRequest, Transport, Waitable
-from nnlo.comm.messages import Header, Kind
+from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.compress.base import SliceableCodec
 from nnlo.errors import PeerLost
 from nnlo.roles.context import RankContext
@@ -79,6 +79,7 @@ class ShardedChannel(Channel):
         self._others = others[turn:] + others[:turn]
         self._sends: list[SendRequest] = []
         self._header: Header | None = None
+        self._signalled = Flag.NONE  # set once another server has caught a signal
         for link in others:
             link.channel.post_recv()
 
@@ -87,6 +88,7 @@ class ShardedChannel(Channel):
     def isend(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> SendRequest:
         """Call `complete_sends` or `complete_reply` before the next message."""
         header = Header.read(memory.numpy().data)
+        header = replace(header, flags=header.flags | self._signalled)
         if header.has_payload:
             self._send_update(header, self.wire.update_arena(memory))
             return _Copied()
@@ -146,8 +148,11 @@ class ShardedChannel(Channel):
         self._header = None
         return header
 
-    async def complete_reply(self) -> None:
+    async def complete_reply(self, wait: Callable[[Sequence[Waitable]], Awaitable[list[Waitable]]]) -> None:
         """Wait for rank 0's reply and, if that has a payload, for the other slices, which are copied as they come.
+
+        Args:
+            wait: Waits until one of the channels is ready.
 
         Raises:
             PeerLost: If rank 0 is lost.
@@ -155,7 +160,7 @@ class ShardedChannel(Channel):
         """
         awaited: dict[Waitable, _ServerLink] = {link.channel: link for link in (self._lead, *self._others)}
         while awaited and (self._header is None or self._header.has_payload):
-            for source in await self._transport.wait(list(awaited)):
+            for source in await wait(list(awaited)):
                 link = awaited.pop(source)
                 header = self._receive(link)
                 if header.has_payload:
@@ -163,6 +168,7 @@ class ShardedChannel(Channel):
                 if link is self._lead:
                     self._header = header
                 else:
+                    self._signalled |= header.flags & Flag.SIGNALLED
                     link.channel.post_recv()
         await self.complete_sends()
 
@@ -202,7 +208,7 @@ class ShardedWorker(Worker):
 
     async def _await_reply(self, request: PendingRequest) -> Header:
         began = self.transport.trace.now()
-        await self._channel.complete_reply()
+        await self._channel.complete_reply(self.transport.wait)
         self.transport.trace.add("reply wait", began)
         return await super()._await_reply(request)
 
