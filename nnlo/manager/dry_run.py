@@ -18,6 +18,7 @@ from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.formatting import format_size, pluralize
 from nnlo.training.history import History
 from nnlo.training.job import Job
+from nnlo.training.scale import Scale
 
 #: What the report calls ranks: singular and plural.
 _ROLE_NAMES = {
@@ -65,6 +66,7 @@ def format_report(
         *_rank_lines(job, history),
         *_data_lines(job, history, result.epoch_batches),
         ("protocol", str(result.plan)),
+        *([("scale", str(Scale(**history["scale"])))] if "scale" in history else []),
         *_exchange_lines(job, layout, worker_stats),
         *_server_lines(job, layout),
         *_advice_lines(job, layout, worker_stats),
