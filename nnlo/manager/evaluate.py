@@ -19,7 +19,7 @@ from nnlo.manager.step_setup import adapt_step
 from nnlo.model import check_fit, evaluate, replica_of
 from nnlo.model.state import preserve_state
 from nnlo.roles.context import RankContext
-from nnlo.roles.coordinator.validation import Validator
+from nnlo.roles.validation.validator import Validator
 from nnlo.tensors.named import parameter_dtype
 from nnlo.training.config.devices import CPU
 from nnlo.training.job import Job

@@ -9,7 +9,7 @@ from nnlo.errors import Finished, OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.outputs import ResultWriter, prepare_exports
 from nnlo.roles.context import RankContext
-from nnlo.roles.coordinator.validation import Snapshot
+from nnlo.roles.validation.snapshot import Snapshot
 from nnlo.training.checkpoint.contents import RestoredCheckpoint
 from nnlo.training.checkpoint.store import CheckpointStore, SavedCheckpoint
 from nnlo.training.io.atomic import merge_write_errors

@@ -2,39 +2,27 @@
 
 from __future__ import annotations
 
-import copy
 import math
-import warnings
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice, takewhile
 from typing import Any, Protocol, TypeAlias
 
-import torch
-from torch import Tensor, nn
-
 from nnlo.comm.base import Task, Transport, Waitable
-from nnlo.data.loader import Batch, BatchLoader, GeneratorLoader
+from nnlo.data.loader import GeneratorLoader
 from nnlo.logs import LOG
-from nnlo.model import Loss, Metric, Replica, evaluate
-from nnlo.model.metrics import DatasetMetric
-from nnlo.model.state import preserve_state
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.sync_points import SyncPointSchedule
-from nnlo.runtime.rng import has_random_draws, isolated_rng
-from nnlo.tensors.flat import Arena, FlatModel, Layout
+from nnlo.roles.validation.snapshot import Snapshot
+from nnlo.roles.validation.validator import Validator
+from nnlo.tensors.flat import Arena
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.checkpoint.serialize import Tree
 from nnlo.training.history import History
 from nnlo.training.job import Job
 from nnlo.training.recorder import EpochRecorder
-from nnlo.training.seeds import SeedPurpose, derive_seed
 
-#: Computes the loss and metrics of a module on the validation data.
-Evaluate: TypeAlias = Callable[[nn.Module], "dict[str, float]"]
 #: An epoch or a validation in the history.
 Entry: TypeAlias = "dict[str, Any]"
 
@@ -42,141 +30,6 @@ Entry: TypeAlias = "dict[str, Any]"
 _POSITION_KEYS = ("samples", "epoch", "seconds")
 #: While waiting for a validation: seconds between two checks whether the job is preempted.
 _PREEMPTION_POLL_SECONDS = 1.0
-
-
-class Validator:
-    """Evaluates a module, which holds one snapshot at a time.
-
-    It works with copies of the loss and the metrics. If a first batch shows that it draws random numbers, each pass
-    gets the same ones, from a stream of its own.
-
-    Args:
-        module: The module.
-        loss: Its loss.
-        metrics: Its metrics.
-        val_loader: The validation data, if there are any.
-        train_loader: The training data, if they are to be evaluated at the ends of epochs.
-        replica: The module's copy on a GPU, if it is to be evaluated there.
-        seed: The job's seed.
-        sample: A batch to probe with in place of the first validation batch, which would start a user's generator.
-
-    Attributes:
-        extra_metrics: Adds further results to a validation, given a function that evaluates any module.
-        cancelled: Set to end an evaluation early whose result is no longer needed.
-        is_exclusive: Whether the process must not train meanwhile, since they would share generators or objects.
-    """
-
-    def __init__(
-        self,
-        module: nn.Module,
-        loss: Loss,
-        metrics: tuple[Metric, ...],
-        val_loader: BatchLoader | None,
-        train_loader: BatchLoader | None = None,
-        replica: Replica | None = None,
-        seed: int = 0,
-        sample: Batch | None = None,
-    ) -> None:
-        self._module = module
-        self._originals = (loss, metrics)
-        self._loss = loss
-        self._metrics = metrics
-        self._seed = derive_seed(seed, SeedPurpose.VALIDATION)
-        self._val_loader = val_loader
-        self._train_loader = train_loader
-        self._evaluate = replica.evaluate if replica else evaluate
-        self._passes = 0
-        self.extra_metrics: Callable[[Evaluate], dict[str, Any]] | None = None
-        self.cancelled = False
-        self.is_exclusive = False
-        loaders = [loader for loader in (val_loader, train_loader) if loader is not None]
-        if loaders:
-            self.copy_objects()
-        elif unmeasured := [metric.name for metric in metrics if isinstance(metric, DatasetMetric)]:
-            LOG.warning("only validation measures %s: give --val-data or --train-split", ", ".join(unmeasured))
-        probes = ([sample] if sample and loader is val_loader else loader.iter_batches(0) for loader in loaders)
-        self._draws = any(loader.draws_random_numbers for loader in loaders) or any(
-            has_random_draws(partial(self._probe, batches)) for batches in probes
-        )
-        self.is_exclusive |= self._draws
-
-    def copy_objects(self) -> None:
-        """Copy the loss and the metrics in their present state; to be called on the thread that trains with them."""
-        try:
-            self._loss, self._metrics = copy.deepcopy(self._originals)
-        except Exception:  # such as an object with an open file
-            self.is_exclusive = True
-
-    def _probe(self, batches: Iterable[Batch]) -> None:
-        with suppress(Exception), warnings.catch_warnings(action="ignore"):  # a validation reports what is wrong
-            first = ((batch.x, batch.y, batch.samples) for batch in islice(batches, 1))
-            with preserve_state(self._module):
-                self._evaluate(self._module, first, self._loss, self._metrics)
-
-    def has_data(self, epoch_end: bool) -> bool:
-        """Whether there is anything to evaluate at a sync point."""
-        return self._val_loader is not None or (epoch_end and self._train_loader is not None)
-
-    def evaluate(self, epoch_end: bool = False) -> dict[str, Any]:
-        """The mean loss and metrics, with the prefix val_; those on the training samples are in "training_set"."""
-        results: dict[str, Any] = {}
-        if self._val_loader is not None:
-            results.update(self._validate(self._module))
-            if self.extra_metrics:
-                results.update(self.extra_metrics(self._validate))
-        if epoch_end and self._train_loader is not None:
-            results["training_set"] = self._run_pass(self._module, self._train_loader)
-        return results
-
-    def _validate(self, module: nn.Module) -> dict[str, float]:
-        assert self._val_loader is not None
-        return {f"val_{name}": value for name, value in self._run_pass(module, self._val_loader).items()}
-
-    def _run_pass(self, module: nn.Module, loader: BatchLoader) -> dict[str, float]:
-        self._passes += 1  # a new epoch, so that a user's generator starts over
-        wanted = takewhile(lambda _: not self.cancelled, loader.iter_batches(self._passes))
-        batches = ((batch.x, batch.y, batch.samples) for batch in wanted)
-        with isolated_rng(self._seed) if self._draws else nullcontext():
-            return self._evaluate(module, batches, self._loss, self._metrics)
-
-
-class Snapshot:
-    """Rank 0's own copy of the model, in memory that no transport touches.
-
-    Attributes:
-        average: The moving average of the weights, shape (n,), which stands in for them; None if none is kept.
-    """
-
-    average: Tensor | None = None
-
-    def __init__(self, module: nn.Module, layout: Layout) -> None:
-        vector = torch.zeros(layout.numel, dtype=layout.dtype)
-        buffers = torch.zeros(sum(slot.size for slot in layout.buffers), dtype=layout.dtype)
-        self.module = module
-        self._num_counters = sum(slot.size for slot in layout.counters)
-        self._flat = FlatModel(module, layout, vector, buffers)
-
-    def copy_to(self, arena: Arena) -> None:
-        """Copy the module's weights and buffers into an arena."""
-        arena.vector.copy_(self._flat.vector)
-        arena.buffers.copy_(self._flat.buffers)
-        self._flat.gather(arena.counters)
-
-    def update_average(self, weights: Tensor, decay: float) -> None:
-        """Add the weights after a step to their exponential moving average, which starts with the first of them."""
-        self.average = weights.clone() if self.average is None else self.average.lerp_(weights, 1 - decay)
-
-    def copy_from(self, arena: Arena) -> None:
-        """Copy weights and buffers from an arena into the module."""
-        self._flat.load(arena.vector if self.average is None else self.average, arena.buffers, arena.counters)
-
-    def state_dict(self) -> dict[str, Tensor]:
-        counters = torch.zeros(self._num_counters, dtype=torch.int64)
-        self._flat.gather(counters)
-        return {"vector": self._flat.vector, "buffers": self._flat.buffers, "counters": counters}
-
-    def load_state_dict(self, state: dict[str, Tensor]) -> None:
-        self._flat.load(**state)
 
 
 class StopRequest(Protocol):

@@ -17,11 +17,13 @@ from nnlo.comm.messages import Header
 from nnlo.data.scheduler import UNBOUNDED
 from nnlo.errors import PeerLost
 from nnlo.roles.context import RankContext
-from nnlo.roles.coordinator.validation import Evaluate, Snapshot, StopRequest
+from nnlo.roles.coordinator.validation import StopRequest
 from nnlo.roles.peers.coordinator import PeerCoordinator
 from nnlo.roles.peers.partition import StaticPartition
 from nnlo.roles.peers.recovery import Position, ReplicaState
 from nnlo.roles.peers.state import MODEL_PARTS
+from nnlo.roles.validation.snapshot import Snapshot
+from nnlo.roles.validation.validator import Evaluate
 from nnlo.tensors.flat import Arena, Layout
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.history import History

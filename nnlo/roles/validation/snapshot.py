@@ -1,0 +1,47 @@
+"""The copy of the model that is validated."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor, nn
+
+from nnlo.tensors.flat import Arena, FlatModel, Layout
+
+
+class Snapshot:
+    """A rank's own copy of the model, in memory that no transport touches.
+
+    Attributes:
+        average: The moving average of the weights, shape (n,), which stands in for them; None if none is kept.
+    """
+
+    average: Tensor | None = None
+
+    def __init__(self, module: nn.Module, layout: Layout) -> None:
+        vector = torch.zeros(layout.numel, dtype=layout.dtype)
+        buffers = torch.zeros(sum(slot.size for slot in layout.buffers), dtype=layout.dtype)
+        self.module = module
+        self._num_counters = sum(slot.size for slot in layout.counters)
+        self._flat = FlatModel(module, layout, vector, buffers)
+
+    def copy_to(self, arena: Arena) -> None:
+        """Copy the module's weights and buffers into an arena."""
+        arena.vector.copy_(self._flat.vector)
+        arena.buffers.copy_(self._flat.buffers)
+        self._flat.gather(arena.counters)
+
+    def update_average(self, weights: Tensor, decay: float) -> None:
+        """Add the weights after a step to their exponential moving average, which starts with the first of them."""
+        self.average = weights.clone() if self.average is None else self.average.lerp_(weights, 1 - decay)
+
+    def copy_from(self, arena: Arena) -> None:
+        """Copy weights and buffers from an arena into the module."""
+        self._flat.load(arena.vector if self.average is None else self.average, arena.buffers, arena.counters)
+
+    def state_dict(self) -> dict[str, Tensor]:
+        counters = torch.zeros(self._num_counters, dtype=torch.int64)
+        self._flat.gather(counters)
+        return {"vector": self._flat.vector, "buffers": self._flat.buffers, "counters": counters}
+
+    def load_state_dict(self, state: dict[str, Tensor]) -> None:
+        self._flat.load(**state)

@@ -1,0 +1,120 @@
+"""The passes of one validation over its data."""
+
+from __future__ import annotations
+
+import copy
+import warnings
+from collections.abc import Callable, Iterable
+from contextlib import nullcontext, suppress
+from functools import partial
+from itertools import islice, takewhile
+from typing import Any, TypeAlias
+
+from torch import nn
+
+from nnlo.data.loader import Batch, BatchLoader
+from nnlo.logs import LOG
+from nnlo.model import Loss, Metric, Replica, evaluate
+from nnlo.model.metrics import DatasetMetric
+from nnlo.model.state import preserve_state
+from nnlo.runtime.rng import has_random_draws, isolated_rng
+from nnlo.training.seeds import SeedPurpose, derive_seed
+
+#: Computes the loss and metrics of a module on the validation data.
+Evaluate: TypeAlias = Callable[[nn.Module], "dict[str, float]"]
+
+
+class Validator:
+    """Evaluates a module, which holds one snapshot at a time.
+
+    It works with copies of the loss and the metrics. If a first batch shows that it draws random numbers, each pass
+    gets the same ones, from a stream of its own.
+
+    Args:
+        module: The module.
+        loss: Its loss.
+        metrics: Its metrics.
+        val_loader: The validation data, if there are any.
+        train_loader: The training data, if they are to be evaluated at the ends of epochs.
+        replica: The module's copy on a GPU, if it is to be evaluated there.
+        seed: The job's seed.
+        sample: A batch to probe with in place of the first validation batch, which would start a user's generator.
+
+    Attributes:
+        extra_metrics: Adds further results to a validation, given a function that evaluates any module.
+        cancelled: Set to end an evaluation early whose result is no longer needed.
+        is_exclusive: Whether the process must not train meanwhile, since they would share generators or objects.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        loss: Loss,
+        metrics: tuple[Metric, ...],
+        val_loader: BatchLoader | None,
+        train_loader: BatchLoader | None = None,
+        replica: Replica | None = None,
+        seed: int = 0,
+        sample: Batch | None = None,
+    ) -> None:
+        self._module = module
+        self._originals = (loss, metrics)
+        self._loss = loss
+        self._metrics = metrics
+        self._seed = derive_seed(seed, SeedPurpose.VALIDATION)
+        self._val_loader = val_loader
+        self._train_loader = train_loader
+        self._evaluate = replica.evaluate if replica else evaluate
+        self._passes = 0
+        self.extra_metrics: Callable[[Evaluate], dict[str, Any]] | None = None
+        self.cancelled = False
+        self.is_exclusive = False
+        loaders = [loader for loader in (val_loader, train_loader) if loader is not None]
+        if loaders:
+            self.copy_objects()
+        elif unmeasured := [metric.name for metric in metrics if isinstance(metric, DatasetMetric)]:
+            LOG.warning("only validation measures %s: give --val-data or --train-split", ", ".join(unmeasured))
+        probes = ([sample] if sample and loader is val_loader else loader.iter_batches(0) for loader in loaders)
+        self._draws = any(loader.draws_random_numbers for loader in loaders) or any(
+            has_random_draws(partial(self._probe, batches)) for batches in probes
+        )
+        self.is_exclusive |= self._draws
+
+    def copy_objects(self) -> None:
+        """Copy the loss and the metrics in their present state; to be called on the thread that trains with them."""
+        try:
+            self._loss, self._metrics = copy.deepcopy(self._originals)
+        except Exception:  # such as an object with an open file
+            self.is_exclusive = True
+
+    def _probe(self, batches: Iterable[Batch]) -> None:
+        with suppress(Exception), warnings.catch_warnings(action="ignore"):  # a validation reports what is wrong
+            first = ((batch.x, batch.y, batch.samples) for batch in islice(batches, 1))
+            with preserve_state(self._module):
+                self._evaluate(self._module, first, self._loss, self._metrics)
+
+    def has_data(self, epoch_end: bool) -> bool:
+        """Whether there is anything to evaluate at a sync point."""
+        return self._val_loader is not None or (epoch_end and self._train_loader is not None)
+
+    def evaluate(self, epoch_end: bool = False) -> dict[str, Any]:
+        """The mean loss and metrics, with the prefix val_; those on the training samples are in "training_set"."""
+        results: dict[str, Any] = {}
+        if self._val_loader is not None:
+            results.update(self._validate(self._module))
+            if self.extra_metrics:
+                results.update(self.extra_metrics(self._validate))
+        if epoch_end and self._train_loader is not None:
+            results["training_set"] = self._run_pass(self._module, self._train_loader)
+        return results
+
+    def _validate(self, module: nn.Module) -> dict[str, float]:
+        assert self._val_loader is not None
+        return {f"val_{name}": value for name, value in self._run_pass(module, self._val_loader).items()}
+
+    def _run_pass(self, module: nn.Module, loader: BatchLoader) -> dict[str, float]:
+        self._passes += 1  # a new epoch, so that a user's generator starts over
+        wanted = takewhile(lambda _: not self.cancelled, loader.iter_batches(self._passes))
+        batches = ((batch.x, batch.y, batch.samples) for batch in wanted)
+        with isolated_rng(self._seed) if self._draws else nullcontext():
+            return self._evaluate(module, batches, self._loss, self._metrics)
