@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -99,6 +99,76 @@ class GradientStep:
         return result
 
 
+class BatchScore(NamedTuple):
+    """What one batch adds to an `Evaluation`.
+
+    Attributes:
+        result: What the step has computed.
+        weight: The batch's weight in means.
+        sums: Its sums of the loss and the metrics, float64.
+        weighted_outputs: The number of outputs, if these are the sums of a weighted loss; else 0.
+    """
+
+    result: StepResult
+    weight: float
+    sums: Tensor
+    weighted_outputs: int = 0
+
+
+class Evaluation:
+    """One pass over batches. Its result depends on the order of their scores, but not on who has computed them."""
+
+    def __init__(self, loss: Loss, metrics: Sequence[Metric] = ()) -> None:
+        self._loss = get_loss(loss)
+        self._accumulators = MetricAccumulators(metrics, self._loss)
+        self._metrics = batch_metrics(metrics)
+        self._names = ("loss", *(metric.name for metric in self._metrics))
+        self._further: tuple[str, ...] = ()
+        self._sums: Tensor | None = None
+        self._total_weight = 0.0
+        self._has_weight = False
+
+    def score(self, module: nn.Module, x: Any, y: Any, samples: int | None = None) -> BatchScore:
+        """Run the module on a batch; the caller sets eval mode and turns gradients off."""
+        loss = self._loss
+        result = loss.step(module, x, y, validates=True)
+        weight = _weight_of(result, x, y, samples)
+        if result.loss is None and isinstance(loss, WeightedLoss):
+            _, sums = loss.measure(result.output, result.labels, self._metrics)
+            return BatchScore(result, weight, sums, 1 if isinstance(result.output, Tensor) else len(result.output))
+        value = loss.of(result)
+        sums = torch.zeros(1 + len(self._metrics), dtype=torch.float64, device=value.device)
+        _add_sums(sums, value, result, self._metrics, (), weight)
+        return BatchScore(result, weight, sums)
+
+    def add(self, score: BatchScore) -> None:
+        """Add the next batch. Raises OptionsError if a user's step has returned other entries than for the first."""
+        result, weight, sums, weighted_outputs = score
+        self._total_weight += weight
+        self._accumulators.update(result.output, result.labels)
+        if self._sums is None:
+            if weighted_outputs:
+                self._names = weighted_sum_names(self._names, weighted_outputs)
+            else:
+                self._further = self._loss.step.validation_names or tuple(result.numbers)
+                self._has_weight = result.weight is not None
+            self._sums = sums.new_zeros(len(sums) + len(self._further))
+        if not weighted_outputs:
+            check_same_entries(result, self._further, self._has_weight)
+        self._sums[: len(sums)].add_(sums)
+        if self._further and weight:
+            self._sums[len(sums) :].add_(
+                sums.new_tensor([result.numbers[name] for name in self._further]), alpha=weight
+            )
+
+    def compute(self) -> dict[str, float]:
+        """The means by name, and the metrics of the whole data set. Raises DataError if there were no samples."""
+        if self._sums is None or not (self._total_weight or self._has_weight):
+            raise DataError("there is no sample to evaluate: check the list of validation files (--val-data)")
+        means = compute_means(self._names + self._further, self._sums.tolist(), self._total_weight)
+        return means | self._accumulators.compute()
+
+
 def evaluate(
     module: nn.Module, batches: Iterable[tuple[Any, ...]], loss: Loss, metrics: Sequence[Metric] = ()
 ) -> dict[str, float]:
@@ -110,37 +180,11 @@ def evaluate(
         DataError: if there are no samples.
         OptionsError: if a user's step does not return the same entries for all batches.
     """
-    loss = get_loss(loss)
-    accumulators = MetricAccumulators(metrics, loss)
-    metrics = batch_metrics(metrics)
-    names = ("loss", *(metric.name for metric in metrics))
-    sums: Tensor | None = None
-    total_weight = 0.0
-    further: tuple[str, ...] = ()
-    has_weight = False
+    evaluation = Evaluation(loss, metrics)
     with eval_without_grad(module):
         for x, y, *samples in batches:
-            result = loss.step(module, x, y, validates=True)
-            weight = _weight_of(result, x, y, *samples)
-            total_weight += weight
-            accumulators.update(result.output, result.labels)
-            if result.loss is None and isinstance(loss, WeightedLoss):
-                _, totals = loss.measure(result.output, result.labels, metrics)
-                if sums is None:
-                    names = weighted_sum_names(names, 1 if isinstance(result.output, Tensor) else len(result.output))
-                sums = totals if sums is None else sums + totals
-                continue
-            value = loss.of(result)
-            if sums is None:
-                further = loss.step.validation_names or tuple(result.numbers)
-                has_weight = result.weight is not None
-                names += further
-                sums = torch.zeros(len(names), dtype=torch.float64, device=value.device)
-            check_same_entries(result, further, has_weight)
-            _add_sums(sums, value, result, metrics, further, weight)
-    if sums is None or not (total_weight or has_weight):
-        raise DataError("there is no sample to evaluate: check the list of validation files (--val-data)")
-    return compute_means(names, sums.tolist(), total_weight) | accumulators.compute()
+            evaluation.add(evaluation.score(module, x, y, *samples))
+    return evaluation.compute()
 
 
 def predict_batch(module: nn.Module, batch: Any, input_names: Sequence[str] = ()) -> Any:
