@@ -10,7 +10,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Generator, Iterable, Sequence
 from contextlib import AbstractContextManager
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Generic, NoReturn, TypeVar
 
 from torch import Tensor
@@ -119,6 +119,16 @@ class Task(Waitable, Generic[T]):
         """What the work returned; raises what it raised. To be called only once ready."""
 
 
+def run_steps(steps: Generator[int, None, T]) -> T:
+    """Take all steps; returns what the generator returns."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+
+
 class Exchange(Waitable):
     """The data that a rank receives from its neighbours; ready once all of it has arrived."""
 
@@ -188,6 +198,7 @@ class Transport(ABC):
             send no messages.
         is_fault_tolerant: Whether the others can go on after a rank is lost.
         spin: Whether this rank keeps its core while it waits.
+        is_one_process: Whether all ranks take turns in one process, on wall time.
     """
 
     id: int
@@ -197,6 +208,7 @@ class Transport(ABC):
     prefers_shared_store = False
     is_fault_tolerant = True
     spin = False
+    is_one_process = False
 
     @property
     def rank(self) -> int:
@@ -263,6 +275,10 @@ class Transport(ABC):
     @abstractmethod
     def offload(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
         """Run `work` in the background, one task at a time per `name`. Gradients need the caller's own thread."""
+
+    def offload_steps(self, steps: Generator[int, None, T], name: str, samples: int = 0) -> Task[T]:
+        """Like `offload`, for work that its rank may change meanwhile; it yields the samples of each step."""
+        return self.offload(partial(run_steps, steps), name, samples)
 
     def run_exclusive(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
         """Like `offload`, but no other rank of this process runs meanwhile."""

@@ -15,5 +15,9 @@ SNAPSHOT_REQUESTS = 4
 NODE_WEIGHTS = 5
 #: The optimizer's settings and the frozen parameters, from rank 0 to a worker.
 CONTROL = 6
+#: Pieces of a validation from rank 0 to a worker, and their scores back.
+VALIDATION = 20
+#: The weights for these pieces.
+VALIDATION_WEIGHTS = 21
 #: The messages of the fault-tolerant all-gather; channels use lower tags.
 GATHERED = 1 << 14

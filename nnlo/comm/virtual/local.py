@@ -92,6 +92,8 @@ class LocalTransport(VirtualTransport):
     """Runs background work on real threads."""
 
     world: LocalWorld
+    is_one_process = True
+    offload_steps = Transport.offload_steps
 
     def offload(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
         return self.world.start(self.trace.wrap(work, name, samples), name, self.process)

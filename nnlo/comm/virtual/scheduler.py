@@ -11,6 +11,7 @@ import itertools
 import math
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol, TypeAlias
@@ -186,11 +187,15 @@ class Scheduler:
                 raise ProtocolError(f"ranks {stuck} wait for what never comes")
             action()
 
+    def random_state_of(self, process: VirtualProcess) -> AbstractContextManager[None]:
+        """A context in which the global random states are those of this rank."""
+        return self._random.use_rank(process.id)
+
     def _resume(self, process: VirtualProcess, value: Any, error: Exception | None = None) -> None:
         if not process.alive or process.coroutine is None:
             return
         process.waiting = None
-        with self._random.use_rank(process.id):
+        with self.random_state_of(process):
             try:
                 effect = process.coroutine.throw(error) if error else process.coroutine.send(value)
             except StopIteration as stop:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, NoReturn, TypeVar
@@ -81,7 +81,12 @@ class VirtualTransport(Transport):
         return result
 
     def offload(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
-        task = VirtualTask(work, name, samples, self)
+        return self._enqueue(VirtualTask(work, name, samples, self), name)
+
+    def offload_steps(self, steps: Generator[int, None, T], name: str, samples: int = 0) -> Task[T]:
+        return self._enqueue(SteppedTask(steps, name, samples, self), name)
+
+    def _enqueue(self, task: VirtualTask[T], name: str) -> Task[T]:
         queue = self._queues.setdefault(name, deque())
         queue.append(task)
         if len(queue) == 1:
@@ -185,6 +190,35 @@ class VirtualTask(Task[T]):
         if self._error is not None:
             raise self._error
         return self._value  # type: ignore[return-value]
+
+
+class SteppedTask(VirtualTask[T]):
+    """Background work of which each step really runs once the simulated time of the one before has passed."""
+
+    def __init__(self, steps: Generator[int, None, T], name: str, samples: int, transport: VirtualTransport) -> None:
+        super().__init__(lambda: None, name, samples, transport)  # type: ignore[arg-type,return-value]
+        self._steps = steps
+
+    def begin(self, queue: deque[VirtualTask[Any]]) -> None:
+        self._began = self._transport.trace.now()
+        self._take_step(queue)
+
+    def _take_step(self, queue: deque[VirtualTask[Any]]) -> None:
+        world = self._transport.world
+        process = self._transport.process
+        try:
+            with world.random_state_of(process):
+                seconds = 0.0
+                while not seconds:
+                    seconds = world.costs.offload * next(self._steps)
+        except StopIteration as end:
+            self._value = end.value
+        except Exception as error:
+            self._error = error
+        else:
+            process.cpu.run(seconds, partial(self._take_step, queue))
+            return
+        self._end(queue)
 
 
 class VirtualDoorbell(Doorbell):
