@@ -129,8 +129,12 @@ class ValidationDataPlan:
         samples: Their number; None if only a user's generator knows it.
         make_loader: Builds their loader.
         sample: A few samples to try the model on, if there are any.
+        batches: The number of batches, if every rank can read any of them; else 0.
+        make_piece_loader: Builds a loader of the same batches that reads less at a time, if there is one.
     """
 
     samples: int | None
     make_loader: LoaderFactory
     sample: ProbeBatch | None = None
+    batches: int = 0
+    make_piece_loader: LoaderFactory | None = None

@@ -39,6 +39,8 @@ from nnlo.training.seeds import SeedPurpose, derive_seed
 #: Smaller validation batches are enlarged to this many samples, as far as they fit into this many bytes.
 _VALIDATION_SAMPLES = 256
 _VALIDATION_BYTES = 1 << 20
+#: A worker that takes pieces of a validation reads about this many bytes at a time.
+_PIECE_BYTES = 4 << 20
 #: The classes of a split are compared in lists of up to this many files (it takes runs from each, so those of a long
 #: list are many), in this many samples of each part. From this `label_skew` on, the user is warned.
 _SPLIT_FILES = 16
@@ -140,7 +142,8 @@ def _plan_dataset_validation(job: Job, data: DatasetData, index: SampleIndex) ->
     _require_full_batch(data, order.batches, "--val-data")
     sample = read_first_rows(data, index)
     may_draw = has_random_draws(partial(data.read_batch, order.rows(0, 0)))
-    return ValidationDataPlan(order.samples, partial(DatasetLoader, data, order, may_draw=may_draw), sample)
+    make_loader = partial(DatasetLoader, data, order, may_draw=may_draw)
+    return ValidationDataPlan(order.samples, make_loader, sample, order.batches)
 
 
 async def _plan_files(transport: Transport, job: Job, data: Data) -> TrainingDataPlan:
@@ -318,5 +321,9 @@ async def plan_validation_data(
         index = await run_on_all(transport, partial(select_classes, data, index, job.classes))
     sample = await run_on_all(transport, lambda: read_first_rows(data, require_samples(index, 1, "--val-data")))
     batch = max(data.batch_size, min(_VALIDATION_SAMPLES, _VALIDATION_BYTES // max(1, sample.bytes_per_sample)))
-    order = SequentialOrder.of(index.samples, batch, _buffer_capacity(data, index, sample))
-    return ValidationDataPlan(index.samples, partial(IndexedLoader, data, index, order), sample)
+    capacity = _buffer_capacity(data, index, sample)
+    piece_capacity = capacity if data.whole_files else _PIECE_BYTES // max(1, sample.bytes_per_sample)
+    order = SequentialOrder.of(index.samples, batch, capacity)
+    make_piece_loader = partial(IndexedLoader, data, index, SequentialOrder.of(index.samples, batch, piece_capacity))
+    make_loader = partial(IndexedLoader, data, index, order)
+    return ValidationDataPlan(index.samples, make_loader, sample, order.batches, make_piece_loader)
