@@ -14,6 +14,8 @@ from nnlo.logs import LOG
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.sync_points import SyncPointSchedule
+from nnlo.roles.validation.dispatcher import PieceDispatcher
+from nnlo.roles.validation.pieces import list_assistants
 from nnlo.roles.validation.snapshot import Snapshot
 from nnlo.roles.validation.validator import Validator
 from nnlo.tensors.flat import Arena
@@ -74,6 +76,7 @@ class ValidationScheduler:
     Attributes:
         sync_points: When sync points are due.
         snapshot: The model that is validated.
+        dispatcher: Shares a validation with the workers while training waits for it.
         announced_epoch: The last epoch, from 0, for which `on_epoch_begin` was called.
         on_finished: Called once, when the validation under way has ended.
     """
@@ -107,6 +110,9 @@ class ValidationScheduler:
         self.validator = Validator(
             context.module, job.loss, job.metrics, val_loader, train_loader, context.replica, job.seed, sample
         )
+        workers = list_assistants(transport, job, context)
+        self.dispatcher = PieceDispatcher(transport, workers, self.snapshot, context.layout)
+        self._val_batches = context.val_data.batches if context.val_data else 0
         self.on_finished: Callable[[], None] | None = None
         self._has_val_data = val_loader is not None
         self._val_samples = (context.val_data.samples or 0) if context.val_data else 0
@@ -150,7 +156,7 @@ class ValidationScheduler:
     async def _wait_unless_preempted(self, task: Task[Any], is_preempted: Callable[[], bool] | None) -> None:
         began = self._transport.trace.now()
         while not (task.ready or (is_preempted and is_preempted())):
-            await self._transport.wait([task], self._transport.clock() + _PREEMPTION_POLL_SECONDS)
+            await self.dispatcher.wait(task, self._transport.clock() + _PREEMPTION_POLL_SECONDS)
         self._transport.trace.add("validation wait", began)
         self.collect()
 
@@ -197,11 +203,17 @@ class ValidationScheduler:
             with self._controller.follow_callbacks():
                 self._callbacks.on_test_begin({})
         seconds = entry["seconds"] if entry else self._recorder.seconds()
-        cost = self._val_samples + (self.epoch_samples if epoch_end and self._evaluates_training_set else 0)
-        self.validator.copy_objects()
-        start = self._transport.run_exclusive if self.validator.is_exclusive else self._transport.offload
-        task = start(partial(self.validator.evaluate, epoch_end), "validation", cost)
-        self._pending = PendingValidation(task, entry, samples, seconds)
+        self._pending = PendingValidation(self._offload(epoch_end), entry, samples, seconds)
+
+    def _offload(self, epoch_end: bool) -> Task[dict[str, Any]]:
+        validator = self.validator
+        train_samples = self.epoch_samples if epoch_end and self._evaluates_training_set else 0
+        cost = self._val_samples + train_samples
+        validator.copy_objects()
+        if shared := self.dispatcher.begin(self._val_batches, validator.can_share):
+            return self._transport.offload_steps(validator.evaluate_shared(shared, train_samples), "validation", cost)
+        start = self._transport.run_exclusive if validator.is_exclusive else self._transport.offload
+        return start(partial(validator.evaluate, epoch_end), "validation", cost)
 
     @property
     def can_defer(self) -> bool:
@@ -229,7 +241,7 @@ class ValidationScheduler:
         """Wait for the validation under way, if there is one, and process its result."""
         if self._pending:
             began = self._transport.trace.now()
-            await self._transport.wait([self._pending.task])
+            await self.dispatcher.wait(self._pending.task)
             self._transport.trace.add("validation wait", began)
             self.collect()
 

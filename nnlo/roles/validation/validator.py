@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import warnings
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Generator, Iterable
 from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import islice, takewhile
@@ -17,6 +17,7 @@ from nnlo.logs import LOG
 from nnlo.model import Loss, Metric, Replica, evaluate
 from nnlo.model.metrics import DatasetMetric
 from nnlo.model.state import preserve_state
+from nnlo.roles.validation.shared_pass import SharedPass
 from nnlo.runtime.rng import has_random_draws, isolated_rng
 from nnlo.training.seeds import SeedPurpose, derive_seed
 
@@ -65,6 +66,7 @@ class Validator:
         self._val_loader = val_loader
         self._train_loader = train_loader
         self._evaluate = replica.evaluate if replica else evaluate
+        self._is_on_cpu = replica is None
         self._passes = 0
         self.extra_metrics: Callable[[Evaluate], dict[str, Any]] | None = None
         self.cancelled = False
@@ -108,9 +110,28 @@ class Validator:
             results["training_set"] = self._run_pass(self._module, self._train_loader)
         return results
 
+    @property
+    def can_share(self) -> bool:
+        """Whether workers can compute batches: not if each takes its random numbers after those of the one before."""
+        return self._is_on_cpu and not self.is_exclusive and self.extra_metrics is None
+
+    def evaluate_shared(self, shared: SharedPass, train_samples: int) -> Generator[int, None, dict[str, Any]]:
+        """Like `evaluate`, with `shared` as the pass over the validation data, in steps that yield their samples.
+
+        `train_samples` is the size of the training set if that is to be evaluated too, else 0.
+        """
+        assert self._val_loader is not None
+        self._passes += 1
+        means = yield from shared.run(self._module, self._val_loader, self._loss, self._metrics, lambda: self.cancelled)
+        results: dict[str, Any] = _add_prefix(means)
+        if train_samples and self._train_loader is not None:
+            results["training_set"] = self._run_pass(self._module, self._train_loader)
+            yield train_samples
+        return results
+
     def _validate(self, module: nn.Module) -> dict[str, float]:
         assert self._val_loader is not None
-        return {f"val_{name}": value for name, value in self._run_pass(module, self._val_loader).items()}
+        return _add_prefix(self._run_pass(module, self._val_loader))
 
     def _run_pass(self, module: nn.Module, loader: BatchLoader) -> dict[str, float]:
         self._passes += 1  # a new epoch, so that a user's generator starts over
@@ -118,3 +139,7 @@ class Validator:
         batches = ((batch.x, batch.y, batch.samples) for batch in wanted)
         with isolated_rng(self._seed) if self._draws else nullcontext():
             return self._evaluate(module, batches, self._loss, self._metrics)
+
+
+def _add_prefix(means: dict[str, float]) -> dict[str, float]:
+    return {f"val_{name}": value for name, value in means.items()}

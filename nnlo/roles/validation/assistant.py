@@ -1,0 +1,181 @@
+"""A worker's end of a shared validation: it computes pieces while it waits for rank 0 (see `pieces`)."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cached_property, partial
+from typing import Any, NoReturn
+
+import torch
+from torch import Tensor, nn
+
+from nnlo.comm import tags
+from nnlo.comm.base import Channel, Transport, Waitable
+from nnlo.comm.messages import Header, Kind
+from nnlo.data.loader import BatchLoader
+from nnlo.errors import PeerLost, TrainingError, describe_error
+from nnlo.model.step import Evaluation, eval_without_grad
+from nnlo.roles.context import RankContext
+from nnlo.roles.validation.pieces import CHECK_BATCH, compute_digest, pack_score
+from nnlo.roles.validation.snapshot import Snapshot
+from nnlo.runtime.rng import has_random_draws
+from nnlo.tensors.flat import HEADER_BYTES, Arena
+from nnlo.training.checkpoint.serialize import serialize
+from nnlo.training.job import Job
+
+#: A worker listens for pieces only once it has waited this many seconds, so that ordinary exchanges cost no more.
+_PATIENCE_SECONDS = 0.02
+#: The most characters of an error that rank 0 is told.
+_FAULT_LENGTH = 500
+
+
+class PieceScorer:
+    """Computes pieces with copies of the model, the loss and the metrics, which it makes when it is first asked.
+
+    Attributes:
+        cancelled: Set to end a piece after the current batch.
+    """
+
+    def __init__(self, job: Job, context: RankContext) -> None:
+        self._job = job
+        self._context = context
+        self.cancelled = False
+
+    @cached_property
+    def _snapshot(self) -> Snapshot:
+        return Snapshot(copy.deepcopy(self._context.module), self._context.layout)
+
+    @cached_property
+    def _evaluation(self) -> Evaluation:
+        return Evaluation(*copy.deepcopy((self._job.loss, self._job.metrics)))
+
+    @cached_property
+    def _loader(self) -> BatchLoader:
+        data = self._context.val_data
+        assert data is not None
+        return (data.make_piece_loader or data.make_loader)(self._context.layout.input_dtype)
+
+    def answer(self, request: Header, weights: Arena | None) -> bytes:
+        """The answer to a request, with new `weights` if it has no span. The worker must not train meanwhile."""
+        answer: dict[str, Any] = {}
+        try:
+            if has_random_draws(partial(self._compute, request, weights, answer)):
+                raise TrainingError("it draws random numbers")
+            while len(data := serialize(answer)) > request.samples - HEADER_BYTES:
+                answer["scores"].pop()
+            return data
+        except Exception as error:  # if the fault is not this rank's own, rank 0 raises it when it comes to the batch
+            return serialize({"fault": describe_error(error)[:_FAULT_LENGTH]})
+        finally:
+            self._context.watchdog.end()
+
+    def _compute(self, request: Header, weights: Arena | None, answer: dict[str, Any]) -> None:
+        self._context.watchdog.begin()
+        module = self._snapshot.module
+        evaluation = self._evaluation
+        if weights is not None:
+            self._snapshot.copy_from(weights)
+        span = (request.first, request.first + request.count) if request.count else (CHECK_BATCH, CHECK_BATCH + 1)
+        with _forbid_forward(self._context.module), eval_without_grad(module):
+            for batch in self._loader.iter_batches(0, *span):
+                score = evaluation.score(module, batch.x, batch.y, batch.samples)
+                if request.count:
+                    answer.setdefault("scores", []).append(pack_score(score, self._job.metrics))
+                else:
+                    answer["digest"] = compute_digest(score)
+                if self.cancelled:
+                    return
+                self._context.watchdog.begin()
+
+
+@contextmanager
+def _forbid_forward(module: nn.Module) -> Iterator[None]:
+    """Keep a step that ignores its argument from running the model that is trained, and changing its buffers."""
+
+    def refuse(*_: object) -> NoReturn:
+        raise TrainingError("the step runs another model than the one that it is given")
+
+    with ExitStack() as hooks:
+        for owner in module.modules():
+            if not isinstance(owner, torch.jit.ScriptModule):  # which takes no hooks
+                hooks.enter_context(owner.register_forward_pre_hook(refuse))
+        yield
+
+
+class ValidationAssistant:
+    """Answers rank 0's requests, on a thread like that on which rank 0 validates: bits depend on torch's threads.
+
+    Args:
+        transport: The group of rank 0 and the workers.
+        job: The job.
+        context: This rank's model and data.
+    """
+
+    def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
+        assert context.val_data is not None
+        self._transport = transport
+        self._layout = context.layout
+        self._batch_samples = (context.val_data.samples or 0) / context.val_data.batches
+        self._scorer = PieceScorer(job, context)
+        self._outgoing: Tensor | None = None
+        self._is_dismissed = False
+
+    @cached_property
+    def _requests(self) -> Channel:
+        channel = self._transport.channel(self._transport.peers[tags.MASTER], tags.VALIDATION, HEADER_BYTES)
+        channel.post_recv()
+        return channel
+
+    @cached_property
+    def _weights(self) -> Channel:
+        return self._transport.channel(self._requests.peer, tags.VALIDATION_WEIGHTS, Arena.nbytes(self._layout, 0))
+
+    async def wait(self, transport: Transport, sources: Sequence[Waitable]) -> list[Waitable]:
+        """Like `transport.wait`, and compute pieces meanwhile. Raises PeerLost if rank 0 is lost."""
+        ready = await transport.wait(sources, transport.clock() + _PATIENCE_SECONDS)
+        while not ready:
+            listened = [] if self._is_dismissed else [self._requests]
+            ready = [source for source in await transport.wait([*sources, *listened]) if source not in listened]
+            if not ready:
+                await self._answer_request(sources)
+        return ready
+
+    async def serve_until_dismissed(self) -> None:
+        """Take part in the validations that are left when training has ended. Raises PeerLost if rank 0 is lost."""
+        while not self._is_dismissed:
+            await self._transport.wait([self._requests])
+            await self._answer_request([])
+
+    async def _answer_request(self, sources: Sequence[Waitable]) -> None:
+        """Answer the request that has arrived; with only a part of its piece, if one of `sources` becomes ready."""
+        transport = self._transport
+        request = self._requests.recv_header()
+        if request.kind is Kind.STOP:
+            self._is_dismissed = True
+            return
+        self._requests.post_recv()
+        weights = None if request.count else await self._receive_weights()
+        self._scorer.cancelled = False
+        samples = round(max(1, request.count) * self._batch_samples)
+        task = transport.offload(partial(self._scorer.answer, request, weights), "validation", samples)
+        with suppress(PeerLost):  # of a collective, which raises it again in the next wait
+            await transport.wait([task, self._requests, *sources])
+        self._scorer.cancelled = True
+        await transport.wait([task])
+        self._send(request, task.result())
+
+    async def _receive_weights(self) -> Arena:
+        self._weights.post_recv()
+        await self._transport.wait([self._weights])
+        self._weights.recv_header()
+        return Arena(self._layout, 0, self._weights.incoming)
+
+    def _send(self, request: Header, answer: bytes) -> None:
+        """Send an answer; rank 0 has received the one before, or it would not have asked again."""
+        if self._outgoing is None:
+            self._outgoing = self._transport.alloc(request.samples)
+        header = Header(Kind.BLOB, version=request.version, nbytes=HEADER_BYTES + len(answer), first=request.first)
+        self._outgoing.numpy().data[HEADER_BYTES : header.nbytes] = answer
+        self._requests.send(header, self._outgoing)

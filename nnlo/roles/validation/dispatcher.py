@@ -1,0 +1,159 @@
+"""Rank 0's end of a shared validation: while training waits for it, workers are given pieces (see `pieces`)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from nnlo.comm import tags
+from nnlo.comm.base import Channel, SendRequest, Transport, Waitable
+from nnlo.comm.messages import Header, Kind
+from nnlo.errors import PeerLost
+from nnlo.logs import LOG
+from nnlo.roles.validation.pieces import unpack_score
+from nnlo.roles.validation.shared_pass import SharedPass
+from nnlo.roles.validation.snapshot import Snapshot
+from nnlo.tensors.flat import HEADER_BYTES, Arena, Layout
+from nnlo.training.checkpoint.serialize import deserialize
+
+#: No worker is invited to a validation that would end within this many seconds anyway.
+_MIN_SECONDS = 0.1
+#: Sending the weights to all workers is to take at most half of the time that is left, at this rate (1 Gbit/s).
+_BYTES_PER_SECOND = 1.25e8
+#: Seconds between two checks whether to invite workers.
+_POLL_SECONDS = 0.02
+#: The least room for an answer.
+_ANSWER_BYTES = 1 << 18
+
+
+@dataclass
+class _Link:
+    """The connection to one worker.
+
+    Attributes:
+        channel: Carries requests and answers.
+        weights: Carries the weights.
+        version: The last validation that the worker was invited to.
+        is_asked: Whether its answer is due.
+    """
+
+    channel: Channel
+    weights: Channel
+    version: int = 0
+    is_asked: bool = False
+
+
+class PieceDispatcher:
+    """Never waits for a worker. One that is lost, fails or computes other bits than rank 0 is not asked again.
+
+    Args:
+        transport: The group of rank 0 and the workers.
+        workers: Those that may be asked, and wait for `dismiss` at the end.
+        snapshot: The weights of the validation under way.
+        layout: Their layout.
+    """
+
+    def __init__(self, transport: Transport, workers: Sequence[int], snapshot: Snapshot, layout: Layout) -> None:
+        self._transport = transport
+        self._workers = workers
+        self._usable = list(workers)
+        self._snapshot = snapshot
+        self._layout = layout
+        self._links: dict[int, _Link] = {}
+        self._pass: SharedPass | None = None
+        self._version = 0
+        self._invited = 0
+        self._weights: Arena | None = None
+        self._sends: list[SendRequest] = []
+
+    def begin(self, batches: int, can_share: bool) -> SharedPass | None:
+        """Begin a validation; returns its pass over the data, None if rank 0 has to do all of it."""
+        self._version += 1
+        self._invited = 0
+        self._pass = SharedPass(batches, self._transport.clock) if can_share and self._usable else None
+        return self._pass
+
+    async def wait(self, task: Waitable, deadline: float | None = None) -> None:
+        """Keep the workers busy until the validation's `task` is ready, or until `deadline`."""
+        transport = self._transport
+        shared = self._pass
+        if shared is None:
+            await transport.wait([task], deadline)
+            return
+        while not task.ready and (deadline is None or transport.clock() < deadline):
+            for peer in self._usable[:]:
+                if (link := self._links.get(peer)) and link.is_asked and link.channel.ready:
+                    self._receive(link, shared)
+            self._hand_out(shared)
+            links = (self._links[peer] for peer in self._usable if peer in self._links)
+            asked = [link.channel for link in links if link.is_asked]
+            await transport.wait([task, *asked], transport.clock() + _POLL_SECONDS)
+
+    def dismiss(self) -> None:
+        """Tell the workers that no validation follows."""
+        for peer in self._workers:
+            link = self._links.get(peer)
+            channel = link.channel if link else self._transport.channel(peer, tags.VALIDATION, HEADER_BYTES)
+            channel.send_header(Header(Kind.STOP))
+
+    def _hand_out(self, shared: SharedPass) -> None:
+        """Give a request to each worker that has none. Pieces shrink, so that all ranks end at about the same time."""
+        if shared.digest is None:
+            return
+        for peer in self._usable:
+            link = self._links.get(peer)
+            if link and link.is_asked:
+                continue
+            if link is None or link.version != self._version:
+                if self._is_worth_inviting(shared):
+                    self._invite(link or self._open(peer, shared))
+            elif left := shared.batches_left:
+                fitting = len(link.channel.incoming) // (2 * shared.score_bytes)
+                count = max(1, min(fitting, left // (2 * (self._invited + 1))))
+                self._request(link, shared.assign(count), count)
+
+    def _is_worth_inviting(self, shared: SharedPass) -> bool:
+        sending_seconds = (self._invited + 1) * self._snapshot.nbytes / _BYTES_PER_SECOND
+        return self._invited < shared.batches_left and shared.seconds_left > _MIN_SECONDS + 2 * sending_seconds
+
+    def _open(self, peer: int, shared: SharedPass) -> _Link:
+        channel = self._transport.channel(peer, tags.VALIDATION, max(_ANSWER_BYTES, 4 * shared.score_bytes))
+        self._links[peer] = _Link(channel, self._transport.channel(peer, tags.VALIDATION_WEIGHTS, HEADER_BYTES))
+        return self._links[peer]
+
+    def _invite(self, link: _Link) -> None:
+        """Send a worker the weights, with which it is to compute the batch that is compared."""
+        if self._weights is None or not self._invited:
+            if self._weights is None or not all(send.ready for send in self._sends):
+                self._weights = Arena(self._layout, 0, self._transport.alloc(self._snapshot.nbytes))
+            self._sends.clear()
+            self._snapshot.copy_to(self._weights)
+            Header(Kind.WEIGHTS, nbytes=self._snapshot.nbytes).write(self._weights.memory)
+        self._invited += 1
+        link.version = self._version
+        self._request(link, 0, 0)
+        self._sends.append(link.weights.isend(self._weights.storage, self._snapshot.nbytes))
+
+    def _request(self, link: _Link, first: int, count: int) -> None:
+        room = len(link.channel.incoming)
+        link.channel.post_recv()
+        link.channel.send_header(Header(Kind.REQUEST, version=self._version, samples=room, first=first, count=count))
+        link.is_asked = True
+
+    def _receive(self, link: _Link, shared: SharedPass) -> None:
+        link.is_asked = False
+        peer = link.channel.peer
+        try:
+            header = link.channel.recv_header()
+        except PeerLost:  # the exchange of updates reports it
+            self._usable.remove(peer)
+            return
+        answer = deserialize(link.channel.incoming[HEADER_BYTES : header.nbytes].numpy().tobytes(), f"rank {peer}")
+        fault = answer.get("fault")
+        if header.version == self._version:
+            shared.scores.update(enumerate(map(unpack_score, answer.get("scores", ())), header.first))
+            if answer.get("digest", shared.digest) != shared.digest:
+                fault = "its results differ from those of rank 0"
+        if fault:
+            self._usable.remove(peer)
+            LOG.info("rank %d takes no part in validation: %s", self._transport.rank_in_job(peer), fault)

@@ -1,0 +1,80 @@
+"""What both ends of a shared validation agree on: who takes part, and the form in which scores travel.
+
+Rank 0 and a worker take turns on a channel of their own. Rank 0 sends a REQUEST with the validation's number as its
+`version`, a span of batches, and the room for the answer as its `samples`. The worker answers each with a BLOB: their
+scores, or why it has none. The first request of a validation has no span: it announces the weights, and is answered
+with the digest of `CHECK_BATCH`. A STOP ends the exchange, after the last validation of the run.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from nnlo.algos import Pattern
+from nnlo.comm.base import Transport
+from nnlo.model.batch_step import StepResult
+from nnlo.model.metrics import DatasetMetric, Metric
+from nnlo.model.step import BatchScore
+from nnlo.roles.context import RankContext
+from nnlo.tensors.named import compute_checksum
+from nnlo.tensors.structure import list_arrays
+from nnlo.training.checkpoint.serialize import Tree
+from nnlo.training.job import Job
+
+#: Validations of fewer batches are never shared.
+MIN_BATCHES = 8
+#: A worker gets pieces only if it computes this batch to the same bits as rank 0. That fails with another kind of
+#: processor, or after a callback has changed rank 0's model. It is not the first, so that a model with a memory fails.
+CHECK_BATCH = 1
+
+
+def list_assistants(transport: Transport, job: Job, context: RankContext) -> list[int]:
+    """The workers that may be asked to validate; the same on all ranks of `transport`, the exchange group."""
+    batches = context.val_data.batches if context.val_data else 0
+    if batches < MIN_BATCHES or transport.is_one_process or context.plan.pattern is Pattern.GOSSIP:
+        return []
+    return [transport.peers[rank] for rank in job.topology.exchange_group.leads]
+
+
+def compute_digest(score: BatchScore) -> str:
+    """A text that differs if a bit of the score does, or of the model's output."""
+    outputs = [compute_checksum(torch.as_tensor(array)) for array in list_arrays(score.result.output)]
+    return json.dumps([outputs, score.sums.tolist(), score.weight, dict(score.result.numbers)])
+
+
+def pack_score(score: BatchScore, metrics: Sequence[Metric]) -> Tree:
+    """The score as a tree; with outputs and labels if one of `metrics` is computed over the whole data set.
+
+    Raises:
+        TypeError: If these would not arrive as they are.
+    """
+    result = score.result
+    needs_output = any(isinstance(metric, DatasetMetric) for metric in metrics)
+    output, labels = _copy_plain([result.output, result.labels]) if needs_output else (None, None)
+    sums = score.sums.tolist()
+    return [output, labels, result.weight, dict(result.numbers), score.weight, sums, score.weighted_outputs]
+
+
+def unpack_score(tree: Tree) -> BatchScore:
+    """The inverse of `pack_score`."""
+    output, labels, step_weight, numbers, weight, sums, weighted_outputs = tree
+    result = StepResult(output, labels, None, step_weight, numbers)
+    return BatchScore(result, weight, torch.tensor(sums, dtype=torch.float64), weighted_outputs)
+
+
+def _copy_plain(value: Any) -> Any:
+    """A copy, since a model may reuse the memory of its output."""
+    if type(value) is Tensor and value.is_contiguous():  # the order of a metric's sums may depend on strides
+        return value.clone()
+    if type(value) in (list, tuple):
+        return type(value)(map(_copy_plain, value))
+    if type(value) is dict:
+        return {key: _copy_plain(item) for key, item in value.items()}
+    if value is None:
+        return None
+    raise TypeError(f"a metric needs outputs and labels, and this {type(value).__name__} cannot be sent as it is")
