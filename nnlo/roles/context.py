@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from torch import nn
 
-from nnlo.comm.base import Transport
+from nnlo.comm.base import Transport, Waitable
 from nnlo.data.plan import TrainingDataPlan, ValidationDataPlan
 from nnlo.model import Replica
 from nnlo.model.local_state import LocalState
@@ -21,6 +22,9 @@ from nnlo.tensors.flat import Layout
 from nnlo.training.checkpoint.contents import RestoredCheckpoint, fingerprint
 from nnlo.training.job import Job
 from nnlo.training.signals import SignalCatcher
+
+#: Waits as `Transport.wait` of the given group does, without a deadline.
+IdleWait = Callable[[Transport, Sequence[Waitable]], Awaitable[list[Waitable]]]
 
 
 @dataclass(frozen=True)
@@ -46,6 +50,7 @@ class RankContext:
         message_order: The order in which rank 0 receives messages.
         watchdog: Ends this rank if it hangs.
         replica: The model's copy on this rank's GPU, if it has one.
+        idle_wait: How a worker waits for what rank 0 has to decide; it may validate meanwhile.
     """
 
     plan: ExchangePlan
@@ -66,6 +71,7 @@ class RankContext:
     message_order: MessageOrder = field(default_factory=MessageOrder)
     watchdog: Watchdog = field(default_factory=Watchdog)
     replica: Replica | None = None
+    idle_wait: IdleWait = field(default=lambda transport, sources: transport.wait(sources))
 
     def fingerprint(self, job: Job) -> dict[str, Any]:
         """What a checkpoint or a record stores to recognise the job that wrote it."""

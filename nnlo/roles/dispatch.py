@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from nnlo.algos import Pattern
 from nnlo.comm.base import Transport
 from nnlo.roles.compute.team_engine import TeamMember
@@ -21,6 +23,8 @@ from nnlo.roles.server.pipelined_worker import PipelinedWorker
 from nnlo.roles.server.shm_master import SharedMemoryMaster
 from nnlo.roles.server.shm_worker import AsyncSharedMemoryWorker, SyncSharedMemoryWorker
 from nnlo.roles.server.worker import Worker
+from nnlo.roles.validation.assistant import ValidationAssistant
+from nnlo.roles.validation.pieces import list_assistants
 from nnlo.topology import Role
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.history import History
@@ -45,6 +49,16 @@ def make_coordinator(
 
 async def run_role(transport: Transport, job: Job, context: RankContext) -> None:
     """Run the role of a rank other than 0 until training ends. `transport` is the group of all ranks."""
+    group = context.exchange_group
+    if group is not None and group.id in list_assistants(group, job, context):
+        assistant = ValidationAssistant(group, job, context)
+        await _run_training(transport, job, replace(context, idle_wait=assistant.wait))
+        await assistant.serve_until_dismissed()
+    else:
+        await _run_training(transport, job, context)
+
+
+async def _run_training(transport: Transport, job: Job, context: RankContext) -> None:
     group = context.exchange_group
     plan = context.plan
     if group is None:

@@ -135,6 +135,7 @@ class Coordinator(ABC):
         self.checkpointer.write_status("running")
         await self._serve()
         await self.checkpointer.wait_until_written()
+        self.validation.dispatcher.dismiss()
         self.validation.snapshot.copy_from(self.arena)
         if self.failure is None:
             self._message_order.finish(self.arena)

@@ -13,6 +13,7 @@ from torch import Tensor
 from nnlo.comm import tags
 from nnlo.comm.base import Channel, SendRequest, Transport
 from nnlo.comm.messages import Flag, Header, Kind
+from nnlo.roles.context import IdleWait
 from nnlo.roles.peers.state import RoundState
 from nnlo.tensors.flat import HEADER_BYTES, Arena
 
@@ -95,8 +96,8 @@ class StatsReporter:
         if not send.ready:
             await self._transport.wait([send])
 
-    async def receive_decision(self) -> Decision:
-        await self._transport.wait([self._channel])
+    async def receive_decision(self, wait: IdleWait) -> Decision:
+        await wait(self._transport, [self._channel])
         reply = self._channel.recv_header()
         return Decision(reply.kind is not Kind.STOP, bool(reply.flags & Flag.SAVE), bool(reply.flags & Flag.CONTROL))
 
@@ -113,10 +114,10 @@ class StatsReporter:
         return self._channel.send(header, memory)
 
 
-async def broadcast_decision(workers: Transport, decision: Decision | None) -> Decision:
+async def broadcast_decision(workers: Transport, decision: Decision | None, wait: IdleWait) -> Decision:
     """Pass rank 0's decision from the first worker to the others, which give None."""
     bits = torch.tensor([sum(bit << place for place, bit in enumerate(decision or ()))], dtype=torch.uint8)
-    await workers.wait([workers.broadcast(bits, 0)])
+    await wait(workers, [workers.broadcast(bits, 0)])
     return Decision(keep_training=bool(bits & 1), send_state=bool(bits & 2), has_control=bool(bits & 4))
 
 

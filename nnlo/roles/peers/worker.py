@@ -248,10 +248,10 @@ class PeerWorker(ABC):
             self.model.gather_int_buffers()
             await self._reporter.send_snapshot(progress, finished)
         await self._send_own_weights()
-        received = await self._reporter.receive_decision() if self._reporter else None
+        received = await self._reporter.receive_decision(self._context.idle_wait) if self._reporter else None
         if received and received.has_control:
             self._control = await self._control_receiver.receive()
-        decision = await broadcast_decision(self._workers, received)
+        decision = await broadcast_decision(self._workers, received, self._context.idle_wait)
         if decision.has_control:
             self._adopt_control(await self._control_receiver.broadcast(self._workers, self._control))
         if decision.send_state:

@@ -62,6 +62,7 @@ class Worker:
         self._plan = plan
         self._algorithm = job.server
         self._signals = context.signals
+        self._idle_wait = context.idle_wait
         self._resuming = context.resuming
         self._epoch_samples = context.train_data.samples
         self._root = transport.peers[tags.MASTER]
@@ -234,7 +235,7 @@ class Worker:
         """Wait for the reply to a message, and until the memory that it was sent from may be written again."""
         trace = self.transport.trace
         began = trace.now()
-        await self.transport.wait([self._channel])
+        await self._idle_wait(self.transport, [self._channel])
         trace.add("reply wait", began)
         if not request.send.ready:
             began = trace.now()
