@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import copy
+from contextlib import suppress
 from functools import partial
+from typing import NoReturn
 
 import numpy as np
 
 from nnlo.algos import Pattern
-from nnlo.comm.agreement import run_on_all
+from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.balance import has_simple_labels, label_skew, read_label_groups
 from nnlo.data.base import Data
@@ -315,6 +317,39 @@ async def plan_validation_data(
         if job.val_data is not job.data:
             raise OptionsError(f"val_data: the {type(data).__name__} reads files, and there are none: give a val_list")
         return None
+    if held_out is not None:
+        return await _plan_validation_files(transport, job, held_out, train_sample)
+    try:
+        return await _plan_validation_files(transport, job, None, train_sample)
+    except DataError as error:
+        return await _plan_on_rank_zero(transport, job, train_sample, error)
+
+
+async def _plan_on_rank_zero(
+    transport: Transport, job: Job, train_sample: ProbeBatch | None, error: DataError
+) -> ValidationDataPlan:
+    """The plan for validation files that only rank 0 can read. If it cannot either, all ranks raise `error`."""
+
+    def refuse(_: object) -> NoReturn:
+        raise error
+
+    plan = None
+    if alone := await transport.split(None if transport.rank else 0):
+        with suppress(DataError):
+            plan = await _plan_validation_files(alone, job, None, train_sample)
+    samples = (await all_gather_object(transport, plan and plan.samples))[0]
+    if samples is None:
+        raise error
+    if plan is None:
+        return ValidationDataPlan(samples, refuse)
+    LOG.info("rank 0 validates alone, since not all ranks can read its files (%s)", error)
+    return ValidationDataPlan(samples, plan.make_loader)
+
+
+async def _plan_validation_files(
+    transport: Transport, job: Job, held_out: SampleIndex | None, train_sample: ProbeBatch | None
+) -> ValidationDataPlan:
+    data = copy_for_worker(job.val_data, 0, 1, job.val_files)
     data.schema = train_sample.schema if train_sample and type(job.val_data) is type(job.data) else None
     index = held_out or await count_files(transport, data, job.val_files, "--val-data")
     if job.classes is not None and held_out is None and index.samples:
