@@ -15,7 +15,7 @@ from nnlo.comm.base import Transport, World
 from nnlo.comm.virtual.local import LocalWorld, has_virtual_clock
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.lists import FileList, resolve_files
-from nnlo.errors import OptionsError
+from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.check_data import check_job_data
 from nnlo.manager.coordinator import Reporting, RunState, run_coordinator
@@ -119,7 +119,7 @@ class Session:
         places = await _gather_places(transport)
         await _run_on_rank_zero(transport, self._check_output_files)
         assignment = await self._assign_devices(transport, self._gpu_ranks())
-        with CachedFiles(await run_on_all(transport, self._job_with_files)) as cache:
+        with CachedFiles(await run_on_all(transport, partial(self._job_with_files, transport.rank == 0))) as cache:
             job = await resolve_weights(transport, await cache.copy_files(transport))
             job, context = await prepare_rank(transport, job, assignment.devices[transport.rank])
             select_saved_tensors(context.module, self.config.output.save_trainable_only and transport.rank == 0)
@@ -144,10 +144,16 @@ class Session:
                 CallbackList(self.reporting.callbacks).close()
             return TrainingResult(history, context.plan, context.train_data.epoch_batches, context.layout)
 
-    def _job_with_files(self) -> Job:
+    def _job_with_files(self, needs_val_files: bool = True) -> Job:
         """The job with the files that this rank finds in the file lists."""
         train_files = resolve_files(self.train_list, "--train-data")
-        return replace(self.job, train_files=train_files, val_files=resolve_files(self.val_list, "--val-data"))
+        try:
+            val_files = resolve_files(self.val_list, "--val-data")
+        except DataError:
+            if needs_val_files:
+                raise
+            val_files = [str(self.val_list)]  # no list that rank 0 has, which then validates alone
+        return replace(self.job, train_files=train_files, val_files=val_files)
 
     def _check_output_files(self) -> None:
         files = self.reporting.files
