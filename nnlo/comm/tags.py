@@ -16,8 +16,8 @@ NODE_WEIGHTS = 5
 #: The optimizer's settings and the frozen parameters, from rank 0 to a worker.
 CONTROL = 6
 #: Pieces of a validation from rank 0 to a worker, and their scores back.
-VALIDATION = 20
+VALIDATION = 40
 #: The weights for these pieces.
-VALIDATION_WEIGHTS = 21
+VALIDATION_WEIGHTS = 41
 #: The messages of the fault-tolerant all-gather; channels use lower tags.
 GATHERED = 1 << 14
