@@ -17,7 +17,7 @@ from nnlo.roles.sync_points import SyncPointSchedule
 from nnlo.roles.validation.dispatcher import PieceDispatcher
 from nnlo.roles.validation.pieces import list_assistants
 from nnlo.roles.validation.snapshot import Snapshot
-from nnlo.roles.validation.validator import Validator
+from nnlo.roles.validation.validator import Sharing, Validator
 from nnlo.tensors.flat import Arena
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.checkpoint.serialize import Tree
@@ -111,8 +111,8 @@ class ValidationScheduler:
             context.module, job.loss, job.metrics, val_loader, train_loader, context.replica, job.seed, sample
         )
         workers = list_assistants(transport, job, context)
-        self.dispatcher = PieceDispatcher(transport, workers, self.snapshot, context.layout)
-        self._val_batches = context.val_data.batches if context.val_data else 0
+        val_batches = context.val_data.batches if context.val_data else 0
+        self.dispatcher = PieceDispatcher(transport, workers, val_batches, context.layout)
         self.on_finished: Callable[[], None] | None = None
         self._has_val_data = val_loader is not None
         self._val_samples = (context.val_data.samples or 0) if context.val_data else 0
@@ -156,7 +156,7 @@ class ValidationScheduler:
     async def _wait_unless_preempted(self, task: Task[Any], is_preempted: Callable[[], bool] | None) -> None:
         began = self._transport.trace.now()
         while not (task.ready or (is_preempted and is_preempted())):
-            await self.dispatcher.wait(task, self._transport.clock() + _PREEMPTION_POLL_SECONDS)
+            await self.dispatcher.wait([task], self._transport.clock() + _PREEMPTION_POLL_SECONDS)
         self._transport.trace.add("validation wait", began)
         self.collect()
 
@@ -207,18 +207,18 @@ class ValidationScheduler:
 
     def _offload(self, epoch_end: bool) -> Task[dict[str, Any]]:
         validator = self.validator
-        train_samples = self.epoch_samples if epoch_end and self._evaluates_training_set else 0
-        cost = self._val_samples + train_samples
+        cost = self._val_samples + (self.epoch_samples if epoch_end and self._evaluates_training_set else 0)
         validator.copy_objects()
-        if shared := self.dispatcher.begin(self._val_batches, validator.can_share):
-            return self._transport.offload_steps(validator.evaluate_shared(shared, train_samples), "validation", cost)
+        if self.dispatcher.begin(validator.can_share):
+            sharing = Sharing(self.dispatcher.begin_pass, self.snapshot, self.epoch_samples)
+            return self._transport.offload_steps(validator.evaluate_in_steps(epoch_end, sharing), "validation", cost)
         start = self._transport.run_exclusive if validator.is_exclusive else self._transport.offload
         return start(partial(validator.evaluate, epoch_end), "validation", cost)
 
     @property
     def can_defer(self) -> bool:
         """Whether a validation reads nothing but the snapshot, so that it can be started over."""
-        return self.validator.extra_metrics is None
+        return self.validator.extra_models is None
 
     def defer(self) -> Tree | None:
         """Cancel the validation under way; returns what `resume` needs to start it over, None if it goes on."""
@@ -241,7 +241,7 @@ class ValidationScheduler:
         """Wait for the validation under way, if there is one, and process its result."""
         if self._pending:
             began = self._transport.trace.now()
-            await self.dispatcher.wait(self._pending.task)
+            await self.dispatcher.wait([self._pending.task])
             self._transport.trace.add("validation wait", began)
             self.collect()
 

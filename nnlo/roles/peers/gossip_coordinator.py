@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -23,7 +23,6 @@ from nnlo.roles.peers.partition import StaticPartition
 from nnlo.roles.peers.recovery import Position, ReplicaState
 from nnlo.roles.peers.state import MODEL_PARTS
 from nnlo.roles.validation.snapshot import Snapshot
-from nnlo.roles.validation.validator import Evaluate
 from nnlo.tensors.flat import Arena, Layout
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.history import History
@@ -97,14 +96,19 @@ class NodeEvaluator:
         norms = [float(torch.dist(node.vector, mean.vector)) for node in nodes]
         self.distances = {"consensus": sum(norms) / len(norms), "consensus_max": max(norms), "distances": norms}
 
-    def evaluate(self, evaluate: Evaluate) -> dict[str, Any]:
+    def snapshots(self) -> Iterator[Snapshot]:
+        """Yield the model with the weights of each node in turn."""
+        for arena in self.arenas.values():
+            self._snapshot.copy_from(arena)
+            yield self._snapshot
+
+    def summarize(self, metrics: Sequence[dict[str, float]]) -> dict[str, Any]:
         """Each node's distance from the mean, progress, loss and metrics, by rank; and how far apart the nodes are."""
         if not self.arenas:  # the first node was lost at this sync point
             return {}
         nodes = {}
-        for (peer, arena), distance in zip(self.arenas.items(), self.distances["distances"], strict=True):
-            self._snapshot.copy_from(arena)
-            nodes[str(peer)] = {"distance": distance, **self.progress[peer], **evaluate(self._snapshot.module)}
+        for peer, distance, own in zip(self.arenas, self.distances["distances"], metrics, strict=True):
+            nodes[str(peer)] = {"distance": distance, **self.progress[peer], **own}
         vectors = [arena.vector for arena in self.arenas.values()]
         results = {"nodes": nodes, **self.distances, "consensus_unit": _unit_consensus(vectors)}
         if self._pairwise:
@@ -131,7 +135,7 @@ class GossipCoordinator(PeerCoordinator):
         self._snapshots = {peer: NodeSnapshot(transport, peer, context.layout) for peer in self._workers}
         self._own_batches = _count_own_batches(self._pools, self._workers)
         self._nodes = NodeEvaluator(context, job.gossip.graph.pairwise)
-        self.validation.validator.extra_metrics = self._nodes.evaluate
+        self.validation.validator.extra_models = self._nodes
 
     def algorithm_report(self) -> dict[str, Any]:
         return {**super().algorithm_report(), **self._nodes.distances}

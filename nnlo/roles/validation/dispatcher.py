@@ -33,7 +33,7 @@ class _Link:
     Attributes:
         channel: Carries requests and answers.
         weights: Carries the weights.
-        version: The last validation that the worker was invited to.
+        version: The last pass that the worker was invited to.
         is_asked: Whether its answer is due.
     """
 
@@ -49,45 +49,55 @@ class PieceDispatcher:
     Args:
         transport: The group of rank 0 and the workers.
         workers: Those that may be asked, and wait for `dismiss` at the end.
-        snapshot: The weights of the validation under way.
-        layout: Their layout.
+        batches: The number of validation batches.
+        layout: The model's layout.
     """
 
-    def __init__(self, transport: Transport, workers: Sequence[int], snapshot: Snapshot, layout: Layout) -> None:
+    def __init__(self, transport: Transport, workers: Sequence[int], batches: int, layout: Layout) -> None:
         self._transport = transport
         self._workers = workers
         self._usable = list(workers)
-        self._snapshot = snapshot
+        self._batches = batches
         self._layout = layout
+        self._weights_bytes = Arena.nbytes(layout, 0)
         self._links: dict[int, _Link] = {}
         self._pass: SharedPass | None = None
         self._version = 0
-        self._invited = 0
+        self._is_sharing = False
         self._weights: Arena | None = None
         self._sends: list[SendRequest] = []
 
-    def begin(self, batches: int, can_share: bool) -> SharedPass | None:
-        """Begin a validation; returns its pass over the data, None if rank 0 has to do all of it."""
+    def begin(self, can_share: bool) -> bool:
+        """Begin a validation; returns whether its passes are to come from `begin_pass`."""
+        self._pass = None
+        self._is_sharing = can_share and bool(self._usable)
+        return self._is_sharing
+
+    def begin_pass(self, snapshot: Snapshot) -> SharedPass:
+        """The next pass over the validation data; called on the validation thread. Scores for the last are dropped."""
         self._version += 1
-        self._invited = 0
-        self._pass = SharedPass(batches, self._transport.clock) if can_share and self._usable else None
+        self._pass = SharedPass(self._version, snapshot, self._batches, self._transport.clock)
         return self._pass
 
-    async def wait(self, task: Waitable, deadline: float | None = None) -> None:
-        """Keep the workers busy until the validation's `task` is ready, or until `deadline`."""
+    async def wait(self, sources: Sequence[Waitable], deadline: float | None = None) -> list[Waitable]:
+        """Like `Transport.wait`, while training waits for the validation under way: keeps the workers busy."""
         transport = self._transport
-        shared = self._pass
-        if shared is None:
-            await transport.wait([task], deadline)
-            return
-        while not task.ready and (deadline is None or transport.clock() < deadline):
-            for peer in self._usable[:]:
-                if (link := self._links.get(peer)) and link.is_asked and link.channel.ready:
-                    self._receive(link, shared)
-            self._hand_out(shared)
-            links = (self._links[peer] for peer in self._usable if peer in self._links)
-            asked = [link.channel for link in links if link.is_asked]
-            await transport.wait([task, *asked], transport.clock() + _POLL_SECONDS)
+        if not self._is_sharing:
+            return await transport.wait(sources, deadline)
+        while not (ready := [source for source in sources if source.ready]):
+            if deadline is not None and transport.clock() >= deadline:
+                break
+            if shared := self._pass:
+                for link in self._asked_links():
+                    if link.channel.ready:
+                        self._receive(link, shared)
+                self._hand_out(shared)
+            channels = [link.channel for link in self._asked_links()] if shared else []
+            await transport.wait([*sources, *channels], transport.clock() + _POLL_SECONDS)
+        return ready
+
+    def _asked_links(self) -> list[_Link]:
+        return [link for link in self._links.values() if link.is_asked]
 
     def dismiss(self) -> None:
         """Tell the workers that no validation follows."""
@@ -104,40 +114,40 @@ class PieceDispatcher:
             link = self._links.get(peer)
             if link and link.is_asked:
                 continue
-            if link is None or link.version != self._version:
+            if link is None or link.version != shared.version:
                 if self._is_worth_inviting(shared):
-                    self._invite(link or self._open(peer, shared))
+                    self._invite(link or self._open(peer, shared), shared)
             elif left := shared.batches_left:
                 fitting = len(link.channel.incoming) // (2 * shared.score_bytes)
-                count = max(1, min(fitting, left // (2 * (self._invited + 1))))
+                count = max(1, min(fitting, left // (2 * (shared.invited + 1))))
                 self._request(link, shared.assign(count), count)
 
     def _is_worth_inviting(self, shared: SharedPass) -> bool:
-        sending_seconds = (self._invited + 1) * self._snapshot.nbytes / _BYTES_PER_SECOND
-        return self._invited < shared.batches_left and shared.seconds_left > _MIN_SECONDS + 2 * sending_seconds
+        sending_seconds = (shared.invited + 1) * self._weights_bytes / _BYTES_PER_SECOND
+        return shared.invited < shared.batches_left and shared.seconds_left > _MIN_SECONDS + 2 * sending_seconds
 
     def _open(self, peer: int, shared: SharedPass) -> _Link:
         channel = self._transport.channel(peer, tags.VALIDATION, max(_ANSWER_BYTES, 4 * shared.score_bytes))
         self._links[peer] = _Link(channel, self._transport.channel(peer, tags.VALIDATION_WEIGHTS, HEADER_BYTES))
         return self._links[peer]
 
-    def _invite(self, link: _Link) -> None:
+    def _invite(self, link: _Link, shared: SharedPass) -> None:
         """Send a worker the weights, with which it is to compute the batch that is compared."""
-        if self._weights is None or not self._invited:
+        if self._weights is None or not shared.invited:
             if self._weights is None or not all(send.ready for send in self._sends):
-                self._weights = Arena(self._layout, 0, self._transport.alloc(self._snapshot.nbytes))
+                self._weights = Arena(self._layout, 0, self._transport.alloc(self._weights_bytes))
             self._sends.clear()
-            self._snapshot.copy_to(self._weights)
-            Header(Kind.WEIGHTS, nbytes=self._snapshot.nbytes).write(self._weights.memory)
-        self._invited += 1
-        link.version = self._version
+            shared.snapshot.copy_to(self._weights)
+            Header(Kind.WEIGHTS, nbytes=self._weights_bytes).write(self._weights.memory)
+        shared.invited += 1
+        link.version = shared.version
         self._request(link, 0, 0)
-        self._sends.append(link.weights.isend(self._weights.storage, self._snapshot.nbytes))
+        self._sends.append(link.weights.isend(self._weights.storage, self._weights_bytes))
 
     def _request(self, link: _Link, first: int, count: int) -> None:
         room = len(link.channel.incoming)
         link.channel.post_recv()
-        link.channel.send_header(Header(Kind.REQUEST, version=self._version, samples=room, first=first, count=count))
+        link.channel.send_header(Header(Kind.REQUEST, version=link.version, samples=room, first=first, count=count))
         link.is_asked = True
 
     def _receive(self, link: _Link, shared: SharedPass) -> None:
@@ -150,7 +160,7 @@ class PieceDispatcher:
             return
         answer = deserialize(link.channel.incoming[HEADER_BYTES : header.nbytes].numpy().tobytes(), f"rank {peer}")
         fault = answer.get("fault")
-        if header.version == self._version:
+        if header.version == shared.version:
             shared.scores.update(enumerate(map(unpack_score, answer.get("scores", ())), header.first))
             if answer.get("digest", shared.digest) != shared.digest:
                 fault = "its results differ from those of rank 0"

@@ -1,8 +1,8 @@
 """What both ends of a shared validation agree on: who takes part, and the form in which scores travel.
 
-Rank 0 and a worker take turns on a channel of their own. Rank 0 sends a REQUEST with the validation's number as its
+Rank 0 and a worker take turns on a channel of their own. Rank 0 sends a REQUEST with the number of the pass as its
 `version`, a span of batches, and the room for the answer as its `samples`. The worker answers each with a BLOB: their
-scores, or why it has none. The first request of a validation has no span: it announces the weights, and is answered
+scores, or why it has none. The first request of a pass has no span: it announces the weights, and is answered
 with the digest of `CHECK_BATCH`. A STOP ends the exchange, after the last validation of the run.
 """
 
@@ -15,7 +15,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from nnlo.algos import Pattern
 from nnlo.comm.base import Transport
 from nnlo.model.batch_step import StepResult
 from nnlo.model.metrics import DatasetMetric, Metric
@@ -29,14 +28,14 @@ from nnlo.training.job import Job
 #: Validations of fewer batches are never shared.
 MIN_BATCHES = 8
 #: A worker gets pieces only if it computes this batch to the same bits as rank 0. That fails with another kind of
-#: processor, or after a callback has changed rank 0's model. It is not the first, so that a model with a memory fails.
+#: processor, or if training has changed what is not exchanged. It is not the first, which would hide a model's memory.
 CHECK_BATCH = 1
 
 
 def list_assistants(transport: Transport, job: Job, context: RankContext) -> list[int]:
     """The workers that may be asked to validate; the same on all ranks of `transport`, the exchange group."""
     batches = context.val_data.batches if context.val_data else 0
-    if batches < MIN_BATCHES or transport.is_one_process or context.plan.pattern is Pattern.GOSSIP:
+    if batches < MIN_BATCHES or transport.is_one_process:
         return []
     return [transport.peers[rank] for rank in job.topology.exchange_group.leads]
 

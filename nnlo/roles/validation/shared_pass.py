@@ -12,6 +12,7 @@ from nnlo.data.loader import BatchLoader
 from nnlo.model import Loss, Metric
 from nnlo.model.step import BatchScore, Evaluation, eval_mode
 from nnlo.roles.validation.pieces import CHECK_BATCH, compute_digest, pack_score
+from nnlo.roles.validation.snapshot import Snapshot
 from nnlo.tensors.structure import list_arrays
 
 #: Room in a message for what a score holds besides outputs and labels, and for each further number of a step.
@@ -28,16 +29,22 @@ class SharedPass:
     data or the model are raised here. The threads need no lock: at worst, a batch is computed twice.
 
     Args:
+        version: Counts the passes of the run, from 1.
+        snapshot: The model.
         batches: The number of batches.
         clock: The transport's clock.
 
     Attributes:
+        invited: The number of workers that have been sent the weights.
         scores: What workers have computed, by the number of the batch.
         digest: That of `CHECK_BATCH`; None before it is computed, and if this pass cannot be shared.
         score_bytes: About the size of a score in a message.
     """
 
-    def __init__(self, batches: int, clock: Callable[[], float]) -> None:
+    def __init__(self, version: int, snapshot: Snapshot, batches: int, clock: Callable[[], float]) -> None:
+        self.version = version
+        self.snapshot = snapshot
+        self.invited = 0
         self._batches = batches
         self._clock = clock
         self._position = 0
@@ -64,13 +71,13 @@ class SharedPass:
 
     def run(
         self,
-        module: nn.Module,
         loader: BatchLoader,
         loss: Loss,
         metrics: Sequence[Metric],
         is_cancelled: Callable[[], bool],
     ) -> Generator[int, None, dict[str, float]]:
         """Like `nnlo.model.evaluate`, in steps: yields the samples that it has computed for each batch."""
+        module = self.snapshot.module
         evaluation = Evaluation(loss, metrics)
         began = 0.0
         with eval_mode(module):

@@ -12,7 +12,6 @@ class Snapshot:
     """A rank's own copy of the model, in memory that no transport touches.
 
     Attributes:
-        nbytes: The size of an arena for it.
         average: The moving average of the weights, shape (n,), which stands in for them; None if none is kept.
     """
 
@@ -22,7 +21,6 @@ class Snapshot:
         vector = torch.zeros(layout.numel, dtype=layout.dtype)
         buffers = torch.zeros(sum(slot.size for slot in layout.buffers), dtype=layout.dtype)
         self.module = module
-        self.nbytes = Arena.nbytes(layout, 0)
         self._num_counters = sum(slot.size for slot in layout.counters)
         self._flat = FlatModel(module, layout, vector, buffers)
 

@@ -4,25 +4,48 @@ from __future__ import annotations
 
 import copy
 import warnings
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import islice, takewhile
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, Protocol
 
 from torch import nn
 
+from nnlo.comm.base import run_steps
 from nnlo.data.loader import Batch, BatchLoader
 from nnlo.logs import LOG
 from nnlo.model import Loss, Metric, Replica, evaluate
 from nnlo.model.metrics import DatasetMetric
 from nnlo.model.state import preserve_state
 from nnlo.roles.validation.shared_pass import SharedPass
+from nnlo.roles.validation.snapshot import Snapshot
 from nnlo.runtime.rng import has_random_draws, isolated_rng
 from nnlo.training.seeds import SeedPurpose, derive_seed
 
-#: Computes the loss and metrics of a module on the validation data.
-Evaluate: TypeAlias = Callable[[nn.Module], "dict[str, float]"]
+
+class ExtraModels(Protocol):
+    """Further models that each validation evaluates."""
+
+    def snapshots(self) -> Iterator[Snapshot]:
+        """Yield each of them; it is not needed after the next is asked for."""
+
+    def summarize(self, metrics: Sequence[dict[str, float]]) -> dict[str, Any]:
+        """What to add to the validation's results, given the loss and metrics of each."""
+
+
+class Sharing(NamedTuple):
+    """What a validation needs so that workers can take part.
+
+    Attributes:
+        begin_pass: Begins a pass over the validation data.
+        snapshot: That of the validator's module.
+        train_samples: The size of the training set, whose pass stays with rank 0.
+    """
+
+    begin_pass: Callable[[Snapshot], SharedPass]
+    snapshot: Snapshot
+    train_samples: int
 
 
 class Validator:
@@ -42,7 +65,7 @@ class Validator:
         sample: A batch to probe with in place of the first validation batch, which would start a user's generator.
 
     Attributes:
-        extra_metrics: Adds further results to a validation, given a function that evaluates any module.
+        extra_models: Further models to validate, if there are any.
         cancelled: Set to end an evaluation early whose result is no longer needed.
         is_exclusive: Whether the process must not train meanwhile, since they would share generators or objects.
     """
@@ -68,7 +91,7 @@ class Validator:
         self._evaluate = replica.evaluate if replica else evaluate
         self._is_on_cpu = replica is None
         self._passes = 0
-        self.extra_metrics: Callable[[Evaluate], dict[str, Any]] | None = None
+        self.extra_models: ExtraModels | None = None
         self.cancelled = False
         self.is_exclusive = False
         loaders = [loader for loader in (val_loader, train_loader) if loader is not None]
@@ -99,39 +122,40 @@ class Validator:
         """Whether there is anything to evaluate at a sync point."""
         return self._val_loader is not None or (epoch_end and self._train_loader is not None)
 
-    def evaluate(self, epoch_end: bool = False) -> dict[str, Any]:
-        """The mean loss and metrics, with the prefix val_; those on the training samples are in "training_set"."""
-        results: dict[str, Any] = {}
-        if self._val_loader is not None:
-            results.update(self._validate(self._module))
-            if self.extra_metrics:
-                results.update(self.extra_metrics(self._validate))
-        if epoch_end and self._train_loader is not None:
-            results["training_set"] = self._run_pass(self._module, self._train_loader)
-        return results
-
     @property
     def can_share(self) -> bool:
         """Whether workers can compute batches: not if each takes its random numbers after those of the one before."""
-        return self._is_on_cpu and not self.is_exclusive and self.extra_metrics is None
+        return self._is_on_cpu and not self.is_exclusive
 
-    def evaluate_shared(self, shared: SharedPass, train_samples: int) -> Generator[int, None, dict[str, Any]]:
-        """Like `evaluate`, with `shared` as the pass over the validation data, in steps that yield their samples.
+    def evaluate(self, epoch_end: bool = False) -> dict[str, Any]:
+        """The mean loss and metrics, with the prefix val_; those on the training samples are in "training_set"."""
+        return run_steps(self.evaluate_in_steps(epoch_end))
 
-        `train_samples` is the size of the training set if that is to be evaluated too, else 0.
-        """
-        assert self._val_loader is not None
-        self._passes += 1
-        means = yield from shared.run(self._module, self._val_loader, self._loss, self._metrics, lambda: self.cancelled)
-        results: dict[str, Any] = _add_prefix(means)
-        if train_samples and self._train_loader is not None:
+    def evaluate_in_steps(
+        self, epoch_end: bool, sharing: Sharing | None = None
+    ) -> Generator[int, None, dict[str, Any]]:
+        """Like `evaluate`; with `sharing`, in steps that yield the samples that they have computed."""
+        results: dict[str, Any] = {}
+        if self._val_loader is not None:
+            results |= yield from self._validate(self._module, sharing and sharing.begin_pass(sharing.snapshot))
+            if self.extra_models:
+                metrics = []
+                for snapshot in self.extra_models.snapshots():
+                    shared = sharing and sharing.begin_pass(snapshot)
+                    metrics.append((yield from self._validate(snapshot.module, shared)))
+                results |= self.extra_models.summarize(metrics)
+        if epoch_end and self._train_loader is not None:
             results["training_set"] = self._run_pass(self._module, self._train_loader)
-            yield train_samples
+            yield sharing.train_samples if sharing else 0
         return results
 
-    def _validate(self, module: nn.Module) -> dict[str, float]:
+    def _validate(self, module: nn.Module, shared: SharedPass | None) -> Generator[int, None, dict[str, float]]:
         assert self._val_loader is not None
-        return _add_prefix(self._run_pass(module, self._val_loader))
+        if shared:
+            means = yield from shared.run(self._val_loader, self._loss, self._metrics, lambda: self.cancelled)
+        else:
+            means = self._run_pass(module, self._val_loader)
+        return {f"val_{name}": value for name, value in means.items()}
 
     def _run_pass(self, module: nn.Module, loader: BatchLoader) -> dict[str, float]:
         self._passes += 1  # a new epoch, so that a user's generator starts over
@@ -139,7 +163,3 @@ class Validator:
         batches = ((batch.x, batch.y, batch.samples) for batch in wanted)
         with isolated_rng(self._seed) if self._draws else nullcontext():
             return self._evaluate(module, batches, self._loss, self._metrics)
-
-
-def _add_prefix(means: dict[str, float]) -> dict[str, float]:
-    return {f"val_{name}": value for name, value in means.items()}
