@@ -354,7 +354,7 @@ async def _plan_validation_files(
     index = held_out or await count_files(transport, data, job.val_files, "--val-data")
     if job.classes is not None and held_out is None and index.samples:
         index = await run_on_all(transport, partial(select_classes, data, index, job.classes))
-    sample = await run_on_all(transport, lambda: read_first_rows(data, require_samples(index, 1, "--val-data")))
+    sample = await run_on_all(transport, partial(_read_validation_sample, data, index))
     batch = max(data.batch_size, min(_VALIDATION_SAMPLES, _VALIDATION_BYTES // max(1, sample.bytes_per_sample)))
     capacity = _buffer_capacity(data, index, sample)
     piece_capacity = capacity if data.whole_files else _PIECE_BYTES // max(1, sample.bytes_per_sample)
@@ -362,3 +362,10 @@ async def _plan_validation_files(
     make_piece_loader = partial(IndexedLoader, data, index, SequentialOrder.of(index.samples, batch, piece_capacity))
     make_loader = partial(IndexedLoader, data, index, order)
     return ValidationDataPlan(index.samples, make_loader, sample, order.batches, make_piece_loader)
+
+
+def _read_validation_sample(data: Data, index: SampleIndex) -> ProbeBatch:
+    try:
+        return read_first_rows(data, require_samples(index, 1, "--val-data"))
+    except OSError as error:  # of a user's class, on another rank than that which has inspected the file
+        raise DataError(f"--val-data: {error}") from error

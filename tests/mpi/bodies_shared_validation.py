@@ -1,0 +1,49 @@
+"""Bodies for test_shared_validation.py: workers compute batches, and metrics and weights keep their bits."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+from unittest.mock import patch
+
+from mpi4py import MPI
+from torch import Tensor, nn
+
+from nnlo import Algo
+from nnlo.roles.validation import pieces
+from tests.support.jobs import Rows, Run, labelled, same_bits, train
+
+
+class Slow(nn.Sequential):
+    """Takes its time for a validation batch, and counts those of this process."""
+
+    batches = 0
+
+    def __init__(self) -> None:
+        super().__init__(nn.Linear(8, 2048), nn.BatchNorm1d(2048), nn.Dropout(), nn.Linear(2048, 4))
+
+    def forward(self, x: Tensor) -> Any:
+        if len(x) == 256:
+            Slow.batches += 1
+            time.sleep(0.02)
+        return super().forward(x)
+
+
+def body_the_bits_do_not_depend_on_who_validates(comm: MPI.Intracomm) -> None:
+    def trained(transport: str, mode: dict[str, Any]) -> Run | None:
+        algo = Algo("sgd", metrics=["acc", "auc"], **mode)
+        val = Rows(*labelled(8000, seed=1), 8)
+        return train(comm, Rows(*labelled(32), 8), algo, Slow, epochs=2, val=val, transport=transport)
+
+    for transport, mode in (("auto", {"synchronous": True}), ("mpi", {"mode": "allreduce"})):
+        Slow.batches = 0
+        shared = trained(transport, mode)
+        assert sum(comm.allgather(Slow.batches)[1:]) > 8
+        with patch.object(pieces, "MIN_BATCHES", 10**9):
+            alone = trained(transport, mode)
+        if shared and alone:
+            assert same_bits(shared.state, alone.state)
+            for name in ("val_loss", "val_acc", "val_auc"):
+                assert [entry[name] for entry in shared.history["epochs"]] == [
+                    entry[name] for entry in alone.history["epochs"]
+                ]
