@@ -46,7 +46,7 @@ class Kind(IntEnum):
     STOPPED = 12  # worker: waits, as another one is lost
     CONTINUE = 14  # rank 0: the reply to a SNAPSHOT if it is not STOP
     SNAPSHOT_REQUEST = 15  # rank 0: send a SNAPSHOT after the next round
-    NODE_WEIGHTS = 16  # node of a graph: its own weights, with each SNAPSHOT
+    NODE_WEIGHTS = 16  # node of a graph: its own weights, at a sync point
 
     # From the leader of a team to its members; each may also bring a span of batches.
     TEAM_COMPUTE = 17  # compute your rows of the next batch

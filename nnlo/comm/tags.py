@@ -15,5 +15,9 @@ SNAPSHOT_REQUESTS = 4
 NODE_WEIGHTS = 5
 #: The optimizer's settings and the frozen parameters, from rank 0 to a worker.
 CONTROL = 6
+#: Between a node of a graph and rank 0, beside the rounds: reports one way, orders the other.
+NODE_MAIL = 20
+#: Updates, between neighbours on a graph.
+NEIGHBOURS = 21
 #: The messages of the fault-tolerant all-gather; channels use lower tags.
 GATHERED = 1 << 14

@@ -86,6 +86,10 @@ class BatchLoader(ABC):
         self.preload(upcoming)
         return batch
 
+    def batch_size(self, k: int) -> int | None:
+        """The number of samples in batch k of every epoch; None if only reading it tells."""
+        return None
+
     def make_placeholder(self, epoch: int, k: int, fault: str) -> Batch | None:
         """A placeholder for batch k, which could not be read; None if its number of samples is not known."""
         return None
@@ -151,9 +155,12 @@ class IndexedLoader(BatchLoader):
         self._pending_windows.pop(key, None)
         return self._assemble(pieces)
 
-    def make_placeholder(self, epoch: int, k: int, fault: str) -> Batch:
+    def batch_size(self, k: int) -> int:
         start, stop = self._order.span(k)
-        return Batch([], [], stop - start, fault)
+        return stop - start
+
+    def make_placeholder(self, epoch: int, k: int, fault: str) -> Batch:
+        return Batch([], [], self.batch_size(k), fault)
 
     def cancel_read_ahead(self) -> None:
         self._pending_windows.clear()

@@ -16,6 +16,8 @@ from nnlo.training.io.atomic import atomic_write
 class UpdateLog(Callback):
     """Collects, for each update, the samples processed so far, its staleness, its loss and its metrics."""
 
+    may_stop = False
+
     def __init__(self) -> None:
         self._columns: dict[str, list[float]] = {}
 

@@ -7,9 +7,10 @@ from contextlib import suppress
 from typing import Protocol
 
 import torch
+from torch import Tensor
 
 from nnlo.comm import tags
-from nnlo.comm.base import Transport, Waitable
+from nnlo.comm.base import SendRequest, Transport, Waitable
 from nnlo.comm.messages import Header, Kind
 from nnlo.errors import PeerLost
 from nnlo.tensors.flat import HEADER_BYTES
@@ -31,15 +32,17 @@ class BlobChannel:
         transport: The group of both ranks.
         peer: The other rank.
         timeout: Evicts the peer if it is silent for too long; None to wait without limit.
+        tag: The channel's tag.
     """
 
-    def __init__(self, transport: Transport, peer: int, timeout: Timeout | None = None) -> None:
+    def __init__(self, transport: Transport, peer: int, timeout: Timeout | None = None, tag: int = tags.BLOBS) -> None:
         self._transport = transport
         self._peer = peer
         self._timeout = timeout
-        self._channel = transport.channel(peer, tags.BLOBS, HEADER_BYTES + CHUNK_BYTES)
+        self._channel = transport.channel(peer, tag, HEADER_BYTES + CHUNK_BYTES)
         self._posted = False
         self._first_header: Header | None = None
+        self._outbox: list[tuple[Tensor, list[SendRequest]]] = []
 
     async def send(self, data: bytes, kind: Kind = Kind.BLOB) -> None:
         """Send a message, and wait until all of it has been sent."""
@@ -54,6 +57,23 @@ class BlobChannel:
             await self._wait(self._channel.send(header, out))
             if not rest:
                 return
+
+    def post(self, data: bytes) -> list[SendRequest]:
+        """Start to send a message that is not empty, from a copy; it has been sent once all results are ready."""
+        starts = range(0, len(data), CHUNK_BYTES)
+        nbytes = len(data) + len(starts) * HEADER_BYTES
+        free = (slot for slot in self._outbox if len(slot[0]) >= nbytes and all(send.ready for send in slot[1]))
+        if (slot := next(free, None)) is None:
+            self._outbox.append(slot := (self._transport.alloc(nbytes + nbytes // 4), []))
+        memory, sends = slot
+        sends.clear()
+        for start in starts:
+            chunk = memoryview(data)[start : start + CHUNK_BYTES]
+            header = Header(Kind.BLOB, nbytes=HEADER_BYTES + len(chunk), count=len(data) - start - len(chunk))
+            memory.numpy().data[HEADER_BYTES : header.nbytes] = chunk
+            sends.append(self._channel.send(header, memory))
+            memory = memory[header.nbytes :]
+        return list(sends)
 
     def listen(self) -> Waitable:
         """Post a receive; the result is ready once a message arrives or the peer is lost."""

@@ -182,7 +182,7 @@ class ExchangePlan:
 
     def __str__(self) -> str:
         if self.pattern is Pattern.GOSSIP:
-            return "gossip, lockstep, with neighbours on a graph"
+            return "gossip, in step with neighbours on a graph"
         if self.pattern is Pattern.COLLECTIVE:
             return "collective, lockstep, among all workers"
         protocol = f"{self.participation.value}, {self.order.value}, reply: {self.reply.value}"

@@ -39,6 +39,8 @@ class Callback:
     #: Whether training waits for the hooks, since they may change it. With None, it waits for those around a
     #: validation, and for an on_train_batch_end that mentions the learning rate, the optimizer or requires_grad.
     changes_training: bool | None = None
+    #: Whether a hook may stop training. Nodes of a graph then wait for rank 0 at each validation point.
+    may_stop = True
 
     def check(self, measured: Collection[str]) -> None:
         """Called before training, to raise OptionsError for settings that cannot work.

@@ -58,6 +58,8 @@ class Built(ModelBuilder):
 class Delays(Callback):
     """The staleness of every update, in the order that they were applied."""
 
+    may_stop = False
+
     def __init__(self) -> None:
         self.seen: list[int] = []
 

@@ -50,8 +50,11 @@ class DatasetOrder:
 
     def rows(self, epoch: int, k: int) -> Rows:
         """The samples of batch k."""
-        stop = (k + 1) * self._batch if k + 1 < self.batches else self.samples
-        return self._epoch_rows(epoch)[k * self._batch : stop]
+        return self._epoch_rows(epoch)[k * self._batch :][: self.batch_size(k)]
+
+    def batch_size(self, k: int) -> int:
+        """The number of samples in batch k."""
+        return self._batch if k + 1 < self.batches else self.samples - k * self._batch
 
     def seed(self, epoch: int, k: int) -> int:
         """The seed of the random draws for batch k."""
@@ -96,6 +99,9 @@ class DatasetLoader(BatchLoader):
         else:
             worker, step = divmod(k - longer, size)
         return step * self._stride + worker
+
+    def batch_size(self, k: int) -> int:
+        return self._order.batch_size(self._position(k))
 
     def read(self, epoch: int, k: int) -> Batch | None:
         if k >= self._order.batches:

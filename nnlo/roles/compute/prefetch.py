@@ -83,6 +83,16 @@ class Prefetcher:
             if all(source.ready for source in pending.sources):
                 self._assemble(span.epoch, span.first, pending)
 
+    def known_size(self, epoch: int, index: int) -> int | None:
+        """The samples that a coming batch will give, if that is known without waiting."""
+        if not self._skips_bad_batches and (size := self._loader.batch_size(index)) is not None:
+            return size
+        pending = self._pending.get((epoch, index))
+        if pending is None or not all(source.ready for source in pending.sources):
+            return None
+        batch = self._assemble(epoch, index, pending)
+        return batch.samples if batch and batch.fault is None else None
+
     def _fill(self) -> None:
         """Start to read the next batches in order, as far as there is room; for the very next, room is made."""
         depth = 0

@@ -18,6 +18,8 @@ from nnlo.training.io.files import OutputFiles, check_writable
 class OutputCallback(Callback):
     """Base of callbacks that write files, under the run's name in its output folder or elsewhere."""
 
+    may_stop = False
+
     def reserve_output(self, ending: str) -> Path:
         """Reserve the run's file with that ending for this callback. Raises OptionsError without an output folder."""
         files: OutputFiles | None = self.manager.files

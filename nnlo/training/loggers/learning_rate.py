@@ -14,6 +14,8 @@ class LearningRateMonitor(Callback):
     Logs nothing if the mode has no optimizer on the master.
     """
 
+    may_stop = False
+
     def on_train_begin(self, logs: Logs) -> None:
         self._last = math.nan
 

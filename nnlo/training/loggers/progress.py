@@ -42,6 +42,8 @@ class ProgressLogger(Callback):
         clock: Returns the time in seconds.
     """
 
+    may_stop = False
+
     def __init__(
         self,
         epochs: int,

@@ -21,6 +21,8 @@ from nnlo.version import __version__
 class RunLogger(Callback):
     """Logs where `job` runs and on what, its validations and epochs, and how it ended; `history` is the run's."""
 
+    may_stop = False
+
     def __init__(self, job: Job, history: History) -> None:
         self._job = job
         self._history = history

@@ -29,6 +29,18 @@ class Patient:
         assert all(self._transport.evict(peer) for peer in peers)
 
 
+def test_posted_messages_arrive_whole_and_in_order() -> None:
+    messages = [bytes([number]) * size for number, size in enumerate((1, 2 * CHUNK_BYTES + 5, CHUNK_BYTES, 7))]
+
+    async def main(transport: Transport) -> Any:
+        channel = BlobChannel(transport, 1 - transport.id)
+        if transport.id == 0:
+            return [await channel.receive_all() for _ in messages]
+        return [channel.post(message) for message in messages]
+
+    assert VirtualWorld(2).run(main) == messages
+
+
 @pytest.mark.parametrize("pieces", [0, 1])
 def test_a_rank_that_hangs_before_or_within_a_message_is_evicted(pieces: int) -> None:
     async def main(transport: Transport) -> Any:

@@ -35,7 +35,7 @@ SERVER = "parameter server, "
         ),
         (False, {"mode": "vote"}, SERVER + "lockstep, push-pull, reply: merged update, through messages"),
         (True, {"mode": "vote", "exchange": "collective"}, "collective, lockstep, among all workers"),
-        (False, {"mode": "dsgt"}, "gossip, lockstep, with neighbours on a graph"),
+        (False, {"mode": "dsgt"}, "gossip, in step with neighbours on a graph"),
     ],
 )
 def test_the_log_names_the_plan(shares_memory, options, expected, monkeypatch):
