@@ -34,9 +34,15 @@ class Mixing:
 
     def out_neighbours(self, node: int) -> list[int]:
         """The nodes that receive the values of `node`."""
-        return [
-            other for other, row in enumerate(self.rows) if other != node and any(source == node for source, _ in row)
-        ]
+        return list(self._receivers[node])
+
+    @cached_property
+    def _receivers(self) -> list[list[int]]:
+        receivers: list[list[int]] = [[] for _ in self.rows]
+        for node in range(self.nodes):
+            for source in self.in_neighbours(node):
+                receivers[source].append(node)
+        return receivers
 
     @cached_property
     def matrix(self) -> NDArray[np.float64]:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from mpi4py import MPI
@@ -50,8 +52,28 @@ def body_by_shared_memory(comm: MPI.Intracomm) -> None:
     equals_virtual(comm, "auto")
 
 
-def body_by_neighbourhood_collectives(comm: MPI.Intracomm) -> None:
+def body_by_messages(comm: MPI.Intracomm) -> None:
     equals_virtual(comm, "mpi")
+
+
+def body_long_messages_and_checkpoints(comm: MPI.Intracomm) -> None:
+    """Weights that are not sent eagerly, and states of several chunks, travel while the nodes go on."""
+
+    def wide() -> nn.Module:
+        return nn.Sequential(nn.Linear(8, 12000), nn.Linear(12000, 4))
+
+    options = {"mode": "dsgt", "graph": "one-peer-exponential", "validate_every": 8}
+    for transport in ("auto", "mpi"):
+        with TemporaryDirectory() as own:
+            folder = comm.bcast(own)
+            algo = Algo("sgd", lr=1e-4, **options)
+            data = {"seed": 3, "val": Rows(X[:8], Y[:8], 8)}
+            saves = {"checkpoint": folder, "checkpoint_interval": 1, "keep": 2, "transport": transport}
+            real = train(comm, Rows(X, Y, 14), algo, wide, epochs=2, **data, **saves)
+            if real is not None:
+                first = min(path for path in Path(folder).iterdir() if path.is_dir())
+                resumed = train(VirtualWorld(comm.size), Rows(X, Y, 14), algo, wide, epochs=2, restore=first, **data)
+                assert resumed is not None and same_bits(real.state, resumed.state)
 
 
 def body_parts_that_differ(comm: MPI.Intracomm) -> None:

@@ -6,135 +6,83 @@ the run ends when all nodes together have processed as many samples as the train
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import itertools
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
-from typing import Any
 
-import torch
 from torch import Tensor
 
-from nnlo.algos import GossipAlgorithm, InitContext, Value
+from nnlo.algos import Algorithm, InitContext
 from nnlo.comm import tags
-from nnlo.comm.base import Transport
+from nnlo.comm.base import SendRequest, Transport
 from nnlo.comm.messages import Header, Kind
-from nnlo.compress import Compressor
 from nnlo.data.scheduler import BatchSpan
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.context import RankContext
-from nnlo.roles.peers.recovery import NewGroup
-from nnlo.roles.peers.reducers import Reducer, wait_for
-from nnlo.roles.peers.state import NOT_BEGUN
+from nnlo.roles.control import Control
+from nnlo.roles.peers.neighbours import NeighbourExchange
+from nnlo.roles.peers.node_mail import Load, NodeMail, RoundReport, weights_bytes
 from nnlo.roles.peers.stats import RoundStats
 from nnlo.roles.peers.worker import PeerWorker
-from nnlo.tensors.flat import Arena, align_up, is_all_finite
+from nnlo.tensors.flat import HEADER_BYTES, Arena, is_all_finite
+from nnlo.training.checkpoint.serialize import deserialize, serialize
 from nnlo.training.job import Job
 
 #: The number of its own epochs that a node has batches of, for reading ahead.
 _EPOCHS_AHEAD = 2
-
-
-class NeighbourExchange(Reducer):
-    """Exchanges a node's update with its neighbours on the graph of each round.
-
-    Args:
-        transport: The group of nodes.
-        algorithm: Gives the graphs and the codec.
-        init: This node's place and seed.
-        update: The memory of its update, shape (vectors * n,).
-
-    Attributes:
-        values: What this node and its neighbours sent in the last round, in the order of nodes.
-        own_index: Where this node's own value is among them.
-    """
-
-    def __init__(self, transport: Transport, algorithm: GossipAlgorithm, init: InitContext, update: Tensor) -> None:
-        node = transport.rank
-        codec = algorithm.wire(init.layout)
-        nbytes = codec.nbytes if codec else update.nbytes
-        self._transport = transport
-        self._node = node
-        self._mixings = algorithm.mixings(transport.size)
-        self._compressor = Compressor(codec, False, init.stream, tells=True) if codec else None
-        self._outgoing = transport.alloc(align_up(nbytes)) if codec else update.view(torch.uint8)
-        self._encoded = self._outgoing[:nbytes]
-        self._neighbourhoods = [
-            transport.neighbourhood(mixing.in_neighbours(node), mixing.out_neighbours(node), self._outgoing.numel())
-            for mixing in self._mixings
-        ]
-        most_values = max(len(mixing.rows[node]) for mixing in self._mixings)
-        self._decoded = [torch.zeros_like(update) for _ in range(most_values if codec else 0)]
-        self._traffic = [
-            (nbytes * len(mixing.out_neighbours(node)), nbytes * len(mixing.in_neighbours(node)))
-            for mixing in self._mixings
-        ]
-        self._dtype = init.layout.dtype
-        self._shape = (update.numel() // init.layout.numel, init.layout.numel)
-        self.values: list[Value] = []
-        self.own_index = 0
-        self.select_graph(0)
-
-    def select_graph(self, version: int) -> None:
-        """Set `bytes_up` and `bytes_down` for round number `version`, as each round may have another graph."""
-        self.bytes_up, self.bytes_down = self._traffic[version % len(self._traffic)]
-
-    def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
-        """If the update is not finite, a codec encodes zeros instead, since neighbours wait for something."""
-        is_finite = super().submit(vector, buffers, samples)
-        if self._compressor:
-            self._compressor.encode(vector if is_finite else vector.zero_(), self._encoded)
-        return is_finite
-
-    async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
-        """Exchange on the graph of round number `version`; the result is in `values`, and `vector` stays as it is."""
-        graph = version % len(self._mixings)
-        exchange = self._neighbourhoods[graph].exchange(self._outgoing)
-        await wait_for(self._transport, exchange)
-        received = iter(exchange.values())
-        self.values = []
-        for index, (node, weight) in enumerate(self._mixings[graph].rows[self._node]):
-            if node == self._node:
-                self.own_index = index
-                value = self._compressor.sent if self._compressor else vector  # as the neighbours decode it
-            else:
-                value = self._decode(next(received), index)
-            self.values.append(Value(weight, value.view(self._shape)))
-        return vector
-
-    def _decode(self, memory: Tensor, index: int) -> Tensor:
-        if not self._compressor:
-            return memory.view(self._dtype)
-        self._compressor.codec.decode(memory[: self._encoded.numel()], self._decoded[index])
-        return self._decoded[index]
-
-    def state_dict(self) -> tuple[dict[str, Any], dict[str, Any]]:
-        return dict(self._compressor.state) if self._compressor else {}, {}
-
-    def load_state_dict(self, own: dict[str, Any], replicated: dict[str, Any]) -> None:
-        if self._compressor:
-            self._compressor.state.update(own)
+#: A node announces its loads up to twice this many rounds ahead, once fewer than this many are left.
+_ROUNDS_AHEAD = 64
+#: The number of snapshots by which a node may be ahead of rank 0; each takes a copy of the weights.
+_SNAPSHOTS_AHEAD = 4
 
 
 class GossipWorker(PeerWorker):
-    """A peer that exchanges updates only with its neighbours, and sends rank 0 its weights with each snapshot."""
+    """A peer that waits only for its neighbours; all else travels beside the rounds, by `NodeMail`."""
 
     _reducer: NeighbourExchange
 
     def __init__(self, transport: Transport, workers: Transport, job: Job, context: RankContext) -> None:
+        self._nodes = list(workers.peers)  # a lost one stays among them until rank 0 announces a new graph
+        self._mail = NodeMail(transport)
         super().__init__(transport, workers, job, context)
-        nbytes = Arena.nbytes(context.layout, 0)
         self._next_own_epoch = 0
         self._has_bad_gradient = False
-        self._weights_message = Arena(context.layout, 0, transport.alloc(nbytes))
-        self._weights_channel = transport.channel(transport.peers[tags.MASTER], tags.NODE_WEIGHTS, nbytes)
+        self._own_stats: RoundStats | None = None
+        self._awaits_decisions = True
+        self._snapshots: deque[tuple[Tensor, SendRequest]] = deque()
+        self._state_sends: list[SendRequest] = []
+        self._weights_channel = transport.channel(transport.peers[tags.MASTER], tags.NODE_WEIGHTS, HEADER_BYTES)
 
     def _make_reducer(self) -> NeighbourExchange:
-        return NeighbourExchange(self._workers, self._job.gossip, self._init_context(), self.model.update)
+        init = self._init_context()
+        return NeighbourExchange(self.transport, self._job.gossip, init, self.model.update, self._mail.lost)
 
     def _init_context(self) -> InitContext:
-        node = self._workers.rank
-        nodes = self._workers.size
+        node = self._nodes.index(self.transport.id)
+        nodes = len(self._nodes)
         neighbours = len(self._job.gossip.mixings(nodes)[0].in_neighbours(node))
         return self._job.init_context(node + 1, nodes, self._context.layout, self._context.groups, neighbours)
+
+    def _open_reporter(self) -> None:
+        """No node reports for the others."""
+
+    async def _receive_initial_weights(self) -> None:
+        parts = deserialize(await self._blobs.receive_all(), "rank 0")
+        self._awaits_decisions = parts.pop("decides")
+        if (control := Control(**parts.pop("control"))).number:
+            self._adopt_control(control)
+        self._adopt_weights(parts)
+        self.progress.rounds = 0
+
+    async def _train(self) -> None:
+        if not self._finished:
+            self._assign_batches(self.progress.epoch)
+            self._announce_loads()
+            self._mail.flush()
+        await super()._train()
+        self._mail.leave()
 
     # Batches.
 
@@ -156,6 +104,27 @@ class GossipWorker(PeerWorker):
     def _advance_epoch(self, stats: list[RoundStats]) -> None:
         self.progress.epoch = min(self._job.epochs, self.progress.samples_done // self._epoch_samples)
 
+    def _announce_loads(self) -> None:
+        """Between two rounds, announce the loads of the next ones, as far as they are known."""
+        ahead = self._mail.announced - self.progress.rounds
+        algorithm = self._job.algorithm
+        if ahead >= _ROUNDS_AHEAD or type(algorithm).batches is not Algorithm.batches:  # which may go by the epoch
+            return
+        count = algorithm.sync_every
+        sizes = list(itertools.islice(self._upcoming_sizes(), 2 * _ROUNDS_AHEAD * count))
+        for start in range(ahead * count, len(sizes) - count + 1, count):
+            self._mail.announce(Load(sum(sizes[start : start + count]), count))
+
+    def _upcoming_sizes(self) -> Iterator[int]:
+        """The samples of the next batches, up to the first whose size is not known yet."""
+        first, stop = self._partition.own_share
+        later = (BatchSpan(epoch, first, stop - first) for epoch in itertools.count(self._next_own_epoch))
+        for span in itertools.chain(self._remaining_spans(), later if stop > first else ()):
+            for index in range(span.first, span.stop):
+                if (size := self._engine.prefetcher.known_size(span.epoch, index)) is None:
+                    return
+                yield size
+
     # One round.
 
     async def _compute(self) -> ComputeResult:
@@ -163,7 +132,10 @@ class GossipWorker(PeerWorker):
         self._has_bad_gradient = False
         batches = self._job.algorithm.batches(self.progress.epoch)
         refill = partial(self._assign_batches, self.progress.epoch)
-        return await self._engine.compute(batches, self._before_batch, self._after_batch, refill)
+        self._reducer.begin_round(self._nodes, self.progress.version)
+        result = await self._engine.compute(batches, self._before_batch, self._after_batch, refill)
+        await self._mail.wait(self._reducer.unsent)
+        return result
 
     def _after_batch(self, samples: int) -> None:
         if is_all_finite(self.model.gradient):
@@ -176,44 +148,98 @@ class GossipWorker(PeerWorker):
         self.model.gather_int_buffers()
         if self._has_bad_gradient:
             self._engine.restore_buffers()
-        self._reducer.select_graph(self.progress.version)
         is_finite = self._reducer.submit(self.model.make_update(), self.model.arena.buffers, result.samples)
         if not is_finite:
             self._engine.restore_buffers()
         return is_finite and not self._has_bad_gradient
 
+    async def _exchange(self, own_stats: RoundStats) -> None:
+        """Of the other nodes' statistics, only the total load matters here; rank 0 counts the bad updates."""
+        self._own_stats = own_stats
+        self._reducer.send()
+        own = Load(own_stats.samples + own_stats.non_finite + own_stats.unread, own_stats.batches)
+        self._mail.confirm(own)
+        self._engine.prefetcher.prepare()
+        total = await self._mail.total_load()
+        stats = [replace(own_stats, samples=total.samples, non_finite=0, unread=0, batches=total.batches)]
+        self._commit_round(stats, await self._reduce(stats))
+
     async def _reduce(self, stats: list[RoundStats]) -> Tensor:
-        samples = [worker.samples for worker in stats]
-        return await self._reducer.reduce(self.model.update, samples, self.progress.version)
+        await self._mail.wait(self._reducer.pending)
+        return await self._reducer.reduce(self.model.update, (), self.progress.version)
 
     def _apply(self, stats: list[RoundStats], merged: Tensor | None, bad_updates: int) -> None:
         self._job.gossip.mix(self.model.x, self._reducer.values, self._reducer.own_index, self.model.state)
         self.progress.version += 1
-        if not bad_updates:
-            self.progress.bad_in_a_row = 0
 
-    # Snapshots.
+    # After a round.
+
+    async def _report_round(self) -> bool:
+        """Report to rank 0, with the weights and the state if it needs them; wait only if it decides something."""
+        assert self._own_stats is not None
+        progress = self.progress
+        sync_points = progress.sync_points
+        finished = self._finished
+        counters = (progress.samples_done, progress.batches_done, finished)
+        is_halted = await self._mail.is_halted_after(progress.rounds)
+        due = sync_points.is_due(*counters)
+        closed_before = sync_points.epochs_closed
+        epoch_ended = due and sync_points.advance_all(*counters)
+        summary = self._job.algorithm.report(self.model.state) if epoch_ended else {}
+        has_weights = due or finished or is_halted or self._control.is_stepwise
+        waits = finished or is_halted or (has_weights and self._awaits_decisions)
+        has_state = not waits and self._is_checkpoint_due(closed_before)
+        if has_weights:
+            await self._send_own_weights()
+        if has_state:
+            await self._send_state()
+        if not finished:
+            self._announce_loads()
+        self._mail.report(RoundReport(self._own_stats.to_row(), has_weights, has_state, waits, finished, summary))
+        if self._context.signals.caught:
+            self._mail.report_signal()
+        return await self._follow_decision() if waits else True
+
+    def _is_checkpoint_due(self, closed_before: int) -> bool:
+        options = self._job.checkpoints
+        interval = options.checkpoint_interval
+        closed = self.progress.sync_points.epochs_closed
+        return bool(options.checkpoint) and closed // interval > closed_before // interval
+
+    async def _follow_decision(self) -> bool:
+        """Wait for rank 0's decision, and act on it; returns whether to go on."""
+        decision = await self._mail.receive_decision()
+        if decision.control is not None:
+            self._adopt_control(Control(**decision.control))
+        if decision.nodes is not None:
+            self._nodes = decision.nodes
+            self._reducer.reset_codec(self._init_context())
+            self._job.gossip.rejoin(self.model.x, self._init_context(), self.model.state)
+        if decision.send_state:
+            await self._send_state()
+        return decision.keep_training
 
     async def _send_own_weights(self) -> None:
-        message = self._weights_message
-        message.vector.copy_(self._model_weights())
+        layout = self._context.layout
+        x = self.model.x
+        if len(self._snapshots) == _SNAPSHOTS_AHEAD or (self._snapshots and self._snapshots[0][1].ready):
+            memory, last_send = self._snapshots.popleft()
+            await self._mail.wait(lambda: [last_send])
+        else:
+            memory = self.transport.alloc(weights_bytes(self._job, layout))
+        nbytes = Arena.nbytes(layout, 0)
+        message = Arena(layout, 0, memory[:nbytes])
+        message.vector.copy_(self._job.gossip.shown(x, self.model.state))
         message.copy_buffers(self.model.arena)
-        header = Header(Kind.NODE_WEIGHTS, version=self.progress.rounds, nbytes=message.storage.numel())
-        await wait_for(self.transport, self._weights_channel.send(header, message.storage))
+        if self._job.ema is not None and self._nodes[0] == self.transport.id:
+            memory[-x.nbytes :].view(x.dtype).copy_(x)
+            nbytes = len(memory)
+        Header(Kind.NODE_WEIGHTS, nbytes=nbytes).write(message.memory)
+        self._snapshots.append((memory, self._weights_channel.isend(memory, nbytes, until_taken=True)))
 
-    def _model_weights(self) -> Tensor:
-        return self._job.gossip.shown(self.model.x, self.model.state)
+    async def _send_state(self) -> None:
+        await self._mail.wait(lambda: self._state_sends)
+        self._state_sends = self._blobs.post(serialize(await self._state_dict()))
 
     def _private_weights(self) -> dict[str, Tensor]:
         return {"vector": self.model.x, "buffers": self.model.arena.buffers}
-
-    # After another node is lost.
-
-    def _adopt_weights(self, parts: Mapping[str, Tensor]) -> None:
-        """Each node keeps its own weights, unless it has none yet."""
-        if self.progress.rounds == NOT_BEGUN:
-            super()._adopt_weights(parts)
-
-    async def _join(self, group: NewGroup) -> None:
-        await super()._join(group)
-        self._job.gossip.rejoin(self.model.x, self._init_context(), self.model.state)

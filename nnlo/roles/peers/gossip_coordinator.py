@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -13,55 +13,22 @@ from torch.nn.functional import normalize
 
 from nnlo.comm import tags
 from nnlo.comm.base import Transport
-from nnlo.comm.messages import Header
+from nnlo.comm.messages import Flag
 from nnlo.data.scheduler import UNBOUNDED
 from nnlo.errors import PeerLost
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.validation import Evaluate, Snapshot, StopRequest
 from nnlo.roles.peers.coordinator import PeerCoordinator
+from nnlo.roles.peers.node_mail import CoordinatorMail, NodeDecision, RoundReport, weights_bytes
 from nnlo.roles.peers.partition import StaticPartition
-from nnlo.roles.peers.recovery import Position, ReplicaState
-from nnlo.roles.peers.state import MODEL_PARTS
-from nnlo.tensors.flat import Arena, Layout
+from nnlo.roles.peers.restore import send_states
+from nnlo.tensors.flat import Arena
 from nnlo.training.callbacks import CallbackList
+from nnlo.training.checkpoint.serialize import serialize
 from nnlo.training.history import History
 from nnlo.training.job import Job
 
 _PROGRESS_COUNTS = ("samples", "updates", "refused", "bytes_up", "bytes_down")
-
-
-class NodeSnapshot:
-    """Receives the weights and buffers of one node into `arena`; `is_current` says if they are the expected ones."""
-
-    def __init__(self, transport: Transport, peer: int, layout: Layout) -> None:
-        self.channel = transport.channel(peer, tags.NODE_WEIGHTS, Arena.nbytes(layout, 0))
-        self.arena = Arena(layout, 0, self.channel.incoming)
-        self.is_current = False
-        self._rounds = 0
-        self._posted = False
-
-    def expect(self, rounds: int) -> None:
-        """Await the weights after this many rounds; the last receive is still posted if the node stopped instead."""
-        self._rounds = rounds
-        self.is_current = False
-        if not self._posted:
-            self.channel.post_recv()
-            self._posted = True
-
-    def poll(self) -> bool:
-        """Receive what has arrived; returns whether the weights are there, or the node is lost.
-
-        Earlier ones, which rank 0 could not look at because the first node was lost then, are skipped.
-        """
-        while self.channel.ready and not self.is_current:
-            try:
-                self.is_current = self.channel.recv_header().version == self._rounds
-            except PeerLost:
-                return True
-            self._posted = False
-            if not self.is_current:
-                self.expect(self._rounds)
-        return self.is_current
 
 
 class NodeEvaluator:
@@ -97,7 +64,7 @@ class NodeEvaluator:
 
     def evaluate(self, evaluate: Evaluate) -> dict[str, Any]:
         """Each node's distance from the mean, progress, loss and metrics, by rank; and how far apart the nodes are."""
-        if not self.arenas:  # the first node was lost at this sync point
+        if not self.arenas:  # all nodes were lost at this sync point
             return {}
         nodes = {}
         for (peer, arena), distance in zip(self.arenas.items(), self.distances["distances"], strict=True):
@@ -111,7 +78,10 @@ class NodeEvaluator:
 
 
 class GossipCoordinator(PeerCoordinator):
-    """The model that it validates, saves and returns is the mean of the nodes' weights."""
+    """Follows the rounds from the reports of all nodes, which may be further on (see `nnlo.roles.peers.node_mail`).
+
+    The model that it validates, saves and returns is the mean of the nodes' weights.
+    """
 
     def __init__(
         self,
@@ -126,7 +96,18 @@ class GossipCoordinator(PeerCoordinator):
         self._history = history
         self._totals: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self._totalled_epochs = 0
-        self._snapshots = {peer: NodeSnapshot(transport, peer, context.layout) for peer in self._workers}
+        nbytes = weights_bytes(job, context.layout)
+        self._weight_channels = {peer: transport.channel(peer, tags.NODE_WEIGHTS, nbytes) for peer in self._workers}
+        self._mail = CoordinatorMail(transport, self._workers, self._failure_detector)
+        self._may_decide = (
+            any(callback.may_stop for callback in callbacks.callbacks)
+            or callbacks.may_change_steps
+            or self.controller.awaits_validation
+            or job.scheduler is not None
+            or job.schedule.is_user_code
+        )
+        self._is_stopping = False
+        self._sent_control = 0
         self._own_batches = _count_own_batches(self._pools, self._workers)
         self._nodes = NodeEvaluator(context, job.gossip.graph.pairwise)
         self.validation.validator.extra_metrics = self._nodes.evaluate
@@ -134,43 +115,128 @@ class GossipCoordinator(PeerCoordinator):
     def algorithm_report(self) -> dict[str, Any]:
         return {**super().algorithm_report(), **self._nodes.distances}
 
-    async def _on_snapshot(self, header: Header, worker_signalled: bool) -> None:
-        await self.validation.wait()  # which still reads the previous weights
-        self._nodes.set_weights(await self._receive_node_weights(), self.arena)
-        await super()._on_snapshot(header, worker_signalled)
+    # The event loop.
+
+    async def _serve(self) -> None:
+        membership = self._membership
+        await self.transport.split(None)  # the workers form a group of their own
+        decides = self._may_decide or self._stop_request.stop_training
+        start = serialize({**self._model_parts(), "control": vars(self.controller.control), "decides": decides})
+        channels = [membership.channels[peer] for peer in self._workers]
+        for channel in channels:
+            await channel.send(start)
+        if self._restored:
+            await send_states(self._restored, channels, self._pools, self.samples_done)
+        while membership.present:
+            await self._receive_mail()
+            self._mail.send_orders()
+            while (report := self._mail.peek_round()) and not (report.has_weights and self.validation.is_running):
+                await self._follow_round(report)  # a validation would still read the previous weights
+            if self._needs_decision():
+                self._mail.request_halt()
+            self._mail.send_orders()
+
+    async def _receive_mail(self) -> None:
+        """Wait for mail or the end of a validation. Raises TrainingError if all nodes are silent for too long."""
+        began = self.transport.trace.now()
+        sources = {peer: self._mail.listen(peer) for peer in self._membership.present}
+        deadline = None if self.validation.is_running else self._failure_detector.deadline()
+        ready = await self.transport.wait([*sources.values(), *self.validation.sources()], deadline)
+        self.transport.trace.add("idle", began)
+        if not ready:
+            raise self._failure_detector.timeout_error(self._mail.slowest())
+        self.validation.collect()
+        for peer in [peer for peer, source in sources.items() if source.ready]:
+            try:
+                if await self._mail.receive(peer):
+                    await self._receive_status(peer)
+            except PeerLost as lost:
+                self._on_worker_lost(peer, lost)
+
+    def _needs_decision(self) -> bool:
+        """Whether all nodes have to come to the same round soon: to stop, for a checkpoint, or for a new graph."""
+        stops = self._is_stopping or self._stop_request.stop_at_once or self.failure is not None
+        return stops or self._has_lost_nodes or self.checkpointer.is_due(False, self._is_signalled)
+
+    @property
+    def _has_lost_nodes(self) -> bool:
+        return len(self._membership.present) < len(self._workers)
+
+    @property
+    def _is_signalled(self) -> bool:
+        return self._mail.is_signalled or self._signals.caught is not None
+
+    def _on_worker_lost(self, peer: int, lost: PeerLost) -> None:
+        super()._on_worker_lost(peer, lost)
+        self._mail.lose(peer)
+
+    # One round.
+
+    async def _follow_round(self, report: RoundReport) -> None:
+        """Count a round that all nodes have completed, and do what is due after it; `report` is the first node's."""
+        stats = self._mail.pop_round()
+        arenas = await self._receive_node_weights() if report.has_weights else {}
+        if arenas:
+            self.arena.copy_buffers(next(iter(arenas.values())))  # integer buffers are those of the first node
+        if self.job.ema is not None and self._workers[0] in arenas:
+            vector = self.arena.vector
+            vector.copy_(self._weight_channels[self._workers[0]].incoming[-vector.nbytes :].view(vector.dtype))
+        if self.failure is None:
+            self._record_round(stats, Flag.NONE)
+        if not report.has_weights:
+            return
+        self._nodes.set_weights(arenas, self.arena)
+        self._algorithm_report = report.summary
+        self._is_stopping |= await self._run_sync_point(report.finished)
+        if report.waits:
+            await self._decide()
+        elif report.has_state and self.failure is None:
+            await self._save_checkpoint(preempting=False)
+        elif report.has_state:
+            for peer in self._membership.present:
+                await self._membership.channels[peer].discard()
+
+    async def _receive_node_weights(self) -> dict[int, Arena]:
+        """The weights that the nodes have sent before their reports, except those of nodes that are lost."""
+        channels = {peer: self._weight_channels[peer] for peer in self._membership.present}
+        for channel in channels.values():
+            channel.post_recv()
+        while pending := [peer for peer, channel in channels.items() if not channel.ready]:
+            if not await self.transport.wait([channels[peer] for peer in pending], self._failure_detector.deadline()):
+                self._failure_detector.evict(pending)
+        arenas = {}
+        for peer, channel in channels.items():
+            try:
+                channel.recv_header()
+                arenas[peer] = Arena(self._layout, 0, channel.incoming[: Arena.nbytes(self._layout, 0)])
+            except PeerLost as lost:
+                self._on_worker_lost(peer, lost)
+        return arenas
 
     async def _run_sync_point(self, finished: bool) -> bool:
         self._update_totals()
         self._nodes.progress = {peer: self._node_progress(peer) for peer in self._nodes.arenas}
         return await super()._run_sync_point(finished)
 
-    async def _fast_forward(self, position: Position, state: ReplicaState | None) -> None:
-        """If the state of a node is needed, the weights of all nodes that are left are as well. Raises PeerLost."""
-        if self._rounds < position.rounds and state is not None:
-            await self.validation.wait()
-            peers = list(self._membership.stopped)
-            arenas = {peer: self._to_arena(await self._membership.fetch_state(peer)) for peer in peers}
-            self._nodes.set_weights(arenas, self.arena)
-            state |= {"vector": self.arena.vector, "buffers": self.arena.buffers}
-        await super()._fast_forward(position, state)
+    async def _decide(self) -> None:
+        """Tell the nodes, which all wait after the same round, how to go on."""
+        training_over = self._is_stopping or self._finished
+        save = self.failure is None and self.checkpointer.is_due(training_over, self._is_signalled)
+        preempting = save and self._is_signalled and not training_over
+        self._done = training_over or preempting
+        regroups = self._has_lost_nodes and not self._done
+        if regroups:
+            self._workers = list(self._membership.present)
+        control = self.controller.control
+        changes = None if control.number == self._sent_control else vars(control)
+        self._sent_control = control.number
+        self._mail.send_decision(NodeDecision(not self._done, save, changes, self._workers if regroups else None))
+        if save:
+            await self._save_checkpoint(preempting)
+        if preempting:
+            await self._preempt()
 
-    async def _receive_node_weights(self) -> dict[int, Arena]:
-        """The weights of all nodes, except those that are lost or have stopped because another one is."""
-        nodes = {peer: self._snapshots[peer] for peer in self._workers if peer in self._membership.present}
-        notices = {peer: self._membership.channels[peer].listen() for peer in nodes}
-        for node in nodes.values():
-            node.expect(self._rounds)
-        while pending := [peer for peer, node in nodes.items() if not (node.poll() or notices[peer].ready)]:
-            sources = [source for peer in pending for source in (nodes[peer].channel, notices[peer])]
-            if not await self.transport.wait(sources, self._failure_detector.deadline()):
-                self._failure_detector.evict(pending)
-        return {peer: node.arena for peer, node in nodes.items() if node.is_current}
-
-    def _to_arena(self, state: Mapping[str, Any]) -> Arena:
-        arena = Arena(self._layout, 0, torch.zeros(Arena.nbytes(self._layout, 0), dtype=torch.uint8))
-        for name in MODEL_PARTS:
-            getattr(arena, name).copy_(state[name])
-        return arena
+    # What is recorded of each node.
 
     def _update_totals(self) -> None:
         """Add the history's new epochs to the totals of each node; after a restore, all of them are new."""

@@ -3,6 +3,7 @@
 All workers take part in every round, even without a batch. They exchange statistics of what each has done, so they
 agree on the sync points at which rank 0 validates, saves checkpoints and decides whether to go on. The first worker
 reports to rank 0. If a worker is lost, the others continue from the last round that any of them has completed.
+Nodes of a graph do these things without waiting for each other; see `nnlo.roles.peers.node_mail`.
 """
 
 from __future__ import annotations
@@ -165,13 +166,17 @@ class PeerWorker(ABC):
         self._set_lr_factor(control.factor_at(self._job, lr_samples, self._epoch_samples) * control.lr_ratio)
         own_stats = self._finalize_update(await self._compute())
         began = self.transport.trace.now()
+        await self._exchange(own_stats)
+        self.transport.trace.add("exchange", began, self._reducer.bytes_up, progress.version, progress.version)
+
+    async def _exchange(self, own_stats: RoundStats) -> None:
+        """Exchange statistics and updates, and commit the round."""
         sources = self._reducer.start_stats_exchange(self._stats_gather, own_stats)
         self._engine.prefetcher.prepare()
         while pending := [source for source in sources if not source.ready]:
             await self._workers.wait(pending)
         stats = self._stats_gather.result()
         self._commit_round(stats, await self._reduce(stats))
-        self.transport.trace.add("exchange", began, self._reducer.bytes_up, progress.version, progress.version)
 
     def _before_batch(self, samples: int) -> None:
         self._job.algorithm.probe(self.model.x, self.model.state)
@@ -247,7 +252,6 @@ class PeerWorker(ABC):
         if self._reporter:
             self.model.gather_int_buffers()
             await self._reporter.send_snapshot(progress, finished)
-        await self._send_own_weights()
         received = await self._reporter.receive_decision() if self._reporter else None
         if received and received.has_control:
             self._control = await self._control_receiver.receive()
@@ -277,7 +281,7 @@ class PeerWorker(ABC):
             "epoch": self.progress.epoch,
             "ranges": [[span.epoch, span.first, span.count] for span in self._remaining_spans()],
             "weights": self._private_weights(),
-            "alike": None if self._workers.rank else replicated,
+            "alike": replicated if self._init_context().index == 1 else None,
         }
 
     async def _restore(self) -> None:
@@ -334,7 +338,7 @@ class PeerWorker(ABC):
         self.model.gather_int_buffers()
         return {
             "alike": {**progress.state_dict(), "algorithm": self.model.split_state()[1]},
-            "vector": self._model_weights(),
+            "vector": self.model.x,
             "buffers": self._engine.saved_buffers if progress.in_round else self.model.arena.buffers,
             "counters": self.model.arena.counters,
             "rows": [worker.to_row() for worker in progress.stats],
@@ -410,13 +414,6 @@ class PeerWorker(ABC):
 
     def _roll_back(self) -> None:  # noqa: B027
         """Return to the weights before this round, whose updates are dropped."""
-
-    async def _send_own_weights(self) -> None:  # noqa: B027
-        """With each snapshot, send rank 0 what it needs of every single worker."""
-
-    def _model_weights(self) -> Tensor:
-        """The weights that represent the model between two rounds."""
-        return self.model.x
 
     def _private_weights(self) -> dict[str, Tensor]:
         """Weights and buffers that no other worker has, for a checkpoint."""

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from nnlo import Algo, Data
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.errors import OptionsError, PeerLost, TrainingError
+from nnlo.errors import OptionsError, TrainingError
 from nnlo.roles.peers.gossip import GossipWorker
 from nnlo.topology.graphs import GraphOptions
 from tests.support.jobs import Array, Batch, Rows, Run, labelled, same_bits, train_here
@@ -303,23 +303,16 @@ def test_the_first_node_may_die_as_it_reaches_a_sync_point(seed: int) -> None:
     assert all(first["nodes"][node]["val_loss"] != last["nodes"][node]["val_loss"] for node in ("2", "3"))
 
 
-def test_a_node_that_stops_before_it_sends_its_weights_sends_those_of_the_next_sync_point(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """At the first point, node 2 dies and node 3 notices that."""
-    show, stopped = GossipWorker._send_own_weights, []
+def test_a_node_that_dies_before_it_sends_its_weights_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    show = GossipWorker._send_own_weights
 
     async def failing(self: GossipWorker) -> None:
         if self.transport.id == 2:
             await self.transport.kill_self("it is told to")
-        if self.transport.id == 3 and not stopped:
-            stopped.append(self.progress.rounds)
-            raise PeerLost(2)
         await show(self)
 
     monkeypatch.setattr(GossipWorker, "_send_own_weights", failing)
     world = VirtualWorld(4, costs=Costs(compute=1e-3, notice=0.02))
     val, algo = Rows(*labelled(16, seed=1), 8), Algo("sgd", mode="dsgd", lr=0.1)
     run = train_here(world, Rows(*labelled(96), 8), algo, lambda: nn.Linear(8, 4), val=val, epochs=2)
-    assert stopped == [4]
-    assert [set(one["nodes"]) for one in run.history["validations"]] == [{"1"}, {"1", "3"}]
+    assert [set(one["nodes"]) for one in run.history["validations"]] == [{"1", "3"}, {"1", "3"}]

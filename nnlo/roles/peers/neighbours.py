@@ -1,0 +1,175 @@
+"""The exchange of a node with its neighbours on a graph: one message to each, and no collective."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from nnlo.algos import GossipAlgorithm, InitContext, Value
+from nnlo.comm import tags
+from nnlo.comm.base import Channel, SendRequest, Transport, Waitable
+from nnlo.comm.messages import Header, Kind
+from nnlo.compress import Compressor
+from nnlo.errors import PeerLost
+from nnlo.roles.peers.reducers import Reducer
+from nnlo.tensors.flat import HEADER_BYTES, align_up
+
+
+class NeighbourChannels:
+    """Channels for messages of one size, each opened when its peer first becomes a neighbour.
+
+    Args:
+        transport: A group with all nodes.
+        tag: The channels' tag.
+        nbytes: The size of a message's content.
+        lost: The peers that are known to be lost; others may add to it.
+
+    Attributes:
+        outgoing: The content to send, uint8 of shape (nbytes,); to be written only while nothing is `unsent`.
+    """
+
+    def __init__(self, transport: Transport, tag: int, nbytes: int, lost: set[int]) -> None:
+        self._transport = transport
+        self._tag = tag
+        self._lost = lost
+        self._end = HEADER_BYTES + nbytes
+        self._message = transport.alloc(align_up(self._end))
+        Header(Kind.UPDATE, nbytes=self._end).write(self._message.numpy().data)
+        self.outgoing = self._message[HEADER_BYTES : self._end]
+        self._channels: dict[int, Channel] = {}
+        self._awaited: Collection[Channel] = ()
+        self._sends: list[tuple[Channel, SendRequest]] = []
+
+    def _open(self, peers: Iterable[int]) -> list[Channel]:
+        """The channels to those of `peers` that are not lost."""
+        present = [peer for peer in peers if peer not in self._lost]
+        for peer in present:
+            if peer not in self._channels:
+                self._channels[peer] = self._transport.channel(peer, self._tag, len(self._message))
+        return [self._channels[peer] for peer in present]
+
+    def expect(self, peers: Iterable[int]) -> None:
+        """Make room for a message from each of these."""
+        self._awaited = self._open(peers)
+        for channel in self._awaited:
+            channel.post_recv()
+
+    def send(self, peers: Iterable[int]) -> None:
+        self._sends = [(channel, channel.isend(self._message, self._end)) for channel in self._open(peers)]
+
+    def unsent(self) -> list[Waitable]:
+        return [send for channel, send in self._sends if channel.peer not in self._lost]
+
+    def pending(self) -> list[Waitable]:
+        """What ends a round: the expected messages, and sends over MPI, which stand still while a rank computes."""
+        sends = (send for channel, send in self._sends if not channel.wakes and channel.peer not in self._lost)
+        return [*(channel for channel in self._awaited if channel.peer not in self._lost), *sends]
+
+    def take(self, peer: int) -> Tensor | None:
+        """The content of an expected message, valid until the next `expect`; None if its sender is lost."""
+        if peer in self._lost:
+            return None
+        try:
+            self._channels[peer].recv_header()
+        except PeerLost:
+            self._lost.add(peer)
+            return None
+        return self._channels[peer].incoming[HEADER_BYTES : self._end]
+
+
+class NeighbourExchange(Reducer):
+    """Exchanges a node's update with its neighbours on the graph of each round.
+
+    A round calls `begin_round`, `submit` once nothing is `unsent`, `send`, and `reduce` once nothing is `pending`.
+    Until there is a graph without it, a lost neighbour counts as one that agrees with this node.
+
+    Args:
+        transport: A group with all nodes.
+        algorithm: Gives the graphs and the codec.
+        init: This node's layout and seed.
+        update: The memory of its update, shape (vectors * n,).
+        lost: The peers that are known to be lost.
+
+    Attributes:
+        values: What this node and its neighbours sent in the last round, in the order of nodes.
+        own_index: Where this node's own value is among them.
+    """
+
+    def __init__(
+        self, transport: Transport, algorithm: GossipAlgorithm, init: InitContext, update: Tensor, lost: set[int]
+    ) -> None:
+        self._id = transport.id
+        self._algorithm = algorithm
+        self.reset_codec(init)
+        nbytes = self._compressor.codec.nbytes if self._compressor else update.nbytes
+        self._channels = NeighbourChannels(transport, tags.NEIGHBOURS, nbytes, lost)
+        self._decoded: dict[int, Tensor] = {}
+        self._dtype = init.layout.dtype
+        self._shape = (update.numel() // init.layout.numel, init.layout.numel)
+        self._row: list[tuple[int, float]] = []  # the peer id and the weight of each value
+        self._destinations: list[int] = []
+        self.values: list[Value] = []
+        self.own_index = 0
+
+    def reset_codec(self, init: InitContext) -> None:
+        codec = self._algorithm.wire(init.layout)
+        self._compressor = Compressor(codec, False, init.stream, tells=True) if codec else None
+
+    def begin_round(self, nodes: Sequence[int], version: int) -> None:
+        """Choose the graph of round number `version` among these peers, and make room for the neighbours' updates."""
+        node = nodes.index(self._id)
+        mixings = self._algorithm.mixings(len(nodes))
+        mixing = mixings[version % len(mixings)]
+        sources = mixing.in_neighbours(node)
+        self._row = [(nodes[other], weight) for other, weight in mixing.rows[node]]
+        self.own_index = sum(other < node for other in sources)
+        self._destinations = [nodes[other] for other in mixing.out_neighbours(node)]
+        self._channels.expect(nodes[other] for other in sources)
+        self.bytes_up = len(self._channels.outgoing) * len(self._destinations)
+        self.bytes_down = len(self._channels.outgoing) * len(sources)
+
+    def unsent(self) -> list[Waitable]:
+        return self._channels.unsent()
+
+    def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
+        """If the update is not finite, a codec encodes zeros instead, since neighbours wait for something."""
+        is_finite = super().submit(vector, buffers, samples)
+        if self._compressor:
+            self._compressor.encode(vector if is_finite else vector.zero_(), self._channels.outgoing)
+        else:
+            self._channels.outgoing.view(self._dtype).copy_(vector)
+        return is_finite
+
+    def send(self) -> None:
+        self._channels.send(self._destinations)
+
+    def pending(self) -> list[Waitable]:
+        return self._channels.pending()
+
+    async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
+        """Fill `values`; `vector` stays as it is."""
+        own = self._compressor.sent if self._compressor else vector  # as the neighbours decode it
+        self.values = []
+        for index, (peer, weight) in enumerate(self._row):
+            received = None if index == self.own_index else self._channels.take(peer)
+            value = own if received is None else self._decode(received, index)
+            self.values.append(Value(weight, value.view(self._shape)))
+        return vector
+
+    def _decode(self, memory: Tensor, index: int) -> Tensor:
+        if not self._compressor:
+            return memory.view(self._dtype)
+        if index not in self._decoded:
+            self._decoded[index] = torch.zeros(self._shape, dtype=self._dtype).view(-1)
+        self._compressor.codec.decode(memory, self._decoded[index])
+        return self._decoded[index]
+
+    def state_dict(self) -> tuple[dict[str, Any], dict[str, Any]]:
+        return dict(self._compressor.state) if self._compressor else {}, {}
+
+    def load_state_dict(self, own: dict[str, Any], replicated: dict[str, Any]) -> None:
+        if self._compressor:
+            self._compressor.state.update(own)
