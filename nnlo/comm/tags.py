@@ -15,6 +15,10 @@ SNAPSHOT_REQUESTS = 4
 NODE_WEIGHTS = 5
 #: The optimizer's settings and the frozen parameters, from rank 0 to a worker.
 CONTROL = 6
+#: Between a node of a graph and rank 0, beside the rounds: reports one way, orders the other.
+NODE_MAIL = 20
+#: Updates, between neighbours on a graph.
+NEIGHBOURS = 21
 #: Pieces of a validation from rank 0 to a worker, and their scores back.
 VALIDATION = 40
 #: The weights for these pieces.
