@@ -45,7 +45,7 @@ class GossipWorker(PeerWorker):
 
     def __init__(self, transport: Transport, workers: Transport, job: Job, context: RankContext) -> None:
         self._nodes = list(workers.peers)  # a lost one stays among them until rank 0 announces a new graph
-        self._mail = NodeMail(transport)
+        self._mail = NodeMail(transport, context.idle_wait)
         super().__init__(transport, workers, job, context)
         self._next_own_epoch = 0
         self._has_bad_gradient = False

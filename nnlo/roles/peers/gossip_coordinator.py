@@ -147,7 +147,10 @@ class GossipCoordinator(PeerCoordinator):
         began = self.transport.trace.now()
         sources = {peer: self._mail.listen(peer) for peer in self._membership.present}
         deadline = None if self.validation.is_running else self._failure_detector.deadline()
-        ready = await self.transport.wait([*sources.values(), *self.validation.sources()], deadline)
+        report = self._mail.peek_round()
+        is_held_up = report and report.has_weights and self.validation.is_running
+        wait = self.validation.dispatcher.wait if is_held_up else self.transport.wait
+        ready = await wait([*sources.values(), *self.validation.sources()], deadline)
         self.transport.trace.add("idle", began)
         if not ready:
             raise self._failure_detector.timeout_error(self._mail.slowest())

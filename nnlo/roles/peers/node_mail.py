@@ -24,6 +24,7 @@ from nnlo.comm import tags
 from nnlo.comm.base import Transport, Waitable
 from nnlo.errors import ProtocolError
 from nnlo.roles.blob_channel import BlobChannel, Timeout
+from nnlo.roles.context import IdleWait
 from nnlo.roles.peers.reporting import FLUSH_SECONDS, MAX_BUFFERED
 from nnlo.roles.peers.stats import RoundStats, row_size
 from nnlo.tensors.flat import Arena, Layout, align_up
@@ -80,7 +81,8 @@ class NodeMail:
         lost: The nodes that are known to be lost.
     """
 
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, transport: Transport, idle_wait: IdleWait) -> None:
+        self._idle_wait = idle_wait
         self._transport = transport
         self._channel = BlobChannel(transport, transport.peers[tags.MASTER], tag=tags.NODE_MAIL)
         # What a lost node has not reported is not counted, so reports are buffered only if a loss ends the job.
@@ -159,13 +161,13 @@ class NodeMail:
     async def wait(self, sources: Callable[[], Iterable[Waitable]]) -> None:
         """Wait until all `sources` are ready; an order may change which these are."""
         while pending := [source for source in sources() if not source.ready]:
-            await self._transport.wait([self._channel.listen(), *pending])
+            await self._idle_wait(self._transport, [self._channel.listen(), *pending])
             await self._follow_orders()
 
     async def _wait_for_order(self, condition: Callable[[], bool]) -> None:
         await self._follow_orders()
         while not condition():
-            await self._transport.wait([self._channel.listen()])
+            await self._idle_wait(self._transport, [self._channel.listen()])
             await self._follow_orders()
 
     async def _follow_orders(self) -> None:

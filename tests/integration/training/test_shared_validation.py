@@ -81,8 +81,8 @@ def test_workers_share_it_on_every_path(path: str, monkeypatch: pytest.MonkeyPat
 @pytest.mark.slow
 def test_the_weights_of_all_nodes_of_a_graph_are_shared(monkeypatch: pytest.MonkeyPatch, requests: list[int]) -> None:
     """The virtual clock charges a single pass for a validation that cannot be shared, and here there are three."""
-    assert time_ratio(monkeypatch, lambda: train(algo=Algo("sgd", mode="dsgd"), epochs=1)) < 3 * 0.5
-    assert requests.count(0) == 3 * 2
+    assert time_ratio(monkeypatch, lambda: train(algo=Algo("sgd", mode="dsgd"))) < 3 * 0.5
+    assert requests.count(0) == 2 * 3 * 2  # epochs, passes, workers
 
 
 def test_the_result_is_that_of_a_plain_loop(requests: list[int]) -> None:
