@@ -57,6 +57,7 @@ def option(
     flag: bool = True,
     also: str | None = None,
     several: bool = False,
+    or_function: bool = False,
 ) -> Any:
     """Declare one field of an `Options` class.
 
@@ -74,6 +75,7 @@ def option(
         flag: If False, the field is internal: it has no flag and is not recorded.
         also: A second name for the option.
         several: Whether a path takes several words, as a shell makes of a glob; `join_paths` makes one value of them.
+        or_function: Whether a program may give a function instead, which is kept as it is.
 
     Returns:
         The field of the dataclass.
@@ -90,6 +92,7 @@ def option(
         "flag": flag,
         "also": also,
         "several": several,
+        "or_function": or_function,
     }
     if isinstance(default, (dict, list)):
         return dataclasses.field(default_factory=lambda: type(default)(default), metadata=metadata)
@@ -164,6 +167,8 @@ def to_plain_value(value: Any) -> Any:
 
 def validate_option(field: dataclasses.Field[Any], hint: Any, value: Any) -> Any:
     """`value` converted to the field's type and checked against its limits and choices. Raises OptionsError."""
+    if callable(value) and field.metadata.get("or_function"):
+        return value
     value = _convert_type(field.name, value, hint)
     _check_limits(field, value)
     return _resolve_choice(field, value)

@@ -19,5 +19,7 @@ CONTROL = 6
 NODE_MAIL = 20
 #: Updates, between neighbours on a graph.
 NEIGHBOURS = 21
+#: The estimates that neighbours keep of each other, when their graph changes.
+ESTIMATES = 22
 #: The messages of the fault-tolerant all-gather; channels use lower tags.
 GATHERED = 1 << 14
