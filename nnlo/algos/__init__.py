@@ -25,6 +25,8 @@ from nnlo.algos.gem import Gem, GemOptions
 from nnlo.algos.gossip import GossipAlgorithm, Value
 from nnlo.algos.hogwild import Hogwild
 from nnlo.algos.local import Local, LocalOptions
+from nnlo.algos.next import Next, NextOptions
+from nnlo.algos.prox_pda import ProxPda, ProxPdaOptions
 from nnlo.algos.sign import Sign, SignOptions
 from nnlo.algos.vote import BinnedVote, BinnedVoteOptions
 from nnlo.algos.voting import VoteOptions
@@ -41,6 +43,9 @@ VOTE_DEFAULTS = {"optimizer": "sgd", "lr": 5e-4}
 #: Gossip uses plain SGD in theory and in practice; DiNNO minimises a small problem in each round, which suits Adam.
 ALONG_GRADIENTS = {"optimizer": "sgd", "lr": 0.1}
 PRIMAL = {"optimizer": "adam", "lr": 5e-3}
+#: Prox-PDA and NEXT scale the rate; with their other defaults, both take steps of 0.1 on a cycle.
+PROXIMAL = {"optimizer": "sgd", "lr": 1.0}
+SURROGATE = {"optimizer": "sgd", "lr": 0.5}
 
 #: What to use instead of --optimizer and its options in modes whose workers have optimizers of their own.
 WORKERS_OWN = {
@@ -76,6 +81,8 @@ MODES.register(
 MODES.register("dsgd", Mode(DsgdOptions, Dsgd, needs_optimizer=True, defaults=ALONG_GRADIENTS))
 MODES.register("dsgt", Mode(DsgtOptions, Dsgt, needs_optimizer=True, defaults=ALONG_GRADIENTS, clips=False))
 MODES.register("dinno", Mode(DinnoOptions, Dinno, needs_optimizer=True, defaults=PRIMAL))
+MODES.register("prox-pda", Mode(ProxPdaOptions, ProxPda, needs_optimizer=True, defaults=PROXIMAL))
+MODES.register("next", Mode(NextOptions, Next, needs_optimizer=True, defaults=SURROGATE, clips=False))
 MODES.register("choco", Mode(ChocoOptions, Choco, needs_optimizer=True, defaults=ALONG_GRADIENTS))
 
 __all__ = [

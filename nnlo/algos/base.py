@@ -92,7 +92,7 @@ Place = InitContext
 
 @dataclass(frozen=True, kw_only=True)
 class SyncEveryOptions(Options):
-    """Exchanges (every mode except dsgt and dinno)."""
+    """Exchanges (every mode except dinno, dsgt, next and prox-pda)."""
 
     sync_every: int = option(1, help="batches per exchange", metavar="TAU", at_least=1)
 

@@ -8,6 +8,7 @@ h_i is the copy of node i's weights that it shares with its neighbours, Q a code
 A node stores h_i (`known`) and s_i = sum_j W_ij h_j (`around`), to which it adds sum_j W_ij q_j in each round. Both
 start as the initial weights, which all nodes have in common. What the codec drops from one difference is part of the
 next, so nothing is lost. Without a codec and with gamma = 1 this is decentralised SGD in the order adapt-then-combine.
+In a round in which a node's weights W_ij change, its neighbours also send it their h_j, uncompressed, for a new s_i.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ import torch
 from torch import Tensor
 
 from nnlo.algos.base import InitContext, State, SyncEveryOptions
-from nnlo.algos.gossip import GossipAlgorithm, Value
+from nnlo.algos.gossip import GossipAlgorithm, Value, mixed
 from nnlo.compress.options import CompressOptions
 from nnlo.errors import OptionsError
 from nnlo.options import option
@@ -50,8 +51,7 @@ class Choco(GossipAlgorithm):
     """The steps of the module's docstring."""
 
     both_ways = True
-    one_graph = True
-
+    keeps_estimates = True
     keeps_missing = True
 
     def __init__(self, options: ChocoOptions) -> None:
@@ -76,6 +76,13 @@ class Choco(GossipAlgorithm):
         """Neighbours no longer share copies of their weights: all copies start again at 0."""
         state["known"].zero_()
         state["around"].zero_()
+
+    def estimate(self, state: State) -> Tensor:
+        known: Tensor = state["known"]
+        return known
+
+    def reweigh(self, estimates: Sequence[Value], own: int, state: State) -> None:
+        mixed(state["around"], estimates, own)
 
     def local(self, x: Tensor, gradient: Tensor, samples: int, state: State) -> None:
         state["optimizer"].step(x, gradient)

@@ -64,8 +64,13 @@ class Dsgt(GossipAlgorithm):
     def send(self, x: Tensor, state: State) -> Tensor:
         sent: Tensor = state["sent"]
         ahead, y = sent.view(2, -1)
-        state["optimizer"].step(ahead.copy_(x), y.copy_(state["y"]))
+        direction = self._direction(x, y.copy_(state["y"]), state)
+        state["optimizer"].step(ahead.copy_(x), direction)
         return sent
+
+    def _direction(self, x: Tensor, y: Tensor, state: State) -> Tensor:
+        """What the optimizer takes for the gradient at x, shape (n,)."""
+        return y
 
     def mix(self, x: Tensor, values: Sequence[Value], own: int, state: State) -> None:
         mixed(x, values, own, 0)

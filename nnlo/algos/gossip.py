@@ -33,11 +33,18 @@ class GossipAlgorithm(Algorithm):
     both_ways = False
     #: The algorithm needs the same graph in all rounds.
     one_graph = False
+    #: A node keeps a weighted sum of what its neighbours hold: see `estimate` and `reweigh`.
+    keeps_estimates = False
 
     def __init__(self, graph: GraphOptions, batches: int = 1) -> None:
         self.graph = graph
         self.sync_every = batches
         self._mixings: dict[int, tuple[Mixing, ...]] = {}
+
+    @property
+    def is_tied_to_graph(self) -> bool:
+        """Whether a saved state fits only the graphs that it was trained on."""
+        return self.one_graph or self.keeps_estimates
 
     def check(self, workers: int, epochs: int) -> None:
         self.mixings(workers)
@@ -45,15 +52,23 @@ class GossipAlgorithm(Algorithm):
     def mixings(self, nodes: int) -> tuple[Mixing, ...]:
         """The mixing weights of successive rounds; after the last, they start again from the first.
 
+        Of a graph that a function gives, only those of round 0.
         Raises OptionsError if the graph is impossible for this number of nodes, or does not suit the algorithm.
         """
         if nodes not in self._mixings:
             self._mixings[nodes] = self._checked(self.graph.mixings(nodes))
         return self._mixings[nodes]
 
+    def mixing(self, number: int, nodes: int, present: Sequence[int]) -> Mixing:
+        """The mixing weights of round `number` among those of all `nodes` that are `present`. Raises OptionsError."""
+        if self.graph.graph_function:
+            return self.graph.function_mixing(number, nodes, present)
+        mixings = self.mixings(len(present))
+        return mixings[number % len(mixings)]
+
     def _checked(self, mixings: tuple[Mixing, ...]) -> tuple[Mixing, ...]:
-        name = self.graph.graph
-        if self.one_graph and len(mixings) > 1:
+        name = self.graph.graph_name
+        if self.one_graph and (len(mixings) > 1 or self.graph.graph_function):
             raise OptionsError(f"--graph {name} changes from round to round, and this --mode needs one: choose another")
         if self.both_ways and not all(mixing.is_symmetric for mixing in mixings):
             raise OptionsError(f"--graph {name} leads one way, and this --mode needs both: choose another")
@@ -62,6 +77,14 @@ class GossipAlgorithm(Algorithm):
     @abstractmethod
     def mix(self, x: Tensor, values: Sequence[Value], own: int, state: State) -> None:
         """End a round: mix into x what this node (at index `own`) and its neighbours sent, in the order of nodes."""
+
+    def estimate(self, state: State) -> Tensor:
+        """With `keeps_estimates`: what the neighbours' sums hold of this node, shape (n,)."""
+        raise NotImplementedError
+
+    def reweigh(self, estimates: Sequence[Value], own: int, state: State) -> None:
+        """With `keeps_estimates`: build the sum anew before `mix`, as the neighbours or their weights have changed."""
+        raise NotImplementedError
 
     def rejoin(self, x: Tensor, place: InitContext, state: State) -> None:
         """Nodes were lost and the neighbours changed: reset what the state holds about them, but keep the weights."""

@@ -46,12 +46,32 @@ DINNO_OPTIONS = {
 }
 DSGT_OPTIONS = {"alpha": "lr", "init_grads": "init_grads", "outer_iterations": "rounds"}
 DSGD_OPTIONS = {"alpha0": "lr", "mu": "dsgd_mu", "outer_iterations": "rounds"}
+PROX_PDA_OPTIONS = {
+    "beta": "prox_beta",
+    "primal_iterations": "prox_steps",
+    "primal_lr": "lr",
+    "outer_iterations": "rounds",
+}
+NEXT_OPTIONS = {
+    "alpha0": "lr",
+    "mu": "next_mu",
+    "tau": "next_tau",
+    "primal_iterations": "next_steps",
+    "curvature": "next_curvature",
+    "l1": "next_l1",
+    "outer_iterations": "rounds",
+}
+CHOCO_OPTIONS = {"alpha": "lr", "gamma": "choco_gamma", "compress": "compress", "outer_iterations": "rounds"}
 PLAIN_SGD = {"optimizer": "sgd", "momentum": 0.0}
 ALGORITHMS: dict[str, tuple[Mapping[str, str], Mapping[str, Any]]] = {
     "dinno": (DINNO_OPTIONS, {"mode": "dinno"}),
     "cadmm": (DINNO_OPTIONS, {"mode": "dinno"}),
     "dsgt": (DSGT_OPTIONS, {"mode": "dsgt", **PLAIN_SGD}),
     "dsgd": (DSGD_OPTIONS, {"mode": "dsgd", "dsgd_order": "combine-then-adapt", **PLAIN_SGD}),
+    "prox-pda": (PROX_PDA_OPTIONS, {"mode": "prox-pda", **PLAIN_SGD}),
+    "prox_pda": (PROX_PDA_OPTIONS, {"mode": "prox-pda", **PLAIN_SGD}),
+    "next": (NEXT_OPTIONS, {"mode": "next", **PLAIN_SGD}),
+    "choco": (CHOCO_OPTIONS, {"mode": "choco", **PLAIN_SGD}),
 }
 PROBLEM_OPTIONS = {"problem_name": "name", "train_batch_size": "batch"}
 LOSSES = {"NLL": "categorical_crossentropy"}

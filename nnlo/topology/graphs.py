@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from nnlo.errors import OptionsError
 from nnlo.options import Options, flag_of, option
@@ -36,12 +38,13 @@ GRAPH_OF_OPTION = {
 
 @dataclass(frozen=True, kw_only=True)
 class GraphOptions(Options):
-    """Graphs (--mode choco, dinno, dsgd, dsgt)."""
+    """Graphs (--mode choco, dinno, dsgd, dsgt, next, prox-pda)."""
 
     graph: str = option(
         DEFAULT_GRAPH,
         help="the graph that connects the workers; each exchanges with its neighbours",
         choices=lambda: GRAPHS,
+        or_function=True,
     )
     graph_p: float | None = option(
         None,
@@ -79,21 +82,40 @@ class GraphOptions(Options):
         super().check()
         for name, graph in GRAPH_OF_OPTION.items():
             if getattr(self, name) is not None and self.graph != graph:
-                raise OptionsError(f"{flag_of(name)} has no effect with --graph {self.graph}: drop one of them")
+                raise OptionsError(f"{flag_of(name)} has no effect with --graph {self.graph_name}: drop one of them")
         if self.graph == "file" and self.graph_file is None:
             raise OptionsError("--graph file needs --graph-file EDGES.txt: a line for each edge, such as 0 1")
+
+    @property
+    def graph_function(self) -> Callable[[int], Any] | None:
+        """The function from the round to its graph, if a program has given one as `graph`."""
+        graph: Any = self.graph
+        return graph if callable(graph) else None
+
+    @property
+    def graph_name(self) -> str:
+        return "function" if self.graph_function else self.graph
+
+    def recorded(self) -> dict[str, Any]:
+        return {**super().recorded(), "graph": self.graph_name}
 
     def __str__(self) -> str:
         """Its name, with the settings that make it another graph."""
         settings = {"p": self.graph_p, "seed": self.graph_seed, "count": self.graph_count}
         words = [f"{name}={value:g}" for name, value in settings.items() if value is not None]
-        return " ".join([self.graph, *([self.graph_file.stem] if self.graph_file else []), *words])
+        return " ".join([self.graph_name, *([self.graph_file.stem] if self.graph_file else []), *words])
 
     def mixings(self, nodes: int) -> tuple[Mixing, ...]:
         """The mixing weights of successive rounds; after the last, they start again from the first.
 
-        Raises OptionsError if the graph is impossible for this number of nodes.
+        Of a function, only those of round 0. Raises OptionsError if the graph is impossible for this number of nodes.
         """
+        if self.graph_function:
+            first, again = (self.function_mixing(0, nodes, range(nodes)) for _ in range(2))
+            if first != again:
+                raise OptionsError("graph: the function gives different graphs for round 0: seed it with the round")
+            return (first,)
+
         from nnlo.topology import generators  # imports networkx, which takes long
 
         if self.graph == "random":
@@ -102,3 +124,10 @@ class GraphOptions(Options):
             seed = DEFAULT_SEED if self.graph_seed is None else self.graph_seed
             return generators.random_mixings(nodes, self.graph_count or 1, probability, attempts, seed)
         return generators.named_mixings(self.graph, nodes, self.graph_file)
+
+    def function_mixing(self, number: int, nodes: int, present: Sequence[int]) -> Mixing:
+        """The weights that `graph_function` gives in a round among the `present` ones of all `nodes`."""
+        from nnlo.topology.functions import function_mixing  # imports networkx too
+
+        assert self.graph_function is not None
+        return function_mixing(self.graph_function, number, nodes, present)

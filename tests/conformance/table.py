@@ -200,6 +200,17 @@ TABLE = [
     gossip("dsgt", {"graph": "one-peer-exponential", "init_grads": False}),
     gossip("dinno", {"rho": 0.2, "rho_scale": 1.001, "primal_steps": 2}),
     gossip("dinno", {"persistent_optimizer": True, "graph": "star", "rho": 0.1}),
+    gossip("prox-pda", {"prox_beta": 2.0}, quadratic={}, digits={"lr": 1.0}, digits_epochs=16),
+    gossip("prox-pda", {"prox_beta": 1.0, "prox_steps": 2}, quadratic={"lr": 0.5}, digits={}, digits_epochs=16),
+    gossip("next", {"next_mu": 0.001}, quadratic={}, digits={"lr": 1.0}),
+    gossip(
+        "next",
+        {"next_tau": 8.0, "next_steps": 2, "next_curvature": 1.0},
+        quadratic={},
+        digits={"lr": 1.0},
+        digits_epochs=16,
+    ),
+    gossip("next", {"next_l1": 1e-4}, quadratic={}, digits={"lr": 1.0}, moves=True),
     gossip("choco", {"compress": "fp16", "error_feedback": None, "sync_every": 2}),
     *(gossip("choco", {"compress": codec, "choco_gamma": 0.3}) for codec in ("sign", "topk:ratio=0.3", "qsgd", "bins")),
 ]

@@ -7,6 +7,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import networkx as nx
 from mpi4py import MPI
 from torch import nn
 
@@ -21,6 +22,7 @@ MODES: tuple[dict[str, Any], ...] = (
     {"mode": "dsgt", "graph": "cycle"},
     {"mode": "dinno", "graph": "cycle", "rho": 0.1},
     {"mode": "choco", "graph": "cycle", "compress": "sign", "choco_gamma": 0.4},
+    {"mode": "choco", "graph": lambda number: nx.gnp_random_graph(4, 0.4, seed=number // 2), "compress": "fp16"},
 )
 
 

@@ -27,6 +27,7 @@ from nnlo.roles.peers.node_mail import Load, NodeMail, RoundReport, weights_byte
 from nnlo.roles.peers.stats import RoundStats
 from nnlo.roles.peers.worker import PeerWorker
 from nnlo.tensors.flat import HEADER_BYTES, Arena, is_all_finite
+from nnlo.topology.mixing import Mixing
 from nnlo.training.checkpoint.serialize import deserialize, serialize
 from nnlo.training.job import Job
 
@@ -45,6 +46,7 @@ class GossipWorker(PeerWorker):
 
     def __init__(self, transport: Transport, workers: Transport, job: Job, context: RankContext) -> None:
         self._nodes = list(workers.peers)  # a lost one stays among them until rank 0 announces a new graph
+        self._present = list(range(workers.size))  # their places in the first graph
         self._mail = NodeMail(transport)
         super().__init__(transport, workers, job, context)
         self._next_own_epoch = 0
@@ -62,8 +64,11 @@ class GossipWorker(PeerWorker):
     def _init_context(self) -> InitContext:
         node = self._nodes.index(self.transport.id)
         nodes = len(self._nodes)
-        neighbours = len(self._job.gossip.mixings(nodes)[0].in_neighbours(node))
+        neighbours = len(self._mixing(0).in_neighbours(node))
         return self._job.init_context(node + 1, nodes, self._context.layout, self._context.groups, neighbours)
+
+    def _mixing(self, number: int) -> Mixing:
+        return self._job.gossip.mixing(number, self._workers.size, self._present)
 
     def _open_reporter(self) -> None:
         """No node reports for the others."""
@@ -132,7 +137,7 @@ class GossipWorker(PeerWorker):
         self._has_bad_gradient = False
         batches = self._job.algorithm.batches(self.progress.epoch)
         refill = partial(self._assign_batches, self.progress.epoch)
-        self._reducer.begin_round(self._nodes, self.progress.version)
+        self._reducer.begin_round(self._nodes, self.progress.version, self._mixing)
         result = await self._engine.compute(batches, self._before_batch, self._after_batch, refill)
         await self._mail.wait(self._reducer.unsent)
         return result
@@ -156,7 +161,7 @@ class GossipWorker(PeerWorker):
     async def _exchange(self, own_stats: RoundStats) -> None:
         """Of the other nodes' statistics, only the total load matters here; rank 0 counts the bad updates."""
         self._own_stats = own_stats
-        self._reducer.send()
+        self._reducer.send(self.model.state)
         own = Load(own_stats.samples + own_stats.non_finite + own_stats.unread, own_stats.batches)
         self._mail.confirm(own)
         self._engine.prefetcher.prepare()
@@ -169,6 +174,8 @@ class GossipWorker(PeerWorker):
         return await self._reducer.reduce(self.model.update, (), self.progress.version)
 
     def _apply(self, stats: list[RoundStats], merged: Tensor | None, bad_updates: int) -> None:
+        if self._reducer.estimates:
+            self._job.gossip.reweigh(self._reducer.estimates, self._reducer.own_index, self.model.state)
         self._job.gossip.mix(self.model.x, self._reducer.values, self._reducer.own_index, self.model.state)
         self.progress.version += 1
 
@@ -213,6 +220,7 @@ class GossipWorker(PeerWorker):
             self._adopt_control(Control(**decision.control))
         if decision.nodes is not None:
             self._nodes = decision.nodes
+            self._present = [self._workers.peers.index(peer) for peer in self._nodes]
             self._reducer.reset_codec(self._init_context())
             self._job.gossip.rejoin(self.model.x, self._init_context(), self.model.state)
         if decision.send_state:

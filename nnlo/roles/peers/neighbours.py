@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from nnlo.algos import GossipAlgorithm, InitContext, Value
+from nnlo.algos.base import State
 from nnlo.comm import tags
 from nnlo.comm.base import Channel, SendRequest, Transport, Waitable
 from nnlo.comm.messages import Header, Kind
 from nnlo.compress import Compressor
-from nnlo.errors import PeerLost
+from nnlo.errors import PeerLost, TrainingError
 from nnlo.roles.peers.reducers import Reducer
 from nnlo.tensors.flat import HEADER_BYTES, align_up
+from nnlo.topology.mixing import Mixing
 
 
 class NeighbourChannels:
@@ -37,7 +40,7 @@ class NeighbourChannels:
         self._lost = lost
         self._end = HEADER_BYTES + nbytes
         self._message = transport.alloc(align_up(self._end))
-        Header(Kind.UPDATE, nbytes=self._end).write(self._message.numpy().data)
+        self._round = 0
         self.outgoing = self._message[HEADER_BYTES : self._end]
         self._channels: dict[int, Channel] = {}
         self._awaited: Collection[Channel] = ()
@@ -51,13 +54,15 @@ class NeighbourChannels:
                 self._channels[peer] = self._transport.channel(peer, self._tag, len(self._message))
         return [self._channels[peer] for peer in present]
 
-    def expect(self, peers: Iterable[int]) -> None:
-        """Make room for a message from each of these."""
+    def expect(self, peers: Iterable[int], number: int) -> None:
+        """Begin round `number`: make room for a message from each of these."""
+        self._round = number
         self._awaited = self._open(peers)
         for channel in self._awaited:
             channel.post_recv()
 
     def send(self, peers: Iterable[int]) -> None:
+        Header(Kind.UPDATE, version=self._round, nbytes=self._end).write(self._message.numpy().data)
         self._sends = [(channel, channel.isend(self._message, self._end)) for channel in self._open(peers)]
 
     def unsent(self) -> list[Waitable]:
@@ -73,10 +78,15 @@ class NeighbourChannels:
         if peer in self._lost:
             return None
         try:
-            self._channels[peer].recv_header()
+            header = self._channels[peer].recv_header()
         except PeerLost:
             self._lost.add(peer)
             return None
+        if header.version != self._round:
+            raise TrainingError(
+                f"graph: ranks {self._transport.id} and {peer} disagree on whether they are neighbours in round "
+                f"{min(header.version, self._round)}: the function must give the same graphs on all ranks"
+            )
         return self._channels[peer].incoming[HEADER_BYTES : self._end]
 
 
@@ -88,13 +98,14 @@ class NeighbourExchange(Reducer):
 
     Args:
         transport: A group with all nodes.
-        algorithm: Gives the graphs and the codec.
+        algorithm: Gives the codec.
         init: This node's layout and seed.
         update: The memory of its update, shape (vectors * n,).
         lost: The peers that are known to be lost.
 
     Attributes:
         values: What this node and its neighbours sent in the last round, in the order of nodes.
+        estimates: The same for their estimates, if this node has to `reweigh` them; otherwise empty.
         own_index: Where this node's own value is among them.
     """
 
@@ -106,33 +117,51 @@ class NeighbourExchange(Reducer):
         self.reset_codec(init)
         nbytes = self._compressor.codec.nbytes if self._compressor else update.nbytes
         self._channels = NeighbourChannels(transport, tags.NEIGHBOURS, nbytes, lost)
+        self._estimate_channels: NeighbourChannels | None = None  # opened once the graph changes
+        self._open_estimates = partial(
+            NeighbourChannels, transport, tags.ESTIMATES, update.nbytes // algorithm.vectors, lost
+        )
+        self._reweighs = False
+        self._reweighing: list[int] = []  # the neighbours that do
         self._decoded: dict[int, Tensor] = {}
         self._dtype = init.layout.dtype
         self._shape = (update.numel() // init.layout.numel, init.layout.numel)
         self._row: list[tuple[int, float]] = []  # the peer id and the weight of each value
         self._destinations: list[int] = []
         self.values: list[Value] = []
+        self.estimates: list[Value] = []
         self.own_index = 0
 
     def reset_codec(self, init: InitContext) -> None:
         codec = self._algorithm.wire(init.layout)
         self._compressor = Compressor(codec, False, init.stream, tells=True) if codec else None
 
-    def begin_round(self, nodes: Sequence[int], version: int) -> None:
-        """Choose the graph of round number `version` among these peers, and make room for the neighbours' updates."""
+    def begin_round(self, nodes: Sequence[int], number: int, mixing_of: Callable[[int], Mixing]) -> None:
+        """Take the graph of round `number` among these peers, and make room for the neighbours' updates."""
         node = nodes.index(self._id)
-        mixings = self._algorithm.mixings(len(nodes))
-        mixing = mixings[version % len(mixings)]
-        sources = mixing.in_neighbours(node)
+        before = mixing_of(number - 1) if self._algorithm.keeps_estimates and number else None
+        mixing = mixing_of(number)
+        sources = [nodes[other] for other in mixing.in_neighbours(node)]
+        receivers = mixing.out_neighbours(node)
         self._row = [(nodes[other], weight) for other, weight in mixing.rows[node]]
-        self.own_index = sum(other < node for other in sources)
-        self._destinations = [nodes[other] for other in mixing.out_neighbours(node)]
-        self._channels.expect(nodes[other] for other in sources)
-        self.bytes_up = len(self._channels.outgoing) * len(self._destinations)
+        self.own_index = [peer for peer, _ in self._row].index(self._id)
+        self._destinations = [nodes[other] for other in receivers]
+        self._channels.expect(sources, number)
+        self.bytes_up = len(self._channels.outgoing) * len(receivers)
         self.bytes_down = len(self._channels.outgoing) * len(sources)
+        if before is None:
+            return
+        self._reweighs = before.rows[node] != mixing.rows[node]
+        self._reweighing = [nodes[other] for other in receivers if before.rows[other] != mixing.rows[other]]
+        if self._estimate_channels is None and (self._reweighs or self._reweighing):
+            self._estimate_channels = self._open_estimates()
+        if channels := self._estimate_channels:
+            channels.expect(sources if self._reweighs else (), number)
+            self.bytes_up += len(channels.outgoing) * len(self._reweighing)
+            self.bytes_down += len(channels.outgoing) * len(sources) * self._reweighs
 
     def unsent(self) -> list[Waitable]:
-        return self._channels.unsent()
+        return self._channels.unsent() + (self._estimate_channels.unsent() if self._estimate_channels else [])
 
     def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
         """If the update is not finite, a codec encodes zeros instead, since neighbours wait for something."""
@@ -143,21 +172,34 @@ class NeighbourExchange(Reducer):
             self._channels.outgoing.view(self._dtype).copy_(vector)
         return is_finite
 
-    def send(self) -> None:
+    def send(self, state: State) -> None:
+        """Send what was submitted and, to neighbours that need it, the estimate in the algorithm's `state`."""
         self._channels.send(self._destinations)
+        if channels := self._estimate_channels:
+            if self._reweighs or self._reweighing:
+                channels.outgoing.view(self._dtype).copy_(self._algorithm.estimate(state))
+            channels.send(self._reweighing)
 
     def pending(self) -> list[Waitable]:
-        return self._channels.pending()
+        return self._channels.pending() + (self._estimate_channels.pending() if self._estimate_channels else [])
 
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
-        """Fill `values`; `vector` stays as it is."""
+        """Fill `values` and `estimates`; `vector` stays as it is."""
         own = self._compressor.sent if self._compressor else vector  # as the neighbours decode it
-        self.values = []
-        for index, (peer, weight) in enumerate(self._row):
-            received = None if index == self.own_index else self._channels.take(peer)
-            value = own if received is None else self._decode(received, index)
-            self.values.append(Value(weight, value.view(self._shape)))
+        self.values = self._take(self._channels, own, self._decode)
+        self.estimates = []
+        if self._reweighs and (channels := self._estimate_channels):
+            own = channels.outgoing.view(self._dtype)
+            self.estimates = self._take(channels, own, lambda memory, _: memory.view(self._dtype))
         return vector
+
+    def _take(self, channels: NeighbourChannels, own: Tensor, decode: Callable[[Tensor, int], Tensor]) -> list[Value]:
+        values = []
+        for index, (peer, weight) in enumerate(self._row):
+            received = None if index == self.own_index else channels.take(peer)
+            vectors = own if received is None else decode(received, index)
+            values.append(Value(weight, vectors.view(-1, self._shape[1])))
+        return values
 
     def _decode(self, memory: Tensor, index: int) -> Tensor:
         if not self._compressor:

@@ -72,7 +72,7 @@ def fingerprint(
         "feedback": algorithm.codec is not None and algorithm.feedback,
         "elastic": bool(getattr(getattr(algorithm, "options", None), "elastic_momentum", False)),
         "exchange": algorithm.pattern.value,
-        "graph": getattr(algorithm, "one_graph", False) and str(job.gossip.graph),
+        "graph": algorithm.pattern is Pattern.GOSSIP and job.gossip.is_tied_to_graph and str(job.gossip.graph),
         "digest": layout.digest,
         "mode": type(job.algorithm).__name__.lower(),
         "optimizer": job.optimizer and job.optimizer.name,

@@ -304,7 +304,7 @@ def test_choco_is_its_equation(codec: str) -> None:
     ("mode", "options", "message"),
     [
         ("dinno", {"graph": "one-peer-exponential"}, "leads one way"),
-        ("choco", {"graph": "one-peer-exponential"}, "changes from round to round"),
+        ("choco", {"graph": "one-peer-exponential"}, "leads one way"),
         ("choco", {"compress": "powersgd"}, "summed on their way"),
         ("choco", {"compress": "sign", "error_feedback": True}, "--error-feedback is not for --mode choco"),
         ("dsgd", {"graph": "ring"}, "--graph: unknown value 'ring': choose one of"),

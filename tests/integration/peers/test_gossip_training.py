@@ -24,6 +24,8 @@ MODES: dict[str, dict[str, Any]] = {
     "dsgd": {"lr": 0.05, "graph": "wheel"},
     "dsgt": {"lr": 0.05, "graph": "one-peer-exponential"},
     "dinno": {"lr": 0.01, "optimizer": "adam", "rho": 0.1},
+    "prox-pda": {"lr": 0.5, "prox_beta": 3.0},
+    "next": {"lr": 0.3, "next_steps": 2, "next_l1": 0.01, "next_mu": 0.1},
     "choco": {"lr": 0.05, "compress": "topk:ratio=0.5", "choco_gamma": 0.4},
 }
 

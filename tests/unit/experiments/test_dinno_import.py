@@ -108,6 +108,18 @@ def test_what_older_files_call_otherwise(tmp_path: Path) -> None:
         assert "rounds" not in one.options
 
 
+def test_further_algorithms(tmp_path: Path) -> None:
+    problems = {
+        "a": problem("a", alg_name="prox-pda", outer_iterations=7, beta=2.0, primal_iterations=3),
+        "b": problem("b", alg_name="next", outer_iterations=7, alpha0=0.1, mu=0.01, tau=20.0, l1=0.5),
+        "c": problem("c", alg_name="choco", outer_iterations=7, alpha=0.1, gamma=0.4, compress="sign"),
+    }
+    a, b, c = (run.options.items() for run in experimenter(tmp_path, {**published(), "problem_configs": problems}).runs)
+    assert a >= {"mode": "prox-pda", "prox_beta": 2.0, "prox_steps": 3, "rounds": 7}.items()
+    assert b >= {"mode": "next", "lr": 0.1, "next_mu": 0.01, "next_tau": 20.0, "next_l1": 0.5}.items()
+    assert c >= {"mode": "choco", "lr": 0.1, "choco_gamma": 0.4, "compress": "sign"}.items()
+
+
 TEXT = yaml.safe_dump(published(), sort_keys=False)
 
 
