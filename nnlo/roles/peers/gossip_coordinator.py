@@ -130,8 +130,8 @@ class GossipCoordinator(PeerCoordinator):
         while membership.present:
             await self._receive_mail()
             self._mail.send_orders()
-            while (report := self._mail.peek_round()) and not (report.has_weights and self.validation.is_running):
-                await self._follow_round(report)  # a validation would still read the previous weights
+            while report := self._mail.peek_round():
+                await self._follow_round(report)
             if self._needs_decision():
                 self._mail.request_halt()
             self._mail.send_orders()
@@ -175,7 +175,10 @@ class GossipCoordinator(PeerCoordinator):
     async def _follow_round(self, report: RoundReport) -> None:
         """Count a round that all nodes have completed, and do what is due after it; `report` is the first node's."""
         stats = self._mail.pop_round()
-        arenas = await self._receive_node_weights() if report.has_weights else {}
+        arenas = {}
+        if report.has_weights:
+            await self.validation.wait()  # which still reads the previous weights
+            arenas = await self._receive_node_weights()
         if arenas:
             self.arena.copy_buffers(next(iter(arenas.values())))  # integer buffers are those of the first node
         if self.job.ema is not None and self._workers[0] in arenas:
