@@ -119,17 +119,6 @@ class Task(Waitable, Generic[T]):
         """What the work returned; raises what it raised. To be called only once ready."""
 
 
-class Exchange(Waitable):
-    """The data that a rank receives from its neighbours; ready once all of it has arrived."""
-
-    @abstractmethod
-    def values(self) -> list[Tensor]:
-        """The data of each neighbour, uint8, in the order in which `Transport.neighbourhood` was given them.
-
-        Each may lie in memory of that rank, and is valid until this rank starts another collective of the group.
-        """
-
-
 class Doorbell(Waitable):
     """Ready once `condition()` is true, which a waiting rank checks whenever another one rings for it."""
 
@@ -143,18 +132,6 @@ class Doorbell(Waitable):
     @abstractmethod
     def ring(self, peers: Iterable[int]) -> None:
         """Have these ranks check whether their own bells are ready."""
-
-
-class Neighbourhood(ABC):
-    """The neighbours of a rank in a graph: those that it receives from, and those that it sends to."""
-
-    @abstractmethod
-    def exchange(self, local: Tensor) -> Exchange:
-        """Start sending `local`, uint8 of the same shape (nbytes,) on all ranks, and receiving that of the neighbours.
-
-        Every rank of the group must start the same exchanges in the same order. `local` must not be touched until the
-        exchange is ready.
-        """
 
 
 class Averaging(ABC):
@@ -317,16 +294,6 @@ class Transport(ABC):
     @abstractmethod
     def broadcast(self, memory: Tensor, root: int) -> Waitable:
         """Replace `memory` with that of rank `root` of the group."""
-
-    @abstractmethod
-    def neighbourhood(self, sources: Sequence[int], destinations: Sequence[int], nbytes: int) -> Neighbourhood:
-        """Create a neighbourhood; every rank of the group calls this at the same time.
-
-        Args:
-            sources: The ranks that this one receives from, as positions in the group.
-            destinations: The ranks whose `sources` include this one.
-            nbytes: The size of each rank's data in an exchange.
-        """
 
     @abstractmethod
     async def split(self, color: int | None) -> Transport | None:

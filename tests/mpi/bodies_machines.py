@@ -80,11 +80,6 @@ def body_large_collectives(comm):
             await finish(transport, transport.all_gather(mine.float(), everyone))
             assert torch.equal(everyone, rows.float())
 
-            others = [rank for rank in ranks if rank != transport.rank]
-            exchange = transport.neighbourhood(others, others, count).exchange(mine)
-            await finish(transport, exchange)
-            assert torch.equal(torch.stack(exchange.values()), rows[others])
-
             texts = [rows[rank].numpy().tobytes() * rank for rank in ranks]
             assert await transport.all_gather_bytes(texts[transport.rank]) == texts
             assert transport._tolerant_gather.gather(texts[transport.rank]) == texts

@@ -10,10 +10,9 @@ from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
-import torch
 from torch import Tensor
 
-from nnlo.comm.base import Exchange, Neighbourhood, Waitable
+from nnlo.comm.base import Waitable
 from nnlo.comm.mpi.large_messages import call_mpi, split_for_reduction
 from nnlo.comm.mpi.progress import MpiCollective, ProgressEngine
 
@@ -112,34 +111,3 @@ class MpiGroup:
     def abandon(self) -> None:
         """Abandon pending collectives, so that they touch no memory any more; this makes the communicator unusable."""
         self.log.abandon()
-
-
-class MpiNeighbourhood(Neighbourhood):
-    """`graph`: the communicator. `in_degree`: the number of neighbours that this rank receives from."""
-
-    def __init__(self, graph: Any, peers: frozenset[int], engine: ProgressEngine, in_degree: int, nbytes: int) -> None:
-        self.graph = graph
-        self.log = CollectiveLog(graph, peers, engine)
-        self._rows = torch.zeros((in_degree, nbytes), dtype=torch.uint8)
-
-    def exchange(self, local: Tensor) -> Exchange:
-        return MpiExchange(self.log.add("Ineighbor_allgather", local.numpy(), self._rows.numpy()), self._rows)
-
-    def abandon(self) -> None:
-        """Abandon pending exchanges, so that they touch no memory any more; this makes `graph` unusable."""
-        self.log.abandon()
-
-
-class MpiExchange(Exchange):
-    """`rows`, shape (neighbours, nbytes), are filled by `collective`."""
-
-    def __init__(self, collective: MpiCollective, rows: Tensor) -> None:
-        self._collective = collective
-        self._rows = rows
-
-    @property
-    def ready(self) -> bool:
-        return self._collective.ready
-
-    def values(self) -> list[Tensor]:
-        return list(self._rows)

@@ -12,15 +12,15 @@ from typing import Any, NoReturn, TypeVar
 from torch import Tensor
 
 from nnlo.comm.background import BackgroundExecutor, ThreadTask
-from nnlo.comm.base import Averaging, Channel, Neighbourhood, Task, Transport, Waitable
+from nnlo.comm.base import Averaging, Channel, Task, Transport, Waitable
 from nnlo.comm.mpi.blocking import all_gather_variable, wait_for_request
 from nnlo.comm.mpi.channel import MpiChannel
-from nnlo.comm.mpi.collectives import CollectiveLog, MpiGroup, MpiNeighbourhood
+from nnlo.comm.mpi.collectives import CollectiveLog, MpiGroup
 from nnlo.comm.mpi.ft_allgather import FaultTolerantAllGather
 from nnlo.comm.mpi.lifecycle import MPI, abort_with_code
 from nnlo.comm.mpi.progress import ProgressEngine
 from nnlo.comm.shm.channel import SharedChannel
-from nnlo.comm.shm.group import SharedGroup, SharedNeighbourhood
+from nnlo.comm.shm.group import SharedGroup
 from nnlo.comm.shm.host import MAX_INLINE_BYTES, SharedDoorbell, channel_name
 from nnlo.comm.shm.mutex import Mutex
 from nnlo.comm.shutdown import exit_without_finalize
@@ -57,7 +57,6 @@ class MpiTransport(Transport):
         self._tolerant_gather = FaultTolerantAllGather(comm, peers, engine, spin)
         self._channels: list[MpiChannel] = []
         self._groups: list[MpiTransport] = []
-        self._neighbourhoods: list[MpiNeighbourhood] = []
         self._splits = 0
 
     def rank_in_job(self, peer: int) -> int:
@@ -143,14 +142,6 @@ class MpiTransport(Transport):
     def broadcast(self, memory: Tensor, root: int) -> Waitable:
         return self._collectives.broadcast(memory, root)
 
-    def neighbourhood(self, sources: Sequence[int], destinations: Sequence[int], nbytes: int) -> Neighbourhood:
-        collectives = self._collectives
-        if isinstance(collectives, SharedGroup):
-            return SharedNeighbourhood(collectives, sources)
-        graph: Any = self.comm.Create_dist_graph_adjacent(list(sources), list(destinations))
-        self._neighbourhoods.append(MpiNeighbourhood(graph, frozenset(self.peers), self.engine, len(sources), nbytes))
-        return self._neighbourhoods[-1]
-
     async def all_gather_bytes(self, data: bytes) -> list[bytes]:
         if self.engine.liveness.failures:
             return self._tolerant_gather.gather(data)
@@ -186,8 +177,6 @@ class MpiTransport(Transport):
 
     async def shrink(self, peers: tuple[int, ...]) -> Transport:
         self._collectives.abandon()
-        for neighbourhood in self._neighbourhoods:
-            neighbourhood.abandon()
         comm: Any = self.comm.Shrink()
         ranks = comm.Get_group().Translate_ranks(None, self.comm.Get_group())
         remaining = tuple(self.peers[rank] for rank in ranks)
@@ -198,16 +187,12 @@ class MpiTransport(Transport):
 
     def comms(self) -> list[MPI.Intracomm]:
         """The communicators of this group and of all groups derived from it."""
-        graphs = (neighbourhood.graph for neighbourhood in self._neighbourhoods)
-        return [self.comm, *graphs, *(comm for group in self._groups for comm in group.comms())]
+        return [self.comm, *(comm for group in self._groups for comm in group.comms())]
 
     def collective_logs(self) -> dict[str, CollectiveLog]:
         """The logs of MPI collectives of this group and all derived from it, by names that all ranks share."""
         collectives = None if self._is_on_one_host else self._collectives
         logs = {str(self.name): collectives.log} if isinstance(collectives, MpiGroup) else {}
-        logs |= {
-            f"{self.name} {number}": neighbourhood.log for number, neighbourhood in enumerate(self._neighbourhoods)
-        }
         for group in self._groups:
             logs |= group.collective_logs()
         return logs
@@ -223,8 +208,6 @@ class MpiTransport(Transport):
                 channel.request.Wait()
             channel.free()
         if not self.engine.liveness.lost:
-            for neighbourhood in self._neighbourhoods:
-                neighbourhood.graph.Free()
             self.comm.Free()
 
     def close(self) -> None:
@@ -242,6 +225,4 @@ class MpiTransport(Transport):
         wait_for_request(self.comm.Ibarrier())
         for channel in self._channels:
             channel.free()
-        for neighbourhood in self._neighbourhoods:
-            neighbourhood.graph.Free()
         self.comm.Free()

@@ -17,7 +17,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Exchange, Waitable
+from nnlo.comm.base import Waitable
 from nnlo.comm.shm.host import HostEndpoint
 from nnlo.comm.shm.segments import Bytes
 from nnlo.comm.shm.socket_link import PUBLISHED, SUMMED
@@ -192,28 +192,6 @@ class ShmAllGather(ShmCollective):
             for rank, memory in published.items():
                 self._table[rank].copy_(_view_like(memory, self._local))
             self.done = True
-
-
-class ShmNeighbourExchange(ShmCollective, Exchange):
-    """An exchange with neighbours. The values lie in their memory, valid until this rank starts another collective."""
-
-    def __init__(self, group: GroupMemory, number: int, local: Tensor, sources: Sequence[int]) -> None:
-        super().__init__(group, number)
-        self._local = local
-        self._sources = sources
-        self._values: list[Tensor] = []
-
-    def start(self) -> None:
-        self.publish_copy(self._local)
-
-    def advance(self) -> None:
-        published = self.published(PUBLISHED)
-        if not self.done and all(rank in published for rank in self._sources):
-            self._values = [_view_like(published[rank], self._local) for rank in self._sources]
-            self.done = True
-
-    def values(self) -> list[Tensor]:
-        return self._values
 
 
 class ShmBroadcast(ShmCollective):

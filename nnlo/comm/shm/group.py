@@ -15,14 +15,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Averaging, Exchange, Neighbourhood, Waitable
+from nnlo.comm.base import Averaging, Waitable
 from nnlo.comm.shm.collectives import (
     ShmAllGather,
     ShmAllocation,
     ShmBroadcast,
     ShmCollective,
     ShmMean,
-    ShmNeighbourExchange,
     ShmShortMean,
     ShmShortSum,
     ShmSum,
@@ -99,10 +98,6 @@ class SharedGroup(Averaging):
     def broadcast(self, memory: Tensor, root: int) -> Waitable:
         return self._begin(ShmBroadcast(self, self._started, memory, root))
 
-    def neighbours(self, local: Tensor, sources: Sequence[int]) -> ShmNeighbourExchange:
-        """Start an exchange with neighbours: this rank gets the `local` of those in `sources` (ranks in the group)."""
-        return self._begin(ShmNeighbourExchange(self, self._started, local, sources))
-
     def alloc_shared(self, nbytes: int) -> ShmAllocation:
         """Allocate memory on the first rank for all to use: it is the result's `memory` once that is ready."""
         return self._begin(ShmAllocation(self, self._started, nbytes))
@@ -163,14 +158,3 @@ class SharedGroup(Averaging):
             memory = self.host.alloc(max(ALIGNMENT, nbytes))[:nbytes].view(dtype).view(shape)
         self._borrowed.append((number, memory))
         return memory
-
-
-class SharedNeighbourhood(Neighbourhood):
-    """All ranks of the group publish their data, and each reads that of the neighbours in `sources`."""
-
-    def __init__(self, group: SharedGroup, sources: Sequence[int]) -> None:
-        self._group = group
-        self._sources = sources
-
-    def exchange(self, local: Tensor) -> Exchange:
-        return self._group.neighbours(local, self._sources)

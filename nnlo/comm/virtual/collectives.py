@@ -1,4 +1,4 @@
-"""Collectives and neighbour exchanges on the virtual clock: their effect on memory, and how long they take."""
+"""Collectives on the virtual clock: their effect on memory, and how long they take."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 from torch import Tensor
 
-from nnlo.comm.base import Exchange, Neighbourhood, SendRequest
+from nnlo.comm.base import SendRequest
 from nnlo.comm.virtual.scheduler import Scheduler, VirtualGroup, VirtualProcess
 from nnlo.errors import PeerLost, ProtocolError
 
@@ -159,103 +159,6 @@ def broadcast_from(root: int) -> Callable[[Memories], None]:
             memory.copy_(memories[root][0])
 
     return work
-
-
-class VirtualNeighbourhood(Neighbourhood):
-    """Neighbourhood number `number` of `group`, for the rank `process`: one message to each destination."""
-
-    def __init__(
-        self,
-        world: Scheduler,
-        process: VirtualProcess,
-        group: VirtualGroup,
-        sources: Sequence[int],
-        destinations: Sequence[int],
-        nbytes: int,
-        number: int,
-    ) -> None:
-        self._world = world
-        self._process = process
-        self._peers = group.peers
-        self._nbytes = nbytes
-        self._key = (group.key, "neighbours", number)
-        self._inboxes = [
-            NeighbourInbox(world, (*self._key, group.peers[rank], process.id), self._advance) for rank in sources
-        ]
-        self._destinations = [group.peers[rank] for rank in destinations]
-        self._pending: VirtualExchange | None = None
-        world.neighbourhoods.append(self)
-
-    def exchange(self, local: Tensor) -> Exchange:
-        process = self._process
-        if self._pending is not None or local.numel() != self._nbytes:
-            raise ProtocolError(f"rank {process.id} exchanges {local.numel()} bytes within another exchange")
-        exchange = self._pending = VirtualExchange(self._inboxes)
-        message = local.clone()
-        for peer in self._destinations:
-            key = (*self._key, process.id, peer)
-            self._world.charge(process, message)
-            process.backlog.pay(partial(self._world.deliver, key, process.id, peer, message, do_nothing, do_nothing))
-        self._world.charge(process, message, len(self._inboxes))
-        for inbox in self._inboxes:
-            inbox.listen()
-        for inbox in self._inboxes:
-            inbox.collect()
-        self._advance()
-        for peer in self._world.lost.intersection(self._peers):
-            self.lose(peer)
-        return exchange
-
-    def _advance(self) -> None:
-        """Complete the exchange if the messages of all neighbours have arrived."""
-        exchange = self._pending
-        if exchange is not None and all(inbox.value is not None for inbox in self._inboxes):
-            self._pending = None
-            exchange.finish(self._world, self._process)
-
-    def lose(self, peer: int) -> None:
-        """Fail the exchange in progress if the lost rank is of this group, neighbour or not."""
-        if self._pending is not None and peer in self._peers:
-            self._pending.lose(peer, self._world, self._process)
-
-
-class NeighbourInbox:
-    """Receives the messages of one neighbour, and calls `on_arrival` after each."""
-
-    def __init__(self, world: Scheduler, key: tuple[Any, ...], on_arrival: Callable[[], None]) -> None:
-        self._world = world
-        self._key = key
-        self._on_arrival = on_arrival
-        self.value: Tensor | None = None
-        self._is_listening = False
-        self.peer: int = key[-2]
-        world.endpoints[key] = self
-
-    def listen(self) -> None:
-        self.value = None
-        self._is_listening = True
-
-    def collect(self) -> None:
-        """Receive the oldest message that has arrived, if an exchange waits for it."""
-        waiting = self._world.undelivered.get(self._key)
-        if self._is_listening and waiting:
-            self.value, _ = waiting.popleft()
-            self._is_listening = False
-            self._on_arrival()
-
-    def lose(self) -> None:
-        """Does nothing: the neighbourhood itself is notified of lost ranks."""
-
-
-class VirtualExchange(CollectivePart, Exchange):
-    """Ready once each of `inboxes` has a message."""
-
-    def __init__(self, inboxes: Sequence[NeighbourInbox]) -> None:
-        super().__init__()
-        self._inboxes = inboxes
-
-    def values(self) -> list[Tensor]:
-        return [inbox.value for inbox in self._inboxes if inbox.value is not None]
 
 
 def do_nothing() -> None:

@@ -109,14 +109,11 @@ class Endpoint(Protocol):
         """Called when the peer is known to be lost."""
 
 
-class LossListener(Protocol):
-    """What has to learn of every lost rank."""
-
-    def lose(self, peer: int) -> None: ...
-
-
-class PendingCollective(LossListener, Protocol):
+class PendingCollective(Protocol):
     """A collective that some ranks have started."""
+
+    def lose(self, peer: int) -> None:
+        """Called when a rank is known to be lost."""
 
     def interrupt(self, peer: int) -> None:
         """Called at the moment when a rank dies, which the others notice only later."""
@@ -149,7 +146,6 @@ class Scheduler:
         self.endpoints: dict[tuple[Any, ...], Endpoint] = {}
         self.undelivered: dict[tuple[Any, ...], deque[tuple[Tensor, Action]]] = {}
         self.collectives: dict[tuple[Any, ...], PendingCollective] = {}
-        self.neighbourhoods: list[LossListener] = []
         self.lost: set[int] = set()
         self._links = NetworkLinks(self.costs)
         cpus = [Cpu(host.cores, self.now, self.at) for host in self.hosts]
@@ -328,8 +324,6 @@ class Scheduler:
         for channel in self.endpoints.values():
             if channel.peer == peer:
                 channel.lose()
-        for neighbourhood in self.neighbourhoods:
-            neighbourhood.lose(peer)
         for group in self.groups.values():
             self._complete_rendezvous(group)
         for collective in list(self.collectives.values()):

@@ -11,13 +11,12 @@ from typing import Any, NoReturn, TypeVar
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Channel, Doorbell, Neighbourhood, SendRequest, Task, Transport, Waitable
+from nnlo.comm.base import Channel, Doorbell, SendRequest, Task, Transport, Waitable
 from nnlo.comm.messages import Header
 from nnlo.comm.virtual.collectives import (
     CollectivePart,
     Memories,
     VirtualCollective,
-    VirtualNeighbourhood,
     VirtualRequest,
     broadcast_from,
     do_nothing,
@@ -45,7 +44,6 @@ class VirtualTransport(Transport):
         self.prefers_shared_store = world.direct
         self._queues: dict[str, deque[VirtualTask[Any]]] = {}
         self._collectives = 0
-        self._neighbourhoods = 0
 
     def clock(self) -> float:
         return self.world.now()
@@ -114,12 +112,6 @@ class VirtualTransport(Transport):
         )
         self.process.backlog.pay(partial(collective.join, self.process, memory, part))
         return part
-
-    def neighbourhood(self, sources: Sequence[int], destinations: Sequence[int], nbytes: int) -> Neighbourhood:
-        self._neighbourhoods += 1
-        return VirtualNeighbourhood(
-            self.world, self.process, self.group, sources, destinations, nbytes, self._neighbourhoods
-        )
 
     async def all_gather_bytes(self, data: bytes) -> list[bytes]:
         return await Rendezvous(self.group, data)
