@@ -19,6 +19,8 @@ CONTROL = 6
 NODE_MAIL = 20
 #: Updates, between neighbours on a graph.
 NEIGHBOURS = 21
+#: The estimates that neighbours keep of each other, when their graph changes.
+ESTIMATES = 22
 #: Pieces of a validation from rank 0 to a worker, and their scores back.
 VALIDATION = 40
 #: The weights for these pieces.
