@@ -14,11 +14,20 @@ from nnlo.runtime.launcher import launched_rank
 from nnlo.version import __version__
 
 PROG = "nnlo"
+
+
+def _run_landscape(words: Sequence[str]) -> NoReturn:
+    from nnlo.cli import landscape  # only now, since doctor has to start where torch does not
+
+    landscape.main(words)
+
+
 #: By name, the functions that run a subcommand: they take the words after its name, and exit with its code.
-COMMANDS: dict[str, Callable[[Sequence[str]], NoReturn]] = {"doctor": doctor.main}
+COMMANDS: dict[str, Callable[[Sequence[str]], NoReturn]] = {"doctor": doctor.main, "landscape": _run_landscape}
 USAGE = f"""usage: {PROG} COMMAND [options]
 
-  doctor  {doctor.DESCRIPTION}
+  doctor     {doctor.DESCRIPTION}
+  landscape  Measure the shape of a minimum: the spectrum of the Hessian, sharpness, slices and trajectories.
 
 {PROG} COMMAND --help lists the options of a command."""
 _GENERAL = {"-h": USAGE, "--help": USAGE, "--version": f"{PROG} {__version__}"}

@@ -1,0 +1,207 @@
+"""The whole analysis of some weights, as every rank runs it."""
+
+from __future__ import annotations
+
+import math
+import os
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import torch
+from torch import nn
+
+from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
+from nnlo.comm.base import Transport
+from nnlo.comm.virtual.transport import VirtualTransport
+from nnlo.data.lists import resolve_files
+from nnlo.errors import DataError, OptionsError
+from nnlo.landscape import curvature, sections
+from nnlo.landscape.objective import Objective
+from nnlo.landscape.options import LandscapeOptions
+from nnlo.landscape.points import Point, read_point
+from nnlo.landscape.samples import Samples, read_samples
+from nnlo.manager import MPIManager
+from nnlo.manager.data_cache import CachedFiles
+from nnlo.manager.devices import assign_devices
+from nnlo.manager.preflight import build_model
+from nnlo.manager.sharing import all_gather_tensors, get_model_state, set_model_state
+from nnlo.model import load_weights
+from nnlo.runtime.rng import isolated_rng
+from nnlo.runtime.threads import own_placement, set_threads
+from nnlo.tensors.named import compute_checksum
+from nnlo.tensors.structure import list_arrays
+from nnlo.training.config.devices import DeviceArguments
+from nnlo.training.job import Job
+from nnlo.training.loggers.progress import QuietTqdm
+
+#: A file that --weights takes, a state_dict, or a model.
+Weights: TypeAlias = str | os.PathLike[str] | Mapping[str, Any] | nn.Module
+
+
+@dataclass(frozen=True, kw_only=True)
+class Analysis:
+    """What to measure. It is the same on all ranks, and each of them awaits `run`.
+
+    Attributes:
+        manager: That of a training, for its model, loss, data and seed. It does not train.
+        weights: The minima, each with a name.
+        trajectories: By the name of each run, its snapshots with their epochs.
+        options: What to measure of them.
+        devices: What to compute on.
+        verbose: Whether rank 0 shows progress.
+    """
+
+    manager: MPIManager
+    weights: Sequence[tuple[str, Weights]]
+    trajectories: Mapping[str, Sequence[tuple[float, Weights]]] = field(default_factory=dict)
+    options: LandscapeOptions
+    devices: DeviceArguments
+    verbose: bool = False
+
+    def __post_init__(self) -> None:
+        if "path" in self.options.measure and len(self.weights) < 2:
+            raise OptionsError("--measure path is between several --weights: name another file")
+        if "plane" in self.options.measure and not self.trajectories:
+            raise OptionsError("--measure plane needs --snapshots: train with --snapshots-per-epoch")
+
+    async def run(self, transport: Transport) -> dict[str, Any]:
+        """The contents of landscape.json. Raises OptionsError or DataError, on all ranks."""
+        device = (await assign_devices(transport, self.devices, range(transport.size))).devices[transport.rank]
+        if not isinstance(transport, VirtualTransport):
+            set_threads(transport.rank, await all_gather_tensors(transport, own_placement()), ())
+        with (
+            CachedFiles(await run_on_all(transport, self._job_with_files)) as cache,
+            self.manager.job.release_on_exit(),
+        ):
+            job = await cache.copy_files(transport)
+            module, minima, trajectories = await run_on_all(transport, partial(self._load_points, job))
+            samples = await run_on_all(transport, partial(read_samples, job, module, self.options.samples))
+        await _require_agreement(transport, minima, samples)
+        objective = await run_on_all(
+            transport, lambda: Objective(transport, module.to(device), samples.job.loss, samples.train, job.seed)
+        )
+        names = [name for name, _ in self.weights]
+        summaries = [await _summarize(objective, samples, *minimum) for minimum in zip(names, minima, strict=True)]
+        joint = await self._measure_plane(objective, trajectories) | await self._measure_paths(objective, minima)
+        for summary, point in zip(summaries, minima, strict=True):
+            summary |= await self._measure_minimum(objective, point, summary["weights"])
+        return {
+            "model": job.builder.name,
+            "parameters": objective.size,
+            "samples": sum(batch.samples for batch in samples.train),
+            "val_samples": sum(batch.samples for batch in samples.validation),
+            "options": {**self.options.recorded(), "seed": job.seed},
+            **summaries[0],
+            **({"others": summaries[1:]} if summaries[1:] else {}),
+            **joint,
+        }
+
+    def _job_with_files(self) -> Job:
+        train_files = resolve_files(self.manager.train_list, "--train-data")
+        val_files = resolve_files(self.manager.val_list, "--val-data")
+        return replace(self.manager.job, train_files=train_files, val_files=val_files)
+
+    def _load_points(self, job: Job) -> tuple[nn.Module, list[Point], list[sections.Trajectory]]:
+        """The model, the minima and the trajectories."""
+        with isolated_rng(job.seed):
+            module = build_model(job)
+        first = _load_point(module, self.weights[0][1], None)
+        minima = [first, *(_load_point(module, weights, first) for _, weights in self.weights[1:])]
+        trajectories = [
+            sections.Trajectory(name, [epoch for epoch, _ in run], [_load_point(module, w, first) for _, w in run])
+            for name, run in self.trajectories.items()
+            if self.options.wants("plane")
+        ]
+        return module, minima, trajectories
+
+    async def _measure_minimum(self, objective: Objective, point: Point, name: str) -> dict[str, Any]:
+        options = self.options
+        measures = {
+            "spectrum": (curvature.measure_spectrum, options.lanczos_starts * options.lanczos_steps),
+            "trace": (curvature.measure_trace, options.probes),
+            "sharpness": (curvature.measure_sharpness, options.ascent_steps + 2),
+            "scaled": (curvature.measure_scaled, options.lanczos_steps),
+            "slice": (sections.measure_slice, options.points),
+            "surface": (sections.measure_surface, options.grid**2),
+        }
+        results: dict[str, Any] = {}
+        for kind, (measure, passes) in measures.items():
+            if options.wants(kind):
+                with self._progress(objective, f"{kind} of {Path(name).name}", passes):
+                    generator = torch.Generator().manual_seed(self.manager.job.seed)
+                    results |= await measure(objective, point, options, generator)
+        return results
+
+    async def _measure_paths(self, objective: Objective, minima: Sequence[Point]) -> dict[str, Any]:
+        if len(minima) < 2 or not self.options.wants("path"):
+            return {}
+        paths = []
+        for (start, end), ((first, _), (second, _)) in zip(pairwise(minima), pairwise(self.weights), strict=True):
+            with self._progress(objective, f"path to {Path(second).name}", 2 * self.options.points - 1):
+                path = await sections.measure_path(objective, start, end, self.options)
+            paths.append({"from": first, "to": second, **path})
+        return {"barrier": max(path["barrier"] for path in paths), "paths": paths}
+
+    async def _measure_plane(self, objective: Objective, runs: Sequence[sections.Trajectory]) -> dict[str, Any]:
+        if not runs:
+            return {}
+        with self._progress(objective, "plane", self.options.grid**2 + sum(len(run.points) for run in runs)):
+            return {"plane": await sections.measure_plane(objective, runs, self.options)}
+
+    @contextmanager
+    def _progress(self, objective: Objective, title: str, passes: int) -> Iterator[None]:
+        """Show a bar for a measure that takes at most so many passes over the samples."""
+        is_quiet = objective.transport.rank > 0 or not self.verbose
+        interval = 0.1 if sys.stderr.isatty() else 10.0
+        with QuietTqdm(desc=title, total=passes, unit="pass", mininterval=interval, disable=is_quiet) as bar:
+            objective.on_pass = bar.update
+            yield
+            bar.total = bar.n
+
+
+def _load_point(module: nn.Module, weights: Weights, like: Point | None) -> Point:
+    if isinstance(weights, str | os.PathLike):
+        load_weights(module, Path(weights))
+    else:
+        set_model_state(module, get_model_state(weights) if isinstance(weights, nn.Module) else dict(weights))
+    return read_point(module, like)
+
+
+async def _require_agreement(transport: Transport, minima: Sequence[Point], samples: Samples) -> None:
+    """Raises OptionsError on all ranks unless they have the same weights and the same samples."""
+    if transport.size == 1:
+        return
+    parts = {
+        "weights": [tensor for point in minima for tensor in point.values()],
+        "samples": list_arrays([(batch.x, batch.y) for batch in samples.train]),
+    }
+    for name, arrays in parts.items():
+        checksum = hash(tuple(compute_checksum(torch.as_tensor(array)) for array in arrays))
+        differ = len(set(await all_gather_object(transport, checksum))) > 1
+        fault = OptionsError(f"the ranks have different {name}: give all of them the same, or start only one")
+        await raise_on_all(transport, fault if differ else None)
+
+
+async def _summarize(objective: Objective, samples: Samples, name: str, point: Point) -> dict[str, Any]:
+    """Loss and metrics of a minimum, and the gap to validation. Raises DataError if its loss is not finite."""
+    (loss,) = await objective.losses(1, lambda _: point)
+    fault = DataError(f"{name}: the loss is {loss}: give the weights of a training that did not diverge")
+    await raise_on_all(objective.transport, None if math.isfinite(loss) else fault)
+
+    def evaluate() -> dict[str, Any]:
+        train = objective.evaluate(point, samples.train, samples.job.metrics)
+        summary = {"weights": name, **train, "loss": loss}
+        if samples.validation:
+            validation = objective.evaluate(point, samples.validation, samples.job.metrics)
+            summary |= {f"val_{metric}": value for metric, value in validation.items()}
+            summary["gap"] = validation["loss"] - train["loss"]
+        return summary
+
+    own = await run_on_all(objective.transport, dict if objective.transport.rank else evaluate)
+    return dict((await all_gather_object(objective.transport, own))[0])

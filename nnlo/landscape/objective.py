@@ -1,0 +1,182 @@
+"""The training loss as a function of the weights, with its first two derivatives, computed by all ranks together."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.attention import SDPBackend, sdpa_kernel
+
+from nnlo.comm.agreement import run_on_all
+from nnlo.comm.base import Transport
+from nnlo.data.loader import Batch
+from nnlo.errors import DataError, OptionsError, describe_error
+from nnlo.landscape.points import Point, write_point
+from nnlo.model import Loss, Metric, evaluate, user_code
+from nnlo.model.metric_sums import weight_index
+from nnlo.model.weighted_loss import WeightedLoss
+from nnlo.runtime.rng import isolated_rng
+from nnlo.tensors.named import as_real
+from nnlo.tensors.structure import map_tensors, to_device
+
+
+class Objective:
+    """The mean loss over fixed batches, in eval mode and without weight decay. All ranks make the same calls.
+
+    Every rank has all batches: derivatives are shared out by batch, and many losses by point. Vectors are float64 of
+    shape (n,), with the trainable parameters in their order.
+
+    Args:
+        transport: The ranks.
+        module: This rank's own copy of the model, which is changed at will.
+        loss: The loss, with the step that runs the model.
+        batches: The samples, the same on all ranks.
+        seed: For the random numbers that the step draws, which are the same whenever it is run on a batch.
+
+    Attributes:
+        names: Those of the trainable parameters.
+        on_pass: Called after each pass over the data, for progress.
+    """
+
+    def __init__(
+        self, transport: Transport, module: nn.Module, loss: Loss, batches: Sequence[Batch], seed: int
+    ) -> None:
+        self.transport = transport
+        self.module = module.eval()
+        self.on_pass: Callable[[], object] = lambda: None
+        self._loss = loss
+        self._batches = batches
+        self._seed = seed
+        self._parameters = {name: tensor for name, tensor in module.named_parameters() if tensor.requires_grad}
+        if not self._parameters:
+            raise OptionsError("the model has no trainable parameter: set requires_grad for those to look at")
+        self.names = list(self._parameters)
+        self._sizes = [as_real(tensor).numel() for tensor in self._parameters.values()]
+        self.size = sum(self._sizes)
+        self._device = next(iter(self._parameters.values())).device
+        for layer in module.modules():
+            if isinstance(layer, nn.Embedding | nn.EmbeddingBag):
+                layer.sparse = False
+
+    def vector_of(self, point: Point) -> Tensor:
+        """The trainable weights of a point."""
+        return torch.cat([point[name].double().flatten() for name in self.names])
+
+    def move(self, point: Point, offset: Tensor) -> Point:
+        """The point with a vector added to its trainable weights; its buffers stay as they are."""
+        parts = zip(self.names, offset.split(self._sizes), strict=True)
+        return {**point, **{name: point[name] + part.view(point[name].shape) for name, part in parts}}
+
+    async def losses(self, count: int, point_at: Callable[[int], Point]) -> list[float]:
+        """The losses at the points with the numbers 0 to `count` - 1."""
+        values: list[float] = []
+        for first in range(0, count, self.transport.size):
+            turn = torch.zeros(min(self.transport.size, count - first), dtype=torch.float64)
+
+            def compute(turn: Tensor = turn, first: int = first) -> Tensor:
+                if self.transport.rank < len(turn):
+                    sums = self._sum_batches(point_at(first + self.transport.rank), range(len(self._batches)), None)
+                    turn[self.transport.rank] = sums[0] / sums[1]
+                return turn
+
+            for value in (await self._sum_ranks(compute)).tolist():
+                values.append(value)
+                self.on_pass()
+        return values
+
+    async def gradient(self, point: Point) -> tuple[float, Tensor]:
+        """The loss and its gradient."""
+        return await self._differentiate(point, torch.autograd.backward)
+
+    async def hessian_product(self, point: Point, vector: Tensor) -> Tensor:
+        """The Hessian times a vector.
+
+        Raises:
+            OptionsError: If torch cannot differentiate the model twice.
+            DataError: If the product is not finite.
+        """
+        _, product = await self._differentiate(point, partial(self._backward_twice, vector=vector))
+        if not math.isfinite(product.sum()):
+            raise DataError("the Hessian has inf or nan at these weights: give --measure sharpness,slice,surface")
+        return product
+
+    def evaluate(self, point: Point, batches: Sequence[Batch], metrics: Sequence[Metric]) -> dict[str, float]:
+        """Loss and metrics as a validation computes them, on this rank alone."""
+        write_point(self.module, point)
+        with user_code("evaluating the model"), isolated_rng(self._seed):
+            return evaluate(self.module, ((*self._copy(b), b.samples) for b in batches), self._loss, metrics)
+
+    async def _differentiate(self, point: Point, backward: Callable[[Tensor], None]) -> tuple[float, Tensor]:
+        """The mean loss, and the mean of what `backward` leaves in the parameters' `grad`."""
+        own = range(self.transport.rank, len(self._batches), self.transport.size)
+        sums = await self._sum_ranks(partial(self._sum_batches, point, own, backward))
+        self.on_pass()
+        return float(sums[0] / sums[1]), sums[2:] / sums[1]
+
+    async def _sum_ranks(self, compute: Callable[[], Tensor]) -> Tensor:
+        sums = await run_on_all(self.transport, compute)
+        await self.transport.wait([self.transport.all_reduce(sums)])
+        return sums
+
+    def _sum_batches(self, point: Point, numbers: range, backward: Callable[[Tensor], None] | None) -> Tensor:
+        """The weighted sum of the batches' losses, the sum of their weights and, with `backward`, of derivatives."""
+        sums = torch.zeros(2 + (self.size if backward else 0), dtype=torch.float64)
+        write_point(self.module, point)
+        with user_code("computing the loss"), torch.set_grad_enabled(backward is not None), _plain_kernels():
+            for number in numbers:
+                with isolated_rng(self._seed + number):
+                    value, weight = self._batch_loss(self._batches[number])
+                if not weight:
+                    continue
+                sums[0] += value.item() * weight
+                sums[1] += weight
+                if backward and value.requires_grad:
+                    backward(value)
+                    for parameter, part in zip(self._parameters.values(), sums[2:].split(self._sizes), strict=True):
+                        if parameter.grad is not None:
+                            part.add_(as_real(parameter.grad).flatten().cpu(), alpha=weight)
+                        parameter.grad = None
+        return sums
+
+    def _batch_loss(self, batch: Batch) -> tuple[Tensor, float]:
+        """The loss that training differentiates, and what the batch counts with in a mean of gradients."""
+        loss = self._loss
+        result = loss.step(self.module, *self._copy(batch))
+        if result.loss is None and isinstance(loss, WeightedLoss) and loss.weighs_batches:
+            value, sums = loss.measure(result.output, result.labels, ())
+            return value, float(sums[weight_index(loss.sum_names(("loss",)))])
+        return loss.of(result), batch.samples if result.weight is None else result.weight
+
+    def _copy(self, batch: Batch) -> tuple[Any, Any]:
+        """Features and labels on the model's device, in memory that the step may change."""
+        x, y = to_device(map_tensors((batch.x, batch.y), Tensor.clone), self._device)
+        return x, y
+
+    def _backward_twice(self, value: Tensor, vector: Tensor) -> None:
+        try:
+            gradients = torch.autograd.grad(value, [*self._parameters.values()], create_graph=True, allow_unused=True)
+            terms = [
+                torch.dot(flat := as_real(gradient).flatten(), part.to(flat))
+                for gradient, part in zip(gradients, vector.split(self._sizes), strict=True)
+                if gradient is not None and gradient.requires_grad
+            ]
+            torch.autograd.backward(terms)  # `grad` would pass over a function that is `once_differentiable`
+        except torch.OutOfMemoryError:
+            raise
+        except RuntimeError as error:
+            raise OptionsError(
+                f"the model has no second derivative ({describe_error(error)}): "
+                "give --measure without spectrum, trace and scaled"
+            ) from error
+
+
+@contextmanager
+def _plain_kernels() -> Iterator[None]:
+    """Avoid the fused kernels for attention and recurrent layers, which have no second derivative."""
+    with sdpa_kernel(SDPBackend.MATH), torch.backends.cudnn.flags(enabled=False):
+        yield

@@ -1,0 +1,81 @@
+"""The model, the loss and the samples of a job, as its training would have them, for one rank."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import count, islice, takewhile
+
+import torch
+from torch import nn
+
+from nnlo.comm.base import Transport
+from nnlo.comm.virtual.world import VirtualWorld
+from nnlo.data.loader import Batch, BatchLoader, GeneratorLoader
+from nnlo.data.plan import ProbeBatch, TrainingDataPlan, ValidationDataPlan
+from nnlo.errors import DataError
+from nnlo.manager.data_setup import plan_training_data, plan_validation_data
+from nnlo.manager.step_setup import adapt_step
+from nnlo.manager.weighting import resolve_weights
+from nnlo.model import check_fit
+from nnlo.model.state import preserve_state
+from nnlo.runtime.rng import isolated_rng
+from nnlo.tensors.named import parameter_dtype
+from nnlo.topology import Topology
+from nnlo.training.job import Job
+
+
+@dataclass(frozen=True)
+class Samples:
+    """Batches in memory, and the job with its weighted loss and its adapted step."""
+
+    job: Job
+    train: Sequence[Batch]
+    validation: Sequence[Batch]
+
+
+def read_samples(job: Job, module: nn.Module, limit: int) -> Samples:
+    """Read the same samples as any other rank does, and try the model on them.
+
+    Args:
+        job: The job, with its files.
+        module: Its model.
+        limit: About how many samples to read of the training data, and of the validation data; 0 for all.
+
+    Raises:
+        OptionsError, DataError: If the data cannot be read, or do not fit the model.
+    """
+    alone = replace(job, topology=Topology.of(2, 1, 1), data_split=None)
+
+    async def plan(transport: Transport) -> tuple[Job, TrainingDataPlan, ValidationDataPlan | None]:
+        weighted = await resolve_weights(transport, alone)
+        train = await plan_training_data(transport, weighted)
+        return weighted, train, await plan_validation_data(transport, weighted, train.held_out, train.sample)
+
+    with isolated_rng(job.seed):
+        planned = VirtualWorld(2).run(plan)
+        assert planned is not None
+        job, train_plan, val_plan = planned
+        dtype = parameter_dtype(module)
+        train = _read_batches(train_plan.accuracy_batches.make_loader(dtype), train_plan.samples, limit)
+        validation = _read_batches(val_plan.make_loader(dtype), val_plan.samples, limit) if val_plan else []
+        sample = train_plan.sample or ProbeBatch(train[0].x, train[0].y, batch=train[0])
+        with torch.enable_grad():
+            job = adapt_step(job, module, sample, dtype)
+        probe = sample.to_batch(dtype)
+        with preserve_state(module):
+            check_fit(module, probe.x, probe.y, job.loss, job.metrics)
+    return Samples(job, train, validation)
+
+
+def _read_batches(loader: BatchLoader, samples: int | None, limit: int) -> list[Batch]:
+    """Batches with about `limit` of the `samples`: evenly spaced, since data may be sorted, or a generator's first."""
+    first = loader.read(0, 0)
+    if first is None:
+        raise DataError("there is no sample to compute the loss on: give data that have some")
+    wanted = math.ceil(limit / first.samples) if limit else None
+    total = 0 if samples is None or isinstance(loader, GeneratorLoader) else math.ceil(samples / first.samples)
+    stride = max(1.0, total / wanted) if wanted else 1.0
+    later = (loader.read(0, int(number * stride)) for number in islice(count(), 1, wanted))
+    return [first, *filter(None, takewhile(lambda batch: batch is not None, later))]
