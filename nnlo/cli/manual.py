@@ -20,7 +20,7 @@ from typing import Any
 from nnlo.cli.command import Command, default_of, format_default
 
 #: The modules of commands that are not drivers.
-_COMMANDS = {"doctor": "nnlo.doctor.command"}
+_COMMANDS = {"doctor": "nnlo.doctor.command", "landscape": "nnlo.cli.landscape"}
 _MARKED = re.compile(r"(<!-- options (\w+)(?: (\w+))? -->\n).*?(<!-- /options -->)", re.DOTALL)
 
 

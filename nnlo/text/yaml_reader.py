@@ -212,6 +212,7 @@ def convert_option(name: str, value: Any, hint: Any, several: bool = False) -> A
         OptionsError: If a text does not spell a value of that type, or a path has an unset variable.
     """
     kind, optional = unwrap_optional(hint)
+    several = several and kind is not tuple  # whose words stay apart, and in their order
     if several and isinstance(value, list) and len(value) == 1:
         value = value[0]  # which may be "none"
     if is_null(value) and (optional or kind is not Path or value != "~"):

@@ -21,7 +21,7 @@ LAYERS = (
     ("training",),
     ("roles", "callbacks"),
     ("manager",),
-    ("optimize", "experiments", "prediction"),
+    ("optimize", "experiments", "prediction", "landscape"),
     ("cli", "doctor"),
     ("api", "main", "__main__", "drivers", "models"),
 )
