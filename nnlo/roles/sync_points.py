@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from nnlo.training.job import Job
+
 #: A user's generator is taken to be endless when it has yielded this many times the expected samples.
 _RUNAWAY_FACTOR = 2
 #: More than any counter, which has 64 bits.
@@ -81,3 +83,49 @@ class SyncPointSchedule:
     def load_state_dict(self, state: dict[str, int]) -> None:
         self.epochs_closed = state["epochs_closed"]
         self._batches_at_last = state["batches"]
+
+
+class SnapshotSchedule(SyncPointSchedule):
+    """Has further sync points, which divide each epoch into the job's `snapshots_per_epoch` parts."""
+
+    def __init__(self, epoch_samples: int, job: Job) -> None:
+        super().__init__(epoch_samples, job.epochs, job.validate_every, job.rounds is not None)
+        self._parts = job.snapshots_per_epoch
+        self._samples_at_last = 0
+
+    def _part(self, samples: int) -> int:
+        return samples * self._parts // self._epoch_samples
+
+    def due_snapshot(self, samples: int) -> float | None:
+        """The epoch of the snapshot that is due, with a fraction; None if none is."""
+        return self._part(samples) / self._parts if self._part(samples) > self._part(self._samples_at_last) else None
+
+    def is_validation_due(self, samples: int, batches: int, finished: bool) -> bool:
+        """Whether a sync point would be due without snapshots too."""
+        return super().is_due(samples, batches, finished)
+
+    def is_due(self, samples: int, batches: int, finished: bool) -> bool:
+        return super().is_due(samples, batches, finished) or (not finished and self.due_snapshot(samples) is not None)
+
+    def next_due(self) -> tuple[int, int]:
+        samples, batches = super().next_due()
+        next_snapshot = -(-(self._part(self._samples_at_last) + 1) * self._epoch_samples // self._parts)
+        return min(samples, next_snapshot), batches
+
+    def advance(self, samples: int, batches: int, finished: bool) -> bool:
+        self._samples_at_last = samples
+        return super().advance(samples, batches, finished)
+
+    def state_dict(self) -> dict[str, int]:
+        return {**super().state_dict(), "samples": self._samples_at_last}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        super().load_state_dict(state)
+        self._samples_at_last = state.get("samples", self.epochs_closed * self._epoch_samples)
+
+
+def schedule_sync_points(job: Job, epoch_samples: int) -> SyncPointSchedule:
+    """The sync points of a job."""
+    if job.snapshots_per_epoch:
+        return SnapshotSchedule(epoch_samples, job)
+    return SyncPointSchedule(epoch_samples, job.epochs, job.validate_every, job.rounds is not None)

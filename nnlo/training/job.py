@@ -31,6 +31,7 @@ from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.run_config import RunConfig
 from nnlo.training.replay import ReplayArguments
 from nnlo.training.seeds import SeedPurpose, derive_seed
+from nnlo.training.snapshots import SnapshotKeeper
 
 #: The default size of the shuffle buffer, in bytes of samples.
 BUFFER_BYTES = 32 << 20
@@ -87,6 +88,7 @@ class Job:
     ema: float | None = None
     rounds_in_epochs: float | None = None
     has_default_metrics: bool = False
+    snapshots_per_epoch: int = 0
     built_modules: WeakSet[nn.Module] = field(default_factory=WeakSet, repr=False, compare=False)
 
     @classmethod
@@ -132,6 +134,7 @@ class Job:
             ),
             scheduler_interval=config.scheduler_interval,
             ema=config.ema,
+            snapshots_per_epoch=sum(each.per_epoch for each in config.callbacks if isinstance(each, SnapshotKeeper)),
         )
 
     @contextmanager

@@ -23,7 +23,7 @@ from nnlo.model.metrics import DatasetMetric
 from nnlo.model.state import preserve_state
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.controller import TrainingController
-from nnlo.roles.sync_points import SyncPointSchedule
+from nnlo.roles.sync_points import SnapshotSchedule, schedule_sync_points
 from nnlo.runtime.rng import has_random_draws, isolated_rng
 from nnlo.tensors.flat import Arena, FlatModel, Layout
 from nnlo.training.callbacks import CallbackList
@@ -32,6 +32,7 @@ from nnlo.training.history import History
 from nnlo.training.job import Job
 from nnlo.training.recorder import EpochRecorder
 from nnlo.training.seeds import SeedPurpose, derive_seed
+from nnlo.training.snapshots import SnapshotKeeper
 
 #: Computes the loss and metrics of a module on the validation data.
 Evaluate: TypeAlias = Callable[[nn.Module], "dict[str, float]"]
@@ -244,7 +245,7 @@ class ValidationScheduler:
         self._history = history
         self._evaluates_training_set = job.model_accuracy
         self.epoch_samples = context.train_data.samples
-        self.sync_points = SyncPointSchedule(self.epoch_samples, job.epochs, job.validate_every, job.rounds is not None)
+        self.sync_points = schedule_sync_points(job, self.epoch_samples)
         self.snapshot = Snapshot(context.module, context.layout)
         dtype = context.layout.input_dtype
         val_loader = context.val_data.make_loader(dtype) if context.val_data else None
@@ -286,6 +287,8 @@ class ValidationScheduler:
             await self._wait_unless_preempted(self._pending.task, is_preempted)
             if self.is_running:
                 return False
+        if isinstance(self.sync_points, SnapshotSchedule) and not await self._keep_snapshot(self.sync_points, progress):
+            return False
         while finished and self.sync_points.has_skipped_epoch(progress.samples_done):
             await self._advance(progress, False)
         await self._advance(progress, finished)
@@ -293,6 +296,21 @@ class ValidationScheduler:
         if self._controller.awaits_validation and self._pending and not finished:
             await self._wait_unless_preempted(self._pending.task, is_preempted if self._pending.entry else None)
         return stop
+
+    async def _keep_snapshot(self, schedule: SnapshotSchedule, progress: TrainingProgress) -> bool:
+        """Keep the weights if a snapshot is due or training ends; returns False if that is all of this sync point."""
+        await self.wait()
+        position = (progress.samples_done, progress.batches_done, progress.finished)
+        validates = schedule.is_validation_due(*position)
+        is_last = progress.finished or (validates and self._stop_request.stop_training)
+        epoch = progress.samples_done / self.epoch_samples if is_last else schedule.due_snapshot(progress.samples_done)
+        for keeper in self._callbacks.callbacks:
+            if epoch is not None and isinstance(keeper, SnapshotKeeper):
+                self.snapshot.copy_from(progress.arena)
+                keeper.keep(epoch)
+        if not validates:
+            schedule.advance(*position)
+        return validates
 
     async def _wait_unless_preempted(self, task: Task[Any], is_preempted: Callable[[], bool] | None) -> None:
         began = self._transport.trace.now()

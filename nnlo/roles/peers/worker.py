@@ -31,7 +31,7 @@ from nnlo.roles.peers.reducers import Reducer, wait_for
 from nnlo.roles.peers.reporting import StatsReporter, broadcast_decision
 from nnlo.roles.peers.state import MODEL_PARTS, LocalModel, RoundState
 from nnlo.roles.peers.stats import NO_SNAPSHOT, REQUESTED, SIGNALLED, RoundStats, StatsAllGather
-from nnlo.roles.sync_points import SyncPointSchedule
+from nnlo.roles.sync_points import schedule_sync_points
 from nnlo.tensors.flat import Arena
 from nnlo.training.checkpoint.serialize import deserialize, load_algorithm_state, serialize
 from nnlo.training.job import Job
@@ -63,7 +63,7 @@ class PeerWorker(ABC):
         self._epoch_samples = context.train_data.samples
         self.model = LocalModel(transport, job, context, self._init_context())
         self._engine = self.model.engine
-        sync_points = SyncPointSchedule(self._epoch_samples, job.epochs, job.validate_every, job.rounds is not None)
+        sync_points = schedule_sync_points(job, self._epoch_samples)
         self.progress = RoundState(sync_points)
         self._partition = StaticPartition(context.train_data.epoch_batches, workers.rank, workers.size)
         self._set_group(workers)
