@@ -6,19 +6,23 @@ from typing import Any
 
 from torch import nn
 
-from nnlo.models._checks import whole
+from nnlo.models._checks import share, whole
 
 
-def get_model(hidden: int = 64, layers: int = 1, inputs: int = 784, classes: int = 10) -> nn.Module:
+def get_model(
+    hidden: int = 64, layers: int = 1, inputs: int = 784, classes: int = 10, dropout: float = 0.0
+) -> nn.Module:
     """Samples of `inputs` numbers, in any shape (N, ...), to logits (N, classes).
 
-    There are `layers` hidden layers of `hidden` units; without any, this is softmax regression.
+    There are `layers` hidden layers of `hidden` units; without any, this is softmax regression. Each is
+    followed by `dropout`, 0 to 1.
     """
     units = whole("mlp", "hidden", hidden, 1)
     width = whole("mlp", "inputs", inputs, 1)
+    rate = share("mlp", "dropout", dropout)
     modules: list[nn.Module] = [nn.Flatten()]
     for _ in range(whole("mlp", "layers", layers, 0)):
-        modules += [nn.Linear(width, units), nn.ReLU()]
+        modules += [nn.Linear(width, units), nn.Sequential(nn.ReLU(), nn.Dropout(rate)) if rate else nn.ReLU()]
         width = units
     return nn.Sequential(*modules, nn.Linear(width, whole("mlp", "classes", classes, 1)))
 
