@@ -28,11 +28,11 @@ from nnlo.training.config.core import OptimizerArguments, modes_with_option
 
 EXCLUDED_OPTIONS = (
     "output", "trial_name", "overwrite", "checkpoint", "restore", "record", "replay", "config", "evaluate", "csv",
-    "jsonl", "save_best", "dry_run", "check_data", "predict",
+    "jsonl", "save_best", "dry_run", "check_data", "predict", "snapshots_per_epoch",
 )  # fmt: skip
 """Options of training that an experiment's runs cannot have, since their results go to the experiment's own folder."""
 
-EXPERIMENT_OPTIONS = {"costs"}.union(field.name for field in fields_of(ExperimentOptions))
+EXPERIMENT_OPTIONS = {"costs", "landscape"}.union(field.name for field in fields_of(ExperimentOptions))
 OPTIMIZER_OPTIONS = ("optimizer", "lr", "momentum")
 
 

@@ -12,6 +12,7 @@ from typing import Any
 from nnlo.comm.costs import Costs
 from nnlo.errors import OptionsError
 from nnlo.experiments.baselines import create_baselines
+from nnlo.experiments.minima import MinimaOptions, parse_landscape
 from nnlo.experiments.runs import Run, RunFactory, check_names, check_setting, normalized_entries, parse_runs
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.options import Options, fields_of, hints_of, option, to_plain_value
@@ -66,6 +67,7 @@ class Experiment:
         costs: The costs on the virtual clock.
         baselines: The runs that `solo` adds.
         solo_options: The options that `solo` sets for them.
+        landscape: What to measure of the minimum of each run; None for nothing.
     """
 
     options: ExperimentOptions
@@ -73,6 +75,7 @@ class Experiment:
     costs: Costs = field(default_factory=Costs)
     baselines: tuple[Run, ...] = ()
     solo_options: Mapping[str, Any] = field(default_factory=dict)
+    landscape: MinimaOptions | None = None
 
     @property
     def all_runs(self) -> tuple[Run, ...]:
@@ -96,7 +99,8 @@ class Experiment:
         solo_options = _parse_solo_options(document, others.get("solo", {}), factory)
         baselines = create_baselines(document, runs, solo_options, factory) if options.solo else ()
         check_names(document, runs, baselines)
-        return cls(options, runs, _parse_costs(document, others.get("costs", {})), baselines, solo_options)
+        landscape = parse_landscape(document, others.get("landscape", False))
+        return cls(options, runs, _parse_costs(document, others.get("costs", {})), baselines, solo_options, landscape)
 
     def with_options(self, **options: Any) -> Experiment:
         """A copy with some of the experiment's own options replaced."""
@@ -113,6 +117,7 @@ class Experiment:
         own = {name: value for name, value in self.options.recorded().items() if name not in ("folder", "verbose")}
         own["solo"] = to_plain_value(self.solo_options) or own["solo"]
         own["costs"] = {name: getattr(self.costs, name) for name in COSTS}
+        own["landscape"] = self.landscape and self.landscape.recorded()
         return {
             "experiment": {name: value for name, value in own.items() if value is not None},
             "runs": [run.recorded() for run in self.runs],
@@ -122,7 +127,7 @@ class Experiment:
 def _split_settings(
     document: YamlDocument, settings: Mapping[str, Any], factory: RunFactory
 ) -> tuple[dict[str, Any], dict[str, Any], dict[str, Any]]:
-    """Divide settings into the experiment's own options, those common to all runs, and the mappings solo and costs."""
+    """Divide settings into the experiment's own options, those common to all runs, and its own mappings."""
     names = [option_field.name for option_field in fields_of(ExperimentOptions)]
     own: dict[str, Any] = {}
     common: dict[str, Any] = {}
@@ -133,7 +138,7 @@ def _split_settings(
             others[name] = value
         elif name in names:
             own[name] = value
-        elif name == "costs":
+        elif name in ("costs", "landscape"):
             others[name] = value
         else:
             common[name] = check_setting(document, factory, name, value, place)

@@ -23,6 +23,7 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.experiments.batches import UpdateLog
 from nnlo.experiments.experiment import Experiment
 from nnlo.experiments.file_names import file_stems, truncate
+from nnlo.experiments.minima import draw_minima
 from nnlo.experiments.plots.figures import draw_all, draw_graph
 from nnlo.experiments.results import RunResult, read_result
 from nnlo.experiments.runs import Run
@@ -155,7 +156,7 @@ class ExperimentFiles:
         self._write("summary.csv", format_csv(results, options.show))
         separate = options.figures == "separate"
         plots = draw_all(self.path / "figures", self.title, results, separate, options.show)
-        return [self.path / "summary.csv", *plots]
+        return [self.path / "summary.csv", *plots, *draw_minima(self.path / "figures", self.title, results)]
 
 
 class NullExperimentFiles(ExperimentFiles):

@@ -162,6 +162,10 @@ class ExperimentPlanner:
         sub_comm = comm.Split(int(comm.rank >= ranks), comm.rank)
         return sub_comm if comm.rank < ranks else None
 
+    def build_reader(self, run: Run, comm: Any, batch: int) -> MPIManager:
+        """Build a manager for the run's own training and validation data, in batches of that size."""
+        return self._factory.build_manager({**run.options, "batch": batch}, comm, output=None, report=False)
+
     def build_manager(self, run: Run, comm: Any) -> MPIManager:
         """Build the manager of the run on `comm`, with its delays and the experiment's validation settings."""
         options = self.experiment.options

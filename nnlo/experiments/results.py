@@ -24,6 +24,7 @@ AXES = {"epoch": "epochs", "updates": "rounds", "seconds": "seconds", "bytes": "
 """The quantities of horizontal axes: {name in a point: name of the axis}."""
 NODE_COUNTERS = ("forward_passes", "own_epochs")
 """What is recorded of the nodes of a graph besides metrics; shown only on request."""
+_OPTIONAL_FIELDS = ("metric_modes", "landscape")
 GRAPH_METRICS = ("consensus", "consensus_max", "consensus_unit", *NODE_COUNTERS)
 
 
@@ -49,6 +50,7 @@ class RunResult:
         epochs: The epochs of the history, without the entries of single ranks.
         virtual: Whether the run was on the virtual clock.
         metric_modes: "min", "max" or None for the user's metrics whose names do not tell; not in the file if empty.
+        landscape: The shape of its minimum, as in landscape.json; not in the file if empty.
     """
 
     name: str
@@ -60,6 +62,7 @@ class RunResult:
     epochs: Sequence[Point]
     virtual: bool = False
     metric_modes: Mapping[str, str | None] = field(default_factory=dict)
+    landscape: Mapping[str, Any] = field(default_factory=dict)
 
     @property
     def is_complete(self) -> bool:
@@ -94,7 +97,7 @@ class RunResult:
         return float(max(values) if mode == "max" else min(values))
 
     def write(self, path: Path) -> None:
-        fields = {name: value for name, value in vars(self).items() if value or name != "metric_modes"}
+        fields = {name: value for name, value in vars(self).items() if value or name not in _OPTIONAL_FIELDS}
         with atomic_write(path) as scratch:
             scratch.write_text(json.dumps(_to_strict_json(fields), indent=1) + "\n", encoding="utf-8")
 

@@ -14,6 +14,7 @@ from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.experiments.batches import UpdateLog
 from nnlo.experiments.files import ExperimentFiles, NullExperimentFiles
+from nnlo.experiments.minima import MinimumProbe
 from nnlo.experiments.planner import ExperimentPlanner
 from nnlo.experiments.pool import RunOutput, RunPool, take_runs
 from nnlo.experiments.results import RunResult, failure_result, metric_value, result_from_history
@@ -111,11 +112,16 @@ def train_run(planner: ExperimentPlanner, run: Run) -> RunOutput | None:
     update_log = UpdateLog() if planner.experiment.options.keep_batches else None
     manager.callbacks += [update_log] if update_log else []
     virtual = isinstance(world, VirtualWorld)
+    landscape = planner.experiment.landscape
+    probe = landscape and MinimumProbe(manager, landscape)
     try:
         history = manager.train()
     except (OptionsError, DataError, TrainingError) as error:
         return (failure_result(run, error, virtual), None) if virtual or world.rank == 0 else None
-    return None if history is None else (result_from_history(run, history, virtual), update_log)
+    result = None if history is None else result_from_history(run, history, virtual)
+    if probe and landscape:
+        result = probe.add_to(result, run, planner.build_reader(run, world, landscape.batch))
+    return None if result is None else (result, update_log)
 
 
 def _format_result(result: RunResult, show: tuple[str, ...]) -> str:

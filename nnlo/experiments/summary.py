@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from nnlo.experiments.results import RunResult, epoch_bytes, epoch_updates, metric_value, node_ranges
+from nnlo.landscape.comparison import columns_of
 from nnlo.training.io.csv_rows import csv_row
 
 FIXED_COLUMNS = ("run", "outcome", "workers", "epochs", "updates", "seconds", "bytes")
@@ -31,7 +32,15 @@ def _build_table(results: Sequence[RunResult], show: Sequence[str] = ()) -> tupl
                 result.best(name),
                 *(_node_cells(result, name) if name in node_metrics else []),
             ]
+    for name in _landscape_columns(results):
+        header.append(name)
+        for row, result in zip(body, results, strict=True):
+            row.append(columns_of(result.landscape).get(name))
     return header, body
+
+
+def _landscape_columns(results: Sequence[RunResult]) -> list[str]:
+    return list(dict.fromkeys(name for result in results for name in columns_of(result.landscape)))
 
 
 def _node_cells(result: RunResult, metric: str) -> list[Any]:
@@ -63,6 +72,7 @@ def format_table(results: Sequence[RunResult], show: Sequence[str] = ()) -> str:
     """The table in aligned columns, with only the last value of each metric, to fit a terminal."""
     header, body = _build_table(results, show)
     shown = {*FIXED_COLUMNS, *(name for result in results for name in result.metrics(show))} - {"workers"}
+    shown |= set(_landscape_columns(results)) - {"trace_error"}
     columns = [index for index, name in enumerate(header) if name in shown]
     cells = [[header[index] for index in columns], *([_format_cell(row[index]) for index in columns] for row in body)]
     widths = [max(len(row[column]) for row in cells) for column in range(len(columns))]
