@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from typing import TypeAlias
 
@@ -15,6 +16,8 @@ Point: TypeAlias = Mapping[str, Tensor]
 
 #: How the names of BatchNorm's variances end, in torch and in Keras.
 _VARIANCES = ("running_var", "moving_variance")
+#: The name of a Keras kernel in a torch module, such as "0_kernel"; its filters are on the last axis.
+_KERAS_KERNEL = re.compile(r"\d+_\w*kernel")
 _TRANSPOSED = (nn.ConvTranspose1d, nn.ConvTranspose2d, nn.ConvTranspose3d)
 
 
@@ -71,7 +74,6 @@ def filter_direction(module: nn.Module, point: Point, names: Sequence[str], gene
 def _filter_axis(module: nn.Module, name: str, dimensions: int) -> int:
     """The axis of a parameter that counts its layer's outputs."""
     owner, leaf = find_owner(module, name)
-    if isinstance(owner, nn.ParameterDict) and "/" in leaf and leaf.endswith("kernel"):  # Keras' "dense/kernel"
-        layer = module.get_submodule(".".join(name.split(".")[:-2]))
-        return dimensions - (2 if type(layer).__name__.endswith("Transpose") else 1)
+    if _KERAS_KERNEL.fullmatch(leaf):
+        return dimensions - 1
     return 1 if isinstance(owner, _TRANSPOSED) and owner.groups == 1 else 0
