@@ -48,6 +48,7 @@ nav:
       - Choose a mode: howto/modes.md
       - Train on a graph: howto/gossip.md
       - Compare trainings: howto/experiments.md
+      - The shape of a minimum: howto/landscape.md
       - Search hyperparameters: howto/search.md
       - Learning rates and stopping: howto/rates.md
       - Watch a run: howto/watching.md
