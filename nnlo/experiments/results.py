@@ -26,6 +26,7 @@ ALL_AXES = {**AXES, "evaluations": "evaluations"}
 """The same with the evaluations of a closure, which only the points of runs with one have."""
 NODE_COUNTERS = ("forward_passes", "own_epochs")
 """What is recorded of the nodes of a graph besides metrics; shown only on request."""
+_OPTIONAL_FIELDS = ("metric_modes", "landscape")
 GRAPH_METRICS = ("consensus", "consensus_max", "consensus_unit", *NODE_COUNTERS)
 
 
@@ -51,6 +52,7 @@ class RunResult:
         epochs: The epochs of the history, without the entries of single ranks.
         virtual: Whether the run was on the virtual clock.
         metric_modes: "min", "max" or None for the user's metrics whose names do not tell; not in the file if empty.
+        landscape: The shape of its minimum, as in landscape.json; not in the file if empty.
     """
 
     name: str
@@ -62,6 +64,7 @@ class RunResult:
     epochs: Sequence[Point]
     virtual: bool = False
     metric_modes: Mapping[str, str | None] = field(default_factory=dict)
+    landscape: Mapping[str, Any] = field(default_factory=dict)
 
     @property
     def is_complete(self) -> bool:
@@ -96,7 +99,7 @@ class RunResult:
         return float(max(values) if mode == "max" else min(values))
 
     def write(self, path: Path) -> None:
-        fields = {name: value for name, value in vars(self).items() if value or name != "metric_modes"}
+        fields = {name: value for name, value in vars(self).items() if value or name not in _OPTIONAL_FIELDS}
         with atomic_write(path) as scratch:
             scratch.write_text(json.dumps(_to_strict_json(fields), indent=1) + "\n", encoding="utf-8")
 

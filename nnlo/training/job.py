@@ -35,6 +35,7 @@ from nnlo.training.config.run_config import RunConfig
 from nnlo.training.replay import ReplayArguments
 from nnlo.training.scale import AutoScale, Scale
 from nnlo.training.seeds import SeedPurpose, derive_seed
+from nnlo.training.snapshots import SnapshotKeeper
 
 #: The default size of the shuffle buffer, in bytes of samples.
 BUFFER_BYTES = 32 << 20
@@ -95,6 +96,7 @@ class Job:
     has_default_metrics: bool = False
     auto_scale: AutoScale | None = None
     scale: Scale | None = None
+    snapshots_per_epoch: int = 0
     built_modules: WeakSet[nn.Module] = field(default_factory=WeakSet, repr=False, compare=False)
 
     @classmethod
@@ -141,6 +143,7 @@ class Job:
             scheduler_interval=config.scheduler_interval,
             ema=config.ema,
             auto_scale=algo.auto_scale(bool(config.scheduler or builder.get_scheduler), config.has_warmup),
+            snapshots_per_epoch=sum(each.per_epoch for each in config.callbacks if isinstance(each, SnapshotKeeper)),
         )
 
     def scaled(self, earlier: Mapping[str, Any] | None) -> Job:
