@@ -89,8 +89,7 @@ def _describe_compiled_loss(job: Job, model: Any) -> Loss:
         raise OptionsError("the compiled loss is no mean, and gradients are averaged: drop its reduction")
     if isinstance(getattr(model, "loss", None), dict) and (names := name_outputs(model, None)):
         losses = [model.loss.get(names[0], losses[0])]
-    first = losses[0] if losses else ""
-    name = first if isinstance(first, str) else getattr(first, "name", None) or getattr(first, "__name__", "")
+    name = _name_of(losses[0]) if losses else ""
     known = [key for key in _LINKS if key.replace("_", "") == name.replace("_", "").replace("focal", "").lower()]
     return LOSSES[known[0] if known else name if name in LOSSES else "mse"]
 
@@ -127,8 +126,12 @@ def _list_compiled_metrics(model: Any) -> list[str]:
     compiled = getattr(model, "_compile_metrics", None)
     given = [compiled._user_metrics, compiled._user_weighted_metrics] if compiled else []
     metrics = [metric for metric in import_keras().tree.flatten(given) if metric is not None]
-    names = [m if isinstance(m, str) else getattr(m, "name", None) or getattr(m, "__name__", "") for m in metrics]
-    return [_METRIC_NAMES.get(name, name) for name in dict.fromkeys(map(str.lower, names))]
+    return [_METRIC_NAMES.get(name, name) for name in dict.fromkeys(_name_of(metric).lower() for metric in metrics)]
+
+
+def _name_of(given: Any) -> str:
+    """The name of a loss or a metric that was given by name, as an object or as a function."""
+    return str(given if isinstance(given, str) else getattr(given, "name", None) or getattr(given, "__name__", ""))
 
 
 def _is_built_in(metric: Metric) -> bool:
