@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import NoReturn
 
 import nnlo.runtime.fast_import  # noqa: F401  (before anything imports torch)
-from nnlo.cli.command import run
-from nnlo.cli.resolve import command
+from nnlo.cli import resolve
+from nnlo.cli.command import Command, run
 from nnlo.drivers.TrainingDriver import train
 
 PROG = "MPIGDriver"
@@ -17,8 +17,12 @@ DESCRIPTION = (
 )
 
 
+def command() -> Command:
+    return resolve.command(PROG, DESCRIPTION)
+
+
 def main(argv: Sequence[str] | None = None) -> NoReturn:
-    run(PROG, lambda: train(argv, command(PROG, DESCRIPTION), model="gan3d"))
+    run(PROG, lambda: train(argv, command(), model="gan3d"))
 
 
 if __name__ == "__main__":
