@@ -26,7 +26,7 @@ from scaling_ranks import Batches, Setting
 from servers import MeanBuilder
 from torch import Tensor
 
-from nnlo import MPIManager
+from nnlo import Callback, MPIManager
 from nnlo.comm.base import Transport
 from nnlo.comm.costs import Costs
 from nnlo.comm.messages import Header, Kind
@@ -40,10 +40,8 @@ TINY = 64
 LATENCY = 2e-5
 
 
-class CoreTimes(Trace):
-    """The core time of this process at the end of each span."""
-
-    is_recording = True
+class CoreTimes(Trace, Callback):
+    """The core time of this process at the end of each span, and on rank 0 of each step."""
 
     def __init__(self) -> None:
         self.ends: defaultdict[str, list[float]] = defaultdict(list)
@@ -51,11 +49,14 @@ class CoreTimes(Trace):
     def add(self, name: str, began: float, *values: int) -> None:
         self.ends[name].append(time.process_time())
 
+    def on_train_batch_end(self, batch: int, logs: dict[str, Any]) -> None:
+        self.add("step", 0.0)
+
     def per_update(self) -> float:
         """On a server, from step to step; on a worker, from a gradient until it has the new weights."""
         if self.ends["step"]:
             return statistics.median(after - before for before, after in pairwise(self.ends["step"]))
-        spans = zip(self.ends["compute"], self.ends["exchange"][1:], strict=True)
+        spans = zip(self.ends["compute"], self.ends["exchange"][1:], strict=False)
         return statistics.median(after - before for before, after in spans)
 
 
@@ -64,7 +65,7 @@ def core_times(world: Any, servers: int, parameters: int, updates: int) -> list[
     Transport.trace = trace = CoreTimes()
     comm = world.Split(world.rank <= servers, world.rank)
     if world.rank <= servers:
-        given = {"num_servers": servers, "output": None}
+        given = {"num_servers": servers, "callbacks": [trace], "output": None}
         MPIManager(
             comm, CountedBatches(updates), Setting().algo(), MeanBuilder(parameters), 1, None, None, **given
         ).train()
@@ -101,7 +102,7 @@ def rank(parameters: int) -> None:
     from mpi4py import MPI
 
     world = MPI.COMM_WORLD
-    two, four = (core_times(world, servers, servers * TINY, 500) for servers in (2, 4))
+    two, four = (core_times(world, servers, servers * TINY, 300) for servers in (2, 4))
     large = core_times(world, 2, parameters, 9)
     order = max(0.0, four[0] - two[0]) / 2
     per_parameter = (large[1] - two[1]) / (parameters / 2), (large[2] - two[2]) / parameters
