@@ -148,7 +148,7 @@ class Objective:
         loss = self._loss
         result = loss.step(self.module, *self._copy(batch))
         if result.loss is None and isinstance(loss, WeightedLoss) and loss.weighs_batches:
-            value, sums = loss.measure(result.output, result.labels, ())
+            value, sums = loss.measure_result(result, ())
             return value, float(sums[weight_index(loss.sum_names(("loss",)))])
         return loss.of(result), batch.samples if result.weight is None else result.weight
 
