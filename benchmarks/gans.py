@@ -3,7 +3,7 @@
     python benchmarks/gans.py --out gans
 
 Targets: `gan` finds 5 modes or more with a distance below 0.4 in 4 of 5 seeds, and `gan3d` cuts the error of the
-untrained generator to a third. The exit code is 1 if one is missed. It takes about three minutes on two cores.
+untrained generator to a third. The exit code is 1 if one is missed. It takes about four minutes on two cores.
 """
 
 from __future__ import annotations
