@@ -92,7 +92,7 @@ Place = InitContext
 
 @dataclass(frozen=True, kw_only=True)
 class SyncEveryOptions(Options):
-    """Exchanges (every mode except dsgt and dinno)."""
+    """Exchanges (every mode except dinno, dsgt, next and prox-pda)."""
 
     sync_every: int = option(1, help="batches per exchange", metavar="TAU", at_least=1)
 
@@ -225,12 +225,16 @@ class ServerAlgorithm(Algorithm):
     #: Every worker takes part in every step, even without a batch, since each keeps a copy of the centre's state.
     lockstep = False
     #: Workers may take the centre's steps themselves, in memory that all ranks share. Each of them then calls
-    #: `init_master`, whose state must hold nothing that changes except for the optimizer.
+    #: `init_master`, whose state must hold nothing that changes except for the optimizer and the `accumulators`.
     workers_may_step = False
     #: Workers that step themselves call `meet` instead of `send`, `receive`, `merge` and `step`.
     meets = False
     #: The number of updates that a synchronous step does not wait for.
     backup_workers = 0
+    #: The number of updates that `step` adds up before it changes the centre weights. Versions count each of them.
+    aggregate = 1
+    #: Entries of the master's state that count elements until `report`; those of several servers are added up.
+    tallies: frozenset[str] = frozenset()
 
     @property
     def follows(self) -> bool:
@@ -248,6 +252,13 @@ class ServerAlgorithm(Algorithm):
         None if replies are the centre weights, uncompressed.
         """
         return None
+
+    def slicing_conflict(self, clips_norm: bool) -> str | None:
+        """The flag that keeps several servers from each stepping a slice of the weights; None if they can.
+
+        They can if `merge` and `step` treat each element by itself. `clips_norm`: whether --clip-norm is given.
+        """
+        return "this --mode, which needs all weights on one server"
 
     def shared_wire(self, layout: Layout) -> IntegerLevels | None:
         """How updates lie in memory that all ranks share; None if they are vectors of the weights' type."""
@@ -268,6 +279,13 @@ class ServerAlgorithm(Algorithm):
     @abstractmethod
     def init_master(self, w: Tensor, place: InitContext) -> State:
         """The initial state of the master."""
+
+    def accumulators(self, w: Tensor) -> dict[str, Tensor]:
+        """New entries of the master's state, by name, in which `step` adds up updates."""
+        return {}
+
+    def flush(self, w: Tensor, state: State) -> None:
+        """Apply to `w`, in place, the updates that `step` has added up and not applied yet."""
 
     def accepts(self, lineage: UpdateInfo, state: State) -> bool:
         """Whether an update may be applied; if not, its sender starts again from the centre weights."""
@@ -342,7 +360,8 @@ class Mode:
     `defaults`: values of options that suit the mode and override those of the model; its optimizer settings apply only
     if no other optimizer is chosen. `instead`: for a mode without `--optimizer`, what to use in place of each of its
     options. `clips`: whether the optimizer is given gradients, which can be clipped.
-    `votes`: whether it is given votes, for which the rate of other modes is too high.
+    `votes`: whether it is given votes, for which the rate of other modes is too high. `scale`: its rule in
+    `nnlo.algos.scaling`; None if nothing changes with the number of workers.
     `warnings`: for options that are easily mistaken in this mode, what a user who gives one is told.
     """
 
@@ -353,4 +372,5 @@ class Mode:
     instead: Mapping[str, str] = field(default_factory=dict)
     clips: bool = True
     votes: bool = False
+    scale: Callable[[Any, Any], Any] | None = None
     warnings: Mapping[str, str] = field(default_factory=dict)

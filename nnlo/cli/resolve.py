@@ -19,6 +19,7 @@ from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager
 from nnlo.model import ModelPytorch, ModelSource, load_model
+from nnlo.model.keras.backend import is_keras
 from nnlo.model.manual.trial import takes_optimizers
 from nnlo.optim.spec import MODEL_OPTIMIZER, SETTING_ALIASES
 from nnlo.options import Options, build_options, flag_of
@@ -52,7 +53,7 @@ from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
 from nnlo.version import __version__
 
 PROG = "TrainingDriver"
-DESCRIPTION = "Train a PyTorch model on several ranks: mpirun -np 3 TrainingDriver --model mnist"
+DESCRIPTION = "Train a PyTorch or Keras model on several ranks: mpirun -np 3 TrainingDriver --model mnist"
 NOTES = "A model or a ready-made data set can have defaults of its own, which take precedence over those shown here."
 #: NNLO's form of the command line.
 BY_POSITION = {"model": "MODEL", "train_data": "TRAIN.list", "val_data": "VAL.list"}
@@ -321,7 +322,7 @@ def build_manager(
     params = found | build_options(ModelArguments, *layers).model_params
     arguments["model_params"] = found | arguments["model_params"]
     callbacks = changes.pop("callbacks", ())
-    callbacks = [callbacks] if isinstance(callbacks, Callback) else callbacks
+    callbacks = [callbacks] if isinstance(callbacks, Callback) or is_keras(callbacks, "Callback") else callbacks
     keywords = {
         "callbacks": [*build_options(CallbackArguments, user_options).build(), *callbacks],
         "verbose": True,
@@ -345,7 +346,7 @@ def make_algo(
     optimizer = build_options(OptimizerArguments, *layers)
     objects = objects or {}
     has_optimizer = MODES[training.mode].needs_optimizer
-    return Algo(
+    algo = Algo(
         optimizer.optimizer if has_optimizer else None,
         mode=training.mode,
         loss=objects.get("loss", model.loss if any("loss" in layer for layer in layers) else None),
@@ -355,9 +356,12 @@ def make_algo(
         clip_norm=optimizer.clip_norm if has_optimizer else None,
         clip_value=optimizer.clip_value if has_optimizer else None,
         fused=optimizer.fused,
+        scale=build_options(ScheduleArguments, *layers).scale,
         mode_options=build_options(MODES[training.mode].options, *layers),
         **(optimizer_settings(optimizer) if has_optimizer else {}),
     )
+    algo.chosen = layers[0]
+    return algo
 
 
 def make_data(

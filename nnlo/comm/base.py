@@ -10,7 +10,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Generator, Iterable, Sequence
 from contextlib import AbstractContextManager
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Generic, NoReturn, TypeVar
 
 from torch import Tensor
@@ -119,15 +119,14 @@ class Task(Waitable, Generic[T]):
         """What the work returned; raises what it raised. To be called only once ready."""
 
 
-class Exchange(Waitable):
-    """The data that a rank receives from its neighbours; ready once all of it has arrived."""
-
-    @abstractmethod
-    def values(self) -> list[Tensor]:
-        """The data of each neighbour, uint8, in the order in which `Transport.neighbourhood` was given them.
-
-        Each may lie in memory of that rank, and is valid until this rank starts another collective of the group.
-        """
+def run_steps(steps: Generator[int, None, T]) -> T:
+    """Take all steps; returns what the generator returns."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            result: T = end.value
+            return result
 
 
 class Doorbell(Waitable):
@@ -143,18 +142,6 @@ class Doorbell(Waitable):
     @abstractmethod
     def ring(self, peers: Iterable[int]) -> None:
         """Have these ranks check whether their own bells are ready."""
-
-
-class Neighbourhood(ABC):
-    """The neighbours of a rank in a graph: those that it receives from, and those that it sends to."""
-
-    @abstractmethod
-    def exchange(self, local: Tensor) -> Exchange:
-        """Start sending `local`, uint8 of the same shape (nbytes,) on all ranks, and receiving that of the neighbours.
-
-        Every rank of the group must start the same exchanges in the same order. `local` must not be touched until the
-        exchange is ready.
-        """
 
 
 class Averaging(ABC):
@@ -188,6 +175,7 @@ class Transport(ABC):
             send no messages.
         is_fault_tolerant: Whether the others can go on after a rank is lost.
         spin: Whether this rank keeps its core while it waits.
+        is_one_process: Whether all ranks take turns in one process, on wall time.
     """
 
     id: int
@@ -197,6 +185,7 @@ class Transport(ABC):
     prefers_shared_store = False
     is_fault_tolerant = True
     spin = False
+    is_one_process = False
 
     @property
     def rank(self) -> int:
@@ -264,6 +253,10 @@ class Transport(ABC):
     def offload(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
         """Run `work` in the background, one task at a time per `name`. Gradients need the caller's own thread."""
 
+    def offload_steps(self, steps: Generator[int, None, T], name: str, samples: int = 0) -> Task[T]:
+        """Like `offload`, for work that its rank may change meanwhile; it yields the samples of each step."""
+        return self.offload(partial(run_steps, steps), name, samples)
+
     def run_exclusive(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
         """Like `offload`, but no other rank of this process runs meanwhile."""
         return self.offload(work, name, samples)
@@ -317,16 +310,6 @@ class Transport(ABC):
     @abstractmethod
     def broadcast(self, memory: Tensor, root: int) -> Waitable:
         """Replace `memory` with that of rank `root` of the group."""
-
-    @abstractmethod
-    def neighbourhood(self, sources: Sequence[int], destinations: Sequence[int], nbytes: int) -> Neighbourhood:
-        """Create a neighbourhood; every rank of the group calls this at the same time.
-
-        Args:
-            sources: The ranks that this one receives from, as positions in the group.
-            destinations: The ranks whose `sources` include this one.
-            nbytes: The size of each rank's data in an exchange.
-        """
 
     @abstractmethod
     async def split(self, color: int | None) -> Transport | None:

@@ -94,7 +94,7 @@ class ExperimentPlanner:
         """Build a manager of the run on a virtual world, and check that it can train."""
         assert run.workers is not None
         run.delay.check_workers(run.workers)
-        masters = run.masters_and_team_size[0] - 1
+        masters = run.rank_counts[0] - 1
         if masters > 0 and run.workers % masters:
             raise OptionsError(f"{run.workers} workers cannot be divided equally among {masters} masters: change one")
         manager = self.build_manager(run, VirtualWorld(run.ranks))
@@ -162,12 +162,16 @@ class ExperimentPlanner:
         sub_comm = comm.Split(int(comm.rank >= ranks), comm.rank)
         return sub_comm if comm.rank < ranks else None
 
+    def build_reader(self, run: Run, comm: Any, batch: int) -> MPIManager:
+        """Build a manager for the run's own training and validation data, in batches of that size."""
+        return self._factory.build_manager({**run.options, "batch": batch}, comm, output=None, report=False)
+
     def build_manager(self, run: Run, comm: Any) -> MPIManager:
         """Build the manager of the run on `comm`, with its delays and the experiment's validation settings."""
         options = self.experiment.options
         delay = None
         if type(run.delay) is not BatchDelay:
-            nodes = Topology.of(run.ranks, *run.masters_and_team_size).nodes
+            nodes = Topology.of(run.ranks, *run.rank_counts).nodes
             delay = make_delay_sampler(run.delay, _seed_of(run), [node.worker for node in nodes])
         changes = {"output": None, "verbose": options.verbose, "report": False, "delay": delay}
         manager = self._factory.build_manager(run.options, comm, **changes)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import copy
+from contextlib import suppress
 from functools import partial
+from typing import NoReturn
 
 import numpy as np
 
 from nnlo.algos import Pattern
-from nnlo.comm.agreement import run_on_all
+from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.balance import has_simple_labels, label_skew, read_label_groups
 from nnlo.data.base import Data
@@ -39,6 +41,8 @@ from nnlo.training.seeds import SeedPurpose, derive_seed
 #: Smaller validation batches are enlarged to this many samples, as far as they fit into this many bytes.
 _VALIDATION_SAMPLES = 256
 _VALIDATION_BYTES = 1 << 20
+#: A worker that takes pieces of a validation reads about this many bytes at a time.
+_PIECE_BYTES = 4 << 20
 #: The classes of a split are compared in lists of up to this many files (it takes runs from each, so those of a long
 #: list are many), in this many samples of each part. From this `label_skew` on, the user is warned.
 _SPLIT_FILES = 16
@@ -140,7 +144,8 @@ def _plan_dataset_validation(job: Job, data: DatasetData, index: SampleIndex) ->
     _require_full_batch(data, order.batches, "--val-data")
     sample = read_first_rows(data, index)
     may_draw = has_random_draws(partial(data.read_batch, order.rows(0, 0)))
-    return ValidationDataPlan(order.samples, partial(DatasetLoader, data, order, may_draw=may_draw), sample)
+    make_loader = partial(DatasetLoader, data, order, may_draw=may_draw)
+    return ValidationDataPlan(order.samples, make_loader, sample, order.batches)
 
 
 async def _plan_files(transport: Transport, job: Job, data: Data) -> TrainingDataPlan:
@@ -312,11 +317,55 @@ async def plan_validation_data(
         if job.val_data is not job.data:
             raise OptionsError(f"val_data: the {type(data).__name__} reads files, and there are none: give a val_list")
         return None
+    if held_out is not None:
+        return await _plan_validation_files(transport, job, held_out, train_sample)
+    try:
+        return await _plan_validation_files(transport, job, None, train_sample)
+    except DataError as error:
+        return await _plan_on_rank_zero(transport, job, train_sample, error)
+
+
+async def _plan_on_rank_zero(
+    transport: Transport, job: Job, train_sample: ProbeBatch | None, error: DataError
+) -> ValidationDataPlan:
+    """The plan for validation files that only rank 0 can read. If it cannot either, all ranks raise `error`."""
+
+    def refuse(_: object) -> NoReturn:
+        raise error
+
+    plan = None
+    if alone := await transport.split(None if transport.rank else 0):
+        with suppress(DataError):
+            plan = await _plan_validation_files(alone, job, None, train_sample)
+    samples = (await all_gather_object(transport, plan and plan.samples))[0]
+    if samples is None:
+        raise error
+    if plan is None:
+        return ValidationDataPlan(samples, refuse)
+    LOG.info("rank 0 validates alone, since not all ranks can read its files (%s)", error)
+    return ValidationDataPlan(samples, plan.make_loader)
+
+
+async def _plan_validation_files(
+    transport: Transport, job: Job, held_out: SampleIndex | None, train_sample: ProbeBatch | None
+) -> ValidationDataPlan:
+    data = copy_for_worker(job.val_data, 0, 1, job.val_files)
     data.schema = train_sample.schema if train_sample and type(job.val_data) is type(job.data) else None
     index = held_out or await count_files(transport, data, job.val_files, "--val-data")
     if job.classes is not None and held_out is None and index.samples:
         index = await run_on_all(transport, partial(select_classes, data, index, job.classes))
-    sample = await run_on_all(transport, lambda: read_first_rows(data, require_samples(index, 1, "--val-data")))
+    sample = await run_on_all(transport, partial(_read_validation_sample, data, index))
     batch = max(data.batch_size, min(_VALIDATION_SAMPLES, _VALIDATION_BYTES // max(1, sample.bytes_per_sample)))
-    order = SequentialOrder.of(index.samples, batch, _buffer_capacity(data, index, sample))
-    return ValidationDataPlan(index.samples, partial(IndexedLoader, data, index, order), sample)
+    capacity = _buffer_capacity(data, index, sample)
+    piece_capacity = capacity if data.whole_files else _PIECE_BYTES // max(1, sample.bytes_per_sample)
+    order = SequentialOrder.of(index.samples, batch, capacity)
+    make_piece_loader = partial(IndexedLoader, data, index, SequentialOrder.of(index.samples, batch, piece_capacity))
+    make_loader = partial(IndexedLoader, data, index, order)
+    return ValidationDataPlan(index.samples, make_loader, sample, order.batches, make_piece_loader)
+
+
+def _read_validation_sample(data: Data, index: SampleIndex) -> ProbeBatch:
+    try:
+        return read_first_rows(data, require_samples(index, 1, "--val-data"))
+    except OSError as error:  # of a user's class, on another rank than that which has inspected the file
+        raise DataError(f"--val-data: {error}") from error

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -15,7 +15,7 @@ from nnlo.comm.base import Transport, World
 from nnlo.comm.virtual.local import LocalWorld, has_virtual_clock
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.lists import FileList, resolve_files
-from nnlo.errors import OptionsError
+from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.check_data import check_job_data
 from nnlo.manager.coordinator import Reporting, RunState, run_coordinator
@@ -32,7 +32,7 @@ from nnlo.manager.evaluate import measure_worker, run_evaluation
 from nnlo.manager.model_state import collect_local_state
 from nnlo.manager.outputs import prepare_exports
 from nnlo.manager.preflight import prepare_rank
-from nnlo.manager.restore import is_restart, load_checkpoint, open_checkpoint_folder
+from nnlo.manager.restore import earlier_fingerprint, is_restart, load_checkpoint, open_checkpoint_folder
 from nnlo.manager.sample_order import choose_order
 from nnlo.manager.weighting import has_balanced_weights, resolve_weights, weighted_loss
 from nnlo.roles.context import RankContext
@@ -126,8 +126,9 @@ class Session:
         places = await _gather_places(transport)
         await _run_on_rank_zero(transport, self._check_output_files)
         assignment = await self._assign_devices(transport, self._gpu_ranks())
-        with CachedFiles(await run_on_all(transport, self._job_with_files)) as cache:
+        with CachedFiles(await run_on_all(transport, partial(self._job_with_files, transport.rank == 0))) as cache:
             job = await resolve_weights(transport, await cache.copy_files(transport))
+            job = await _scale(transport, job)
             job, context = await prepare_rank(transport, job, assignment.devices[transport.rank])
             select_saved_tensors(context.module, self.config.output.save_trainable_only and transport.rank == 0)
             job = await run_on_all(transport, partial(job.with_rounds_in_epochs, context.train_data.samples))
@@ -144,6 +145,12 @@ class Session:
                 return None
             self._log_start(context, assignment)
             history = self._begin_history(transport.peers, context, places, threads, assignment.devices)
+            if job.scale:
+                LOG.info("--scale auto: %s", job.scale)
+                history["scale"] = asdict(job.scale)
+                history["arguments"] |= {"scale": "auto", **job.scale.options}
+            elif job.auto_scale and job.auto_scale.is_explicit:
+                LOG.info("--scale auto: nothing to change for this mode and number of workers")
             try:
                 await run_coordinator(transport, job, context, self.state, self.reporting, exports, history)
             finally:
@@ -151,10 +158,16 @@ class Session:
                 CallbackList(self.reporting.callbacks).close()
             return TrainingResult(history, context.plan, context.train_data.epoch_batches, context.layout)
 
-    def _job_with_files(self) -> Job:
+    def _job_with_files(self, needs_val_files: bool = True) -> Job:
         """The job with the files that this rank finds in the file lists."""
         train_files = resolve_files(self.train_list, "--train-data")
-        return replace(self.job, train_files=train_files, val_files=resolve_files(self.val_list, "--val-data"))
+        try:
+            val_files = resolve_files(self.val_list, "--val-data")
+        except DataError:
+            if needs_val_files:
+                raise
+            val_files = [str(self.val_list)]  # no list that rank 0 has, which then validates alone
+        return replace(self.job, train_files=train_files, val_files=val_files)
 
     def _check_output_files(self) -> None:
         files = self.reporting.files
@@ -277,7 +290,7 @@ class Session:
             trial=files.trial_name if files else None,
             arguments={**self.config.arguments, **self.settings},
             seed=self.job.seed,
-            seeds=seeds_by_purpose(self.job.seed, peers),
+            seeds=seeds_by_purpose(self.job.seed, peers, self.job.topology.rank_with_one_server),
             ranks=len(places),
             hosts=[host for host, _ in places],
             threads=threads,
@@ -288,6 +301,14 @@ class Session:
             train_samples=context.train_data.samples,
             val_samples=context.val_data.samples if context.val_data else 0,
         )
+
+
+async def _scale(transport: Transport, job: Job) -> Job:
+    """The job as --scale auto fits it to the number of workers, or as the run that it goes on with was fitted."""
+    if job.auto_scale is None or (job.checkpoints.source is None and job.replay.replay is None):
+        return job.scaled(None)
+    earlier = await _run_on_rank_zero(transport, partial(earlier_fingerprint, job))
+    return await run_on_all(transport, partial(job.scaled, (await all_gather_object(transport, earlier))[0]))
 
 
 async def _gather_places(transport: Transport) -> list[Placement]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
@@ -72,7 +72,7 @@ def fingerprint(
         "feedback": algorithm.codec is not None and algorithm.feedback,
         "elastic": bool(getattr(getattr(algorithm, "options", None), "elastic_momentum", False)),
         "exchange": algorithm.pattern.value,
-        "graph": getattr(algorithm, "one_graph", False) and str(job.gossip.graph),
+        "graph": algorithm.pattern is Pattern.GOSSIP and job.gossip.is_tied_to_graph and str(job.gossip.graph),
         "digest": layout.digest,
         "mode": type(job.algorithm).__name__.lower(),
         "optimizer": job.optimizer and job.optimizer.name,
@@ -83,6 +83,7 @@ def fingerprint(
         "seed": job.seed,
         "files": files,
         "order": order,
+        **({"scale": asdict(job.scale)} if job.scale else {}),
     }
 
 

@@ -23,7 +23,9 @@ class ModelArguments(Options):
     """Model"""
 
     model: str = option(
-        "mnist", help=f"a ready-made model ({', '.join(ready_made())}) or a .py file that defines get_model()"
+        "mnist",
+        help=f"a ready-made model ({', '.join(ready_made())}), a .py file that defines get_model(), or a Keras model "
+        "as .json or .keras",
     )
     model_params: dict[str, Any] = option(
         {}, help="arguments for the model's get_model(), as key=value,key=value or a JSON object", metavar="K=V,..."
@@ -99,7 +101,10 @@ class TrainingArguments(Options):
         at_least=1,
     )
     validate_every: int | None = option(
-        None, help="also validate after every N batches, not only at the end of each epoch", metavar="N", at_least=1
+        None,
+        help="also validate after every N batches, not only at the end of each epoch; 0 turns validation off",
+        metavar="N",
+        at_least=0,
     )
     early_stopping: str | None = option(
         None,
@@ -200,6 +205,12 @@ class ScheduleArguments(Options):
         help="number of epochs in which the learning rate rises from 0, before the schedule starts",
         metavar="EPOCHS",
         at_least=0,
+    )
+    scale: str | None = option(
+        None,
+        help="auto: fit the learning rate, its warm-up and how updates are combined to the number of workers, from 3 "
+        "on; off: do not (default auto, unless a rate, a scheduler or get_optimizer is given)",
+        choices=lambda: ("auto", "off"),
     )
     scheduler_interval: str = option(
         "epoch",

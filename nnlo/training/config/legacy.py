@@ -15,7 +15,9 @@ DUMMY_LOSS = "dummy"
 class LegacyArguments(Options):
     """Compatibility with NNLO"""
 
-    backend: str = option("torch", help="the deep learning framework", choices=lambda: ("torch",))
+    backend: str = option(
+        "torch", help="has no effect: the model tells its framework", choices=lambda: ("torch", "keras")
+    )
     tf: bool = option(False, help="has no effect: every model runs on torch")
     thread_validation: bool = option(True, help="validate in the background during training; this cannot be turned off")
 

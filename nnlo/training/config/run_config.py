@@ -11,6 +11,7 @@ from typing import Any
 from nnlo.data.fold import Fold
 from nnlo.data.partition import parse_classes
 from nnlo.errors import OptionsError
+from nnlo.model.keras.backend import is_keras
 from nnlo.optim import Schedule
 from nnlo.optim.schedules import SchedulerFunction
 from nnlo.options import build_options
@@ -23,12 +24,13 @@ from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.weights import WeightsArguments
 from nnlo.training.io.export import resolve_export_formats
+from nnlo.training.keras.callbacks import wrap_keras_callbacks
 from nnlo.training.profiling.session import MonitoringArguments
 from nnlo.training.replay import ReplayArguments
 from nnlo.training.stopping import StoppingRule, make_stopping_rules
 
 #: The keywords of `MPIManager` whose options have other names.
-_OPTION_NAMES = {"num_epochs": "epochs", "num_masters": "n_masters", "num_processes": "n_processes"}
+_OPTION_NAMES = {"num_epochs": "epochs", **{f"num_{name}": f"n_{name}" for name in ("masters", "processes", "servers")}}
 #: Keywords that take more than their options do: any truth value, any path-like object, a number as a name.
 _CONVERSIONS: dict[str, Callable[[Any], Any]] = {
     **dict.fromkeys(("overwrite", "save_model", "report", "model_accuracy", "worker_accuracy"), bool),
@@ -50,6 +52,7 @@ class RunConfig:
         folder: The output folder; None to write no files.
         train_split: The share of the samples to train on, or the fold to validate on.
         schedule: The learning rate schedule.
+        has_warmup: Whether the user has set its warm-up, even to 0.
         scheduler: A function from the optimizer to a scheduler of torch's.
         scheduler_interval: When that is stepped.
         ema: The decay of the weights' moving average.
@@ -75,6 +78,7 @@ class RunConfig:
     folder: str | os.PathLike[str] | None
     train_split: float | Fold | None
     schedule: Schedule
+    has_warmup: bool
     scheduler: SchedulerFunction | None
     scheduler_interval: str
     ema: float | None
@@ -106,7 +110,7 @@ class RunConfig:
         if overrides.get("classes") is not None:
             parse_classes(overrides["classes"])
         callbacks = overrides.pop("callbacks", ())
-        if isinstance(callbacks, Callback):
+        if isinstance(callbacks, Callback) or is_keras(callbacks, "Callback"):
             raise OptionsError(f"callbacks must be a list: give [{type(callbacks).__name__}()]")
         verbose = overrides.pop("verbose", False)  # the flag of this name sets the log level instead
         scheduler = overrides.pop("scheduler", None)
@@ -134,12 +138,13 @@ class RunConfig:
             folder=folder,
             train_split=data_loading.train_split if fold is None else fold,
             schedule=schedule,
+            has_warmup="warmup" in options or schedule.warmup > 0,
             scheduler=scheduler,
             scheduler_interval=schedule_options.scheduler_interval,
             ema=schedule_options.ema,
             rules=tuple(rules),
             exports=exports,
-            callbacks=tuple(callbacks),
+            callbacks=tuple(wrap_keras_callbacks(callbacks)),
             verbose=verbose,
             delay=delay,
             arguments=arguments,
