@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from nnlo.errors import DataError, Finished, OptionsError
 from nnlo.logs import LOG
-from nnlo.manager.outputs import ResultWriter, prepare_exports
+from nnlo.manager.outputs import ResultWriter, draw_samples, prepare_exports
 from nnlo.roles.context import RankContext
 from nnlo.roles.validation.snapshot import Snapshot
 from nnlo.training.checkpoint.contents import RestoredCheckpoint
@@ -116,7 +117,8 @@ def _write_missing_results(restored: RestoredCheckpoint, job: Job, context: Rank
     centre = restored.master.get("stepper", restored.master)
     weights = {name: centre[name] for name in ("vector", "buffers", "counters")}
     Snapshot(context.module, context.layout).load_state_dict(weights)
-    writer = ResultWriter(files, context.module, prepare_exports(files, job, context))
+    draw = partial(draw_samples, job, context, context.module)
+    writer = ResultWriter(files, context.module, prepare_exports(files, job, context), draw)
     status = "stopped" if restored.record["stopping"] else "done"
     ending = {"seconds": restored.master["seconds"], "outcome": status, "stop_reason": restored.record["stop"]}
     history = {**restored.history, **ending}
