@@ -12,8 +12,8 @@ from nnlo.errors import OptionsError
 
 def params_from_data(features: Any, labels: Any) -> dict[str, int]:
     """`size`, `channels` and `classes`, as far as the HDF5 datasets of a file show them."""
-    params = {}
-    shape = getattr(features, "shape", ())
+    params: dict[str, int] = {}
+    shape: tuple[int, ...] = getattr(features, "shape", ())
     if len(shape) == 4 and shape[1] == shape[2]:
         params |= {"size": shape[1], "channels": shape[3]}
     if getattr(labels, "ndim", 0) == 2 and labels.shape[1] > 1:

@@ -49,7 +49,7 @@ class ShowerError:
         real, energies = labels
         bins = torch.bucketize(energies.cpu().double(), torch.tensor(BIN_EDGES).double())
         values = torch.stack([torch.cat([_moments_of(part), part], dim=2) for part in map(profiles_of, (fake, real))])
-        for number in bins.unique().tolist():
+        for number in sorted(set(bins.tolist())):
             self._sums[number] = self._sums.get(number, 0) + values[:, bins == number].sum(1)
 
     def compute(self) -> Tensor:

@@ -119,7 +119,7 @@ class SlicedWasserstein:
     def compute(self) -> Tensor:
         projections = torch.cat(self._batches, dim=1).double() @ _unit_vectors(DIRECTIONS, math.pi).double().T
         fake, real = projections.sort(dim=1).values
-        return (fake - real).abs().mean()
+        return torch.mean((fake - real).abs())
 
 
 def draw(model: Gan, batches: Iterable[Batch], figure: Any) -> None:

@@ -1,0 +1,2 @@
+# For mypy, which knows models/ by that name only: setup.py installs the folder as nnlo.models.
+from models._images import *  # noqa: F403
