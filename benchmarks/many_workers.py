@@ -1,10 +1,10 @@
 """The time to an accuracy against the number of workers, with the default command of each mode, on the virtual clock.
 
     python benchmarks/many_workers.py --source ../shared/data/mnist --out many_workers.jsonl
-    python benchmarks/many_workers.py --out many_workers.jsonl --report --picture docs/pictures/many_workers.png
+    python benchmarks/many_workers.py --out many_workers.jsonl --report --page docs/scaling.md
 
 Each training adds a line to --out, and those that are there already are skipped, so the command can be stopped and
-started again. The most telling ones come first. One on MNIST takes about a minute, and all of them two hours.
+started again. The most telling ones come first. One on MNIST takes a minute or two, and all of them hours.
 
 The second problem, on which no rule was tuned, is to imitate a random network with a perceptron (the model "mlp").
 """
@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from matplotlib.ticker import LogLocator
 from scaling_report import table
 from trainings import COSTS, VALIDATED_TOGETHER, in_memory
 
@@ -45,6 +46,7 @@ VARIANTS = ("downpour --no-synchronous", "downpour --scale off")
 #: With these numbers of workers the final accuracy is reported too; other runs stop at the target.
 COMPARED = (2, 32)
 WORKERS = (2, 4, 8, 16, 32, 64)
+MARK = "<!-- many_workers.py -->"
 Row = dict[str, Any]
 Samples = tuple[np.ndarray, np.ndarray]
 
@@ -160,18 +162,23 @@ def markdown(rows: Sequence[Row]) -> str:
             times = [f"{median_seconds(runs):.2f} ({len(runs)})" if runs else "" for runs in cells.values()]
             finals = [[run["accuracies"][-1] for run in cells[workers]] for workers in COMPARED]
             accuracies = [f"{statistics.median(values):.3f}" if values else "" for values in finals]
-            lines.append([f"`{mode}`", *(text.replace("inf", "never") for text in times), *accuracies])
+            if any(cells.values()):
+                lines.append([f"`{mode}`", *(text.replace("inf", "never") for text in times), *accuracies])
         head = [f"{problem.title}: seconds to {problem.target}", *map(str, WORKERS)]
-        tables.append(table([*head, *(f"accuracy, {workers}" for workers in COMPARED)], lines))
+        tables += [table([*head, *(f"accuracy, {workers}" for workers in COMPARED)], lines)] if lines else []
     return "\n\n".join(tables)
 
 
 def draw(rows: Sequence[Row], path: Path) -> None:
     """Time against workers for each problem; what never reaches the target is marked above the panel's lines."""
+    reached = {name: one for name, one in PROBLEMS.items() if any(r["problem"] == name and r["seconds"] for r in rows)}
     with open_figure(path, (10, 4.4)) as figure:
-        for panel, (name, problem) in zip(figure.subplots(1, 2), PROBLEMS.items(), strict=True):
+        panels = figure.subplots(1, len(reached), squeeze=False)[0]
+        for panel, (name, problem) in zip(panels, reached.items(), strict=True):
             for number, (mode, color) in enumerate(zip(MODES + VARIANTS, (*COLORS, "0.3"), strict=True)):
                 times = {n: median_seconds(runs) for n in WORKERS if (runs := select(rows, name, mode, n))}
+                if not times:
+                    continue
                 width = 2.6 if mode == MODES[0] else 1.2
                 panel.plot(list(times), list(times.values()), "o-", color=color, linewidth=width, label=mode)
                 missed = [n * 1.06 ** (number - 3) for n, seconds in times.items() if np.isinf(seconds)]
@@ -183,10 +190,19 @@ def draw(rows: Sequence[Row], path: Path) -> None:
             panel.set_yscale("log")
             panel.margins(y=0.15)
             panel.set_xticks(WORKERS, map(str, WORKERS))
+            panel.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
             panel.yaxis.set_major_formatter("{x:g}")
+            panel.minorticks_off()
             panel.set(xlabel="workers", ylabel="seconds", title=f"{problem.title}, to an accuracy of {problem.target}")
         figure.axes[0].legend(loc="lower left", fontsize=8)
         add_heading(figure, "Time to accuracy", f"no rate given; virtual clock; x: not within {EPOCHS} epochs")
+
+
+def renew(rows: Sequence[Row], page: Path) -> None:
+    """Replace what the page has between two `MARK`s by the tables, and redraw its picture."""
+    before, _, after = page.read_text().split(MARK)
+    page.write_text(f"{before}{MARK}\n\n{markdown(rows)}\n\n{MARK}{after}")
+    draw(rows, page.parent / "pictures" / "many_workers.png")
 
 
 def main() -> None:
@@ -195,7 +211,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path, required=True, help="file with a result on each line")
     parser.add_argument("--minutes", type=float, default=np.inf, help="begin no training after so much CPU time")
     parser.add_argument("--report", action="store_true", help="train nothing, only report what is in --out")
-    parser.add_argument("--picture", type=Path, help="PNG file for time against workers")
+    parser.add_argument("--page", type=Path, help="Markdown page whose tables and picture to renew")
     arguments = parser.parse_args()
     done = {(row["problem"], row["mode"], row["workers"], row["seed"]) for row in read(arguments.out)}
     for training in () if arguments.report else dict.fromkeys(trainings()):
@@ -205,8 +221,8 @@ def main() -> None:
             with arguments.out.open("a") as file:
                 print(line, file=file)
     print(markdown(read(arguments.out)))
-    if arguments.picture:
-        draw(read(arguments.out), arguments.picture)
+    if arguments.page:
+        renew(read(arguments.out), arguments.page)
 
 
 if __name__ == "__main__":
