@@ -57,6 +57,7 @@ def option(
     flag: bool = True,
     also: str | None = None,
     several: bool = False,
+    or_function: bool = False,
 ) -> Any:
     """Declare one field of an `Options` class.
 
@@ -74,6 +75,7 @@ def option(
         flag: If False, the field is internal: it has no flag and is not recorded.
         also: A second name for the option.
         several: Whether a path takes several words, as a shell makes of a glob; `join_paths` makes one value of them.
+        or_function: Whether a program may give a function instead, which is kept as it is.
 
     Returns:
         The field of the dataclass.
@@ -90,6 +92,7 @@ def option(
         "flag": flag,
         "also": also,
         "several": several,
+        "or_function": or_function,
     }
     if isinstance(default, (dict, list)):
         return dataclasses.field(default_factory=lambda: type(default)(default), metadata=metadata)
@@ -164,6 +167,8 @@ def to_plain_value(value: Any) -> Any:
 
 def validate_option(field: dataclasses.Field[Any], hint: Any, value: Any) -> Any:
     """`value` converted to the field's type and checked against its limits and choices. Raises OptionsError."""
+    if callable(value) and field.metadata.get("or_function"):
+        return value
     value = _convert_type(field.name, value, hint)
     _check_limits(field, value)
     return _resolve_choice(field, value)
@@ -173,8 +178,8 @@ def _convert_type(name: str, value: Any, hint: Any) -> Any:
     """`value` converted to the type of its hint, if nothing is lost by that. Raises OptionsError."""
     kind, optional = unwrap_optional(hint)
     value = to_python_number(value)
-    if value is None and optional:
-        return None
+    if (value is None and optional) or _is_literal(value, hint):
+        return value
     if kind is float and isinstance(value, int) and not isinstance(value, bool):
         return float(value)
     if kind is Path and isinstance(value, (str, Path)):
@@ -217,10 +222,15 @@ def split_paths(text: str) -> list[str]:
 
 def unwrap_optional(hint: Any) -> tuple[type, bool]:
     """The class behind a hint, and whether None is allowed: `int | None` gives `(int, True)`."""
-    optional = typing.get_origin(hint) in (typing.Union, types.UnionType)
-    if optional:
-        hint = next(a for a in typing.get_args(hint) if a is not type(None))
-    return typing.get_origin(hint) or hint, optional
+    members = typing.get_args(hint) if typing.get_origin(hint) in (typing.Union, types.UnionType) else (hint,)
+    hint = next(member for member in members if member is not type(None))
+    return typing.get_origin(hint) or hint, type(None) in members
+
+
+def _is_literal(value: Any, hint: Any) -> bool:
+    """Whether `value` is a word that the hint allows besides its type, as in `int | Literal["all"]`."""
+    literals = (member for member in typing.get_args(hint) if typing.get_origin(member) is typing.Literal)
+    return isinstance(value, str) and any(value in typing.get_args(literal) for literal in literals)
 
 
 def _has_string_names(value: Any) -> bool:
@@ -343,6 +353,8 @@ def parse_literal(text: str) -> Any:
 def parse_value(name: str, text: str, hint: Any) -> Any:
     """Convert `text`, from the command line or a file, to the type of its hint. Raises OptionsError."""
     kind, optional = unwrap_optional(hint)
+    if _is_literal(text, hint):
+        return text
     try:
         if optional and kind is not str and text.lower() in NONE:
             return None

@@ -43,7 +43,7 @@ class Algo:
         step: A function of (model, batch) in place of `loss(model(x), y)`. It returns the loss, or a dict with "loss",
             further numbers to record and, optionally, "samples", the batch's weight in means.
         validation_step: The same for validation; by default, that of training is used.
-        validate_every: Also validates after every so many batches, not only at the ends of epochs.
+        validate_every: Also validates after every so many batches, not only at the ends of epochs; 0 for never.
         clip_norm: Limits the norm of the gradient that the optimizer gets.
         clip_value: Limits each of its elements.
         amp: The workers' mixed precision, "bf16" or "fp16".
@@ -127,6 +127,16 @@ class Algo:
         if options and not mode_spec.needs_optimizer:
             raise OptionsError(f"--mode {self.mode} has no setting '{min(options)}': it has {_join_flags(names)}")
 
+    def with_model_metrics(self, metrics: Any) -> Algo:
+        """This algorithm with a model's own metrics, if any, in place of the default ones. Raises OptionsError."""
+        if metrics is None:
+            return self
+        algo = copy.copy(self)
+        both = (*get_metrics(metrics, self.loss), *(() if self.has_default_metrics else self.metrics))
+        algo.metrics = tuple({metric.name: metric for metric in both}.values())
+        algo.has_default_metrics = False
+        return algo
+
     def for_builder(self, builder: ModelBuilder) -> Algo:
         """This algorithm with the builder's `get_optimizer`, unless an optimizer was chosen. Raises OptionsError."""
         if builder.get_optimizer is None or not self._has_default_optimizer:
@@ -140,7 +150,8 @@ class Algo:
             algo.algorithm = MODES[self.mode].build(algo.mode_options)
         else:
             raise OptionsError(
-                f"the model has get_optimizer(), which --mode {self.mode} cannot use: choose another mode"
+                f"the model has get_optimizer(), which --mode {self.mode} cannot use: choose another mode, such "
+                "as allreduce, easgd or local"
             )
         return algo
 

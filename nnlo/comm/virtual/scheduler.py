@@ -11,6 +11,7 @@ import itertools
 import math
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol, TypeAlias
@@ -109,14 +110,11 @@ class Endpoint(Protocol):
         """Called when the peer is known to be lost."""
 
 
-class LossListener(Protocol):
-    """What has to learn of every lost rank."""
-
-    def lose(self, peer: int) -> None: ...
-
-
-class PendingCollective(LossListener, Protocol):
+class PendingCollective(Protocol):
     """A collective that some ranks have started."""
+
+    def lose(self, peer: int) -> None:
+        """Called when a rank is known to be lost."""
 
     def interrupt(self, peer: int) -> None:
         """Called at the moment when a rank dies, which the others notice only later."""
@@ -149,7 +147,6 @@ class Scheduler:
         self.endpoints: dict[tuple[Any, ...], Endpoint] = {}
         self.undelivered: dict[tuple[Any, ...], deque[tuple[Tensor, Action]]] = {}
         self.collectives: dict[tuple[Any, ...], PendingCollective] = {}
-        self.neighbourhoods: list[LossListener] = []
         self.lost: set[int] = set()
         self._links = NetworkLinks(self.costs)
         cpus = [Cpu(host.cores, self.now, self.at) for host in self.hosts]
@@ -186,11 +183,15 @@ class Scheduler:
                 raise ProtocolError(f"ranks {stuck} wait for what never comes")
             action()
 
+    def random_state_of(self, process: VirtualProcess) -> AbstractContextManager[None]:
+        """A context in which the global random states are those of this rank."""
+        return self._random.use_rank(process.id)
+
     def _resume(self, process: VirtualProcess, value: Any, error: Exception | None = None) -> None:
         if not process.alive or process.coroutine is None:
             return
         process.waiting = None
-        with self._random.use_rank(process.id):
+        with self.random_state_of(process):
             try:
                 effect = process.coroutine.throw(error) if error else process.coroutine.send(value)
             except StopIteration as stop:
@@ -328,8 +329,6 @@ class Scheduler:
         for channel in self.endpoints.values():
             if channel.peer == peer:
                 channel.lose()
-        for neighbourhood in self.neighbourhoods:
-            neighbourhood.lose(peer)
         for group in self.groups.values():
             self._complete_rendezvous(group)
         for collective in list(self.collectives.values()):

@@ -11,6 +11,7 @@ from typing import Any
 from nnlo.data.fold import Fold
 from nnlo.data.partition import parse_classes
 from nnlo.errors import OptionsError
+from nnlo.model.keras.backend import is_keras
 from nnlo.optim import Schedule
 from nnlo.optim.schedules import SchedulerFunction
 from nnlo.options import build_options
@@ -23,12 +24,13 @@ from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.weights import WeightsArguments
 from nnlo.training.io.export import resolve_export_formats
+from nnlo.training.keras.callbacks import wrap_keras_callbacks
 from nnlo.training.profiling.session import MonitoringArguments
 from nnlo.training.replay import ReplayArguments
 from nnlo.training.stopping import StoppingRule, make_stopping_rules
 
 #: The keywords of `MPIManager` whose options have other names.
-_OPTION_NAMES = {"num_epochs": "epochs", "num_masters": "n_masters", "num_processes": "n_processes"}
+_OPTION_NAMES = {"num_epochs": "epochs", **{f"num_{name}": f"n_{name}" for name in ("masters", "processes", "servers")}}
 #: Keywords that take more than their options do: any truth value, any path-like object, a number as a name.
 _CONVERSIONS: dict[str, Callable[[Any], Any]] = {
     **dict.fromkeys(("overwrite", "save_model", "report", "model_accuracy", "worker_accuracy"), bool),
@@ -108,7 +110,7 @@ class RunConfig:
         if overrides.get("classes") is not None:
             parse_classes(overrides["classes"])
         callbacks = overrides.pop("callbacks", ())
-        if isinstance(callbacks, Callback):
+        if isinstance(callbacks, Callback) or is_keras(callbacks, "Callback"):
             raise OptionsError(f"callbacks must be a list: give [{type(callbacks).__name__}()]")
         verbose = overrides.pop("verbose", False)  # the flag of this name sets the log level instead
         scheduler = overrides.pop("scheduler", None)
@@ -142,7 +144,7 @@ class RunConfig:
             ema=schedule_options.ema,
             rules=tuple(rules),
             exports=exports,
-            callbacks=tuple(callbacks),
+            callbacks=tuple(wrap_keras_callbacks(callbacks)),
             verbose=verbose,
             delay=delay,
             arguments=arguments,

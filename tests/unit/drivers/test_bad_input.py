@@ -88,7 +88,7 @@ def refused(folder: Path, capsys: pytest.CaptureFixture[str]) -> Driver:
         ("--sync-every 0", ["--sync-every must be at least 1, not 0"]),
         ("--sync-every -1", ["--sync-every must be at least 1, not -1"]),
         ("--local-lr 0.1", ["--local-lr", "--sync-every 2"]),
-        ("--validate-every 0", ["--validate-every must be at least 1, not 0"]),
+        ("--validate-every -1", ["--validate-every must be at least 0, not -1"]),
         ("--shuffle-buffer 0", ["--shuffle-buffer must be at least 1, not 0"]),
         ("--seed -1", ["--seed must be at least 0, not -1"]),
         ("--lr -1", ["--lr must be at least 0"]),
@@ -246,7 +246,10 @@ def test_a_report_where_one_is_wanted(folder: Path, capsys: pytest.CaptureFixtur
 
 
 def test_get_data_names_the_sets(capsys: pytest.CaptureFixture[str]) -> None:
-    for argv, said in (([], "GetData digits or GetData mnist"), (["digit"], "choose one of cifar10, digits, mnist")):
+    for argv, said in (
+        ([], "GetData digits or GetData mnist"),
+        (["digit"], "choose one of cifar10, cifar100, digits, "),
+    ):
         with pytest.raises(SystemExit) as left:
             GetData.main(argv)
         assert left.value.code == 2 and said in capsys.readouterr().err
