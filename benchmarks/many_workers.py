@@ -181,14 +181,15 @@ def draw(rows: Sequence[Row], path: Path) -> None:
                     continue
                 width = 2.6 if mode == MODES[0] else 1.2
                 panel.plot(list(times), list(times.values()), "o-", color=color, linewidth=width, label=mode)
-                missed = [n * 1.06 ** (number - 3) for n, seconds in times.items() if np.isinf(seconds)]
-                panel.plot(missed, [0.97] * len(missed), "x", color=color, transform=panel.get_xaxis_transform())
+                missed = [n for n, seconds in times.items() if np.isinf(seconds)]
+                heights = [0.985 - 0.015 * number] * len(missed)
+                panel.plot(missed, heights, "x", color=color, transform=panel.get_xaxis_transform())
             if runs := select(rows, name, MODES[0], WORKERS[0]):
                 ideal = [median_seconds(runs) * WORKERS[0] / workers for workers in WORKERS]
                 panel.plot(WORKERS, ideal, ":", color="0.5", label="the limit")
             panel.set_xscale("log", base=2)
             panel.set_yscale("log")
-            panel.margins(y=0.15)
+            panel.margins(y=0.2)
             panel.set_xticks(WORKERS, map(str, WORKERS))
             panel.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
             panel.yaxis.set_major_formatter("{x:g}")
