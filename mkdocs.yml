@@ -43,13 +43,17 @@ nav:
   - Tutorial: tutorial.md
   - How to:
       - Bring your PyTorch code: howto/pytorch.md
+      - Bring your Keras model: howto/keras.md
       - Your data: howto/data.md
       - Your model: howto/model.md
       - Choose a mode: howto/modes.md
       - Train on a graph: howto/gossip.md
       - Compare trainings: howto/experiments.md
+      - The shape of a minimum: howto/landscape.md
       - Search hyperparameters: howto/search.md
       - Learning rates and stopping: howto/rates.md
+      - Train a GAN: howto/gan.md
+      - L-BFGS and the full batch: howto/lbfgs.md
       - Watch a run: howto/watching.md
       - Callbacks: howto/callbacks.md
       - Write an algorithm: howto/algorithm.md

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
+from functools import partial
 
 from torch import Tensor
 
@@ -208,7 +209,7 @@ class ShardedWorker(Worker):
 
     async def _await_reply(self, request: PendingRequest) -> Header:
         began = self.transport.trace.now()
-        await self._channel.complete_reply(self.transport.wait)
+        await self._channel.complete_reply(partial(self._idle_wait, self.transport))
         self.transport.trace.add("reply wait", began)
         return await super()._await_reply(request)
 

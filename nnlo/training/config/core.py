@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from nnlo.algos import MODES
 from nnlo.comm.base import TRANSPORTS, WAITS
@@ -23,7 +23,9 @@ class ModelArguments(Options):
     """Model"""
 
     model: str = option(
-        "mnist", help=f"a ready-made model ({', '.join(ready_made())}) or a .py file that defines get_model()"
+        "mnist",
+        help=f"a ready-made model ({', '.join(ready_made())}), a .py file that defines get_model(), or a Keras model "
+        "as .json or .keras",
     )
     model_params: dict[str, Any] = option(
         {}, help="arguments for the model's get_model(), as key=value,key=value or a JSON object", metavar="K=V,..."
@@ -70,7 +72,9 @@ class DataArguments(Options):
     ignore_label: int | None = option(
         None, help="leave labels of this value out of the loss and the metrics", metavar="N"
     )
-    batch: int = option(100, help="samples per batch and worker", metavar="N", at_least=1)
+    batch: int | Literal["all"] = option(
+        100, help="samples per batch and worker, or all: each step takes all training samples", metavar="N", at_least=1
+    )
     shuffle_buffer: int | None = option(
         None,
         help="number of samples to shuffle together (default all if they fit into 256 MiB, else 32 MiB of them)",
@@ -97,7 +101,10 @@ class TrainingArguments(Options):
         at_least=1,
     )
     validate_every: int | None = option(
-        None, help="also validate after every N batches, not only at the end of each epoch", metavar="N", at_least=1
+        None,
+        help="also validate after every N batches, not only at the end of each epoch; 0 turns validation off",
+        metavar="N",
+        at_least=0,
     )
     early_stopping: str | None = option(
         None,

@@ -14,10 +14,11 @@ from typing import Any
 from torch import nn
 
 from nnlo.errors import OptionsError
+from nnlo.model.keras.module import KerasModule
 from nnlo.training.io.atomic import WriteError, atomic_write, remove_if_possible, remove_stale_files
 from nnlo.training.io.export import FORMATS
 from nnlo.training.io.strict_json import dumps
-from nnlo.training.io.weights import WeightFiles, write_weights
+from nnlo.training.io.weights import WeightFiles, write_keras, write_weights
 from nnlo.training.plots.curves import draw_curves
 from nnlo.training.plots.style import try_drawing
 
@@ -30,6 +31,7 @@ class OutputSelection:
     report: bool = False
     timeline: bool = False
     exports: tuple[str, ...] = ()
+    samples: bool = False
 
     def check_folder(self, folder: str | os.PathLike[str] | None) -> None:
         """Raises OptionsError if there is no folder for the files that are asked for."""
@@ -74,9 +76,11 @@ class OutputFiles:
         self.stem = file_stem(model_name, self.trial_name)
         self.history = self.path_for("history.json")
         self.curves = self.path_for("curves.png")
+        self.samples = self.path_for("samples.png")
         self.report = self.path_for("report.html")
         self.timeline = self.path_for("timeline.json")
         self.weights = WeightFiles(self.path_for("weights.safetensors"), self.path_for("weights.pt"))
+        self.keras = self.path_for("model.keras")
         self.exports = {name: self.path_for(FORMATS[name].ending) for name in self.selection.exports}
         self._owners: dict[Path, object] = dict.fromkeys(self._own_paths(), self)
         self.written: tuple[Path, ...] = ()
@@ -85,6 +89,7 @@ class OutputFiles:
         """The files that the run itself writes, without those of callbacks."""
         paths = [self.history, *(self.weights if self.selection.weights else ()), self.curves, *self.exports.values()]
         paths += [self.report] if self.selection.report else []
+        paths += [self.samples] if self.selection.samples else []
         return paths + ([self.timeline] if self.selection.timeline else [])
 
     @property
@@ -167,6 +172,8 @@ class OutputFiles:
             self.mark_written(*(path for path in self.weights if path not in error.paths))
             raise
         self.mark_written(*self.weights)
+        if isinstance(module, KerasModule) and write_keras(self.keras, module):
+            self.mark_written(self.keras)
         return self.weights
 
     def write_curves(self, history: Mapping[str, Any]) -> Path | None:
