@@ -146,7 +146,7 @@ class SliceServer:
     def _forget(self, workers: Sequence[int]) -> None:
         for peer in workers:
             self._present.discard(peer)
-            self._listening.pop(self._links[peer].channel, None)
+            self._listening.pop(self._links[peer].channel, peer)
 
     def _give_up(self, workers: Sequence[int]) -> None:
         """Go on without workers that hang while they send; rank 0 then evicts them."""

@@ -244,3 +244,21 @@ class Own(torch.optim.SGD):
 def test_what_cannot_work_is_refused(algo: dict[str, Any], options: dict[str, Any], message: str) -> None:
     with pytest.raises(OptionsError, match=message):
         learn(2, 2, algo, **options)
+
+
+def test_scale_auto_counts_the_workers_and_aggregates_on_every_slice() -> None:
+    run = learn(3, 8, {"optimizer": "sgd", "lr": 0.1, "scale": "auto", "pipeline": True, "clip_norm": 1.0})
+    assert run.history["scale"]["workers"] == 8
+    assert run.history["scale"]["options"] == {"aggregate": 4}
+    assert run.last["samples"] == EPOCHS * SAMPLES
+    assert run.last["val_loss"] < run.history["epochs"][0]["val_loss"]
+
+
+def test_workers_of_several_servers_share_a_slow_validation() -> None:
+    def run(servers: int) -> Run:
+        world = VirtualWorld(servers + 2, costs=Costs(compute=1e-3, offload=1e-3))
+        return learn(servers, 2, TOGETHER, world, epochs=3, val=Rows(*labelled(4096, seed=1), BATCH))
+
+    shared = run(2)
+    assert figures(shared) == figures(run(1))
+    assert shared.history["seconds"] < 0.9 * 3 * 4096 * 1e-3
