@@ -293,7 +293,7 @@ def _apply_partial_sum(w: Tensor, state: State, full: int) -> None:
     """Step with the mean of the updates that were added up, at the whole rate if they are `full` in number."""
     updates, samples, weight = state["partial_totals"].tolist()
     state["partial_totals"].zero_()
-    gradient = state["partial_sum"].div_(weight / samples_per_unit(w))
+    gradient = state["partial_sum"].to(w.device).div_(weight / samples_per_unit(w))
     _step_scaled(state["optimizer"], w, gradient, updates * weight, full * samples)
 
 

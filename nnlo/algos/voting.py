@@ -36,9 +36,10 @@ from nnlo.algos.base import (
 from nnlo.algos.mean_gradient import MeanGradient
 from nnlo.compress.levels import IntegerLevels, LevelSettings, PackedLevels, smallest_int_type
 from nnlo.options import option
+from nnlo.tensors.draws import draw_uniform
 from nnlo.tensors.flat import Layout, is_all_finite
 from nnlo.tensors.fused import pointer_array, run_fused
-from nnlo.tensors.ops import iter_blocks
+from nnlo.tensors.ops import flag_finite, iter_blocks
 
 EXCHANGES = (Pattern.SERVER.value, Pattern.COLLECTIVE.value)
 #: What a zero may become.
@@ -107,11 +108,22 @@ class Voting(MeanGradient, ServerAlgorithm, CollectiveAlgorithm):
         return {"levels": levels, **self.summing(update), **self.memory(x), **self.replica(x, place, counts)}
 
     def send(self, x: Tensor, state: State) -> Tensor:
-        """The levels; a gradient that is not finite is returned unchanged, so it is refused and leaves no trace."""
-        levels: Tensor = state["levels"]
+        """The levels; a gradient that is not finite is returned unchanged, so it is refused and leaves no trace.
+
+        On an accelerator, nothing is read: the levels come as floats, all nan if the gradient is not finite.
+        """
         update = super().send(x, state)
-        if not is_all_finite(update):
-            return update
+        if update.is_cpu:
+            return self._find_levels(update, state) if is_all_finite(update) else update
+        is_finite = flag_finite(update)
+        before = {name: state[name].clone() for name in self.memory(x[:0])}
+        update.copy_(self._find_levels(update, state))
+        for name, old in before.items():
+            torch.where(is_finite, state[name], old, out=state[name])
+        return update.masked_fill_(~is_finite, torch.nan)
+
+    def _find_levels(self, update: Tensor, state: State) -> Tensor:
+        levels: Tensor = state["levels"]
         self.vote(update, levels, state)
         fill_zeros(levels, self.zero, (state["seed"], state["index"], state["steps"]))
         return levels
@@ -138,7 +150,7 @@ class Voting(MeanGradient, ServerAlgorithm, CollectiveAlgorithm):
 
     def integers(self, x: Tensor) -> Tensor:
         """Memory for a level of each weight."""
-        return torch.zeros(x.shape, dtype=smallest_int_type(self.levels.most))
+        return x.new_zeros(x.shape, dtype=smallest_int_type(self.levels.most))
 
     def replica(self, x: Tensor, place: InitContext, counts: bool) -> State:
         """The state that every rank needs to apply votes, and to count them if it `counts`."""
@@ -149,7 +161,7 @@ class Voting(MeanGradient, ServerAlgorithm, CollectiveAlgorithm):
             "steps": 0,
             "vote": self.integers(x) if counts else None,
             "floats": torch.zeros_like(x),  # the vote in the type of the weights, as the optimizer needs it
-            "usages": torch.zeros(2 * self.levels.most + 1, dtype=torch.int64) if self.count and counts else None,
+            "usages": x.new_zeros(2 * self.levels.most + 1, dtype=torch.int64) if self.count and counts else None,
         }
 
     def merge(self, updates: Sequence[Update], w: Tensor, state: State) -> Tensor:
@@ -163,7 +175,10 @@ class Voting(MeanGradient, ServerAlgorithm, CollectiveAlgorithm):
         state["steps"] += 1
         if state["usages"] is not None:
             codes = merged.to(torch.int32).add_(self.levels.most)
-            state["usages"].add_(torch.bincount(codes, minlength=len(state["usages"])))
+            if codes.is_cpu:
+                state["usages"].add_(torch.bincount(codes, minlength=len(state["usages"])))
+            else:  # where bincount would read the largest code
+                state["usages"].index_add_(0, codes, torch.ones_like(codes, dtype=torch.int64))
         if not state["optimizer"].descend(x, merged):
             state["optimizer"].step(x, merged if merged.dtype is x.dtype else state["floats"].copy_(merged))
 
@@ -191,6 +206,9 @@ def rounded_mean(votes: Sequence[Tensor], most: int, voters: int, out: Tensor) -
         summed = parts[0].to(kind)
         for part in parts[1:]:
             summed.add_(part.to(kind))
+        if not summed.is_cpu:
+            mean.copy_(summed.add_(summed > 0, alpha=voters - 1).div_(voters, rounding_mode="floor"))
+            continue
         numbers = summed.numpy()  # which divides integers four times as fast as torch
         negative = numbers >> torch.iinfo(kind).bits - 1  # -1, else 0
         numbers += ~negative & voters - 1
@@ -206,6 +224,10 @@ def fill_zeros(levels: Tensor, zero: str, stream: tuple[int, int, int]) -> None:
     if zero == "plus":
         for (part,) in iter_blocks(levels):
             part.add_(torch.eq(part, 0, out=torch.empty_like(part)))
+        return
+    if not levels.is_cpu:
+        coins = (draw_uniform(stream, levels) < 0.5).to(levels.dtype).mul_(2).sub_(1)
+        levels.add_(coins.mul_(levels == 0))
         return
     zeros = len(levels) - np.count_nonzero(levels.numpy())
     signs = 2 * np.random.default_rng(stream).integers(0, 2, zeros, dtype=np.int8) - 1

@@ -6,6 +6,8 @@
     codec.decode(memory, out)
 
 A codec knows the layout, so it can work tensor by tensor; its state is a dictionary of tensors and numbers.
+Vector, memory and state are on one device, of any kind, and the bytes mean the same on all. Nothing is read from an
+accelerator. `cut` is for host memory.
 """
 
 from __future__ import annotations
@@ -73,9 +75,9 @@ class Codec(ABC, Generic[SettingsT]):
     def encode(self, vector: Tensor, memory: Tensor, state: State) -> None:
         """Encode `vector`, finite and left unchanged, into `memory`, uint8 of shape (nbytes,) aligned to 8 bytes."""
 
-    def room(self) -> Tensor:
+    def room(self, device: torch.device | None = None) -> Tensor:
         """Allocate memory for a decoded vector, shape (n,), of the type that suits it best."""
-        return torch.empty(self.layout.numel, dtype=self.layout.dtype)
+        return torch.empty(self.layout.numel, dtype=self.layout.dtype, device=device)
 
     @abstractmethod
     def decode(self, memory: Tensor, out: Tensor) -> None:

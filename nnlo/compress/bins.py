@@ -15,11 +15,12 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from nnlo.compress.base import Scope, State
-from nnlo.compress.norms import max_abs, mean_abs
+from nnlo.compress.norms import as_divisor, max_abs, mean_abs
 from nnlo.compress.packing import pack
 from nnlo.compress.scaled import ScaledLevels, store_codes
 from nnlo.options import Options, option
 from nnlo.tensors.flat import Layout
+from nnlo.tensors.ops import scratch_for
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,9 +42,10 @@ class Bins(ScaledLevels[BinsOptions]):
 
     def encode(self, vector: Tensor, memory: Tensor, state: State) -> None:
         scales, packed = self._split_message(memory)
+        all_codes = scratch_for(vector, self._codes)
         for index, part in self._tensors(vector):
             scales[index] = scale = self._scale(part)
-            for block, codes in self._blocks_with_codes(index, part):
-                nearest = block.div(scale or 1.0).mul_(self.half).add_(self.half + 0.5)
+            for block, codes in self._blocks_with_codes(index, part, all_codes):
+                nearest = block.div(as_divisor(scale)).mul_(self.half).add_(self.half + 0.5)
                 store_codes(nearest.clamp_(0, 2 * self.half), codes)
-        pack(self._codes, self.bits, packed)
+        pack(all_codes, self.bits, packed)

@@ -22,6 +22,8 @@ from torch import Tensor
 
 from nnlo.compress.base import Codec, Reduction, State
 from nnlo.tensors.flat import is_all_finite
+from nnlo.tensors.ops import flag_finite
+from nnlo.tensors.structure import map_tensors
 
 
 class Compressor:
@@ -33,13 +35,16 @@ class Compressor:
         seed: the seed of the sender's random stream.
         tells: keep in `sent`, shape (n,), the last vector as its receivers decode it, which takes another pass. It is
             for a sender whose next vector contains what this one has left out; `feedback` implies it.
+        device: where the vectors are. A `state` from a checkpoint moves there when it is first used.
     """
 
-    def __init__(self, codec: Codec[Any], feedback: bool, seed: int, tells: bool = False) -> None:
+    def __init__(
+        self, codec: Codec[Any], feedback: bool, seed: int, tells: bool = False, device: torch.device | None = None
+    ) -> None:
         self.codec = codec
         self._keeps_sent = feedback or tells
         self._seed = seed
-        self.sent = torch.zeros(codec.layout.numel if self._keeps_sent else 0, dtype=codec.layout.dtype)
+        self.sent = torch.zeros(codec.layout.numel if self._keeps_sent else 0, dtype=codec.layout.dtype, device=device)
         residual = torch.zeros_like(self.sent) if feedback else None
         self.state: State = {
             "residual": residual,
@@ -53,7 +58,7 @@ class Compressor:
 
         There is nothing if the sum of vector and residual overflows the type: both are dropped then.
         """
-        residual = self._active_residual
+        residual = self._prepare_residual()
         if residual is not None:
             vector = residual.add_(vector)
             if not is_all_finite(vector):
@@ -66,6 +71,31 @@ class Compressor:
             residual.sub_(self.sent)
         return True
 
+    def encode_if(self, is_finite: Tensor, vector: Tensor, memory: Tensor) -> Tensor:
+        """`encode` for an accelerator: nothing is read, so the caller can learn the result along with the bytes.
+
+        Args:
+            is_finite: `flag_finite` of `vector` and of all else that is sent with it. If it is false, the residual
+                stays as it is.
+            vector: any values; it is left unchanged.
+            memory: receives the encoding, which is that of zeros if there is nothing to send.
+
+        Returns:
+            Whether there is anything to send, bool of shape () on the device.
+        """
+        residual = self._prepare_residual()
+        is_sent = is_finite
+        if residual is not None:
+            vector = residual + vector
+            is_sent = is_finite & flag_finite(vector)
+        vector = vector.masked_fill(~is_sent, 0)
+        self.codec.encode(vector, memory, self.state["codec"])
+        if self._keeps_sent:
+            self.codec.decode(memory, self.sent)
+        if residual is not None:
+            torch.where(is_finite, vector.sub_(self.sent), residual, out=residual)
+        return is_sent
+
     def reduce(self, vector: Tensor, share: float) -> Iterator[Tensor]:
         """Overwrite `vector` with the compressed mean of all ranks' vectors, each weighted by its `share`.
 
@@ -75,7 +105,7 @@ class Compressor:
         if not isinstance(self.codec, Reduction):
             raise TypeError(f"{type(self.codec).__name__} cannot be summed in transit")
         vector.mul_(share)
-        residual = self._active_residual
+        residual = self._prepare_residual()
         if residual is None:
             yield from self.codec.reduce(vector, None, self.state["codec"])
             return
@@ -100,8 +130,9 @@ class Compressor:
             self.state["residual"].mul_(self.state["unit"] / factor)
             self.state["unit"] = factor
 
-    @property
-    def _active_residual(self) -> Tensor | None:
+    def _prepare_residual(self) -> Tensor | None:
         """The residual to add to the next vector; None if there is none, or if it is held back."""
+        if not self.sent.is_cpu:
+            self.state = map_tensors(self.state, lambda tensor: tensor.to(self.sent.device))
         residual: Tensor | None = self.state["residual"]
         return None if self.state["waits"] else residual

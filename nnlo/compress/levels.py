@@ -16,7 +16,7 @@ from nnlo.errors import OptionsError
 from nnlo.options import Options, option
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.fused import run_fused
-from nnlo.tensors.ops import iter_blocks
+from nnlo.tensors.ops import iter_blocks, scratch_for
 from nnlo.tensors.slices import LayoutSlice
 
 #: Types of integers, the smallest first.
@@ -56,8 +56,8 @@ class PackedLevels(SliceableCodec[LevelSettings]):
             levels = self._decode_codes(torch.arange(1 << settings.bits))
             self._tables = {dtype: LookupDecoder(levels.to(dtype)) for dtype in (self._integer_type, layout.dtype)}
 
-    def room(self) -> Tensor:
-        return torch.empty(self.layout.numel, dtype=self._integer_type)
+    def room(self, device: torch.device | None = None) -> Tensor:
+        return torch.empty(self.layout.numel, dtype=self._integer_type, device=device)
 
     def encode(self, vector: Tensor, memory: Tensor, state: State) -> None:
         """Level l has code l + K; without zero, the codes of positive levels are one lower."""
@@ -66,21 +66,23 @@ class PackedLevels(SliceableCodec[LevelSettings]):
         if self.settings.bits == 1:
             pack(torch.gt(vector, 0), 1, memory)
             return
-        for part, codes in iter_blocks(vector, self._codes):
+        all_codes = scratch_for(vector, self._codes)
+        for part, codes in iter_blocks(vector, all_codes):
             level = part.to(torch.int32) + self.settings.most
             if not self.settings.zeros:
                 level.sub_(torch.gt(part, 0).int())
             codes.copy_(level)
-        pack(self._codes, self.settings.bits, memory)
+        pack(all_codes, self.settings.bits, memory)
 
     def decode(self, memory: Tensor, out: Tensor) -> None:
         if self._run_fused("unpack", out, memory) or self._run_fused("unpack_small", out, memory):
             return
-        if self._tables:
+        if self._tables and out.is_cpu:
             self._tables[out.dtype].read(memory, out)
             return
-        unpack(memory, self.settings.bits, self._codes)
-        for codes, target in iter_blocks(self._codes, out):
+        all_codes = scratch_for(out, self._codes)
+        unpack(memory, self.settings.bits, all_codes)
+        for codes, target in iter_blocks(all_codes, out):
             target.copy_(self._decode_codes(codes.to(self._integer_type)))
 
     def cut(self, memory: Tensor, part: LayoutSlice, out: Tensor) -> int:
@@ -115,8 +117,8 @@ class IntegerLevels(Codec[LevelSettings]):
         """The levels, shape (n,), in the same memory."""
         return memory.view(self._integer_type)
 
-    def room(self) -> Tensor:
-        return torch.empty(self.layout.numel, dtype=self._integer_type)
+    def room(self, device: torch.device | None = None) -> Tensor:
+        return torch.empty(self.layout.numel, dtype=self._integer_type, device=device)
 
     def encode(self, vector: Tensor, memory: Tensor, state: State) -> None:
         self.levels(memory).copy_(vector)

@@ -10,12 +10,15 @@ one another: the low 16 or 8 bits of all codes as they are, then the bits above,
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from typing import Any, TypeAlias
 
 import numpy as np
 import torch
 from torch import Tensor
+
+from nnlo.tensors.ops import keep_low_bits
 
 Array: TypeAlias = "np.ndarray[Any, Any]"
 #: Codes that are packed at a time, so that intermediate results stay in the cache.
@@ -37,6 +40,9 @@ def pack(codes: Tensor, bits: int, memory: Tensor) -> None:
 
     `codes` may be of any integer type that holds them, or bool.
     """
+    if not codes.is_cpu:
+        _pack_on_device(codes, bits, memory)
+        return
     source = codes.numpy()
     target = memory.numpy()
     for block, shift, width, part in _planes(len(source), bits):
@@ -45,6 +51,9 @@ def pack(codes: Tensor, bits: int, memory: Tensor) -> None:
 
 def unpack(memory: Tensor, bits: int, out: Tensor) -> None:
     """Write the codes that `pack` was given to `out`, shape (n,), of any type that holds them."""
+    if not out.is_cpu:
+        _unpack_on_device(memory, bits, out)
+        return
     source = memory.numpy()
     target = out.numpy()
     for block, shift, width, part in _planes(len(target), bits):
@@ -77,6 +86,41 @@ def _plane_widths(bits: int) -> Iterator[int]:
         width = next(width for width in (16, 8, bits) if width <= bits)
         yield width
         bits -= width
+
+
+def _pack_on_device(codes: Tensor, bits: int, memory: Tensor) -> None:
+    codes = codes.to(torch.uint8 if bits <= 8 else torch.int32)
+    shift = 0
+    for width in _plane_widths(bits):
+        size = packed_bytes(len(codes), width)
+        memory[:size] = _regroup_bits(codes >> shift if shift else codes, width, 8, size)
+        memory = memory[size:]
+        shift += width
+
+
+def _unpack_on_device(memory: Tensor, bits: int, out: Tensor) -> None:
+    shift = 0
+    for width in _plane_widths(bits):
+        size = packed_bytes(len(out), width)
+        plane = _regroup_bits(memory[:size].to(torch.uint8 if bits <= 8 else torch.int32), 8, width, len(out))
+        if shift:
+            out.add_(plane << shift)
+        else:
+            out.copy_(plane)
+        memory = memory[size:]
+        shift += width
+
+
+def _regroup_bits(numbers: Tensor, old: int, new: int, count: int) -> Tensor:
+    """Read the low `old` bits of all numbers, one after another, as `count` numbers of `new` bits; zeros follow."""
+    if old == new:
+        return numbers
+    unit = math.gcd(old, new)
+    shifts = torch.arange(0, max(old, new), unit, dtype=numbers.dtype, device=numbers.device)
+    digits = keep_low_bits(numbers[:, None] >> shifts[: old // unit], unit).flatten()
+    length = count * (new // unit)
+    digits = torch.cat([digits[:length], digits.new_zeros(max(0, length - len(digits)))])
+    return (digits.view(count, new // unit) << shifts[: new // unit]).sum(1, dtype=numbers.dtype)
 
 
 def _planes(n: int, bits: int) -> Iterator[tuple[slice, int, int, slice]]:

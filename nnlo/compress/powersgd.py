@@ -23,6 +23,7 @@ from nnlo.compress.base import Reduction, State
 from nnlo.errors import OptionsError
 from nnlo.options import Options, option
 from nnlo.tensors.flat import Layout, TensorSlot
+from nnlo.tensors.ops import scratch_for
 
 #: The seed of the initial Q, which is the same on all ranks.
 SEED = 20190531
@@ -63,7 +64,7 @@ class Powersgd(Reduction[PowersgdOptions]):
         return {"q": torch.randn(self._second_numel, generator=generator, dtype=self.layout.dtype)}
 
     def reduce(self, vector: Tensor, own: Tensor | None, state: State) -> Iterator[Tensor]:
-        first = self._first
+        first = scratch_for(vector, self._first)
         second = state["q"]
         for a, p, q in self._factors(vector, first, second):
             torch.mm(a, _orthonormalize(q), out=p)

@@ -19,12 +19,13 @@ import torch
 from torch import Tensor
 
 from nnlo.compress.base import State
-from nnlo.compress.norms import l2_norm
+from nnlo.compress.norms import as_divisor, l2_norm
 from nnlo.compress.packing import pack
 from nnlo.compress.scaled import ScaledLevels, store_codes
 from nnlo.options import Options, option
+from nnlo.tensors.draws import draw_uniform
 from nnlo.tensors.flat import Layout
-from nnlo.tensors.ops import iter_blocks
+from nnlo.tensors.ops import iter_blocks, scratch_for
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,6 +39,7 @@ class Qsgd(ScaledLevels[QsgdOptions]):
     """2 s + 1 levels; unbiased, so it needs no error feedback. Zeros stay 0.
 
     The random numbers of an encoding depend only on the sender's seed and on how many vectors it has encoded before.
+    They differ between CPUs and accelerators.
     """
 
     needs_feedback = False
@@ -51,28 +53,36 @@ class Qsgd(ScaledLevels[QsgdOptions]):
 
     def encode(self, vector: Tensor, memory: Tensor, state: State) -> None:
         scales, packed = self._split_message(memory)
-        random = np.random.default_rng((state["seed"], state["step"]))
+        key = (state["seed"], state["step"])
+        random = np.random.default_rng(key)
+        draws = None if vector.is_cpu else dict(self._tensors(draw_uniform(key, vector)))
+        all_codes = scratch_for(vector, self._codes)
         state["step"] += 1
         for index, part in self._tensors(vector):
             scales[index] = l2_norm(part)
-            scale = scales[index].item() or 1.0
-            for block, codes in self._blocks_with_codes(index, part):
-                self._round(block, scale, codes, random)
+            scale = as_divisor(scales[index].item() if draws is None else scales[index])
+            for block, codes in self._blocks_with_codes(index, part, all_codes):
+                self._round(block, scale, codes, _draw_on_host(random, block) if draws is None else draws[index])
             if state["feedback"]:
                 scales[index] /= 1 + sum(self._variance(block, scale) for (block,) in iter_blocks(part)) / self.half**2
-        pack(self._codes, self.bits, packed)
+        pack(all_codes, self.bits, packed)
 
-    def _round(self, block: Tensor, scale: float, codes: Tensor, random: np.random.Generator) -> None:
+    def _round(self, block: Tensor, scale: float | Tensor, codes: Tensor, draws: Tensor) -> None:
         """Write the codes of one block, `half` for 0; |x| <= `half`, as a norm is at least the largest element."""
         x = block.div(scale).mul_(self.half)
         lower = torch.floor(x)
-        draws = torch.empty_like(x)
-        random.random(dtype=draws.numpy().dtype, out=draws.numpy())
         one_more = x.sub_(lower).sub_(draws).ceil_()
         store_codes(lower.add_(one_more).add_(self.half), codes)
 
-    def _variance(self, block: Tensor, scale: float) -> float:
+    def _variance(self, block: Tensor, scale: float | Tensor) -> float | Tensor:
         """sum f (1 - f): the variance of the rounding of x."""
         fraction = block.div(scale).mul_(self.half)
         fraction.sub_(torch.floor(fraction))
-        return (fraction.sum() - torch.dot(fraction, fraction)).item()
+        variance = fraction.sum() - torch.dot(fraction, fraction)
+        return variance.item() if variance.is_cpu else variance
+
+
+def _draw_on_host(random: np.random.Generator, like: Tensor) -> Tensor:
+    draws = torch.empty_like(like)
+    random.random(dtype=draws.numpy().dtype, out=draws.numpy())
+    return draws

@@ -38,17 +38,19 @@ class ScaledLevels(SliceableCodec[SettingsT]):
         for index, slot in enumerate(self.layout.parameters):
             yield index, vector[slot.offset : slot.offset + slot.size]
 
-    def _blocks_with_codes(self, index: int, part: Tensor) -> Iterator[tuple[Tensor, ...]]:
-        """Blocks of a tensor's elements and of the memory for their codes, small enough for the cache."""
+    def _blocks_with_codes(self, index: int, part: Tensor, codes: Tensor) -> Iterator[tuple[Tensor, ...]]:
+        """Blocks of a tensor's elements and of their place in `codes`, shape (n,), small enough for the cache."""
         start = self.layout.parameters[index].offset
-        return iter_blocks(part, self._codes[start : start + len(part)])
+        return iter_blocks(part, codes[start : start + len(part)])
 
     def decode(self, memory: Tensor, out: Tensor) -> None:
         scales, packed = self._split_message(memory)
         unpack(packed, self.bits, out)
+        # CUDA divides by a number by multiplying with its reciprocal, which a CPU at the other end does not.
+        divisor = self.half if out.is_cpu else out.new_full((), self.half)
         for index, part in self._tensors(out):
             for (block,) in iter_blocks(part):
-                block.sub_(self.half).div_(self.half).mul_(scales[index])
+                block.sub_(self.half).div_(divisor).mul_(scales[index])
 
     def cut(self, memory: Tensor, part: LayoutSlice, out: Tensor) -> int:
         scales, packed = self._split_message(memory)
@@ -60,4 +62,7 @@ class ScaledLevels(SliceableCodec[SettingsT]):
 
 def store_codes(values: Tensor, codes: Tensor) -> None:
     """Store non-negative floats as integer codes, rounded down: numpy is three times as fast as torch at this."""
-    np.copyto(codes.numpy(), values.numpy(), casting="unsafe")
+    if codes.is_cpu:
+        np.copyto(codes.numpy(), values.numpy(), casting="unsafe")
+    else:
+        codes.copy_(values)

@@ -31,4 +31,5 @@ class ScaledSign(ScaledLevels[Options]):
         scales, packed = self._split_message(memory)
         for index, part in self._tensors(vector):
             scales[index] = mean_abs(part)
-        pack(torch.from_numpy(np.greater_equal(vector.numpy(), 0)), self.bits, packed)
+        signs = torch.from_numpy(np.greater_equal(vector.numpy(), 0)) if vector.is_cpu else vector >= 0
+        pack(signs, self.bits, packed)

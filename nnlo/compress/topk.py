@@ -61,6 +61,8 @@ class Topk(SliceableCodec[TopkOptions]):
 
     def select_indices(self, vector: Tensor) -> Tensor:
         """The indices to send, int64 of shape (k,). Only the time depends on the estimated threshold."""
+        if not vector.is_cpu:
+            return _select_on_device(vector.abs(), self.k)
         # Preselecting by a sampled threshold pays for long vectors at small ratios, above all where most elements are
         # 0. It is slower at ratios near 0.5 and on short vectors.
         values = vector.numpy()
@@ -134,3 +136,13 @@ def _select_largest(magnitudes: Values, k: int) -> Indices:
     above: NDArray[np.bool_] = magnitudes[indices] > least
     above[np.flatnonzero(~above)[: k - np.count_nonzero(above)]] = True
     return indices[above]
+
+
+def _select_on_device(magnitudes: Tensor, k: int) -> Tensor:
+    """The same without a result whose shape depends on the values, for which the host would wait."""
+    least = magnitudes.topk(k, sorted=False).values.min()
+    above = magnitudes > least
+    ties = magnitudes == least
+    chosen = above | (ties & (ties.cumsum(0, dtype=_INDEX_TYPE) <= k - above.sum()))
+    places = torch.arange(1, k + 1, dtype=_INDEX_TYPE, device=magnitudes.device)
+    return torch.searchsorted(chosen.cumsum(0, dtype=_INDEX_TYPE), places)

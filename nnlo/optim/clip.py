@@ -31,7 +31,7 @@ class Clip:
         if self.value is not None:
             gradient.clamp_(-self.value, self.value)
         if self.norm is not None:
-            size = torch.linalg.vector_norm(gradient) if norm is None else gradient.new_tensor(norm)
+            size = torch.linalg.vector_norm(gradient) if norm is None else gradient.new_full((), norm)
             gradient.mul_((self.norm / (size + 1e-6)).clamp_(max=1.0))
 
 

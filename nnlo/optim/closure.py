@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable
 from typing import Any
 
@@ -11,7 +10,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from nnlo.errors import OptionsError, describe_with_location
-from nnlo.optim.module_optimizer import ModuleOptimizer
+from nnlo.optim.module_optimizer import ModuleOptimizer, place_state
+from nnlo.tensors.structure import map_tensors
 
 
 class ClosureOptimizer(ModuleOptimizer):
@@ -82,6 +82,7 @@ class ClosureOptimizer(ModuleOptimizer):
         for optimizer in shared:
             optimizer.param_groups = self.optimizer.param_groups
         for name, optimizer in self._list_inner().items():
-            for (parameter, _), saved in zip(self._parameters, copy.deepcopy(state["inner"][name]), strict=True):
+            states = map_tensors(state["inner"][name], torch.clone)
+            for (parameter, _), saved in zip(self._parameters, states, strict=True):
                 if saved:
-                    optimizer.state[parameter] = saved
+                    optimizer.state[parameter] = place_state(saved, parameter, optimizer.defaults)

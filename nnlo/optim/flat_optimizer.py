@@ -28,7 +28,7 @@ from nnlo.optim.groups import ParameterGroup
 from nnlo.runtime.scoped import skip_compiler_import
 from nnlo.tensors.flat import TensorSlot
 from nnlo.tensors.fused import run_fused
-from nnlo.tensors.missing import MissingFinder, is_missing, mark_missing
+from nnlo.tensors.missing import MissingFinder, MissingLog, is_missing, mark_missing
 
 #: `x` <- Opt(x, gradient), given torch's state of the parameter and torch's settings of its group.
 Kernel: TypeAlias = "Callable[[Tensor, Tensor, dict[str, Any], dict[str, Any]], None]"
@@ -109,6 +109,7 @@ class FlatOptimizer:
         kernel: replaces torch's step.
         slots: the parameters whose gradients may be marked as missing.
         split_groups: the groups of a checkpoint in which unused parameters have groups of their own.
+        log: what is known of missing gradients without reading them.
     """
 
     #: How often the loss was evaluated for the steps so far, if these take a closure.
@@ -122,13 +123,15 @@ class FlatOptimizer:
         kernel: Kernel | None = None,
         slots: Sequence[TensorSlot] = (),
         split_groups: Sequence[ParameterGroup] = (),
+        log: MissingLog | None = None,
     ) -> None:
         self.optimizer = optimizer
         self._slices = tuple(parts)
         self._clip = clip
         self._kernel = kernel
         self._has_state = False
-        self._finder = MissingFinder(slots)
+        self._finder = MissingFinder(slots, log)
+        self._with_momentum: set[int] = set()  # the numbers of the slots whose momentum is known to have begun
         self._counts = {"skipped": torch.zeros(len(self._finder.slots), dtype=torch.int64)}
         self._members = [
             [(index, slot) for index, slot in enumerate(self._finder.slots) if part.start <= slot.offset < part.stop]
@@ -143,9 +146,7 @@ class FlatOptimizer:
 
     def step(self, vector: Tensor, gradient: Tensor) -> None:
         """`vector` <- Opt(vector, gradient), both of shape (n,); clipping overwrites `gradient`."""
-        for start, stop in self.frozen:
-            mark_missing(gradient[start:stop])
-        missing = self._finder(gradient)
+        missing = self._finder(gradient, self.frozen)
         self._clip(gradient)
         if missing or any(self._counts["skipped"].tolist()):
             self._step_pieces(vector, gradient, {slot.offset for slot in missing})
@@ -220,7 +221,10 @@ class FlatOptimizer:
             index, slot = member
             # SGD does not dampen a parameter's first gradient; until then, its momentum is marked as missing.
             momentum = state.get("momentum_buffer") if group.get("dampening") else None
-            is_first = momentum is not None and is_missing(momentum[slot.offset - part.start :][: slot.size])
+            is_first = False
+            if momentum is not None and slot.offset not in missing and index not in self._with_momentum:
+                is_first = is_missing(momentum[slot.offset - part.start :][: slot.size])
+                self._with_momentum.add(index)
             return slot.offset in missing, skipped[index] if "step" in state else 0, is_first
 
         for (is_absent, behind, is_first), run in groupby(members, describe):
@@ -248,7 +252,7 @@ class FlatOptimizer:
         if self.optimizer.state:
             return
         widest = max(part.stop - part.start for part in self._slices)
-        zeros = torch.zeros(widest, dtype=self._slices[0].parameter.dtype)
+        zeros = self._slices[0].parameter.new_zeros(widest)
         originals = [part.parameter.data for part in self._slices]
         for part in self._slices:
             part.parameter.data = part.parameter.grad = zeros[: part.stop - part.start]
@@ -265,6 +269,7 @@ class FlatOptimizer:
         """Clear the optimizer's state; the learning rate stays."""
         self.optimizer.state.clear()
         self._counts["skipped"].zero_()
+        self._with_momentum.clear()
         if isinstance(self.optimizer, torch.optim.Adagrad):  # in torch 2.6, only its constructor creates the state
             groups = [dict(group) for group in self.optimizer.param_groups]
             self.optimizer.state.update(torch.optim.Adagrad(groups, **self.optimizer.defaults).state)
@@ -306,6 +311,8 @@ class FlatOptimizer:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load those tensors of `state` that this optimizer has too; its settings stay as they are."""
+        self._finder.log.void()  # the next step may use a restored sum
+        self._with_momentum.clear()
         if state["state"]:
             self.begin()
         runs = [(part.start, part.stop) for part in self._slices]

@@ -10,6 +10,7 @@ from torch import nn
 
 from nnlo.errors import OptionsError
 from nnlo.tensors.flat import Layout, TensorSlot
+from nnlo.tensors.missing import MissingLog
 
 GROUPS_SOURCE = "param_groups()"
 
@@ -33,6 +34,7 @@ class ModelGroups(tuple[ParameterGroup, ...]):
         module: the model.
         layout: its layout.
         keeps_missing: whether the marks of missing gradients reach the optimizer.
+        missing: the gradients that this rank's backward passes on an accelerator have left out.
         get_optimizer: the function of that name of its builder.
         unused: the names of the parameters that got no gradient from the probe batch, where that is of use.
         needs_closure: whether the optimizer cannot step without a closure.
@@ -42,6 +44,7 @@ class ModelGroups(tuple[ParameterGroup, ...]):
     module: nn.Module
     layout: Layout
     keeps_missing: bool
+    missing: MissingLog
     get_optimizer: Callable[[nn.Module], Any] | None
     unused: Collection[str] = ()
     needs_closure = False
@@ -61,6 +64,7 @@ class ModelGroups(tuple[ParameterGroup, ...]):
         joined.module = module
         joined.layout = layout
         joined.keeps_missing = keeps_missing
+        joined.missing = MissingLog()
         joined.get_optimizer = get_optimizer
         return joined
 

@@ -14,13 +14,16 @@ from nnlo.errors import NnloError, OptionsError, TrainingError, describe_with_lo
 from nnlo.optim.clip import Clip
 from nnlo.optim.flat_optimizer import FlatOptimizer
 from nnlo.optim.groups import ModelGroups
-from nnlo.tensors.missing import MissingFinder, mark_missing
+from nnlo.tensors.missing import MissingFinder
 from nnlo.tensors.named import as_bytes, as_real, named_tensors
+from nnlo.tensors.structure import map_tensors
 
 #: The settings of a group that schedules change.
 _SCHEDULED = ("lr", "momentum", "betas")
 #: torch's classes whose state is tensors that start at 0, except for NAdam's "mu_product".
 _ZERO_STATE = ("Adadelta", "Adafactor", "Adam", "Adamax", "AdamW", "Muon", "NAdam", "RAdam", "RMSprop", "SGD")
+#: The state that torch keeps on the host, unless a group is "fused" or "capturable".
+_HOST_STATE = ("step", "mu_product")
 
 
 @contextmanager
@@ -48,17 +51,26 @@ class ModuleOptimizer(FlatOptimizer):
         create: creates the torch optimizer for a model.
         model: the model.
         clip: the clipping before each step.
+        device: where the vectors are, which need not be where the model is.
 
     Raises:
         OptionsError: if `create` fails, or gives something that cannot be used.
     """
 
-    def __init__(self, name: str, create: Callable[[nn.Module], Any], model: ModelGroups, clip: Clip) -> None:
+    def __init__(
+        self,
+        name: str,
+        create: Callable[[nn.Module], Any],
+        model: ModelGroups,
+        clip: Clip,
+        device: torch.device | str = "cpu",
+    ) -> None:
+        self._device = device
         self._name = name
         self._create = create
         self._model = model
         super().__init__(self._create_optimizer(), (), clip)
-        self._finder = MissingFinder(model.layout.parameters)
+        self._finder = MissingFinder(model.layout.parameters, model.missing)
 
     def _create_optimizer(self) -> torch.optim.Optimizer:
         with explain_creation(self._name):
@@ -77,7 +89,7 @@ class ModuleOptimizer(FlatOptimizer):
         return created
 
     def _choose_module(self) -> nn.Module:
-        return _copy_sharing_memory(self._model.module)
+        return _copy_sharing_memory(self._model.module, self._device)
 
     def step(self, vector: Tensor, gradient: Tensor) -> None:
         try:
@@ -112,7 +124,7 @@ class ModuleOptimizer(FlatOptimizer):
 
     def _copy_weights(self) -> Tensor:
         """The model's weights as a new flat vector."""
-        vector = torch.zeros(self._model.layout.numel, dtype=self._model.layout.dtype)
+        vector = torch.zeros(self._model.layout.numel, dtype=self._model.layout.dtype, device=self._device)
         for parameter, slot in self._parameters:
             slot.view(vector).copy_(as_real(parameter.detach()))
         return vector
@@ -127,8 +139,6 @@ class ModuleOptimizer(FlatOptimizer):
             parameter.grad = None
 
     def _set_gradients(self, gradient: Tensor) -> None:
-        for start, stop in self.frozen:
-            mark_missing(gradient[start:stop])
         missing = self._find_missing(gradient)
         self._clip(gradient)
         for parameter, slot in self._parameters:
@@ -144,9 +154,10 @@ class ModuleOptimizer(FlatOptimizer):
     def _find_missing(self, gradient: Tensor) -> set[str]:
         """The names of the parameters without a gradient; if marks get lost, those that seem unused and have zeros."""
         if self._model.keeps_missing:
-            return {slot.name for slot in self._finder(gradient)}
-        unused = (slot for slot in self._finder.slots if slot.name in self._model.unused)
-        return {slot.name for slot in unused if not slot.view(gradient).any()}
+            return {slot.name for slot in self._finder(gradient, self.frozen)}
+        unused = [slot for slot in self._finder.slots if slot.name in self._model.unused]
+        are_used = torch.stack([slot.view(gradient).any() for slot in unused]).tolist() if unused else []
+        return {slot.name for slot, is_used in zip(unused, are_used, strict=True) if not is_used}
 
     @property
     def has_known_state(self) -> bool:
@@ -207,13 +218,14 @@ class ModuleOptimizer(FlatOptimizer):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Raises OptionsError if the state is that of other parameter groups."""
-        saved = copy.deepcopy(state.get("optimizer", {"param_groups": []}))
+        saved = map_tensors(state.get("optimizer", {"param_groups": []}), torch.clone)
         groups = self.optimizer.param_groups
         if [len(group["params"]) for group in saved["param_groups"]] != [len(group["params"]) for group in groups]:
             raise OptionsError(
                 f"--restore: optimizer '{self._name}' has other parameter groups than that of the checkpoint: create "
                 "it as before, or start from --weights"
             )
+        self._finder.log.void()  # the next step may use a restored sum
         self._set_rates(state["factor"])
         self.evaluations = state.get("evaluations", 0)
         merged = [{**group, **changed} for group, changed in zip(groups, saved["param_groups"], strict=True)]
@@ -223,12 +235,23 @@ class ModuleOptimizer(FlatOptimizer):
         for loaded, group, changed in zip(self.optimizer.param_groups, groups, saved["param_groups"], strict=True):
             loaded.update({key: value for key, value in group.items() if key not in changed})
             for parameter, number in zip(loaded["params"], changed["params"], strict=True):
-                if number in saved["state"] and parameter.is_cpu:
-                    self.optimizer.state[parameter].update(saved["state"][number])
+                if number in saved["state"]:
+                    self.optimizer.state[parameter].update(place_state(saved["state"][number], parameter, loaded))
         for parameter, tensors in existing.items():  # they may lie in shared memory
             loaded = self.optimizer.state[parameter]
             loaded.update({name: value.copy_(loaded.get(name, value)) for name, value in tensors.items()})
-        vars(self.optimizer).update(copy.deepcopy(state["attributes"]))
+        for name, value in state["attributes"].items():
+            device = getattr(getattr(self.optimizer, name, None), "device", self._parameters[0][0].device)
+            vars(self.optimizer)[name] = value.to(device, copy=True) if isinstance(value, Tensor) else value
+
+
+def place_state(saved: Mapping[str, Any], parameter: Tensor, group: Mapping[str, Any]) -> dict[str, Any]:
+    """The saved state of a parameter, with each tensor on the device where torch's optimizers create it."""
+    on_host = () if group.get("fused") or group.get("capturable") else _HOST_STATE
+    return {
+        name: value if name in on_host else map_tensors(value, lambda tensor: tensor.to(parameter.device))
+        for name, value in saved.items()
+    }
 
 
 def _convert_like(view: Tensor, parameter: Tensor) -> Tensor:
@@ -247,11 +270,12 @@ def _find_changed(values: Mapping[str, Any], given: Mapping[str, Any]) -> dict[s
     }
 
 
-def _copy_sharing_memory(module: nn.Module) -> nn.Module:
-    """A copy of the module with parameter objects of its own; no tensor's memory is copied."""
+def _copy_sharing_memory(module: nn.Module, device: torch.device | str) -> nn.Module:
+    """A copy of the module with parameter objects of its own; only tensors on other devices are copied."""
     attributes = (value for part in module.modules() for value in vars(part).values() if isinstance(value, Tensor))
-    memo: dict[int, Any] = {id(tensor): tensor for tensor in (*module.buffers(), *attributes)}
+    memo: dict[int, Any] = {id(tensor): tensor for tensor in attributes}
+    memo |= {id(buffer): buffer.to(device) for buffer in module.buffers()}
     for parameter in module.parameters():
-        memo[id(parameter)] = nn.Parameter(parameter.data, parameter.requires_grad)
+        memo[id(parameter)] = nn.Parameter(parameter.data.to(device), parameter.requires_grad)
         vars(memo[id(parameter)]).update(vars(parameter))
     return copy.deepcopy(module, memo)

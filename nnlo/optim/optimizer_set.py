@@ -16,7 +16,7 @@ from nnlo.optim.clip import Clip
 from nnlo.optim.flat_optimizer import FlatOptimizer
 from nnlo.optim.groups import ModelGroups
 from nnlo.optim.module_optimizer import ModuleOptimizer, explain_creation
-from nnlo.tensors.missing import is_missing, mark_missing, mark_present
+from nnlo.tensors.missing import find_missing, is_missing, mark_missing, mark_present
 from nnlo.tensors.named import as_real
 
 #: Given the number of an optimizer, its gradient, shape (k,), and the loss of its closure or None, replaces the
@@ -155,8 +155,10 @@ class OptimizerSet(FlatOptimizer):
             else:
                 mark_present(part.copy_(as_real(parameter.grad.to_dense()).flatten()))
         mean = average(index, packed, loss)
-        for parameter, part in pairs:
-            parameter.grad = None if not part[0] and is_missing(part) else torch.empty_like(parameter)
+        parts = [part for _, part in pairs]
+        marks = [not part[0] and is_missing(part) for part in parts] if packed.is_cpu else find_missing(parts)
+        for (parameter, part), is_marked in zip(pairs, marks, strict=True):
+            parameter.grad = None if is_marked else torch.empty_like(parameter)
             if parameter.grad is not None:
                 as_real(parameter.grad).copy_(part.view(self._slots[parameter].shape))
         return mean

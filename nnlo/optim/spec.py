@@ -69,6 +69,14 @@ class OptimizerKind:
         known = self.torch_class in (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW, torch.optim.Adagrad)
         return known and self._try_fused_steps(None) is not None
 
+    def find_fused(self, device: torch.device) -> tuple[bool, Kernel | None]:
+        """`has_fused` and `kernel` for a device; an accelerator may lack steps that the CPU has."""
+        if device.type == "cpu" or not self.has_fused:
+            return self.has_fused, self.kernel
+        result = self._try_fused_steps(None, device)
+        agrees = self.kernel is not None and self._try_fused_steps(self.kernel, device) == result
+        return result is not None, self.kernel if agrees else None
+
     @cached_property
     def kernel(self) -> Kernel | None:
         """The direct call of the fused step; None unless it does what the public `step()` of this torch does."""
@@ -77,9 +85,9 @@ class OptimizerKind:
         return kernel if result is not None and result == self._try_fused_steps(None) else None
 
     @skip_compiler_import()
-    def _try_fused_steps(self, kernel: Kernel | None) -> list[float] | None:
+    def _try_fused_steps(self, kernel: Kernel | None, device: torch.device | str = "cpu") -> list[float] | None:
         """A small vector after three fused steps, by `kernel` or by torch's class; None if they fail."""
-        vector = torch.linspace(-1, 2, 19, dtype=torch.float32, device="cpu")
+        vector = torch.linspace(-1, 2, 19, dtype=torch.float32, device=device)
         part = ParameterSlice(torch.nn.Parameter(vector), 0, 0, len(vector), is_whole=True)
         settings: dict[str, Any] = {**self.defaults, **self.fixed, "lr": 0.1, "weight_decay": 0.1, "fused": True}
         try:
@@ -225,9 +233,9 @@ class OptimizerSpec:
             if model is None:
                 raise OptionsError(f"optimizer '{self.name}' needs the model: build it with the job's groups")
             wrapper = ClosureOptimizer if model.needs_closure else ModuleOptimizer
-            return wrapper(self.name, partial(self._create, model), model, self.clip)
+            return wrapper(self.name, partial(self._create, model), model, self.clip, vector.device)
         kind = OPTIMIZERS[self.name]
-        fused = self.fused and vector.dtype in FUSED_TYPES and kind.has_fused
+        fused, kernel = kind.find_fused(vector.device) if self.fused and vector.dtype in FUSED_TYPES else (False, None)
         implementation: dict[str, Any] = {"fused": True} if fused else {"foreach": False}
         split = exclude_from_decay(model, model.layout, model.unused) if model is not None and model.unused else ()
         slots = model.layout.parameters if model is not None and model.keeps_missing else ()
@@ -237,7 +245,8 @@ class OptimizerSpec:
         except (ValueError, TypeError, LookupError, OverflowError) as error:
             where = f" ({GROUPS_SOURCE})" if groups else ""
             raise OptionsError(f"optimizer '{self.name}'{where}: {str(error).splitlines()[0]}") from None
-        return FlatOptimizer(optimizer, parts, self.clip, kind.kernel if fused else None, slots, split)
+        log = None if model is None else model.missing
+        return FlatOptimizer(optimizer, parts, self.clip, kernel if fused else None, slots, split, log)
 
     def _create(self, groups: ModelGroups, module: nn.Module) -> torch.optim.Optimizer:
         """The torch optimizer of `module`, a copy of the model of `groups`. Raises OptionsError."""

@@ -67,10 +67,12 @@ LIBRARY = _load_library()
 def run_fused(name: str, vectors: Sequence[Tensor], *numbers: Any) -> bool:
     """Run a loop over contiguous `vectors` in main memory, the first of shape (n,).
 
-    Returns False if the loops were not compiled, or if this one is not for vectors of these types.
+    Returns False if the loops were not compiled, or if this one is not for vectors of these types or devices.
     """
     dtypes, _ = LOOPS[name]
-    if LIBRARY is None or any(vector.dtype is not dtype for vector, dtype in zip(vectors, dtypes, strict=True)):
+    if LIBRARY is None or not vectors[0].is_cpu:
+        return False
+    if any(vector.dtype is not dtype for vector, dtype in zip(vectors, dtypes, strict=True)):
         return False
     getattr(LIBRARY, name)(vectors[0].numel(), *(vector.data_ptr() for vector in vectors), *numbers)
     return True

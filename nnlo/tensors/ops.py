@@ -22,10 +22,31 @@ _FLOAT16_UNIT = 256
 
 
 def iter_blocks(*vectors: Tensor) -> Iterator[tuple[Tensor, ...]]:
-    """Corresponding blocks of all `vectors`, which have the same shape (n,); the last block may be shorter."""
-    if all(vector.numel() <= BLOCK for vector in vectors):
+    """Corresponding blocks of all `vectors`, which have the same shape (n,); the last block may be shorter.
+
+    On an accelerator, where each call has a fixed cost, the whole is one block.
+    """
+    if all(vector.numel() <= BLOCK for vector in vectors) or not vectors[0].is_cpu:
         return iter([vectors])
     return zip(*(torch.split(vector, BLOCK) for vector in vectors), strict=True)
+
+
+def scratch_for(vector: Tensor, scratch: Tensor) -> Tensor:
+    """`scratch`, host memory for interim results; the like of it if `vector` is on an accelerator."""
+    return scratch if vector.is_cpu else torch.empty_like(scratch, device=vector.device)
+
+
+def keep_low_bits(numbers: Tensor, bits: int) -> Tensor:
+    """Clear all other bits in place. The mask is a tensor, since devices written in Python take no number here."""
+    return numbers.bitwise_and_(torch.tensor((1 << bits) - 1))
+
+
+def flag_finite(*vectors: Tensor) -> Tensor:
+    """Whether no element is inf or nan, as a bool of shape () on the vectors' device, for which nothing waits."""
+    floats = [vector for vector in vectors if vector.is_floating_point() and vector.numel()]
+    if not floats:
+        return vectors[0].new_ones((), dtype=torch.bool)
+    return torch.stack([bound for vector in floats for bound in torch.aminmax(vector)]).isfinite().all()
 
 
 def multiply_by_samples(vector: Tensor, samples: int) -> Tensor:
