@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -35,6 +34,7 @@ from nnlo.options import build_options
 from nnlo.prediction.inputs import DatasetInputs
 from nnlo.prediction.predictor import Predictor
 from nnlo.runtime.launcher import is_launched, launched_rank
+from nnlo.tensors.placement import HOST, copy_to, move_module
 from nnlo.training.callbacks import Callback
 from nnlo.training.config.core import (
     DataArguments,
@@ -196,7 +196,7 @@ def _copy_model(model: nn.Module) -> nn.Module:
     """Ranks move the parameters of their models into memory that lasts only as long as the training."""
     with user_code("fit() trains a copy of the model, and copy.deepcopy(model) fails"):
         lazy = {id(buffer): UninitializedBuffer().to(buffer.dtype) for buffer in model.buffers() if is_lazy(buffer)}
-        return copy.deepcopy(model, lazy).cpu()  # torch cannot copy those buffers
+        return move_module(copy_to(model, HOST, lazy), HOST)  # torch cannot copy those buffers
 
 
 def _choose_compiled_optimizer(model: nn.Module, options: dict[str, Any]) -> bool:

@@ -16,11 +16,13 @@ from nnlo.errors import OptionsError
 from nnlo.manager.data_setup import plan_training_data, plan_validation_data
 from nnlo.manager.preflight import build_model
 from nnlo.manager.step_setup import adapt_step
-from nnlo.model import check_fit, evaluate, replica_of
+from nnlo.model import check_fit, replica_of
+from nnlo.model.replica import evaluate_on
 from nnlo.model.state import preserve_state
 from nnlo.roles.context import RankContext
 from nnlo.roles.validation.validator import Validator
 from nnlo.tensors.named import parameter_dtype
+from nnlo.tensors.staging import Staging
 from nnlo.training.config.devices import CPU
 from nnlo.training.job import Job
 from nnlo.training.keras.job import adapt_to_keras
@@ -93,7 +95,5 @@ def measure_worker(job: Job, context: RankContext) -> dict[str, float]:
             samples += batch.samples
             yield batch.x, batch.y, batch.samples
 
-    metrics = (context.replica.evaluate if context.replica else evaluate)(
-        context.module, count_samples(), job.loss, job.metrics
-    )
+    metrics = evaluate_on(Staging(context.device), context.module, count_samples(), job.loss, job.metrics)
     return {"samples": samples, **metrics}

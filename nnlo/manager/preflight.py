@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import copy
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 import torch
 from torch import nn
@@ -20,11 +21,12 @@ from nnlo.manager.data_setup import plan_training_data, plan_validation_data, un
 from nnlo.manager.model_state import agree_on_layout
 from nnlo.manager.step_setup import agree_on_step, try_optimizer
 from nnlo.manager.steps.kinds import plan_steps
-from nnlo.model import GradientStep, Replica, check_amp, check_fit, check_gradient, replica_of, user_code
+from nnlo.model import GradientStep, Loss, Metric, Replica, check_amp, check_fit, check_gradient, replica_of, user_code
 from nnlo.model.checks import check_training_fit, find_unused_parameters, with_input_names
 from nnlo.model.keras.module import KerasModule, as_torch_module
 from nnlo.model.local_state import LocalState
 from nnlo.model.manual.trial import TrialStep
+from nnlo.model.replica import place_model, place_objective
 from nnlo.model.state import (
     has_lazy_tensors,
     initialize_lazy_modules,
@@ -43,8 +45,9 @@ from nnlo.roles.shards.partition import plan_slices, without_model
 from nnlo.roles.shared_store import SharedStoreMemory, StepBarrier
 from nnlo.roles.team import form_exchange_group, form_team
 from nnlo.tensors.flat import Arena, Layout, align_up
-from nnlo.tensors.named import parameter_dtype
-from nnlo.topology import Role
+from nnlo.tensors.named import named_tensors, parameter_dtype
+from nnlo.tensors.placement import HOST, copy_to, move_attributes, move_module
+from nnlo.topology import Node, Role
 from nnlo.training.config.devices import CPU
 from nnlo.training.job import Job
 from nnlo.training.keras.job import adapt_to_keras
@@ -56,7 +59,13 @@ async def prepare_rank(transport: Transport, job: Job, device: str = CPU) -> tup
 
     Raises the same NnloError on every rank if one cannot start.
     """
-    plan = await run_on_all(transport, partial(_plan_exchange, job))
+    place = torch.device(device)
+    devices = await all_gather_object(transport, device)
+    uses_devices = any(devices[node.rank] != CPU for node in job.topology.nodes if node.worker)
+    plan = await run_on_all(transport, partial(_plan_exchange, job, uses_devices))
+    if torch.accelerator.is_available():  # the checks run on the host, wherever the user has put things
+        loss, metrics = place_objective(job.loss, job.metrics, HOST)
+        job = replace(job, loss=loss, metrics=metrics)
     train_data = await plan_training_data(transport, job)
     if job.validate_every == 0:
         job = replace(job, validate_every=None)
@@ -72,16 +81,16 @@ async def prepare_rank(transport: Transport, job: Job, device: str = CPU) -> tup
     plan = replace(plan, weight_index=job.weight_index)
     probe = partial(_run_forward, job, module, train_data.sample) if train_data.sample else None
     layout = await agree_on_layout(transport, job, plan, module, probe)
-    groups = await run_on_all(transport, partial(_check_model, job, module, layout, train_data.sample))
+    host_job = replace(job, amp=None) if uses_devices else job  # a device has other 16-bit kernels than the CPU
+    groups = await run_on_all(transport, partial(_check_model, host_job, module, layout, train_data.sample))
     await _require_same_model(transport, layout)
     if _needs_unused_parameters(job, groups):
         groups.unused = await _find_unused_on_all(transport, job, module, layout, train_data.sample)
     if val_data and val_data.sample:
         await run_on_all(transport, partial(_try_validation, job, module, layout, val_data.sample, train_data.sample))
-    replica = await run_on_all(transport, partial(_make_replica, device, job, module, layout, train_data.sample))
     node = job.topology.nodes[transport.rank]
-    trained = replica.module if replica else module
-    job, plan = await run_on_all(transport, partial(plan_steps, job, plan, groups, trained, train_data, node))
+    replica = await run_on_all(transport, partial(_place_model, place, job, module, layout, train_data.sample, node))
+    job, plan = await run_on_all(transport, partial(plan_steps, job, plan, groups, module, train_data, node))
     leader = transport.peers[node.team[0]] if node.team else transport.id
     numbers = map(job.topology.rank_with_one_server, (transport.id, leader))
     seed_everything(*(derive_seed(job.seed, SeedPurpose.RANK, number) for number in numbers))
@@ -89,17 +98,22 @@ async def prepare_rank(transport: Transport, job: Job, device: str = CPU) -> tup
     team = await form_team(transport, job, node)
     if plan.is_in_place:
         await run_on_all(transport, partial(_require_shared_memory, group, job))
-    local_state = LocalState(replica.module if replica and node.worker else module, layout, warns=node.worker == 1)
-    context = RankContext(plan, module, layout, groups, train_data, val_data, group, team, local_state, replica=replica)
+    local_state = LocalState(module, layout, warns=node.worker == 1)
+    context = RankContext(
+        plan, module, layout, groups, train_data, val_data, group, team, local_state, device=place, replica=replica
+    )
     if job.topology.servers > 1:
         context = replace(context, slices=await run_on_all(transport, partial(plan_slices, job, context)))
         return job, without_model(job, context) if node.role is Role.SERVER else context
-    return job, await _with_shared_store(context, job)
+    return job, context if uses_devices else await _with_shared_store(context, job)
 
 
-def _plan_exchange(job: Job) -> ExchangePlan:
+def _plan_exchange(job: Job, uses_devices: bool) -> ExchangePlan:
     job.algorithm.check(job.topology.workers, job.epochs)
-    return ExchangePlan.of(job.algorithm, job.topology.workers)
+    plan = ExchangePlan.of(job.algorithm, job.topology.workers)
+    if plan.is_in_place and uses_devices:
+        raise OptionsError("--hogwild computes with weights in the host's memory: give --device cpu, or drop --hogwild")
+    return plan
 
 
 def _require_shared_memory(group: Transport | None, job: Job) -> None:
@@ -151,16 +165,21 @@ async def _with_shared_store(context: RankContext, job: Job) -> RankContext:
     return replace(context, plan=plan, shared=shared, barrier=barrier)
 
 
-def _make_replica(
-    device: str, job: Job, module: nn.Module, layout: Layout, sample: ProbeBatch | None
+def _place_model(
+    device: torch.device, job: Job, module: nn.Module, layout: Layout, sample: ProbeBatch | None, node: Node
 ) -> Replica | None:
-    """The model's copy on a GPU, tried on a few samples; None on the CPU. Raises OptionsError."""
-    if layout.mutated and device != CPU:
-        raise OptionsError(
-            f"forward() changes parameter '{layout.mutated[0].name}', which a GPU would lose: give --device cpu"
-        )
+    """Move a worker's model to its device; rank 0 gets a copy there. Both are tried on a few samples.
+
+    Raises OptionsError.
+    """
+    if device == HOST:
+        return None
     batch = sample.to_batch(layout.input_dtype) if sample else None
-    return replica_of(module, device, (batch.x, batch.y) if batch else None, job.loss, job.metrics)
+    pair = (batch.x, batch.y) if batch else None
+    if not node.worker:
+        return replica_of(module, str(device), pair, job.loss, job.metrics) if node.rank == 0 else None
+    place_model(module, device, pair, job.loss, job.metrics, partial(_try_step, job.amp))
+    return None
 
 
 def build_model(job: Job, warns: bool = False) -> nn.Module:
@@ -171,8 +190,10 @@ def build_model(job: Job, warns: bool = False) -> nn.Module:
         raise OptionsError(f"build_model() must return a torch module, not {type(module).__name__}")
     if module in job.built_modules:
         with user_code("build_model() returns the same module each time, and it cannot be copied"):
-            module = copy.deepcopy(module)
+            module = copy_to(module, HOST)
     job.built_modules.add(module)
+    if any(not tensor.is_cpu and not tensor.is_meta for tensor in named_tensors(module).values()):
+        move_attributes(move_module(module, HOST), HOST)
     in_eval_mode = list_eval_submodules(module) if warns else []
     enter_training_mode(module)
     warn_of_eval_mode(in_eval_mode, module)
@@ -223,12 +244,18 @@ def _check_summable(job: Job, layout: Layout) -> None:
 
 def try_model(job: Job, module: nn.Module, batch: Batch) -> None:
     """Try the model, the loss and the metrics on a small batch. Raises OptionsError."""
-    check_training_fit(module, batch.x, batch.y, job.loss, job.metrics)
-    if isinstance(job.loss.step.training, TrialStep):
+    _try_step(job.amp, module, batch.x, batch.y, job.loss, job.metrics)
+
+
+def _try_step(
+    amp: torch.dtype | None, module: nn.Module, x: Any, y: Any, loss: Loss, metrics: Sequence[Metric]
+) -> None:
+    check_training_fit(module, x, y, loss, metrics)
+    if isinstance(loss.step.training, TrialStep):
         return
-    check_gradient(module, batch.x, batch.y, job.loss)
-    if job.amp is not None:
-        check_amp(GradientStep(module, job.loss, amp=job.amp), batch.x, batch.y)
+    check_gradient(module, x, y, loss)
+    if amp is not None:
+        check_amp(GradientStep(module, loss, amp=amp), x, y)
 
 
 def _try_validation(

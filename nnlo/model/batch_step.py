@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
 from nnlo.model.inputs import forward, get_entry, split_labels
+from nnlo.tensors.placement import read_on_host
 
 #: A user's step: (model, batch) -> the loss, or a mapping with "loss".
 StepFunction = Callable[[Any, Any], Any]
@@ -42,7 +43,7 @@ class StepResult(NamedTuple):
         labels: The labels, if there are any.
         loss: The loss; None if it is that of the job's loss function for `output` and `labels`.
         weight: The batch's weight in means; None if that is its number of samples.
-        numbers: The further numbers to record, by name.
+        numbers: The further numbers to record, by name; those on a device stay tensors.
         penalty: What the model adds to the loss, such as the regularisers of Keras.
     """
 
@@ -50,7 +51,7 @@ class StepResult(NamedTuple):
     labels: Any
     loss: Tensor | None = None
     weight: float | None = None
-    numbers: Mapping[str, float] = {}
+    numbers: Mapping[str, Any] = {}
     penalty: Tensor | None = None
 
 
@@ -122,7 +123,8 @@ class Step:
         if self.weight is BatchWeight.LABEL_ROWS:
             weight = len(labels)
         elif self.weight in (BatchWeight.TOKENS, BatchWeight.NEXT_TOKENS):
-            weight = int(((labels if self.weight is BatchWeight.TOKENS else labels[..., 1:]) != _IGNORED).sum())
+            tokens = read_on_host(labels)
+            weight = int(((tokens if self.weight is BatchWeight.TOKENS else tokens[..., 1:]) != _IGNORED).sum())
         return StepResult(output, labels, None if loss is None else _as_loss(loss, "the model's output"), weight)
 
     def adapted_to(self, module: nn.Module, result: StepResult, samples: int) -> Step:
@@ -153,7 +155,7 @@ def _read_result(returned: Any, is_validation_step: bool) -> StepResult:
     if "loss" not in entries:
         raise OptionsError(f"{subject} returns {', '.join(entries) or 'an empty dict'}: add the entry 'loss'")
     numbers = {name: _as_number(value, name, subject) for name, value in entries.items() if name not in _RESERVED}
-    weight = _as_number(entries["samples"], "samples", subject) if "samples" in entries else None
+    weight = float(_as_number(entries["samples"], "samples", subject)) if "samples" in entries else None
     if weight is not None and not 0 <= weight < float("inf"):
         raise OptionsError(f"{subject} returns samples={weight:g}: the weight of a batch is finite and not negative")
     loss = entries["loss"]
@@ -167,9 +169,9 @@ def _as_loss(value: Any, subject: str) -> Tensor:
     return value.reshape(()) if value.dim() else value
 
 
-def _as_number(value: Any, name: str, subject: str) -> float:
+def _as_number(value: Any, name: str, subject: str) -> float | Tensor:
     if isinstance(value, Tensor) and value.numel() == 1:
-        return float(value.detach())
+        return float(value.detach()) if value.is_cpu else value.detach().reshape(())
     if isinstance(value, Real):
         return float(value)
     raise OptionsError(

@@ -1,4 +1,4 @@
-"""The gradient of a batch as one flat vector, computed in the memory of the model or on a GPU."""
+"""The gradient of a batch as one flat vector, on the device of the model."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from nnlo.model.flat_grad import FlatGradients
 from nnlo.model.losses import Loss
 from nnlo.model.metrics import Metric
 from nnlo.model.precision import ScaledStep
-from nnlo.model.replica import Replica
-from nnlo.model.step import GradientStep, sum_names
+from nnlo.model.replica import Replica, place_objective
+from nnlo.model.step import GradientStep
 from nnlo.tensors.flat import FlatModel, Layout, count_elements
-from nnlo.tensors.staging import CopyStream, CudaStream, StagingBuffer
+from nnlo.tensors.placement import sum_dtype
 
 
 class BatchGradient:
@@ -28,6 +28,9 @@ class BatchGradient:
         loss: the loss.
         metrics: the metrics that are summed along with it.
         amp: the 16-bit type for mixed precision, or None.
+
+    Attributes:
+        step: the forward and backward pass.
     """
 
     def __init__(
@@ -40,7 +43,7 @@ class BatchGradient:
         amp: torch.dtype | None = None,
     ) -> None:
         self._gradients = FlatGradients(module, layout, gradient)
-        step = GradientStep(module, loss, metrics, amp, self._gradients.backward)
+        self.step = step = GradientStep(module, loss, metrics, amp, self._gradients.backward)
         self._step = ScaledStep(step, gradient) if amp is torch.float16 else step
 
     def __call__(self, x: Any, y: Any, sums: Tensor, samples: int | None = None) -> Tensor:
@@ -67,7 +70,11 @@ class BatchGradient:
 
 
 class DeviceGradient(BatchGradient):
-    """A BatchGradient on a GPU: the weights and buffers of `flat` are copied to `replica`, and the results back."""
+    """A BatchGradient for a program that keeps `flat` on the host, and computes with `replica`.
+
+    Each call copies the weights and buffers there, and the results back; workers keep theirs on the device instead.
+    `stream` is not used.
+    """
 
     def __init__(
         self,
@@ -77,42 +84,26 @@ class DeviceGradient(BatchGradient):
         loss: Loss,
         metrics: Sequence[Metric] = (),
         amp: torch.dtype | None = None,
-        stream: CopyStream | None = None,
+        stream: object = None,
     ) -> None:
-        layout = flat.layout
         device = replica.device
-        stream = stream or CudaStream(device)
-        weights = torch.zeros(layout.numel, dtype=layout.dtype, device=device)
-        device_gradient = torch.zeros_like(weights)
-        super().__init__(replica.module, layout, device_gradient, loss, metrics, amp)
+        weights, buffers = (tensor.to(device, copy=True) for tensor in (flat.vector, flat.buffers))
         self._replica = replica
         self._flat = flat
+        self._device_flat = FlatModel(replica.module, flat.layout, weights, buffers)
         self._gradient = gradient
-        self._device_flat = FlatModel(replica.module, layout, weights, flat.buffers.to(device, copy=True))
-        self._counters = torch.zeros(count_elements(layout.counters), dtype=torch.int64)
-        self._sums = torch.zeros(len(sum_names(loss, metrics)), dtype=torch.float64, device=device)
-        self._weights_staging = StagingBuffer(weights, stream)
-        self._gradient_staging = StagingBuffer(device_gradient, stream)
+        loss, metrics = place_objective(loss, metrics, device)
+        super().__init__(replica.module, flat.layout, torch.zeros_like(weights), loss, metrics, amp)
 
     def __call__(self, x: Any, y: Any, sums: Tensor, samples: int | None = None) -> Tensor:
-        self._upload_state()
-        self._device_flat.cast_parameters()
-        loss = super().__call__(self._replica.moved(x), self._replica.moved(y), self._sums.zero_(), samples)
-        self._gradient_staging.download(self._gradient)
-        sums.add_(self._sums.to(sums.device))
-        self._download_buffers()
-        return loss
-
-    def _upload_state(self) -> None:
-        """Copy the current weights and buffers to the replica."""
-        self._weights_staging.upload(self._flat.vector)
-        self._device_flat.buffers.copy_(self._flat.buffers)
-        self._flat.gather(self._counters)
-        self._device_flat.write_counters(self._counters.to(self._replica.device))
-
-    def _download_buffers(self) -> None:
-        """Copy the buffers back, which the forward pass may have changed."""
-        counters = self._counters.to(self._replica.device, copy=True)
+        device = self._replica.device
+        counters = torch.zeros(count_elements(self._flat.layout.counters), dtype=torch.int64)
+        self._flat.gather(counters)
+        self._device_flat.load(self._flat.vector, self._flat.buffers, counters.to(device))
+        device_sums = torch.zeros(len(sums), dtype=sum_dtype(device), device=device)
+        loss = super().__call__(*self._replica.moved((x, y)), device_sums, samples)
+        self._gradient.copy_(self._gradients.vector)
+        sums.add_(device_sums.to(sums.device))
         self._device_flat.gather(counters)
-        self._flat.buffers.copy_(self._device_flat.buffers)
-        self._flat.write_counters(counters.to(self._counters.device))
+        self._flat.load(self._flat.vector, self._device_flat.buffers, counters)
+        return loss

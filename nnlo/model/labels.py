@@ -46,7 +46,7 @@ class LabelRule(Protocol):
         """The labels in the form that the loss or metric needs, copied only if they have to be converted.
 
         Raises OptionsError if their shape does not fit the output's, or for values that would train nonsense. On a GPU,
-        values are left to `check_values`, since reading them would wait for the device.
+        values are not read, which would wait for the device: the step calls this with the host's labels as well.
         """
         ...
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
@@ -31,6 +30,7 @@ from nnlo.model.losses import Loss
 from nnlo.model.scores.class_scores import F1, Auc
 from nnlo.model.user_code import check_name, load_object, user_code
 from nnlo.registry import Registry
+from nnlo.tensors.placement import copy_to
 
 #: The keys of an epoch or a validation in the history, which no metric may take.
 _RESERVED_NAME = re.compile(
@@ -65,13 +65,16 @@ class Metric:
 
     def scores(self, output: Tensor, target: Tensor) -> Tensor:
         """The score of each element of one output, or of each label where that spans the classes."""
+        scores: Tensor = self.function(output, self.prepare_labels(output, target), self.threshold)
+        return scores
+
+    def prepare_labels(self, output: Tensor, target: Tensor) -> Tensor:
+        """The labels in the form that `function` takes. Raises OptionsError."""
         try:
-            prepared = self.labels.prepare(output, target)
+            return self.labels.prepare(output, target)
         except LabelsError as error:
             error.fix = f"choose other --metrics: {format_other_metrics(self)} (metric '{self.name}')"
             raise
-        scores: Tensor = self.function(output, prepared, self.threshold)
-        return scores
 
 
 class CustomMetric(Metric):
@@ -95,7 +98,7 @@ class ObjectMetric(DatasetMetric):
     """A user's object with `update(all outputs, all labels)`, `compute()` and `reset()`. Only copies are used."""
 
     def make_accumulator(self, device: torch.device) -> Any:
-        accumulator: Any = copy.deepcopy(self.function)
+        accumulator: Any = copy_to(self.function, device)
         if isinstance(accumulator, nn.Module):
             for module in accumulator.to(device).modules():
                 if hasattr(module, "distributed_available_fn"):  # torchmetrics would wait for ranks that never compute

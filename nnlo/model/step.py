@@ -12,13 +12,14 @@ from torch import Tensor, nn
 from nnlo.errors import DataError
 from nnlo.model.batch_step import BatchWeight, StepResult, check_same_entries
 from nnlo.model.inputs import forward, split_labels
-from nnlo.model.labels import first_tensor
+from nnlo.model.labels import ClassLabels, first_tensor, pair_outputs
 from nnlo.model.losses import Loss, get_loss
 from nnlo.model.metric_sums import compute_means, weighted_sum_names
 from nnlo.model.metrics import Metric, batch_metrics
 from nnlo.model.scores.dataset_metrics import MetricAccumulators
 from nnlo.model.state import preserve_state
 from nnlo.model.weighted_loss import WeightedLoss
+from nnlo.tensors.placement import host_values, read_on_host, sum_dtype
 from nnlo.tensors.structure import count_samples, map_tensors
 
 
@@ -33,6 +34,9 @@ class GradientStep:
         metrics: the metrics that are summed along with it.
         amp: the 16-bit type for mixed precision; the loss is computed in full precision even then.
         differentiate: runs the backward pass of a loss.
+
+    Attributes:
+        batch_weight: on a device, the weight of the last batch in means, if the host knows it; else None.
     """
 
     def __init__(
@@ -49,6 +53,7 @@ class GradientStep:
         self._amp = amp
         self._differentiate = differentiate
         self._device = next(module.parameters()).device.type
+        self.batch_weight: float | None = None
 
     def __call__(
         self, x: Any, y: Any, sums: Tensor | None = None, scale: float = 1.0, samples: int | None = None
@@ -61,6 +66,11 @@ class GradientStep:
         if not self.module.training:
             self.module.train()
         result = self._forward(x, y)
+        if self._device != "cpu":
+            _check_labels_on_host(result, self.loss, self.metrics)
+            self.batch_weight = result.weight
+            if result.loss is None and isinstance(self.loss, WeightedLoss):
+                self.batch_weight = self.loss.weigh_on_host(result.labels)
         if sums is not None and result.loss is None and isinstance(self.loss, WeightedLoss):
             value, totals = self.loss.measure_result(result, self.metrics)
             self._differentiate(value * scale)
@@ -133,11 +143,14 @@ class Evaluation:
         loss = self._loss
         result = loss.step(module, x, y, validates=True)
         weight = _weight_of(result, x, y, samples)
+        device = next(module.parameters(), torch.empty(0)).device
+        if device.type != "cpu":
+            _check_labels_on_host(result, loss, self._metrics)
         if result.loss is None and isinstance(loss, WeightedLoss):
             _, sums = loss.measure_result(result, self._metrics)
             return BatchScore(result, weight, sums, 1 if isinstance(result.output, Tensor) else len(result.output))
         value = loss.of(result)
-        sums = torch.zeros(1 + len(self._metrics), dtype=torch.float64, device=value.device)
+        sums = torch.zeros(1 + len(self._metrics), dtype=sum_dtype(device), device=device)
         _add_sums(sums, value, result, self._metrics, (), weight)
         return BatchScore(result, weight, sums)
 
@@ -157,9 +170,7 @@ class Evaluation:
             check_same_entries(result, self._further, self._has_weight)
         self._sums[: len(sums)].add_(sums)
         if self._further and weight:
-            self._sums[len(sums) :].add_(
-                sums.new_tensor([result.numbers[name] for name in self._further]), alpha=weight
-            )
+            _add_numbers(self._sums[len(sums) :], [result.numbers[name] for name in self._further], weight)
 
     def compute(self) -> dict[str, float]:
         """The means by name, and the metrics of the whole data set. Raises DataError if there were no samples."""
@@ -281,5 +292,37 @@ def _add_sums(
         for index, metric in enumerate(metrics, 1):
             sums[index].add_(metric(output, labels), alpha=factor)
     if names:
-        numbers = sums.new_tensor([result.numbers[name] for name in names])
-        sums.narrow(0, 1 + len(metrics), len(names)).add_(numbers, alpha=weight)
+        _add_numbers(sums.narrow(0, 1 + len(metrics), len(names)), [result.numbers[name] for name in names], weight)
+
+
+def _add_numbers(sums: Tensor, numbers: Sequence[Any], weight: float) -> None:
+    """Add `weight` times each number, which may be a tensor on a device, without a copy from or to that."""
+    if sums.is_cpu:
+        sums.add_(sums.new_tensor(numbers), alpha=weight)
+    else:
+        for total, number in zip(sums, numbers, strict=True):
+            total.add_(number, alpha=weight)
+
+
+def _check_labels_on_host(result: StepResult, loss: Loss, metrics: Sequence[Metric]) -> None:
+    """Raise what the loss and the metrics raise on a CPU for the values of labels, which they do not read on a device.
+
+    The host still has the labels of the batch, and knows the shape of the output.
+    """
+    if result.output is None or result.labels is None:
+        return
+    has_rule = result.loss is None and loss.labels is not None
+    ruled = [metric for metric in metrics if type(metric) is Metric]
+    if not (has_rule or (ruled and host_values(first_tensor(result.labels)) is not None)):
+        return
+    output = map_tensors(result.output, lambda tensor: torch.zeros((), dtype=tensor.dtype).expand(tensor.shape))
+    labels = map_tensors(result.labels, read_on_host)
+    if result.loss is None and isinstance(loss, WeightedLoss):
+        labels = loss.plain_labels(output, labels)
+    for logits, target in pair_outputs(output, labels) if has_rule else ():
+        assert loss.labels is not None
+        prepared = loss.labels.prepare(logits, target)
+        if isinstance(loss.labels, ClassLabels) and not prepared.is_floating_point() and prepared.numel():
+            loss.function(torch.zeros(2, logits.shape[1]), torch.stack(prepared.aminmax()))
+    for metric in ruled:
+        metric.prepare_labels(first_tensor(output), first_tensor(labels))

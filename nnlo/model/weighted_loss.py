@@ -18,6 +18,7 @@ from nnlo.model.labels import Tensors, first_tensor, pair_outputs
 from nnlo.model.losses import Loss
 from nnlo.model.metric_sums import weighted_sum_names
 from nnlo.model.metrics import METRICS, CustomMetric, Metric, ObjectMetric
+from nnlo.tensors.placement import read_on_host, sum_dtype
 
 #: A weighted sum and the total weight that divides it, both float64 scalars.
 _Term = tuple[Tensor, Tensor]
@@ -56,6 +57,10 @@ class WeightedLoss(Loss, ABC):
             return value, sums
         sums[0] += result.penalty.detach() * sums[len(sums) // 2]
         return value + result.penalty, sums
+
+    def weigh_on_host(self, target: Tensors) -> float | None:
+        """The total weight of the loss in the sums of a batch on a device; None if only the device knows it."""
+        return None
 
     @abstractmethod
     def plain_labels(self, output: Tensors, target: Tensors) -> Tensors:
@@ -107,8 +112,9 @@ class LabelWeightedLoss(WeightedLoss):
         (stored, *_), samples = self.weighting.split(target)
         form = self.forms(output, target)[0]
         class_weights = (self._scales[0] if self._scales else self._default_scale).class_weights
-        class_weights = None if class_weights is None else class_weights.to(stored.device, torch.float64)
-        return form.valid_labels(stored), form.weights(stored, samples, class_weights, torch.float64)
+        dtype = sum_dtype(stored.device)
+        class_weights = None if class_weights is None else class_weights.to(stored.device, dtype)
+        return form.valid_labels(stored), form.weights(stored, samples, class_weights, dtype)
 
     def measure(self, output: Tensors, target: Tensors, metrics: Sequence[Metric]) -> tuple[Tensor, Tensor]:
         assert self.labels is not None
@@ -153,6 +159,16 @@ class ModuleWeightedLoss(WeightedLoss):
         is_torchs = forward in (nn.CrossEntropyLoss.forward, nn.NLLLoss.forward)
         return loss.labels is None and is_torchs and getattr(loss.function, "reduction", None) == "mean"
 
+    def weigh_on_host(self, target: Tensors) -> float:
+        labels = read_on_host(first_tensor(target))
+        if labels.is_floating_point():
+            return len(labels)
+        counted = labels[labels.long() != self.function.ignore_index].long()
+        weights = self.function.weight
+        if weights is None:
+            return len(counted)
+        return float(read_on_host(weights)[counted].sum(dtype=torch.float64))
+
     def plain_labels(self, output: Tensors, target: Tensors) -> Tensors:
         if not isinstance(target, Tensor) or target.is_floating_point():
             return target
@@ -170,25 +186,26 @@ class ModuleWeightedLoss(WeightedLoss):
         is_plain = not metrics and self.function.weight is None and target.is_cpu and target.dtype is torch.int64
         if is_plain and (count := int((target != self.function.ignore_index).sum())):  # far fewer calls of torch
             return value, torch.tensor([value.item() * count, count], dtype=torch.float64)
-        samples = torch.tensor(len(target), dtype=torch.float64, device=target.device)
+        dtype = sum_dtype(target.device)
+        samples = torch.full((), len(target), dtype=dtype, device=target.device)
         labels = self.plain_labels(output, target)
         assert isinstance(labels, Tensor)
         counts = None
         total = None
         weight = samples  # torch divides by the number of labels if they are probabilities
         if not target.is_floating_point():
-            counts = (target.long() != self.function.ignore_index).unsqueeze(1).double()
+            counts = (target.long() != self.function.ignore_index).unsqueeze(1).to(dtype)
             class_weights = self.function.weight
             weight = (counts if class_weights is None else counts * class_weights[labels.long()].unsqueeze(1)).sum()
-            if weight == 0:  # torch gives 0 / 0
+            if (weight if target.is_cpu else self.weigh_on_host(target)) == 0:  # torch gives 0 / 0
                 value = output.clamp(0, 0).sum() * 0
                 summing = copy.copy(self.function)  # with label smoothing, labels without weight add to the total
                 summing.reduction = "sum"
-                total = summing(output.detach(), target).double()
-        terms = [(value.double() * weight if total is None else total, weight)]
+                total = summing(output.detach(), target).to(dtype)
+        terms = [(value.to(dtype) * weight if total is None else total, weight)]
         for metric in metrics:
             if counts is None or isinstance(metric, CustomMetric):
-                terms.append((metric(output.detach(), target).to(samples), samples))
+                terms.append((torch.zeros_like(samples).add_(metric(output.detach(), target)), samples))
             else:
                 terms.append(_weighted_term(metric.scores(output.detach(), labels), counts))
         return value, _as_sums(terms)
@@ -223,8 +240,8 @@ def _weighted_term(values: Tensor, weights: Tensor) -> _Term:
     while values.dim() < weights.dim():
         values = values.unsqueeze(1)
     products = torch.where(weights == 0, 0.0, weights * values)  # even an infinite value does not count then
-    total = products.sum(dtype=torch.float64) / (products.numel() // weights.numel())
-    return total, weights.sum(dtype=torch.float64)
+    dtype = sum_dtype(weights.device)
+    return products.sum(dtype=dtype) / (products.numel() // weights.numel()), weights.sum(dtype=dtype)
 
 
 def _as_sums(terms: Sequence[_Term]) -> Tensor:

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+import torch
 from torch import nn
 
 from nnlo.comm.base import Transport, Waitable
@@ -19,6 +20,7 @@ from nnlo.roles.shared_store import SharedStoreMemory, StepBarrier
 from nnlo.roles.team import Team
 from nnlo.runtime.watchdog import Watchdog
 from nnlo.tensors.flat import Layout
+from nnlo.tensors.placement import HOST
 from nnlo.tensors.slices import LayoutSlice
 from nnlo.training.checkpoint.contents import RestoredCheckpoint, fingerprint
 from nnlo.training.job import Job
@@ -34,7 +36,7 @@ class RankContext:
 
     Attributes:
         plan: The exchange protocol.
-        module: The model; on a server other than rank 0, nothing of its values.
+        module: The model, which a worker has on its device; on a server other than rank 0, nothing of its values.
         layout: Where its parameters and buffers lie in flat memory.
         groups: Its parameter groups.
         train_data: The training data.
@@ -50,7 +52,8 @@ class RankContext:
         signals: The signals that preempt the job.
         message_order: The order in which rank 0 receives messages.
         watchdog: Ends this rank if it hangs.
-        replica: The model's copy on this rank's GPU, if it has one.
+        device: What this rank computes on.
+        replica: On rank 0, the model's copy on its device, if that is not the CPU.
         slices: The slice of each server, if there are several.
         idle_wait: How a worker waits for what rank 0 has to decide; it may validate meanwhile.
     """
@@ -72,6 +75,7 @@ class RankContext:
     signals: SignalCatcher = field(default_factory=SignalCatcher)
     message_order: MessageOrder = field(default_factory=MessageOrder)
     watchdog: Watchdog = field(default_factory=Watchdog)
+    device: torch.device = HOST
     replica: Replica | None = None
     slices: tuple[LayoutSlice, ...] = ()
     idle_wait: IdleWait = field(default=lambda transport, sources: transport.wait(sources))

@@ -26,6 +26,8 @@ from nnlo.tensors.named import as_bytes, as_real, find_owner, named_tensors, par
 
 HEADER_BYTES = 64
 ALIGNMENT = 64
+#: A device's fast kernels need weights at multiples of so many bytes.
+PARAMETER_ALIGNMENT = 16
 
 NamedShape: TypeAlias = tuple[str, Sequence[int]]
 
@@ -211,7 +213,8 @@ def _compute_digest(
 class Arena:
     """The sections of one message, as views of its memory: `header`, `sums`, `counters`, `buffers` and `vector`.
 
-    `payload` are the bytes of the vector, or the compressed data.
+    `payload` are the bytes of the vector, or the compressed data. `body` is all that follows the sums. If the storage
+    is on a device, the header and the sums are not part of it, but lie in the host's memory.
 
     Args:
         layout: the model's layout.
@@ -225,21 +228,28 @@ class Arena:
     def __init__(self, layout: Layout, sums: int, storage: Tensor, encoded: int | None = None) -> None:
         self.layout = layout
         self.storage = storage
-        self.header = storage[:HEADER_BYTES]
+        self._host_storage = storage if storage.is_cpu else torch.zeros(self.sums_end(sums), dtype=torch.uint8)
+        self.header = self._host_storage[:HEADER_BYTES]
+        sections = list(_sections(layout, sums, encoded))
         views = [
-            storage[start : start + count * dtype.itemsize].view(dtype)
-            for start, count, dtype in _sections(layout, sums, encoded)
+            memory[start : start + count * dtype.itemsize].view(dtype)
+            for memory, (start, count, dtype) in zip((self._host_storage, *[storage] * 3), sections, strict=True)
         ]
         self.sums, self.counters, self.buffers, self.payload = views
+        self._body_range = slice(sections[1][0], sections[-1][0] + self.payload.nbytes)
         self.has_buffers = bool(self.buffers.numel() or self.counters.numel())
         if encoded is None:
             self.vector = self.payload
             self.payload = self.vector.view(torch.uint8)
 
     @cached_property
+    def body(self) -> Tensor:
+        return self.storage[self._body_range]
+
+    @cached_property
     def memory(self) -> memoryview:
-        """The whole message as a memoryview, for packing and unpacking headers."""
-        return self.storage.numpy().data
+        """The message, as far as the host has it, as a memoryview for packing and unpacking headers."""
+        return self._host_storage.numpy().data
 
     @cached_property
     def totals(self) -> memoryview[float]:
@@ -290,8 +300,9 @@ def align_up(nbytes: int) -> int:
 class FlatModel:
     """Turns the parameters and float buffers of a module into views of two flat vectors, which get their values.
 
-    A parameter of another type than the vector keeps its own memory, to which `cast_parameters` copies. A buffer is
-    neither read nor written while it has another shape than at first.
+    A parameter of another type than the vector keeps its own memory, to which `cast_parameters` copies. On a
+    device, so does one that would be misaligned or lose its memory format, and one that the model moves elsewhere, as
+    recurrent layers do. A buffer is neither read nor written while it has another shape than at first.
 
     Args:
         module: the model.
@@ -319,15 +330,17 @@ class FlatModel:
         ]
         self._mutated = [(tensors[slot.name], slot.view(vector)) for slot in layout.mutated]
         self._mutations = [slot.view(buffers) for slot in layout.mutations]
-        self._cast: list[tuple[Tensor, Tensor]] = []
+        self._cast: dict[Tensor, Tensor] = {}
+        self._attached: dict[Tensor, Tensor] = {}
         for slot in layout.parameters:
             parameter = tensors[slot.name]
             view = slot.view(vector) if adopts else slot.view(vector).copy_(as_real(parameter.data))
-            if parameter.dtype == view.dtype:
+            if parameter.dtype == view.dtype and (view.is_cpu or _can_be_view(module, slot.name, parameter, view)):
                 parameter.data = view
+                self._attached[parameter] = view
             else:
-                self._cast.append((parameter, view))
-        self.needs_tracking = bool(self._cast or self._mutated)
+                self._cast[parameter] = view
+        self.needs_tracking = bool(self._cast or self._mutated) or not vector.is_cpu
         for owner, name, view in self._float_buffers:
             buffer = getattr(owner, name)
             buffer.data = view.copy_(buffer.data)
@@ -345,7 +358,8 @@ class FlatModel:
             if _is_integer(current):
                 words.copy_(current)
             else:
-                words.view(torch.uint8)[: current.nbytes].copy_(as_bytes(current))
+                data = as_bytes(current) if current.is_cpu else as_real(current.detach()).reshape(-1).view(torch.uint8)
+                words.view(torch.uint8)[: current.nbytes].copy_(data)
         for owner, name, view in self._float_buffers:
             current = getattr(owner, name)
             if current is not None and current.data_ptr() != view.data_ptr() and current.shape == view.shape:
@@ -381,9 +395,20 @@ class FlatModel:
         self.cast_parameters()
 
     def cast_parameters(self) -> None:
-        """Copy the vector to the parameters that are of another type."""
-        for parameter, view in self._cast:
+        """Copy the vector to the parameters that have memory of their own."""
+        if not self.vector.is_cpu:
+            for parameter in [one for one, view in self._attached.items() if one.data_ptr() != view.data_ptr()]:
+                self._cast[parameter] = self._attached.pop(parameter)
+        for parameter, view in self._cast.items():
             as_real(parameter.data).copy_(view)
+
+    def store_parameters(self) -> None:
+        """Copy to the vector the parameters that have memory of their own, or to whose `data` a step has assigned."""
+        for parameter, view in self._cast.items():
+            view.copy_(as_real(parameter.detach()))
+        for parameter, view in self._attached.items():
+            if parameter.data_ptr() != view.data_ptr():
+                parameter.data = view.copy_(parameter.detach())
 
     def clear_mutations(self) -> None:
         """Forget what forward passes have changed in the trainable parameters; called before those of an update."""
@@ -415,8 +440,16 @@ class FlatModel:
     def _attach_mutated(self) -> None:
         """Make parameters views of the vector again, after a forward pass has assigned to their `data`."""
         for parameter, view in self._mutated:
-            if parameter.dtype == view.dtype:
+            if parameter in self._attached:
                 parameter.data = view
+
+
+def _can_be_view(module: nn.Module, name: str, parameter: Tensor, view: Tensor) -> bool:
+    """Whether a device computes as fast with `view`. cuDNN wants the weights of a recurrent layer in its own order."""
+    is_aligned = view.data_ptr() % PARAMETER_ALIGNMENT == 0
+    return (
+        is_aligned and parameter.stride() == view.stride() and not isinstance(find_owner(module, name)[0], nn.RNNBase)
+    )
 
 
 def is_all_finite(vector: Tensor) -> bool:

@@ -1,80 +1,185 @@
-"""Copies of vectors between host memory and GPU memory, through page-locked buffers.
+"""Copies between the host's memory and a device's, none of which blocks the host before it needs the values.
 
-A GPU can transfer data without the CPU, and at full speed, only to and from page-locked host memory. The memory that
-ranks exchange updates through is not page-locked, so vectors go through a page-locked buffer, piece by piece: while one
-piece is being transferred, the CPU copies the next.
+A device transfers data by itself, and at full speed, only to and from pinned host memory. The memory that ranks
+exchange updates through is not pinned, so vectors go through pinned pieces: while one is being transferred, the host
+copies the next. torch's allocator reuses a pinned piece only once its transfer has ended.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from typing import Protocol
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-#: The number of elements in a piece: 4 MiB of float32.
-PIECE = 1 << 20
+from nnlo.tensors.placement import remember_host_values, supported_dtype
+from nnlo.tensors.structure import map_movable, to_device
+
+#: The size of a piece.
+PIECE_BYTES = 4 << 20
+#: On a device without streams, so many bytes may be on their way before an upload waits.
+_MOST_IN_FLIGHT = 256 << 20
 
 
-class CopyStream(Protocol):
-    """A queue of asynchronous copies, which run one after another."""
+class _Download(NamedTuple):
+    """A copy from `source` to `target`; with streams, `pinned` has the values after the event `arrival`."""
 
-    def locked(self, like: Tensor) -> Tensor:
-        """A page-locked host tensor with the shape and type of `like`."""
-
-    def copy(self, to: Tensor, source: Tensor) -> None:
-        """Queue a copy from `source` to `to`, and return at once."""
-
-    def mark(self) -> Callable[[], None]:
-        """A function that waits until all copies queued so far are done."""
+    target: Tensor
+    source: Tensor
+    pinned: Any = None
+    arrival: Any = None
 
 
-class CudaStream:
-    """The current CUDA stream of `device`, so copies and computations run in the order in which they were queued."""
+class StagedBatch(NamedTuple):
+    """A batch whose `tensors` are on the device after the event `arrival`, if there is one."""
+
+    batch: Any
+    tensors: list[Tensor]
+    arrival: Any
+
+
+class Staging:
+    """The copies of one rank to and from `device`. A copy between two tensors that are the same is left out.
+
+    Pinned memory and side streams are used if the device has streams.
+    """
 
     def __init__(self, device: torch.device) -> None:
-        self._device = device
+        self.device = device
+        self._module: Any = None if device.type == "cpu" else torch.get_device_module(device)
+        self._has_streams = all(hasattr(self._module, name) for name in ("Stream", "stream", "current_stream"))
+        self._batch_stream, self._download_stream = (
+            self._module.Stream(device) if self._has_streams else None for _ in range(2)
+        )
+        self._downloads: list[_Download] = []
+        self._spare_pieces: defaultdict[int, list[Tensor]] = defaultdict(list)  # by their bytes
+        self._sources: list[Tensor] = []  # without streams, those of the uploads that may not have ended
+        self._source_bytes = 0
 
-    def locked(self, like: Tensor) -> Tensor:
-        return torch.empty(like.shape, dtype=like.dtype, pin_memory=True)
+    def mirror(self, host: Tensor) -> Tensor:
+        """Zeros like `host` on the device, in float32 if that has no float64; `host` itself on the CPU."""
+        if host.device.type == self.device.type:
+            return host
+        return torch.zeros(host.shape, dtype=supported_dtype(host.dtype, self.device), device=self.device)
 
-    def copy(self, to: Tensor, source: Tensor) -> None:
-        to.copy_(source, non_blocking=True)
+    def upload(self, target: Tensor, host: Tensor) -> None:
+        """Copy `host`, shape (n,), which may change after the call. Kernels that are queued later see the values."""
+        if self._module is None:
+            _copy_on_host(target, host)
+            return
+        for piece, values in _pair_pieces(target, host):
+            self._start_upload(piece, values)
 
-    def mark(self) -> Callable[[], None]:
-        event = torch.cuda.Event()  # type: ignore[no-untyped-call]
-        event.record(torch.cuda.current_stream(self._device))
-        return event.synchronize
+    def _start_upload(self, target: Tensor, host: Tensor) -> None:
+        if self._has_streams:
+            target.copy_(host.to(target.dtype, copy=host.is_pinned()).pin_memory(), non_blocking=True)
+        elif self._source_bytes < _MOST_IN_FLIGHT:
+            self._sources.append(host.to(target.dtype, copy=True))
+            self._source_bytes += target.nbytes
+            target.copy_(self._sources[-1], non_blocking=True)
+        else:
+            target.copy_(host)
+            self._release_sources()
 
+    def _release_sources(self) -> None:
+        self._sources.clear()
+        self._source_bytes = 0
 
-class StagingBuffer:
-    """Copies host vectors to `device_vector`, on a GPU, and back; all have shape (n,)."""
+    def start_download(self, host: Tensor, source: Tensor) -> None:
+        """Begin to copy `source`, shape (n,) or (), as the kernels that are queued by now leave it.
 
-    def __init__(self, device_vector: Tensor, stream: CopyStream) -> None:
-        self._device_vector = device_vector
-        self._stream = stream
-        self._pinned = stream.locked(device_vector)
-        self._wait_for_upload: Callable[[], None] = lambda: None
+        It must not change before `finish_downloads`, and only that writes to `host`, unless `source` is on the CPU.
+        """
+        if source.is_cpu:
+            _copy_on_host(host, source)
+            return
+        pieces = list(_pair_pieces(host, source))
+        if not (pieces and self._has_streams):
+            self._downloads += [_Download(*pair) for pair in pieces]
+            return
+        stream = self._download_stream
+        stream.wait_stream(self._module.current_stream(self.device))
+        with self._module.stream(stream):
+            for target, values in pieces:
+                pinned = self._take_piece(values.nbytes).view(values.dtype)
+                pinned.copy_(values, non_blocking=True)
+                self._downloads.append(_Download(target, values, pinned, stream.record_event()))
 
-    def upload(self, host: Tensor) -> None:
-        """Copy `host` to the GPU. It may change after the call; GPU work queued after the call sees the new values."""
-        self._wait_for_upload()  # the buffer may still be in use by an earlier `upload`
-        for source, pinned, device in self._pieces(host):
-            pinned.copy_(source)
-            self._stream.copy(device, pinned)
-        self._wait_for_upload = self._stream.mark()
+    def _take_piece(self, nbytes: int) -> Tensor:
+        spare = self._spare_pieces[nbytes]
+        return spare.pop() if spare else torch.empty(nbytes, dtype=torch.uint8).pin_memory()
 
-    def download(self, host: Tensor) -> None:
-        """Copy the GPU's vector to `host` after all GPU work queued before, and wait until that is done."""
-        self._wait_for_upload()
-        arrivals = []
-        for target, pinned, device in self._pieces(host):
-            self._stream.copy(pinned, device)
-            arrivals.append((self._stream.mark(), target, pinned))
-        for arrived, target, pinned in arrivals:
-            arrived()
+    def finish_downloads(self) -> None:
+        """Complete all downloads, with one blocking call."""
+        if not (downloads := self._downloads):
+            return
+        self._downloads = []
+        if not self._has_streams:
+            self._copy_in_order(downloads)
+            return
+        has_waited = False
+        for target, _, pinned, arrival in downloads:
+            if not (has_waited or arrival.query()):
+                downloads[-1].arrival.synchronize()
+                has_waited = True
             target.copy_(pinned)
+            self._spare_pieces[pinned.nbytes].append(pinned.view(torch.uint8))
 
-    def _pieces(self, host: Tensor) -> Iterator[tuple[Tensor, ...]]:
-        return zip(*(torch.split(vector, PIECE) for vector in (host, self._pinned, self._device_vector)), strict=True)
+    def _copy_in_order(self, downloads: list[_Download]) -> None:
+        """Without streams, copies end in the order of their calls, so only the last one has to block."""
+        arrived = [
+            target if target.dtype == source.dtype else torch.empty(source.shape, dtype=source.dtype)
+            for target, source, _, _ in downloads
+        ]
+        for values, download in zip(arrived, downloads, strict=True):
+            values.copy_(download.source, non_blocking=download is not downloads[-1])
+        for values, download in zip(arrived, downloads, strict=True):
+            download.target.copy_(values)
+        self._release_sources()
+
+    def download(self, *pairs: tuple[Tensor, Tensor]) -> None:
+        """Copy the second tensor of each pair to the first, and finish all downloads."""
+        for host, source in pairs:
+            self.start_download(host, source)
+        self.finish_downloads()
+
+    def start_batch(self, batch: Any) -> StagedBatch:
+        """Begin to copy the tensors of a batch, beside the kernels that are queued."""
+        tensors: list[Tensor] = []
+
+        def start(part: Any) -> Any:
+            if type(part) is not Tensor or not part.is_cpu or part.layout is not torch.strided or part.requires_grad:
+                return part
+            moved = torch.empty_like(part, dtype=supported_dtype(part.dtype, self.device), device=self.device)
+            self._start_upload(moved, part if part.stride() == moved.stride() else part.contiguous())
+            tensors.append(remember_host_values(moved, part))
+            return moved
+
+        if not self._has_streams:
+            return StagedBatch(map_movable(batch, start), tensors, None)
+        with self._module.stream(self._batch_stream):
+            return StagedBatch(map_movable(batch, start), tensors, self._batch_stream.record_event())
+
+    def finish_batch(self, staged: StagedBatch) -> Any:
+        """The batch on the device, for the kernels that are queued from now on. Objects with `.to()` move only now."""
+        if staged.arrival is not None:
+            stream = self._module.current_stream(self.device)
+            stream.wait_event(staged.arrival)
+            for tensor in staged.tensors:
+                tensor.record_stream(stream)  # else the side stream could reuse its memory too early
+        return to_device(staged.batch, self.device)
+
+
+def _copy_on_host(target: Tensor, source: Tensor) -> None:
+    if target is not source and target.data_ptr() != source.data_ptr():
+        target.copy_(source)
+
+
+def _pair_pieces(first: Tensor, second: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+    """Corresponding pieces of two contiguous tensors; none if they are empty."""
+    if not first.numel():
+        return iter(())
+    length = PIECE_BYTES // first.itemsize
+    return zip(first.view(-1).split(length), second.view(-1).split(length), strict=True)

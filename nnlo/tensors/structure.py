@@ -59,7 +59,12 @@ def to_device(batch: Any, device: torch.device | str) -> Any:
         moved = part.to(device)
         return part if moved is None else moved
 
-    return map_leaves(batch, lambda part: callable(getattr(type(part), "to", None)), move)
+    return map_movable(batch, move)
+
+
+def map_movable(batch: Any, function: Callable[[Any], Any]) -> Any:
+    """A batch of the same structure and classes, with `function` applied to each tensor and object with `.to()`."""
+    return map_leaves(batch, lambda part: callable(getattr(type(part), "to", None)), function)
 
 
 def is_array(part: Any) -> bool:

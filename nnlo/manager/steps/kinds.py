@@ -35,7 +35,7 @@ def plan_steps(
         job: The job.
         plan: The plan of its algorithm.
         groups: The description of the model, which gets the optimizers of a manual step.
-        module: The model that this rank trains: on a GPU, its copy there.
+        module: The model, which a worker has on its device.
         data: The training data.
         node: This rank.
 

@@ -13,14 +13,17 @@ from torch import Tensor
 from nnlo.comm.base import Transport
 from nnlo.data.loader import Batch
 from nnlo.data.scheduler import BatchSpan
-from nnlo.model import BatchGradient, DeviceGradient
+from nnlo.model import BatchGradient
 from nnlo.model.manual.step import ManualStep
 from nnlo.model.metric_sums import update_weight
+from nnlo.model.replica import place_objective
 from nnlo.optim.groups import ModelGroups
 from nnlo.roles.compute.prefetch import Prefetcher
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
 from nnlo.tensors.flat import Arena, FlatModel
+from nnlo.tensors.placement import HOST, get_device_random_state, set_device_random_state
+from nnlo.tensors.staging import StagedBatch, Staging
 from nnlo.training.job import Job
 from nnlo.training.seeds import get_random_state, set_random_state
 
@@ -53,6 +56,9 @@ class ComputeResult:
 class GradientEngine:
     """Reads the batches that were assigned to a worker, and runs their forward and backward passes.
 
+    All tensors that it is given are on `context.device`. It sends each batch there while the one before is computed,
+    and reads nothing back.
+
     Args:
         transport: This rank's group.
         job: The job.
@@ -79,7 +85,9 @@ class GradientEngine:
         self._transport = transport
         self._gradient = gradient
         self._metric_sums = metric_sums
-        self._replica = context.replica
+        self._device = context.device
+        self._staging = None if context.device == HOST else Staging(context.device)
+        self._staged: tuple[Batch, StagedBatch] | None = None
         self._watchdog = context.watchdog
         self._delay = job.delay
         self._skips_bad_batches = job.fault_tolerance.on_bad_file == "skip"
@@ -96,12 +104,13 @@ class GradientEngine:
         )
 
     def _make_step(self, job: Job, context: RankContext) -> BatchGradient | ManualStep:
+        loss, metrics = (
+            place_objective(job.loss, job.metrics, self._device) if self._staging else (job.loss, job.metrics)
+        )
         if context.plan.step is StepKind.MANUAL:
             assert isinstance(context.groups, ModelGroups)
-            return ManualStep(self.flat, context.replica, context.groups.optimizers, job.loss, job.metrics)
-        if context.replica:
-            return DeviceGradient(context.replica, self.flat, self._gradient, job.loss, job.metrics, job.amp)
-        return BatchGradient(context.module, context.layout, self._gradient, job.loss, job.metrics, job.amp)
+            return ManualStep(self.flat, context.groups.optimizers, loss, metrics)
+        return BatchGradient(context.module, context.layout, self._gradient, loss, metrics, job.amp)
 
     @property
     def has_batches(self) -> bool:
@@ -156,6 +165,8 @@ class GradientEngine:
                 break
             began = transport.clock()
             await self._compute_batch(batch, before, after)
+            if self._staging and (ahead := self.prefetcher.prepare()) and not ahead.fault:
+                self._staged = (ahead, self._staging.start_batch(self._own_part(ahead)))
             if self._delay is not None:
                 await transport.wait([], transport.clock() + self._delay(transport.id))
             result.busy += transport.clock() - began - self._team_wait_seconds
@@ -172,6 +183,22 @@ class GradientEngine:
     async def _compute_batch(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
         await self._transport.compute(partial(self._forward_backward, batch, before, after), batch.samples)
 
+    def _own_part(self, batch: Batch) -> tuple[Any, Any]:
+        """The features and labels of a batch that this rank computes."""
+        return batch.x, batch.y
+
+    def _inputs(self, batch: Batch) -> tuple[Any, Any]:
+        """These on the device."""
+        if self._staging is None:
+            return self._own_part(batch)
+        if self._staged and self._staged[0] is batch:
+            staged = self._staged[1]
+            self._staged = None
+        else:
+            staged = self._staging.start_batch(self._own_part(batch))
+        x, y = self._staging.finish_batch(staged)
+        return x, y
+
     def _forward_backward(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
         before(batch.samples)
         if self._weight_index is None and not self.flat.needs_tracking:
@@ -179,7 +206,7 @@ class GradientEngine:
             after(batch.samples)
         else:
             sums = torch.zeros_like(self._metric_sums)
-            weight = self._compute_weighted(batch.x, batch.y, sums, batch.samples)
+            weight = self._compute_weighted(*self._inputs(batch), sums, batch.samples)
             self._metric_sums.add_(sums)
             after(weight)
 
@@ -187,10 +214,15 @@ class GradientEngine:
         """Compute a gradient, with `sums` that are zero; returns its weight in means."""
         with self.flat.track_parameters():
             self._loss = self._step(x, y, sums, samples)
-        if self._weight_index is not None and not sums[self._weight_index]:  # a mean over nothing
+        if self._weight_index is None:
+            return samples
+        weight = None if sums.is_cpu else self._step.step.batch_weight
+        if weight is None:
+            weight = float(sums[self._weight_index])
+        if not weight:  # a mean over nothing
             self._gradient.zero_()
             self._loss = 0.0
-        return update_weight(samples, sums, self._weight_index)
+        return update_weight(samples, [weight], 0)
 
     def save_buffers(self) -> None:
         """Save the float buffers for `restore_buffers`."""
@@ -203,7 +235,7 @@ class GradientEngine:
 
     async def state_dict(self) -> dict[str, Any]:
         """The state of the random generators, here and on a GPU, the loss scale of fp16, and unsent buffers."""
-        device_state = self._replica.random_state() if self._replica else None
+        device_state = get_device_random_state(self._device)
         state = {"random": get_random_state(), "step": self._step.state_dict(), "device": device_state}
         local = self._local_state.state_dict()
         return {**state, "local": local} if local else state
@@ -212,8 +244,7 @@ class GradientEngine:
         set_random_state(state["random"])
         self._step.load_state_dict(state["step"])
         self._local_state.load_state_dict(state.get("local", {}))
-        if self._replica and state.get("device") is not None:
-            self._replica.set_random_state(state["device"])
+        set_device_random_state(self._device, state.get("device"))
 
     async def close(self) -> None:
         """Called once there is nothing more to compute."""

@@ -75,13 +75,14 @@ class Prefetcher:
                 self._transport.trace.add("batch wait", began)
         return self._assemble(span.epoch, span.first, pending)
 
-    def prepare(self) -> None:
-        """Assemble the next batch if its data have been read: a use for the time spent waiting for other ranks."""
+    def prepare(self) -> Batch | None:
+        """Assemble the next batch, and return it, if its data have been read: a use for the time spent waiting."""
         if self.spans:
             span = self.spans[0]
             pending = self._pending[span.epoch, span.first]
             if all(source.ready for source in pending.sources):
-                self._assemble(span.epoch, span.first, pending)
+                return self._assemble(span.epoch, span.first, pending)
+        return None
 
     def known_size(self, epoch: int, index: int) -> int | None:
         """The samples that a coming batch will give, if that is known without waiting."""

@@ -31,6 +31,7 @@ from nnlo.roles.plan import StepKind
 from nnlo.roles.team import LEADER, Team
 from nnlo.tensors.flat import HEADER_BYTES, Arena
 from nnlo.tensors.missing import mark_missing
+from nnlo.tensors.staging import Staging
 from nnlo.training.checkpoint.serialize import deserialize, serialize
 from nnlo.training.job import Job
 
@@ -60,20 +61,37 @@ class TeamEngine(GradientEngine):
         self._buffers = arena.buffers
         self._int_buffers = torch.zeros_like(arena.counters)
         self._command = torch.zeros(HEADER_BYTES + self._int_buffers.nbytes, dtype=torch.uint8)
-        self._broadcast_tensors = [tensor for tensor in (self._command, x, self._buffers) if tensor.numel()]
+        self._copies = Staging(context.device)
+        # Each tensor that the team exchanges, after its place in the host's memory.
+        self._weights, self._host_buffers, self._host_gradient = (
+            (tensor if tensor.is_cpu else torch.zeros(tensor.shape, dtype=tensor.dtype), tensor)
+            for tensor in (x, self._buffers, gradient)
+        )
+        self._counters = (self._command[HEADER_BYTES:], self._int_buffers.view(torch.uint8))
+        broadcast = (self._command, self._weights[0], self._host_buffers[0])
+        self._broadcast_tensors = [tensor for tensor in broadcast if tensor.numel()]
         # The number of rows, the sums of loss and metrics, and the number of ranks that have caught a signal.
         self._totals = torch.zeros(2 + len(metric_sums), dtype=torch.float64)
+        self._sums = self._copies.mirror(self._totals[1:-1])
         self._unannounced: list[BatchSpan] = []  # on the leader: spans that its members do not know of yet
+
+    def _own_part(self, batch: Batch) -> tuple[Any, Any]:
+        rows = self._team.own_rows(batch.samples)
+        x, y = (map_arrays(value, lambda tensor: tensor[rows]) for value in (batch.x, batch.y))
+        return x, y
+
+    def _upload(self, *pairs: tuple[Tensor, Tensor]) -> None:
+        for host, target in pairs:
+            self._copies.upload(target, host)
 
     def _compute_own_rows(self, batch: Batch, samples: int) -> None:
         """Compute this rank's part of the gradient, sums and buffers of a batch of `samples` samples."""
         rows = self._team.own_rows(batch.samples)
         count = rows.stop - rows.start
-        self._totals.zero_()
+        self._sums.zero_()
         weight = 0.0
         if count:
-            x, y = (map_arrays(value, lambda tensor: tensor[rows]) for value in (batch.x, batch.y))
-            weight = self._compute_weighted(x, y, self._totals[1:-1], count)
+            weight = self._compute_weighted(*self._inputs(batch), self._sums, count)
         else:
             mark_missing(self._gradient)
         self._gradient.mul_(weight / samples)
@@ -86,7 +104,8 @@ class TeamEngine(GradientEngine):
         """Replace the parts by their sums over the team."""
         trace_start = self._transport.trace.now()
         began = self._transport.clock()
-        tensors = (self._gradient, self._totals, self._buffers)
+        self._copies.download(self._host_gradient, self._host_buffers, (self._totals[1:-1], self._sums))
+        tensors = (self._host_gradient[0], self._totals, self._host_buffers[0])
         await self._team.all_reduce([tensor for tensor in tensors if tensor.numel()])
         self._transport.trace.add("team wait", trace_start)
         self._team_wait_seconds += self._transport.clock() - began
@@ -119,7 +138,8 @@ class TeamLeader(TeamEngine):
         await self._all_reduce()
         if int(self._totals[0]) != batch.samples:
             raise DataError(_DIFFERENT_BATCHES)
-        self._metric_sums.add_(self._totals[1:-1])
+        self._upload(self._host_gradient, self._host_buffers, (self._totals[1:-1], self._sums))
+        self._metric_sums.add_(self._sums)
         weight = update_weight(batch.samples, self._totals[1:-1], self._weight_index)
         if weight != batch.samples:
             self._gradient.mul_(batch.samples / weight)
@@ -157,7 +177,7 @@ class TeamLeader(TeamEngine):
         header = Header(kind, flags, samples=samples, epoch=span.epoch, first=span.first, count=span.count)
         header.write(self._command.numpy().data)
         self.flat.gather(self._int_buffers)
-        self._command[HEADER_BYTES:].copy_(self._int_buffers.view(torch.uint8))
+        self._copies.download(self._counters, self._weights, self._host_buffers)
         await self._team.broadcast(self._broadcast_tensors)
 
 
@@ -166,9 +186,10 @@ class TeamMember(TeamEngine):
 
     def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
         sums = len(job.sum_names)
-        arena = Arena(context.layout, sums, transport.alloc(Arena.nbytes(context.layout, sums)))
+        mirror = Staging(context.device).mirror
+        arena = Arena(context.layout, sums, mirror(transport.alloc(Arena.nbytes(context.layout, sums))))
         gradient = torch.zeros_like(arena.vector)
-        super().__init__(transport, job, context, arena.vector, gradient, arena, torch.zeros_like(arena.sums))
+        super().__init__(transport, job, context, arena.vector, gradient, arena, mirror(torch.zeros_like(arena.sums)))
 
     async def run(self) -> None:
         """Serve until the leader stops or a rank of the team is lost."""
@@ -206,7 +227,7 @@ class TeamMember(TeamEngine):
             raise DataError(_DIFFERENT_BATCHES)
         if batch is None:
             return
-        self._int_buffers.view(torch.uint8).copy_(self._command[HEADER_BYTES:])
+        self._upload(self._counters, self._weights, self._host_buffers)
         self.flat.write_counters(self._int_buffers)
         rows = self._team.own_rows(batch.samples)
         began = self._transport.trace.now()

@@ -72,7 +72,7 @@ class CollectiveWorker(PeerWorker):
             return False
         if self._workers.has_shared_memory and not self._plan.forces_buckets:
             return False
-        return not (self._job.amp is torch.float16 or self._context.team or self._context.replica)
+        return not (self._job.amp is torch.float16 or self._context.team or self._context.device.type != "cpu")
 
     # Batches.
 

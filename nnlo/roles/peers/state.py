@@ -17,6 +17,7 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.peers.stats import RoundStats, row_size
 from nnlo.roles.sync_points import SyncPointSchedule
 from nnlo.tensors.flat import Arena
+from nnlo.tensors.staging import Staging
 from nnlo.training.checkpoint.serialize import algorithm_state_dict, split_replicated
 from nnlo.training.job import Job
 
@@ -109,8 +110,22 @@ class LocalModel:
         if not plan.gradient_is_update:
             self.update = transport.alloc(plan.vectors * x.nbytes).view(x.dtype)
         self.metric_sums = torch.zeros(sums, dtype=torch.float64)
-        self.engine = engine_class(context)(transport, job, context, x, self.gradient, self.arena, self.metric_sums)
+        self._staging = Staging(context.device)
+        mirror = Arena(context.layout, len(self.arena.sums), self._staging.mirror(memory))
+        gradient, metric_sums = map(self._staging.mirror, (self.gradient, self.metric_sums))
+        self._inputs = [(x, mirror.vector), (self.arena.buffers, mirror.buffers)]
+        self._outputs = [*self._inputs, (self.gradient, gradient), (self.metric_sums, metric_sums)]
+        self.engine = engine_class(context)(transport, job, context, mirror.vector, gradient, mirror, metric_sums)
         self.state = job.algorithm.init(x, self.update, init)
+
+    def upload(self) -> None:
+        """Copy the weights and buffers to the device, before a batch."""
+        for host, mirror in self._inputs:
+            self._staging.upload(mirror, host)
+
+    def download(self) -> None:
+        """Copy the results of a batch from the device."""
+        self._staging.download(*self._outputs)
 
     def gather_int_buffers(self) -> None:
         """Copy the module's integer buffers into the arena; its weights and float buffers lie there anyway."""

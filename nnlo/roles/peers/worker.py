@@ -180,9 +180,11 @@ class PeerWorker(ABC):
 
     def _before_batch(self, samples: int) -> None:
         self._job.algorithm.probe(self.model.x, self.model.state)
+        self.model.upload()
         self._reducer.before_batch(samples)
 
     def _after_batch(self, samples: int) -> None:
+        self.model.download()
         self._job.algorithm.local(self.model.x, self.model.gradient, samples, self.model.state)
 
     def _finalize_update(self, result: ComputeResult) -> RoundStats:

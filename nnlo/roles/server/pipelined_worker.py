@@ -63,6 +63,6 @@ class PipelinedWorker(Worker):
 
     def _start_send(self, header: Header) -> SendRequest:
         if header.has_payload:
-            self._in_flight.storage.copy_(self._send_arena.storage)
+            self._in_flight.storage.copy_(self._message.storage)
         self._with_signal_flag(header).write(self._in_flight.memory)
         return self._channel.isend(self._in_flight.storage, header.nbytes)

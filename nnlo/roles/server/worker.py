@@ -15,13 +15,16 @@ from nnlo.compress import Compressor
 from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import PeerLost, ProtocolError
 from nnlo.logs import LOG
+from nnlo.model.metric_sums import LEAST_WEIGHT
 from nnlo.roles.blob_channel import BlobChannel
+from nnlo.roles.compute.gradient_download import GradientDownload
 from nnlo.roles.compute.team_engine import engine_class
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control, ControlReceiver
 from nnlo.roles.plan import Order
 from nnlo.roles.server.wire import WireFormat
 from nnlo.tensors.flat import HEADER_BYTES, Arena, is_all_finite
+from nnlo.tensors.staging import Staging
 from nnlo.training.checkpoint.serialize import (
     algorithm_state_dict,
     deserialize,
@@ -44,7 +47,8 @@ class Worker:
     """The training loop of a worker that exchanges messages with its master.
 
     If the plan allows it, the backward pass writes the gradient straight into the memory that is sent, and the reply
-    arrives in the memory that the model computes with.
+    arrives in the memory that the model computes with. On a device, these two are mirrors of the messages: the update
+    is downloaded before it is sent, and a reply is uploaded when it arrives.
 
     Args:
         transport: The ranks that exchange updates.
@@ -71,16 +75,22 @@ class Worker:
         node = tree.nodes[transport.rank]
         self._wire, self._channel = self._connect(context, transport.peers[node.parent or tags.MASTER])
         wire = self._wire
+        self._staging = staging = Staging(context.device)
         incoming = context.shared.weights if context.shared else self._channel.incoming
-        self._centre = wire.weights_arena(incoming)
-        self._reply_arena = wire.reply_arena(incoming)
+        mirror = staging.mirror(incoming)
+        self._centre = wire.weights_arena(mirror)
+        self._reply_arena = wire.reply_arena(mirror)
+        self._incoming = None if mirror is incoming else (wire.weights_arena(incoming), wire.reply_arena(incoming))
         if context.barrier:
             outgoing = context.barrier.slots[transport.id]
         elif plan.keeps_update or plan.order is Order.PIPELINED:
             outgoing = transport.alloc(wire.update_bytes)
         else:
             outgoing = self._channel.send_buffer(wire.update_bytes)
-        self._send_arena = arena = wire.update_arena(outgoing)
+        self._message = wire.update_arena(outgoing)
+        self._send_arena = arena = self._message if mirror.is_cpu else wire.update_arena(staging.mirror(outgoing))
+        self._sums = staging.mirror(self._message.sums)
+        self._is_finite = torch.ones((), dtype=torch.bool)
         self._update_bytes = len(outgoing)
 
         self._update = torch.zeros_like(self._centre.vector) if wire.update_codec else arena.vector
@@ -91,7 +101,12 @@ class Worker:
         self._compressor = None
         if codec := wire.update_codec:
             self._compressor = Compressor(codec, plan.error_feedback, self._init.stream, tells=plan.reports_decoded)
-        self._engine = engine_class(context)(transport, job, context, self.x, self._gradient, arena, arena.sums)
+        self._engine = engine_class(context)(transport, job, context, self.x, self._gradient, arena, self._sums)
+        self._download = None
+        if self._can_download_early(context):
+            self._download = GradientDownload(
+                context.module, context.layout, self._update, self._message.vector, staging
+            )
         self._blobs = BlobChannel(transport, self._root) if context.checkpointing else None
         self._state = self._algorithm.init(self.x, self._update, self._init)
 
@@ -112,6 +127,13 @@ class Worker:
         """Whether the model computes with the memory in which the centre weights appear."""
         return self._plan.reply_into_weights
 
+    def _can_download_early(self, context: RankContext) -> bool:
+        """Whether the update is a gradient on a device, just as the backward pass leaves it."""
+        plan = self._plan
+        if self._incoming is None or not (plan.gradient_is_update and plan.sends_gradient) or plan.pulls_first:
+            return False
+        return not (self._compressor or context.team or self._job.amp is torch.float16)
+
     async def run(self) -> None:
         """Train until the master says stop, or this worker's aggregator is lost.
 
@@ -128,6 +150,8 @@ class Worker:
             if lost.peer == self._root:
                 raise
             LOG.warning("%s: worker %d has nobody to train for", lost, self.transport.id)
+        if self._download:
+            self._download.close()
         await self._engine.close()
 
     async def _train_step(self) -> Header:
@@ -178,8 +202,12 @@ class Worker:
 
     def _before_batch(self, samples: int) -> None:
         self._algorithm.probe(self.x, self._state)
+        if self._download:
+            self._download.begin()
 
     def _after_batch(self, samples: int) -> None:
+        if self._download:
+            self._download.end(is_final=samples > LEAST_WEIGHT)
         self._algorithm.local(self.x, self._gradient, samples, self._state)
 
     def _finalize_update(self, header: Header) -> Header:
@@ -188,17 +216,36 @@ class Worker:
         update = self._make_update()
         if arena.has_buffers:
             self._engine.flat.gather(arena.counters)
-        if not (
-            is_all_finite(update)
-            and (not arena.has_buffers or is_all_finite(arena.buffers))
-            and self._encode_update(update)
-        ):
+        if not (self._encode_finite(update) if arena is self._message else self._download_update(update)):
             self._algorithm.dropped(self.x, self._state)
             self._engine.restore_buffers()
             return replace(header, flags=header.flags | Flag.NON_FINITE, nbytes=HEADER_BYTES)
         if self._compressor and self._plan.reports_decoded:
             self._algorithm.sent(self.x, self._compressor.sent, self._state)
         return header
+
+    def _encode_finite(self, update: Tensor) -> bool:
+        """Encode the update if it and the buffers are finite; returns whether there is anything to send."""
+        arena = self._send_arena
+        is_finite = is_all_finite(update) and (not arena.has_buffers or is_all_finite(arena.buffers))
+        return is_finite and self._encode_update(update)
+
+    def _download_update(self, update: Tensor) -> bool:
+        """The same on a device, from which the update, the sums and the answer come with one blocking call."""
+        arena = self._send_arena
+        message = self._message
+        is_finite = update.isfinite().all() & arena.buffers.isfinite().all()
+        if self._compressor and not (is_finite and self._encode_update(update)):
+            return False
+        if not self._compressor:
+            self._encode_update(update)
+        if self._download:
+            self._download.start_rest()
+            body = [(message.counters, arena.counters), (message.buffers, arena.buffers)]
+        else:
+            body = [(message.body, arena.body)]
+        self._staging.download(*body, (message.sums, self._sums), (self._is_finite, is_finite))
+        return bool(self._is_finite)
 
     def _make_update(self) -> Tensor:
         return self._algorithm.send(self.x, self._state)
@@ -228,8 +275,8 @@ class Worker:
             await self.transport.wait([send])
 
     def _start_send(self, header: Header) -> SendRequest:
-        self._with_signal_flag(header).write(self._send_arena.memory)
-        return self._channel.isend(self._send_arena.storage, header.nbytes)
+        self._with_signal_flag(header).write(self._message.memory)
+        return self._channel.isend(self._message.storage, header.nbytes)
 
     def _with_signal_flag(self, header: Header) -> Header:
         """The header, flagged if this rank has caught a signal that preempts the job."""
@@ -246,6 +293,10 @@ class Worker:
             await self.transport.wait([request.send])
             trace.add("send wait", began)
         reply = self._channel.recv_header()
+        if self._incoming and reply.has_payload:
+            weights, encoded = self._incoming
+            target, source = (self._centre, weights) if reply.kind is Kind.WEIGHTS else (self._reply_arena, encoded)
+            self._staging.upload(target.body, source.body)
         if reply.flags & Flag.CONTROL:
             self._adopt_control(await self._control_receiver.receive())
         trace.add("exchange", request.began, request.header.nbytes, request.header.version, reply.version)
@@ -385,7 +436,7 @@ class Worker:
         if self._compressor:
             self._compressor.state = saved["compressor"]
         self._send_arena.buffers.copy_(saved["buffers"])
-        self._engine.flat.write_counters(saved["counters"])
+        self._engine.flat.write_counters(saved["counters"].to(self.x.device))
         await self._engine.load_state_dict(saved["computing"])
         self._version = saved["version"]
         self._lr_factor = saved["factor"]

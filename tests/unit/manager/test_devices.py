@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable
 from typing import Any
 
 import pytest
-import torch
-from torch import Tensor
 
 from nnlo.errors import OptionsError
 from nnlo.manager.devices import VisibleDevices, choose_devices, describe_devices
-from nnlo.tensors.staging import PIECE, StagingBuffer
 from nnlo.training.config.devices import DeviceArguments
 
 
@@ -87,37 +82,3 @@ def test_the_assignment_is_described_by_host() -> None:
         == "a: rank 1 cuda:0; b: rank 2 cuda:0, rank 3 cuda:1"
     )
     assert describe_devices(sights, ["cpu"] * 4) == ""
-
-
-class Late:
-    """A stream that does what it is told as late as it may: when somebody waits for it."""
-
-    def __init__(self, device: object = None) -> None:
-        self.begun: deque[tuple[Tensor, Tensor]] = deque()
-
-    def locked(self, like: Tensor) -> Tensor:
-        return torch.full(like.shape, torch.nan, dtype=like.dtype)
-
-    def copy(self, to: Tensor, source: Tensor) -> None:
-        self.begun.append((to, source))
-
-    def mark(self) -> Callable[[], None]:
-        last = len(self.begun)
-
-        def wait() -> None:
-            for _ in range(min(last, len(self.begun))):
-                to, source = self.begun.popleft()
-                to.copy_(source)
-
-        return wait
-
-
-def test_staged_vectors_arrive_whole_however_late_copies_are() -> None:
-    there, stream = torch.zeros(2 * PIECE + 3), Late()
-    staging = StagingBuffer(there, stream)
-    first, second, back = torch.rand(len(there)), torch.rand(len(there)), torch.zeros(len(there))
-    staging.upload(first)
-    staging.upload(second)  # the first one may not be overwritten before it has left
-    assert torch.equal(there, first)
-    staging.download(back)
-    assert torch.equal(there, second) and torch.equal(back, second)

@@ -1,0 +1,151 @@
+"""Puts modules and other objects on a device, and knows what a device has."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+from torch.overrides import TorchFunctionMode
+
+T = TypeVar("T")
+
+HOST = torch.device("cpu")
+_HOST_VALUES = "_nnlo_host_values"
+
+
+def supported_dtype(dtype: torch.dtype, device: torch.device) -> torch.dtype:
+    """`dtype`, but float32 for float64 on Apple's GPUs, which have none."""
+    return torch.float32 if dtype is torch.float64 and device.type == "mps" else dtype
+
+
+def sum_dtype(device: torch.device) -> torch.dtype:
+    """The type of sums of losses and metrics on a device."""
+    return supported_dtype(torch.float64, device)
+
+
+def remember_host_values(moved: Tensor, original: Tensor) -> Tensor:
+    """Have `host_values` find the original of a tensor that does not change; returns `moved`."""
+    setattr(moved, _HOST_VALUES, original)
+    return moved
+
+
+def host_values(tensor: Tensor) -> Tensor | None:
+    """The tensor itself on the CPU; for one of a batch or a loss, what it was copied from; else None. Nothing is copied."""
+    return tensor if tensor.is_cpu else getattr(tensor, _HOST_VALUES, None)
+
+
+def read_on_host(tensor: Tensor) -> Tensor:
+    """`host_values`, or else a copy, for which the host waits."""
+    values = host_values(tensor)
+    return tensor.cpu() if values is None else values
+
+
+def get_device_random_state(device: torch.device) -> Tensor | None:
+    """The state of the generator that dropout uses on a device; None on the CPU, or if the device does not tell."""
+    get_state = getattr(torch.get_device_module(device), "get_rng_state", None)
+    return get_state(device) if get_state else None
+
+
+def set_device_random_state(device: torch.device, state: Tensor | None) -> None:
+    """Restore that state, unless it is from another kind of device."""
+    current = get_device_random_state(device)
+    if state is not None and current is not None and state.shape == current.shape:
+        torch.get_device_module(device).set_rng_state(state, device)
+
+
+class _CopyingTo(TorchFunctionMode):
+    """Has `copy.deepcopy` put tensors on a device; it clones parameters, and asks other tensors for a copy."""
+
+    def __init__(self, device: torch.device, remembers: bool = False) -> None:
+        super().__init__()
+        self._remembers = remembers
+        self._device = device
+        self.has_moved = False
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        if func not in (Tensor.__deepcopy__, Tensor.clone):
+            return func(*args, **kwargs or {})
+        tensor = args[0]
+        if tensor.is_cpu and self._device == HOST and tensor.is_leaf:
+            return func(*args, **kwargs or {})
+        self.has_moved |= tensor.device != self._device
+        copied = tensor.detach().to(self._device, supported_dtype(tensor.dtype, self._device), copy=True)
+        if self._remembers and tensor.is_cpu:
+            remember_host_values(copied, tensor)
+        return copied.requires_grad_(tensor.requires_grad and tensor.is_leaf)
+
+
+def copy_to(value: T, device: torch.device, memo: dict[int, Any] | None = None) -> T:
+    """A deep copy with all tensors on `device`, wherever they were. Kept activations lose their graph."""
+    with _CopyingTo(device):
+        return copy.deepcopy(value, memo)
+
+
+def placed_on(value: T, device: torch.device, shared: Sequence[object] = ()) -> T:
+    """`copy_to`, without copies of the parts in `shared`; `value` itself if it has no tensor elsewhere, or no copy."""
+    try:
+        with _CopyingTo(device, remembers=True) as mode:
+            copied = copy.deepcopy(value, {id(part): part for part in shared})
+    except Exception:  # such as an object with an open file; a trial shows whether it works as it is
+        return value
+    return copied if mode.has_moved else value
+
+
+def move_module(module: nn.Module, device: torch.device) -> nn.Module:
+    """As `module.to(device)`, but tied tensors stay tied, and parameters keep their hooks and attributes."""
+    before = [
+        (owner, name, tensor)
+        for owner in module.modules()
+        for name, tensor in (*owner._parameters.items(), *owner._buffers.items())
+        if tensor is not None and not is_lazy(tensor)
+    ]
+    if all(tensor.device == device for _, _, tensor in before):
+        return module
+    module.to(device)
+    moved: dict[int, Tensor] = {}
+    for owner, name, old in before:
+        new = getattr(owner, name)
+        if id(old) in moved and new is not moved[id(old)]:
+            setattr(owner, name, moved[id(old)])
+        elif moved.setdefault(id(old), new) is not old:
+            _take_over(new, old)
+    _replace_attributes(module, lambda tensor: moved.get(id(tensor), tensor))
+    return module
+
+
+def move_attributes(module: nn.Module, device: torch.device) -> None:
+    """Move the tensors that submodules hold without having registered them."""
+    _replace_attributes(module, lambda tensor: tensor.to(device))
+
+
+def _take_over(new: Tensor, old: Tensor) -> None:
+    """torch makes new parameters on devices whose tensors it cannot exchange with the CPU's."""
+    vars(new).update(vars(old))
+    for hook in (old._backward_hooks or {}).values():
+        new.register_hook(hook)  # type: ignore[no-untyped-call]
+    for hook in (old._post_accumulate_grad_hooks or {}).values():
+        new.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
+
+
+def _replace_attributes(module: nn.Module, function: Callable[[Tensor], Tensor]) -> None:
+    """Apply `function` to the tensors among the attributes of all submodules, and in their lists, tuples and dicts."""
+
+    def visit(value: Any) -> Any:
+        if isinstance(value, Tensor):
+            return function(value)
+        if type(value) in (list, dict):
+            for key in range(len(value)) if isinstance(value, list) else list(value):
+                if isinstance(value[key], Tensor):
+                    value[key] = function(value[key])
+        elif type(value) is tuple and any(isinstance(item, Tensor) for item in value):
+            return tuple(map(visit, value))
+        return value
+
+    for owner in module.modules():
+        vars(owner).update({name: visit(value) for name, value in vars(owner).items()})
