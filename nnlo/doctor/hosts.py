@@ -12,7 +12,7 @@ from pathlib import Path
 from nnlo.doctor.verdict import OK, WARN, Verdict, format_ranks
 from nnlo.errors import OptionsError
 from nnlo.runtime.threads import Placement, binding_warning, own_placement, threads_per_rank
-from nnlo.training.config.devices import DeviceArguments
+from nnlo.training.config.devices import CPU, DeviceArguments
 
 UNBIND_FIX = (
     "start without binding: mpirun --bind-to none (Open MPI), mpirun -bind-to none (MPICH), srun --cpu-bind=none"
@@ -31,8 +31,9 @@ class RankInfo:
         host_cores: How many cores the host has.
         threads: OMP_NUM_THREADS; 0 if it is not set.
         gpus: The names of the GPUs that torch sees.
-        visible: CUDA_VISIBLE_DEVICES.
+        visible: What tells these GPUs from those that other ranks see.
         driver: Whether the host has the NVIDIA driver.
+        kind: The device type of the GPUs.
     """
 
     host: str
@@ -42,27 +43,31 @@ class RankInfo:
     gpus: list[str]
     visible: str = ""
     driver: bool = False
+    kind: str = "cuda"
 
     @classmethod
     def of_this_process(cls) -> RankInfo:
         """Collect the information about this process."""
         host, cores = own_placement()
         threads = os.environ.get("OMP_NUM_THREADS", "")
-        visible = os.environ.get("CUDA_VISIBLE_DEVICES", "")
+        gpus, visible, kind = _find_gpus()
         thread_count = int(threads) if threads.isdigit() else 0
-        return cls(host, list(cores), os.cpu_count() or 1, thread_count, _gpu_names(), visible, DRIVER.exists())
+        return cls(host, list(cores), os.cpu_count() or 1, thread_count, gpus, visible, DRIVER.exists(), kind)
 
     @property
     def place(self) -> Placement:
         return self.host, self.cores
 
 
-def _gpu_names() -> list[str]:
-    """The names of the GPUs that torch sees; none if torch could not be imported."""
-    torch = sys.modules.get("torch")
-    if torch is None or not torch.cuda.is_available():
-        return []
-    return [torch.cuda.get_device_name(number) for number in range(torch.cuda.device_count())]
+def _find_gpus() -> tuple[list[str], str, str]:
+    """The names of the GPUs that torch sees, their identities and their type; none if torch could not be imported."""
+    if sys.modules.get("torch") is None:
+        return [], "", CPU
+    from nnlo.runtime.accelerator import accelerator_type, count_devices, device_identity, device_name
+
+    kind = accelerator_type() or CPU
+    devices = [f"{kind}:{number}" for number in range(count_devices())]
+    return [device_name(device) for device in devices], ",".join(map(device_identity, devices)), kind
 
 
 def ranks_by_host(job: Sequence[RankInfo]) -> dict[str, list[int]]:
@@ -124,13 +129,13 @@ def _format_threads(count: int) -> str:
 
 
 def check_gpus(job: Sequence[RankInfo]) -> Verdict:
-    """Which GPU each worker would get in a training with one master, which itself gets none."""
+    """Which GPU each worker would get in a training with one master, which only validates on one."""
     if not any(info.gpus for info in job):
         return _check_without_gpus(job)
     # nnlo.manager imports torch, and the doctor has to run without it.
     from nnlo.manager.devices import VisibleDevices, choose_devices, describe_devices
 
-    visible = [VisibleDevices(info.host, info.visible, len(info.gpus)) for info in job]
+    visible = [VisibleDevices(info.host, info.visible, len(info.gpus), info.kind) for info in job]
     users = range(1, len(job)) if len(job) > 1 else [0]
     try:
         devices = choose_devices(DeviceArguments(), visible, users)

@@ -24,7 +24,7 @@ from nnlo.manager.sharing import all_gather_tensors, get_model_state
 from nnlo.options import build_options, fields_of, hints_of, option, validate_option
 from nnlo.text.yaml_reader import convert_option, is_null
 from nnlo.training.config.core import DataArguments
-from nnlo.training.config.devices import CPU, DeviceArguments
+from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.snapshots import SnapshotKeeper
 
 _PLACE = ("experiment", "landscape")
@@ -121,7 +121,7 @@ class MinimumProbe:
                 weights=[(run.name, state)],
                 trajectories={run.name: list(snapshots.items())} if snapshots else {},
                 options=self._options,
-                devices=DeviceArguments(device=CPU) if is_virtual else build_options(DeviceArguments, run.options),
+                devices=build_options(DeviceArguments, run.options),
             )
             return await analysis.run(transport)
 

@@ -2,33 +2,31 @@
 
 from __future__ import annotations
 
-import os
 import socket
 from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-import torch
-
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
+from nnlo.runtime.accelerator import accelerator_type, count_devices, visibility_mask
 from nnlo.training.config.devices import AUTO, CPU, DeviceArguments
 
 
 class VisibleDevices(NamedTuple):
-    """What a rank sees: its host, its CUDA_VISIBLE_DEVICES, and the number of GPUs that torch finds."""
+    """What a rank sees: its host, the launcher's mask, and the number and the type of the GPUs that torch finds."""
 
     host: str
     visible: str
     gpus: int
+    kind: str = "cuda"
 
     @classmethod
     def own(cls) -> VisibleDevices:
-        """What this rank sees. Creates no CUDA context, which would take up GPU memory."""
-        count = torch.cuda.device_count() if torch.cuda.is_available() else 0
-        return cls(socket.gethostname(), os.environ.get("CUDA_VISIBLE_DEVICES", ""), count)
+        """What this rank sees. Creates no context, which would take up GPU memory."""
+        return cls(socket.gethostname(), visibility_mask(), count_devices(), accelerator_type() or CPU)
 
 
 class DeviceAssignment(NamedTuple):
@@ -43,7 +41,7 @@ class DeviceAssignment(NamedTuple):
 
 
 async def assign_devices(
-    transport: Transport, options: DeviceArguments, gpu_ranks: Collection[int]
+    transport: Transport, options: DeviceArguments, gpu_ranks: Collection[int], validators: Collection[int] = ()
 ) -> DeviceAssignment:
     """Choose each rank's device by its own `options`; they may differ between ranks. Raises OptionsError on all."""
     visible_by_rank = [VisibleDevices(*fields) for fields in await all_gather_object(transport, VisibleDevices.own())]
@@ -51,7 +49,7 @@ async def assign_devices(
     if not any(required) and not any(visible.gpus for visible in visible_by_rank):
         return DeviceAssignment.none(transport.size)
     own_device = await run_on_all(
-        transport, lambda: choose_devices(options, visible_by_rank, gpu_ranks)[transport.rank]
+        transport, lambda: choose_devices(options, visible_by_rank, gpu_ranks, validators)[transport.rank]
     )
     devices = await all_gather_object(transport, own_device)
     return DeviceAssignment(devices, describe_devices(visible_by_rank, devices))
@@ -59,30 +57,37 @@ async def assign_devices(
 
 def warn_of_unused_master_gpu(options: DeviceArguments, assignment: DeviceAssignment) -> None:
     if options.master_gpu and not assignment.description:
-        LOG.warning("--master-gpu: there is no GPU, so validation runs on the CPU, like the training")
+        LOG.warning("--master-gpu: there is no GPU, so the master computes on the CPU, like the workers")
 
 
 def choose_devices(
-    options: DeviceArguments, visible_by_rank: Sequence[VisibleDevices], gpu_ranks: Collection[int]
+    options: DeviceArguments,
+    visible_by_rank: Sequence[VisibleDevices],
+    gpu_ranks: Collection[int],
+    validators: Collection[int] = (),
 ) -> list[str]:
-    """The device of each rank, "cpu" for all but `gpu_ranks`. Raises OptionsError if there are too few GPUs.
+    """The device of each rank, "cpu" for those not named. Raises OptionsError if there are too few GPUs.
 
     Ranks that see the same GPUs are assigned them in turn, in the order of `gpu_ranks`. If the launcher gives each
-    rank its own GPUs, each rank uses its first one.
+    rank its own GPUs, each rank uses its first one. `validators` come last, and get a GPU only if they see one
+    that `options` allow; with --master-gpu they need one.
     """
     devices = [CPU] * len(visible_by_rank)
+    if options.master_gpu:
+        gpu_ranks, validators = [*gpu_ranks, *validators], ()
     with_gpu = [rank for rank in gpu_ranks if visible_by_rank[rank].gpus]
     if options.device == CPU or not (options.requires_gpu or with_gpu):
         return devices
     _check_all_have_gpus(options, visible_by_rank, gpu_ranks, with_gpu)
     assigned: Counter[VisibleDevices] = Counter()
-    for rank in gpu_ranks:
+    for rank in [*gpu_ranks, *(rank for rank in validators if not _find_fault(options, visible_by_rank[rank]))]:
         visible = visible_by_rank[rank]
-        _check_gpu_count(options, visible)
+        if fault := _find_fault(options, visible):
+            raise OptionsError(fault)
         number = (
             assigned[visible] % (options.max_gpus or visible.gpus) if options.gpu_index is None else options.gpu_index
         )
-        devices[rank] = f"cuda:{number}"
+        devices[rank] = f"{visible.kind}:{number}"
         assigned[visible] += 1
     return devices
 
@@ -116,14 +121,20 @@ def _gpu_flags(options: DeviceArguments) -> list[tuple[str, bool]]:
     ]
 
 
-def _check_gpu_count(options: DeviceArguments, visible: VisibleDevices) -> None:
-    """Raises OptionsError if `options` needs more GPUs than a rank sees."""
+def _find_fault(options: DeviceArguments, visible: VisibleDevices) -> str | None:
+    """Why the GPUs that a rank sees do not meet `options`; None if they do."""
+    kind = visible.kind
+    if not visible.gpus:
+        return f"--device {options.device}: no GPU is visible on {visible.host}"
+    if options.gpu_type not in (None, kind):
+        return f"--device {options.device}: the GPUs of {visible.host} are of type {kind}: give {kind} or auto"
     count_text = f"{visible.gpus} GPU{'s are' if visible.gpus > 1 else ' is'} visible on {visible.host}"
     if options.max_gpus is not None and options.max_gpus > visible.gpus:
-        raise OptionsError(f"--max-gpus {options.max_gpus}: {count_text}: give at most {visible.gpus}")
+        return f"--max-gpus {options.max_gpus}: {count_text}: give at most {visible.gpus}"
     if options.gpu_index is not None and options.gpu_index >= visible.gpus:
-        last = f"cuda:0 to cuda:{visible.gpus - 1}" if visible.gpus > 1 else "cuda:0"
-        raise OptionsError(f"--device {options.device}: {count_text}: give {last}")
+        last = f"{kind}:0 to {kind}:{visible.gpus - 1}" if visible.gpus > 1 else f"{kind}:0"
+        return f"--device {options.device}: {count_text}: give {last}"
+    return None
 
 
 def describe_devices(visible_by_rank: Sequence[VisibleDevices], devices: Sequence[str]) -> str:

@@ -12,7 +12,7 @@ import torch
 
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport, World
-from nnlo.comm.virtual.local import LocalWorld, has_virtual_clock
+from nnlo.comm.virtual.local import LocalWorld
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.lists import FileList, resolve_files
 from nnlo.errors import DataError, OptionsError
@@ -41,6 +41,7 @@ from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.dispatch import run_role
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.replay import open_message_order
+from nnlo.runtime.accelerator import use_device
 from nnlo.runtime.threads import Placement, binding_warning, has_own_core, own_placement, set_threads
 from nnlo.runtime.watchdog import Watchdog
 from nnlo.tensors.flat import Layout
@@ -125,7 +126,8 @@ class Session:
         self.reporting.observation.begin(transport)
         places = await _gather_places(transport)
         await _run_on_rank_zero(transport, self._check_output_files)
-        assignment = await self._assign_devices(transport, self._gpu_ranks())
+        workers = [node.rank for node in self.job.topology.nodes if node.worker]
+        assignment = await self._assign_devices(transport, workers, validators=[0])
         with CachedFiles(await run_on_all(transport, partial(self._job_with_files, transport.rank == 0))) as cache:
             job = await resolve_weights(transport, await cache.copy_files(transport))
             job = await _scale(transport, job)
@@ -181,21 +183,20 @@ class Session:
         keep_best_monitor(job, context)
         TrainingController(job, context, CallbackList(), lambda: 0).publish()  # tries the scheduler
 
-    def _gpu_ranks(self) -> list[int]:
-        """The ranks that are to have a GPU, workers first."""
-        workers = [node.rank for node in self.job.topology.nodes if node.worker]
-        return [*workers, 0] if self.config.devices.master_gpu else workers
-
-    async def _assign_devices(self, transport: Transport, gpu_ranks: Collection[int]) -> DeviceAssignment:
-        """Choose the device of each rank; if all ranks run in one process, they share one GPU, rank 0 included."""
+    async def _assign_devices(
+        self, transport: Transport, gpu_ranks: Collection[int], validators: Collection[int] = ()
+    ) -> DeviceAssignment:
+        """Choose the device of each rank and make it the current one; ranks in one process all share one GPU."""
         options = self.config.devices
-        if has_virtual_clock(self.world):
-            return DeviceAssignment.none(transport.size)
-        if isinstance(self.world, LocalWorld):
+        if isinstance(self.world, VirtualWorld):
             visible = VisibleDevices.own()
-            devices = await run_on_all(transport, lambda: choose_devices(options, [visible], [0]))
-            return DeviceAssignment(devices * transport.size, describe_devices([visible], devices))
-        return await assign_devices(transport, options, gpu_ranks)
+            devices = choose_devices(options, [visible], [0])
+            assignment = DeviceAssignment(devices * transport.size, describe_devices([visible], devices))
+        else:
+            assignment = await assign_devices(transport, options, gpu_ranks, validators)
+        if assignment.description:
+            await run_on_all(transport, partial(use_device, assignment.devices[transport.rank]))
+        return assignment
 
     async def _set_threads(self, transport: Transport, places: Sequence[Placement]) -> list[int]:
         """Fit this rank's threads, and how it waits, to its cores; returns the number of threads of each rank."""

@@ -59,9 +59,7 @@ def assign_device(comm: Any, blocks: Blocks, options: DeviceArguments, servers: 
     assignments: list[DeviceAssignment] = []
 
     async def main(transport: Transport) -> None:
-        assignments.append(
-            await assign_devices(transport, options, [*workers, *(masters if options.master_gpu else [])])
-        )
+        assignments.append(await assign_devices(transport, options, workers, masters))
 
     MpiWorld(comm).run(main)
     if comm.rank == 0 and assignments[0].description:
@@ -69,7 +67,11 @@ def assign_device(comm: Any, blocks: Blocks, options: DeviceArguments, servers: 
     if comm.rank == 0:
         warn_of_unused_master_gpu(options, assignments[0])
     device = assignments[0].devices[comm.rank]
-    return {"device": device, "max_gpus": None, "master_gpu": device != CPU and comm.rank in masters}
+    return {
+        "device": device,
+        "max_gpus": None,
+        "master_gpu": options.master_gpu and device != CPU and comm.rank in masters,
+    }
 
 
 def dry_run_trial(comm: Any, blocks: Blocks, space: Space, build: ManagerFactory, folds: int) -> str | None:

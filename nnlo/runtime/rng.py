@@ -12,7 +12,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import numpy as np
-import torch
+
+from nnlo.runtime.accelerator import global_generators
 
 #: Held while the global generators are swapped. A background thread holds it to draw from the stream of training.
 RNG_LOCK = threading.RLock()
@@ -24,7 +25,7 @@ _PROBE_SEED = 0x5EED_0F_9A0BE
 def isolated_rng(seed: int) -> Iterator[None]:
     """A context in which the global generators start from `seed`; afterwards they go on as if it had not been."""
     with RNG_LOCK:
-        generators = _torch_generators()
+        generators = global_generators()
         torch_states = [generator.get_state() for generator in generators]
         numpy_state = np.random.get_state(legacy=False)
         python_state = random.getstate()
@@ -49,14 +50,9 @@ def has_random_draws(work: Callable[[], object]) -> bool:
         return _fingerprint() != before
 
 
-def _torch_generators() -> list[torch.Generator]:
-    """The generators of the CPU and, once one is in use, of the GPUs."""
-    return [torch.default_generator, *torch.cuda.default_generators]
-
-
 def _fingerprint() -> tuple[object, ...]:
     """A value that differs if the state of a global generator does."""
     numpy_state = np.random.get_state(legacy=False)
     numpy_draw = np.random.bytes(16)
     np.random.set_state(numpy_state)
-    return [generator.get_state().tolist() for generator in _torch_generators()], numpy_draw, random.getstate()
+    return [generator.get_state().tolist() for generator in global_generators()], numpy_draw, random.getstate()

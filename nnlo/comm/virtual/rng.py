@@ -1,4 +1,4 @@
-"""Separate random states, of torch, numpy and Python, for ranks that share a process."""
+"""Separate random states, of torch, its devices, numpy and Python, for ranks that share a process."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from typing import Any
 import numpy as np
 import torch
 from numpy.random import MT19937, mtrand
+
+from nnlo.runtime.accelerator import global_generators
 
 #: The state of numpy's Mersenne twister in C: so many 32-bit words, and then the position in them.
 KEY_WORDS = 624
@@ -37,11 +39,12 @@ class FastMT19937(MT19937):
 
 
 def _get_states() -> tuple[Any, ...]:
-    return torch.get_rng_state(), np.random.get_state(), random.getstate()
+    return [generator.get_state() for generator in global_generators()], np.random.get_state(), random.getstate()
 
 
 def _set_states(states: tuple[Any, ...]) -> None:
-    torch.set_rng_state(states[0])
+    for generator, state in zip(global_generators(), states[0], strict=False):  # a device may have come into use since
+        generator.set_state(state)
     np.random.set_state(states[1])
     random.setstate(states[2])
 

@@ -10,7 +10,7 @@ from nnlo.options import Options, option
 
 AUTO = "auto"
 CPU = "cpu"
-_DEVICE = re.compile(r"auto|cpu|cuda(:\d+)?")
+_DEVICE = re.compile(r"(?!cpu:)[a-z_]+(:\d+)?")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -19,16 +19,17 @@ class DeviceArguments(Options):
 
     device: str = option(
         AUTO,
-        help="what workers compute on: cpu, cuda (the workers on a host share its GPUs evenly), cuda:N (GPU N of every "
-        "host), or auto (GPUs if there are any)",
+        help="what workers compute on: auto (GPUs if there are any), cpu, a type of device such as cuda, xpu or mps "
+        "(the workers on a host share its GPUs evenly), or TYPE:N (GPU N of every host)",
         metavar="DEVICE",
     )
     max_gpus: int | None = option(None, help="GPUs to use on each host (default all)", metavar="N", at_least=1)
-    master_gpu: bool = option(False, help="let rank 0 validate on a GPU as well, if the job has any")
+    master_gpu: bool = option(False, help="let the master's optimizer run on a GPU as well, if the job has any")
 
     def check(self) -> None:
-        if not _DEVICE.fullmatch(self.device):
-            raise OptionsError(f"--device: unknown value {self.device!r}: choose one of auto, cpu, cuda, cuda:N")
+        if self.device not in (AUTO, CPU) and not _is_device(self.device):
+            choices = "auto, cpu, cuda, cuda:N, or another type that torch knows, such as xpu or mps"
+            raise OptionsError(f"--device: unknown value {self.device!r}: choose one of {choices}")
         for flag, is_set in (("--max-gpus", self.max_gpus is not None), ("--master-gpu", self.master_gpu)):
             if is_set and self.device == CPU:
                 raise OptionsError(f"{flag} has no effect with --device cpu: drop one of them")
@@ -41,7 +42,22 @@ class DeviceArguments(Options):
         return self.device not in (AUTO, CPU) or self.max_gpus is not None
 
     @property
+    def gpu_type(self) -> str | None:
+        """The type of device that is named; None for auto and cpu."""
+        return None if self.device in (AUTO, CPU) else self.device.partition(":")[0]
+
+    @property
     def gpu_index(self) -> int | None:
-        """The number of the GPU in `cuda:N`; None if none is given."""
+        """The number of the GPU in `TYPE:N`; None if none is given."""
         _, _, number = self.device.partition(":")
         return int(number) if number else None
+
+
+def _is_device(name: str) -> bool:
+    import torch  # `nnlo doctor` imports this module also where torch is broken
+
+    try:
+        torch.device(name)
+    except RuntimeError:
+        return False
+    return bool(_DEVICE.fullmatch(name))

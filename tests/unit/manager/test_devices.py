@@ -80,6 +80,21 @@ def test_options_are_checked(given: dict[str, Any], said: str) -> None:
     assert str(refused.value).startswith(said)
 
 
+def test_any_type_of_device_is_dealt_and_another_type_is_refused() -> None:
+    sights = [VisibleDevices("a", "", 2, "xpu")] * 3
+    assert choose_devices(DeviceArguments(), sights, [1, 2]) == ["cpu", "xpu:0", "xpu:1"]
+    with pytest.raises(OptionsError, match="--device cuda: the GPUs of a are of type xpu: give xpu or auto"):
+        choose_devices(DeviceArguments(device="cuda"), sights, [1, 2])
+
+
+def test_rank_0_validates_on_a_gpu_if_it_sees_one() -> None:
+    assert numbers(choose_devices(DeviceArguments(), see(4, 4, 4), [1, 2], [0])) == "201"
+    assert numbers(choose_devices(DeviceArguments(device="cuda"), see(0, 1, 1), [1, 2], [0])) == "-00"
+    assert numbers(choose_devices(DeviceArguments(device="cuda:1"), see(1, 2, 2), [1, 2], [0])) == "-11"
+    with pytest.raises(OptionsError, match="--master-gpu: rank 0 on a sees no GPU"):
+        choose_devices(DeviceArguments(master_gpu=True), see(0, 1, 1), [1, 2], [0])
+
+
 def test_the_assignment_is_described_by_host() -> None:
     sights = see(2, 2) + see(2, 2, host="b")
     assert (

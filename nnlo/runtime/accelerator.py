@@ -1,0 +1,93 @@
+"""The accelerator that torch was built for, of any kind: CUDA, ROCm, XPU, MPS, or one that a package registers."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor
+
+#: The variables by which launchers hide some of a host's devices from a process.
+_MASKS = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "ZE_AFFINITY_MASK")
+
+
+def accelerator_type() -> str | None:
+    """The device type of the accelerator, such as "cuda"; None if this process sees none."""
+    accelerator = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
+    return accelerator.type if accelerator else None
+
+
+def count_devices() -> int:
+    """The number of devices that this process sees. Creates no context, which would take up their memory."""
+    kind = accelerator_type()
+    return int(torch.get_device_module(kind).device_count()) if kind else 0
+
+
+def visibility_mask() -> str:
+    """How the launcher has limited the devices of this process; empty if it has not."""
+    return ";".join(os.environ[name] for name in _MASKS if name in os.environ)
+
+
+def use_device(device: str | torch.device) -> None:
+    """Make `device` the current one of this thread, so that nothing is allocated on the host's first device."""
+    device = torch.device(device)
+    module = torch.get_device_module(device)
+    if device.type != "cpu" and hasattr(module, "set_device"):
+        module.set_device(device)
+
+
+def device_name(device: str | torch.device) -> str:
+    """The model of `device`, or else its type."""
+    module = torch.get_device_module(device)
+    return str(module.get_device_name(device)) if hasattr(module, "get_device_name") else torch.device(device).type
+
+
+def device_identity(device: str | torch.device) -> str:
+    """What tells `device` from the others of its host, also if each process sees its own under the same number."""
+    module = torch.get_device_module(device)
+    properties = module.get_device_properties(device) if hasattr(module, "get_device_properties") else None
+    return str(getattr(properties, "uuid", f"{device} of {visibility_mask()}"))
+
+
+class RandomGenerator(Protocol):
+    """The methods of `torch.Generator` that save, restore and seed it."""
+
+    def get_state(self) -> Tensor: ...
+
+    def set_state(self, state: Tensor, /) -> object: ...
+
+    def manual_seed(self, seed: int, /) -> object: ...
+
+
+class _ModuleGenerator:
+    """The generator of an accelerator whose module offers it by functions only."""
+
+    def __init__(self, module: Any) -> None:
+        self.get_state = module.get_rng_state
+        self.set_state = module.set_rng_state
+        self.manual_seed = module.manual_seed
+
+
+def global_generators() -> list[RandomGenerator]:
+    """torch's global generators: the CPU's, and then those of the devices."""
+    return [torch.default_generator, *_device_generators()]
+
+
+def device_generator(device: str | torch.device) -> RandomGenerator | None:
+    """The generator that dropout draws from on `device`, which is in use; None if that is the CPU's."""
+    device = torch.device(device)
+    generators = _device_generators() if device.type != "cpu" else ()
+    return generators[device.index or 0] if generators else None
+
+
+def _device_generators() -> Sequence[RandomGenerator]:
+    """One for each device; CUDA and XPU have none before the first use of a device."""
+    kind = accelerator_type()
+    if kind is None:
+        return ()
+    module = torch.get_device_module(kind)
+    if hasattr(module, "default_generators"):
+        return tuple(module.default_generators)
+    return [_ModuleGenerator(module)] if hasattr(module, "get_rng_state") else ()
