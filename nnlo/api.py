@@ -34,6 +34,7 @@ from nnlo.optim.spec import MODEL_OPTIMIZER
 from nnlo.options import build_options
 from nnlo.prediction.inputs import DatasetInputs
 from nnlo.prediction.predictor import Predictor
+from nnlo.runtime.accelerator import global_generators
 from nnlo.runtime.launcher import is_launched, launched_rank
 from nnlo.training.callbacks import Callback
 from nnlo.training.config.core import (
@@ -247,7 +248,10 @@ def _keep_own_weights(model: nn.Module) -> Iterator[None]:
 def _keep_random_state() -> Iterator[None]:
     """Afterwards, the caller's random numbers go on as if nothing had been seeded or drawn."""
     state = get_random_state()
+    generators = [(generator, generator.get_state()) for generator in global_generators()]
     try:
         yield
     finally:
         set_random_state(state)
+        for generator, generator_state in generators:
+            generator.set_state(generator_state)

@@ -14,6 +14,7 @@ from nnlo.data.lists import FileList
 from nnlo.data.sources import as_data, names_files
 from nnlo.errors import OptionsError
 from nnlo.model import ModelBuilder
+from nnlo.runtime.accelerator import accelerator_type
 from nnlo.topology import Topology
 from nnlo.training.algo import Algo
 from nnlo.training.config.devices import CPU, DeviceArguments
@@ -102,10 +103,8 @@ def _check_team_backend(world: World, num_processes: int, team_backend: str) -> 
 
 
 def resolve_devices(world: World, options: DeviceArguments) -> DeviceArguments:
-    """The device options that hold in `world`. Raises OptionsError for GPUs on the virtual clock."""
-    if has_virtual_clock(world) and options.device != CPU:
-        if options != DeviceArguments():
-            raise OptionsError("--device: ranks on the virtual clock compute on the CPU: drop it")
+    """The device options that hold in `world`: a run on the virtual clock without a GPU records "cpu"."""
+    if has_virtual_clock(world) and options == DeviceArguments() and accelerator_type() is None:
         return DeviceArguments(device=CPU)
     return options
 

@@ -114,9 +114,9 @@ class MPIManager:
         timeline: Writes a timeline of all ranks.
         monitor: The seconds between two samples of each process's CPU, memory and GPU load.
         team_backend: How the ranks of one worker sum their gradients: "mpi", or "gloo" or "nccl" of torch.distributed.
-        device: What workers compute on: "auto", "cpu", "cuda" or "cuda:N".
+        device: What workers compute on: "auto", "cpu", a type of device such as "cuda", or "cuda:N".
         max_gpus: The number of GPUs to use on each host; None for all.
-        master_gpu: Validates on a GPU too.
+        master_gpu: Runs the master's optimizer on a GPU too.
         delay: A function from a rank's number to the extra seconds for its next batch, to study uneven workers.
         arguments: Further entries for the arguments that the history records.
 
