@@ -34,7 +34,7 @@ def remember_host_values(moved: Tensor, original: Tensor) -> Tensor:
 
 
 def host_values(tensor: Tensor) -> Tensor | None:
-    """The tensor itself on the CPU; for one of a batch or a loss, what it was copied from; else None. Nothing is copied."""
+    """The tensor itself on the CPU; for one of a batch or a loss, what it was copied from; else None."""
     return tensor if tensor.is_cpu else getattr(tensor, _HOST_VALUES, None)
 
 
