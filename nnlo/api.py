@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -34,7 +33,9 @@ from nnlo.optim.spec import MODEL_OPTIMIZER
 from nnlo.options import build_options
 from nnlo.prediction.inputs import DatasetInputs
 from nnlo.prediction.predictor import Predictor
+from nnlo.runtime.accelerator import global_generators
 from nnlo.runtime.launcher import is_launched, launched_rank
+from nnlo.tensors.placement import HOST, copy_to, move_module
 from nnlo.training.callbacks import Callback
 from nnlo.training.config.core import (
     DataArguments,
@@ -196,7 +197,7 @@ def _copy_model(model: nn.Module) -> nn.Module:
     """Ranks move the parameters of their models into memory that lasts only as long as the training."""
     with user_code("fit() trains a copy of the model, and copy.deepcopy(model) fails"):
         lazy = {id(buffer): UninitializedBuffer().to(buffer.dtype) for buffer in model.buffers() if is_lazy(buffer)}
-        return copy.deepcopy(model, lazy).cpu()  # torch cannot copy those buffers
+        return move_module(copy_to(model, HOST, lazy), HOST)  # torch cannot copy those buffers
 
 
 def _choose_compiled_optimizer(model: nn.Module, options: dict[str, Any]) -> bool:
@@ -247,7 +248,10 @@ def _keep_own_weights(model: nn.Module) -> Iterator[None]:
 def _keep_random_state() -> Iterator[None]:
     """Afterwards, the caller's random numbers go on as if nothing had been seeded or drawn."""
     state = get_random_state()
+    generators = [(generator, generator.get_state()) for generator in global_generators()]
     try:
         yield
     finally:
         set_random_state(state)
+        for generator, generator_state in generators:
+            generator.set_state(generator_state)

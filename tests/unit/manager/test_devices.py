@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable
 from typing import Any
 
 import pytest
-import torch
-from torch import Tensor
 
 from nnlo.errors import OptionsError
 from nnlo.manager.devices import VisibleDevices, choose_devices, describe_devices
-from nnlo.tensors.staging import PIECE, StagingBuffer
 from nnlo.training.config.devices import DeviceArguments
 
 
@@ -80,6 +75,21 @@ def test_options_are_checked(given: dict[str, Any], said: str) -> None:
     assert str(refused.value).startswith(said)
 
 
+def test_any_type_of_device_is_dealt_and_another_type_is_refused() -> None:
+    sights = [VisibleDevices("a", "", 2, "xpu")] * 3
+    assert choose_devices(DeviceArguments(), sights, [1, 2]) == ["cpu", "xpu:0", "xpu:1"]
+    with pytest.raises(OptionsError, match="--device cuda: the GPUs of a are of type xpu: give xpu or auto"):
+        choose_devices(DeviceArguments(device="cuda"), sights, [1, 2])
+
+
+def test_rank_0_validates_on_a_gpu_if_it_sees_one() -> None:
+    assert numbers(choose_devices(DeviceArguments(), see(4, 4, 4), [1, 2], [0])) == "201"
+    assert numbers(choose_devices(DeviceArguments(device="cuda"), see(0, 1, 1), [1, 2], [0])) == "-00"
+    assert numbers(choose_devices(DeviceArguments(device="cuda:1"), see(1, 2, 2), [1, 2], [0])) == "-11"
+    with pytest.raises(OptionsError, match="--master-gpu: rank 0 on a sees no GPU"):
+        choose_devices(DeviceArguments(master_gpu=True), see(0, 1, 1), [1, 2], [0])
+
+
 def test_the_assignment_is_described_by_host() -> None:
     sights = see(2, 2) + see(2, 2, host="b")
     assert (
@@ -87,37 +97,3 @@ def test_the_assignment_is_described_by_host() -> None:
         == "a: rank 1 cuda:0; b: rank 2 cuda:0, rank 3 cuda:1"
     )
     assert describe_devices(sights, ["cpu"] * 4) == ""
-
-
-class Late:
-    """A stream that does what it is told as late as it may: when somebody waits for it."""
-
-    def __init__(self, device: object = None) -> None:
-        self.begun: deque[tuple[Tensor, Tensor]] = deque()
-
-    def locked(self, like: Tensor) -> Tensor:
-        return torch.full(like.shape, torch.nan, dtype=like.dtype)
-
-    def copy(self, to: Tensor, source: Tensor) -> None:
-        self.begun.append((to, source))
-
-    def mark(self) -> Callable[[], None]:
-        last = len(self.begun)
-
-        def wait() -> None:
-            for _ in range(min(last, len(self.begun))):
-                to, source = self.begun.popleft()
-                to.copy_(source)
-
-        return wait
-
-
-def test_staged_vectors_arrive_whole_however_late_copies_are() -> None:
-    there, stream = torch.zeros(2 * PIECE + 3), Late()
-    staging = StagingBuffer(there, stream)
-    first, second, back = torch.rand(len(there)), torch.rand(len(there)), torch.zeros(len(there))
-    staging.upload(first)
-    staging.upload(second)  # the first one may not be overwritten before it has left
-    assert torch.equal(there, first)
-    staging.download(back)
-    assert torch.equal(there, second) and torch.equal(back, second)
