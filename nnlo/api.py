@@ -55,7 +55,15 @@ _DRIVER_OPTIONS = ("model_params", "data", "evaluate", "predict", "dry_run", "ch
 #: Options for which `Algo` and `MPIManager` take objects too.
 _ALGO_OBJECTS = ("loss", "metrics")
 _MANAGER_OBJECTS = ("schedule", "early_stopping", "target_metric", "train_split")
-_PREDICTION_OPTIONS = ("batch", "device", "max_gpus", "features_name", "feature_columns", "sample_axis")
+_PREDICTION_OPTIONS = (
+    "batch",
+    "device",
+    "max_gpus",
+    "deterministic",
+    "features_name",
+    "feature_columns",
+    "sample_axis",
+)
 
 
 def fit(
@@ -143,7 +151,8 @@ def predict(
         data: An array of inputs, or any kind of data that `fit` takes. Labels are not needed, and nothing is shuffled.
         verbose: Shows progress.
         comm: As for `fit`.
-        **options: `batch`, `device`, `max_gpus`, `features_name`, `feature_columns` and `sample_axis`, as for `fit`.
+        **options: `batch`, `device`, `max_gpus`, `deterministic`, `features_name`, `feature_columns` and
+            `sample_axis`, as for `fit`.
 
     Returns:
         On every rank, a tensor on the CPU with the rows in the order of the data. If the output is not one tensor, a

@@ -31,10 +31,13 @@ from nnlo.manager.data_cache import CachedFiles
 from nnlo.manager.devices import assign_devices
 from nnlo.manager.preflight import build_model
 from nnlo.manager.sharing import all_gather_tensors, get_model_state, set_model_state
-from nnlo.model import load_weights
+from nnlo.model import check_fit, load_weights
+from nnlo.model.replica import place_model
 from nnlo.runtime.rng import isolated_rng
+from nnlo.runtime.scoped import deterministic_kernels
 from nnlo.runtime.threads import own_placement, set_threads
 from nnlo.tensors.named import compute_checksum
+from nnlo.tensors.placement import HOST
 from nnlo.tensors.structure import list_arrays
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.job import Job
@@ -72,6 +75,10 @@ class Analysis:
 
     async def run(self, transport: Transport) -> dict[str, Any]:
         """The contents of landscape.json. Raises OptionsError or DataError, on all ranks."""
+        with deterministic_kernels(self.devices.deterministic):
+            return await self._measure(transport)
+
+    async def _measure(self, transport: Transport) -> dict[str, Any]:
         device = (await assign_devices(transport, self.devices, range(transport.size))).devices[transport.rank]
         if not isinstance(transport, VirtualTransport):
             set_threads(transport.rank, await all_gather_tensors(transport, own_placement()), ())
@@ -84,7 +91,7 @@ class Analysis:
             samples = await run_on_all(transport, partial(read_samples, job, module, self.options.samples))
         await _require_agreement(transport, minima, samples)
         objective = await run_on_all(
-            transport, lambda: Objective(transport, module.to(device), samples.job.loss, samples.train, job.seed)
+            transport, partial(_make_objective, transport, module, samples, torch.device(device))
         )
         names = [name for name, _ in self.weights]
         summaries = [await _summarize(objective, samples, *minimum) for minimum in zip(names, minima, strict=True)]
@@ -205,3 +212,12 @@ async def _summarize(objective: Objective, samples: Samples, name: str, point: P
 
     own = await run_on_all(objective.transport, dict if objective.transport.rank else evaluate)
     return dict((await all_gather_object(objective.transport, own))[0])
+
+
+def _make_objective(transport: Transport, module: nn.Module, samples: Samples, device: torch.device) -> Objective:
+    """The objective, with the module moved to `device`. Raises OptionsError if it does not work there."""
+    job = samples.job
+    if device != HOST:
+        with isolated_rng(job.seed):
+            place_model(module, device, (samples.train[0].x, samples.train[0].y), job.loss, job.metrics, check_fit)
+    return Objective(transport, module, job.loss, samples.train, job.seed)

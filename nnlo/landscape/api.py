@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -22,6 +21,7 @@ from nnlo.manager.checks import choose_world
 from nnlo.model import ModelBuilder, user_code
 from nnlo.options import build_options
 from nnlo.runtime.launcher import is_launched
+from nnlo.tensors.placement import HOST, copy_to
 from nnlo.training.algo import Algo
 from nnlo.training.config.core import TrainingArguments, option_names
 from nnlo.training.config.devices import DeviceArguments
@@ -40,7 +40,7 @@ class _CopyBuilder(ModelBuilder):
 
     def build_model(self) -> nn.Module:
         with user_code("the landscape is that of a copy of the model, and copy.deepcopy(model) fails"):
-            module = copy.deepcopy(self._model).cpu()
+            module = copy_to(self._model, HOST)
         module.zero_grad()
         return module
 
@@ -77,8 +77,8 @@ def analyze(
         seed: For the random vectors.
         verbose: Shows progress.
         comm: An mpi4py communicator or a `VirtualWorld`; by default all ranks that the launcher has started.
-        **options: `device`, `max_gpus` and the options of `nnlo landscape` under "Landscape", by their names:
-            `measure="spectrum,trace"`, `samples=0`.
+        **options: `device`, `max_gpus`, `deterministic` and the options of `nnlo landscape` under "Landscape", by
+            their names: `measure="spectrum,trace"`, `samples=0`.
 
     Returns:
         What `nnlo landscape` writes to landscape.json, on every rank.
@@ -89,7 +89,7 @@ def analyze(
     """
     if not isinstance(model, nn.Module):
         raise OptionsError(f"model must be a torch.nn.Module, not {model!r:.60}")
-    known = option_names(LandscapeOptions) | option_names(DeviceArguments)
+    known = option_names(LandscapeOptions) | (option_names(DeviceArguments) - {"compile"})
     if unknown := sorted(options.keys() - known):
         raise OptionsError(f"nnlo.landscape has no option '{unknown[0]}': it has {', '.join(sorted(known))}")
     if getattr(loss, "reduction", "mean") != "mean":

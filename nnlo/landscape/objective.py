@@ -19,9 +19,11 @@ from nnlo.errors import DataError, OptionsError, describe_error
 from nnlo.landscape.points import Point, write_point
 from nnlo.model import Loss, Metric, evaluate, user_code
 from nnlo.model.metric_sums import weight_index
+from nnlo.model.replica import place_objective
 from nnlo.model.weighted_loss import WeightedLoss
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.named import as_real
+from nnlo.tensors.placement import HOST, sum_dtype
 from nnlo.tensors.structure import map_tensors, to_device
 
 
@@ -49,7 +51,6 @@ class Objective:
         self.transport = transport
         self.module = module.eval()
         self.on_pass: Callable[[], object] = lambda: None
-        self._loss = loss
         self._batches = batches
         self._seed = seed
         self._parameters = {name: tensor for name, tensor in module.named_parameters() if tensor.requires_grad}
@@ -59,6 +60,7 @@ class Objective:
         self._sizes = [as_real(tensor).numel() for tensor in self._parameters.values()]
         self.size = sum(self._sizes)
         self._device = next(iter(self._parameters.values())).device
+        self._loss = loss if self._device == HOST else place_objective(loss, (), self._device)[0]
         for layer in module.modules():
             if isinstance(layer, nn.Embedding | nn.EmbeddingBag):
                 layer.sparse = False
@@ -100,6 +102,7 @@ class Objective:
             OptionsError: If torch cannot differentiate the model twice.
             DataError: If the product is not finite.
         """
+        vector = vector.to(sum_dtype(self._device)).to(self._device)
         _, product = await self._differentiate(point, partial(self._backward_twice, vector=vector))
         if not math.isfinite(product.sum()):
             raise DataError("the Hessian has inf or nan at these weights: give --measure sharpness,slice,surface")
@@ -108,6 +111,8 @@ class Objective:
     def evaluate(self, point: Point, batches: Sequence[Batch], metrics: Sequence[Metric]) -> dict[str, float]:
         """Loss and metrics as a validation computes them, on this rank alone."""
         write_point(self.module, point)
+        if self._device != HOST:
+            metrics = place_objective(self._loss, metrics, self._device)[1]
         with user_code("evaluating the model"), isolated_rng(self._seed):
             return evaluate(self.module, ((*self._copy(b), b.samples) for b in batches), self._loss, metrics)
 
@@ -125,7 +130,7 @@ class Objective:
 
     def _sum_batches(self, point: Point, numbers: range, backward: Callable[[Tensor], None] | None) -> Tensor:
         """The weighted sum of the batches' losses, the sum of their weights and, with `backward`, of derivatives."""
-        sums = torch.zeros(2 + (self.size if backward else 0), dtype=torch.float64)
+        sums = torch.zeros(2 + (self.size if backward else 0), dtype=sum_dtype(self._device), device=self._device)
         write_point(self.module, point)
         with user_code("computing the loss"), torch.set_grad_enabled(backward is not None), _plain_kernels():
             for number in numbers:
@@ -133,15 +138,15 @@ class Objective:
                     value, weight = self._batch_loss(self._batches[number])
                 if not weight:
                     continue
-                sums[0] += value.item() * weight
+                sums[0] += value.detach().to(sums.dtype) * weight
                 sums[1] += weight
                 if backward and value.requires_grad:
                     backward(value)
                     for parameter, part in zip(self._parameters.values(), sums[2:].split(self._sizes), strict=True):
                         if parameter.grad is not None:
-                            part.add_(as_real(parameter.grad).flatten().cpu(), alpha=weight)
+                            part.add_(as_real(parameter.grad).flatten(), alpha=weight)
                         parameter.grad = None
-        return sums
+        return sums.cpu().double()
 
     def _batch_loss(self, batch: Batch) -> tuple[Tensor, float]:
         """The loss that training differentiates, and what the batch counts with in a mean of gradients."""

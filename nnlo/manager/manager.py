@@ -31,7 +31,7 @@ from nnlo.optim import Schedule
 from nnlo.optim.schedules import ScheduleFunction, SchedulerFunction
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.runtime.memory import keep_freed_memory
-from nnlo.runtime.scoped import freeze_heap, skip_compiler_import
+from nnlo.runtime.scoped import deterministic_kernels, freeze_heap, skip_compiler_import
 from nnlo.training.algo import Algo
 from nnlo.training.callbacks import Callback, CallbackList
 from nnlo.training.config.checkpoint import CheckpointArguments
@@ -117,6 +117,8 @@ class MPIManager:
         device: What workers compute on: "auto", "cpu", a type of device such as "cuda", or "cuda:N".
         max_gpus: The number of GPUs to use on each host; None for all.
         master_gpu: Runs the master's optimizer on a GPU too.
+        deterministic: Lets torch use only kernels that give the same bits in every run.
+        compile: Runs the training step through `torch.compile`.
         delay: A function from a rank's number to the extra seconds for its next batch, to study uneven workers.
         arguments: Further entries for the arguments that the history records.
 
@@ -192,6 +194,8 @@ class MPIManager:
         device: str = DeviceArguments.device,
         max_gpus: int | None = None,
         master_gpu: bool = False,
+        deterministic: bool = False,
+        compile: bool = False,
         delay: Callable[[int], float] | None = None,
         arguments: dict[str, Any] | None = None,
     ) -> None:
@@ -412,7 +416,8 @@ class MPIManager:
         atexit.unregister(self._abort_unused)
         self._running_call = name
         try:
-            yield
+            with deterministic_kernels(self._config.devices.deterministic):
+                yield
         finally:
             self._running_call = None
 

@@ -15,6 +15,7 @@ from nnlo.model.losses import Loss
 from nnlo.model.metrics import DatasetMetric, Metric
 from nnlo.model.state import preserve_state
 from nnlo.model.step import evaluate
+from nnlo.runtime.accelerator import use_device
 from nnlo.tensors.placement import HOST, copy_to, move_attributes, move_module, placed_on
 from nnlo.tensors.staging import Staging
 
@@ -38,11 +39,18 @@ class Replica:
         self, module: nn.Module, batches: Iterable[tuple[Any, ...]], loss: Loss, metrics: Sequence[Metric] = ()
     ) -> dict[str, float]:
         """Like `nnlo.model.evaluate` for `module`, but computed on the device."""
+        use_device(self.device)  # validation has a thread of its own
         with torch.no_grad():
             for target, source in zip(_state_tensors(self.module), _state_tensors(module), strict=True):
                 if target.shape == source.shape:  # else a cache that has grown on one of them
-                    target.copy_(source)
+                    self._upload(target, source)
         return evaluate_on(self._staging, self.module, batches, loss, metrics)
+
+    def _upload(self, target: Tensor, source: Tensor) -> None:
+        if source.is_cpu and all(each.layout is torch.strided and each.is_contiguous() for each in (target, source)):
+            self._staging.upload(target.detach(), source.detach())
+        else:
+            target.copy_(source)
 
 
 def _state_tensors(module: nn.Module) -> Iterator[Tensor]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 import os
 import sys
@@ -26,8 +25,11 @@ from nnlo.model import user_code
 from nnlo.model.inputs import forward, match_input_names, split_labels
 from nnlo.model.step import eval_without_grad
 from nnlo.prediction.inputs import Chunk, DatasetInputs, FileInputs, split_into_chunks
+from nnlo.runtime.accelerator import use_device
+from nnlo.runtime.scoped import deterministic_kernels
 from nnlo.runtime.threads import own_placement, set_threads
 from nnlo.tensors.named import parameter_dtype
+from nnlo.tensors.placement import HOST, copy_to, move_attributes, move_module
 from nnlo.tensors.structure import to_device
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.io.atomic import atomic_write, catch_write_errors
@@ -87,8 +89,7 @@ class Predictor:
         device = (await assign_devices(transport, self._devices, range(transport.size))).devices[transport.rank]
         if transport.size > 1:
             set_threads(transport.rank, await all_gather_tensors(transport, own_placement()), ())
-        is_there = all(str(parameter.device) == device for parameter in self._model.parameters())
-        model = self._model if is_there else copy.deepcopy(self._model).to(device)
+        model = await run_on_all(transport, partial(self._place_model, torch.device(device)))
         lengths = [len(source) for source in self._sources]
         chunks = split_into_chunks(lengths, self._batch, transport.size)
         is_quiet = transport.rank > 0 or not self._verbose
@@ -103,17 +104,40 @@ class Predictor:
                 bar.update(sum(chunk.stop - chunk.start for chunk in turn))
                 yield list(zip(turn, gathered[: len(turn)], strict=True))
 
+    def _place_model(self, device: torch.device) -> nn.Module:
+        """The model if it is on `device`, else a copy there."""
+        use_device(device)
+        if all(parameter.device == device for parameter in self._model.parameters()):
+            return self._model
+        with user_code(f"--device: copying the model to {device}"):
+            return move_module(copy_to(self._model, HOST), device)
+
+    def _forward(self, model: nn.Module, x: Any, device: str) -> Any:
+        """As in training, tensors that a copy has not registered follow it only if it fails without them."""
+        x = to_device(x, device)
+        try:
+            return forward(model, x)
+        except RuntimeError:
+            if model is self._model:
+                raise
+            move_attributes(model, torch.device(device))
+            return forward(model, x)
+
     def _compute(self, model: nn.Module, device: str, chunk: Chunk) -> Outputs:
         source = self._sources[chunk.source]
         names = match_input_names(model, source.members)
         parts = []
-        with user_code(f"predicting for {getattr(source, 'file', 'the data')}"), eval_without_grad(model):
+        with (
+            user_code(f"predicting for {getattr(source, 'file', 'the data')}"),
+            eval_without_grad(model),
+            deterministic_kernels(self._devices.deterministic),
+        ):
             for x in source.read(chunk.start, chunk.stop, self._batch, parameter_dtype(model)):
                 if isinstance(source, DatasetInputs):
                     x, _ = split_labels(model, x)
                 elif names:
                     x = dict(zip(names, x, strict=True))
-                parts.append(_name_tensors(forward(model, to_device(x, device)), PREDICTIONS))
+                parts.append(_name_tensors(self._forward(model, x, device), PREDICTIONS))
                 if not parts[-1]:
                     raise OptionsError("the output of the model has no tensor with a row for each sample: return one")
         return _concatenate(parts) if parts else {}

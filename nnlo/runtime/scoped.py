@@ -1,8 +1,9 @@
-"""Process-wide settings that save time, and that are undone afterwards, since the process may be a notebook."""
+"""Process-wide settings that are undone afterwards, since the process may be a notebook."""
 
 from __future__ import annotations
 
 import gc
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -10,6 +11,9 @@ import torch
 
 #: The attribute in which torch caches the version of a method that its compiler skips.
 _MARK = "__dynamo_disable"
+
+#: cuBLAS gives the same bits in every run only with one of its fixed workspaces.
+_CUBLAS_WORKSPACE = "CUBLAS_WORKSPACE_CONFIG"
 
 _has_frozen = False
 
@@ -49,3 +53,25 @@ def freeze_heap() -> Iterator[None]:
     finally:
         if freezes:
             gc.unfreeze()
+
+
+@contextmanager
+def deterministic_kernels(is_wanted: bool) -> Iterator[None]:
+    """If `is_wanted`, have torch use kernels whose results do not depend on timing, and refuse the others."""
+    if not is_wanted:
+        yield
+        return
+    was_on = torch.are_deterministic_algorithms_enabled()
+    warned_only = torch.is_deterministic_algorithms_warn_only_enabled()
+    benchmarked = torch.backends.cudnn.benchmark
+    had_workspace = _CUBLAS_WORKSPACE in os.environ
+    os.environ.setdefault(_CUBLAS_WORKSPACE, ":4096:8")
+    torch.use_deterministic_algorithms(True)
+    torch.backends.cudnn.benchmark = False
+    try:
+        yield
+    finally:
+        torch.use_deterministic_algorithms(was_on, warn_only=warned_only)
+        torch.backends.cudnn.benchmark = benchmarked
+        if not had_workspace:
+            os.environ.pop(_CUBLAS_WORKSPACE, None)

@@ -30,6 +30,7 @@ from nnlo.tensors.flat import Layout
 from nnlo.topology import Topology
 from nnlo.training.algo import Algo
 from nnlo.training.config.checkpoint import CheckpointArguments
+from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.run_config import RunConfig
 from nnlo.training.replay import ReplayArguments
@@ -58,6 +59,7 @@ class Job:
         has_default_metrics: The user has named no metrics, so a step or a model with a loss of its own has none.
         auto_scale: The request to fit the job to its number of workers; None if there is none.
         scale: What `scaled` has made of it; None if nothing has changed.
+        devices: How ranks use their devices.
         built_modules: The modules that ranks of this process have built, each of which needs one of its own.
     """
 
@@ -97,6 +99,7 @@ class Job:
     auto_scale: AutoScale | None = None
     scale: Scale | None = None
     snapshots_per_epoch: int = 0
+    devices: DeviceArguments = field(default_factory=DeviceArguments)
     built_modules: WeakSet[nn.Module] = field(default_factory=WeakSet, repr=False, compare=False)
 
     @classmethod
@@ -142,6 +145,7 @@ class Job:
             ),
             scheduler_interval=config.scheduler_interval,
             ema=config.ema,
+            devices=config.devices,
             auto_scale=algo.auto_scale(bool(config.scheduler or builder.get_scheduler), config.has_warmup),
             snapshots_per_epoch=sum(each.per_epoch for each in config.callbacks if isinstance(each, SnapshotKeeper)),
         )

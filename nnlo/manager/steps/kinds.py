@@ -17,6 +17,7 @@ from nnlo.optim import NO_CLIP
 from nnlo.optim.groups import ModelGroups
 from nnlo.optim.optimizer_set import OptimizerSet
 from nnlo.options import fields_of, flag_of
+from nnlo.roles.compute.compiled import check_compilable
 from nnlo.roles.plan import ExchangePlan, StepKind
 from nnlo.topology import Node
 from nnlo.training.job import Job
@@ -42,6 +43,8 @@ def plan_steps(
     Raises:
         OptionsError: If the mode or an option does not work with such steps.
     """
+    if job.devices.compile:
+        check_compilable(job, module, node.worker > 0)
     kind = StepKind.CLOSURE if groups.needs_closure else StepKind.GRADIENT
     if isinstance(job.loss.step.training, TrialStep):
         kind = StepKind.MANUAL

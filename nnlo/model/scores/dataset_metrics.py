@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import numpy as np
@@ -17,7 +17,11 @@ from nnlo.model.losses import Loss
 from nnlo.model.metrics import DatasetMetric, Metric, ObjectMetric, format_other_metrics
 from nnlo.model.user_code import user_code
 from nnlo.model.weighted_loss import WeightedLoss
-from nnlo.tensors.structure import list_arrays
+from nnlo.tensors.staging import Staging
+from nnlo.tensors.structure import list_arrays, map_tensors
+
+#: So many bytes of outputs and labels stay on a device before the host waits for them.
+_MAX_PENDING_BYTES = 64 << 20
 
 
 class MetricAccumulators:
@@ -27,6 +31,8 @@ class MetricAccumulators:
         self._metrics = [metric for metric in metrics if isinstance(metric, DatasetMetric)]
         self._loss = loss
         self._accumulators: dict[str, Any] = {}
+        self._pending: list[tuple[DatasetMetric, tuple[Any, ...]]] = []
+        self._pending_bytes = 0
 
     def update(self, output: Tensors, target: Tensors) -> None:
         """Add a batch. Raises OptionsError if a metric cannot take it."""
@@ -35,22 +41,47 @@ class MetricAccumulators:
                 if metric.name not in self._accumulators:
                     self._accumulators[metric.name] = metric.make_accumulator(_device_of(output))
                 self._update(metric, output, target)
+        if self._pending_bytes > _MAX_PENDING_BYTES:
+            self._add_pending()
 
     def _update(self, metric: DatasetMetric, output: Tensors, target: Tensors) -> None:
         accumulator = self._accumulators[metric.name]
-        try:
+        with _suggest_others(metric):
             if isinstance(metric, ObjectMetric):
                 accumulator.update(output, target)
-            elif isinstance(self._loss, WeightedLoss):
-                accumulator.update(first_tensor(output), *self._loss.weighted_labels(output, target))
+                return
+            if isinstance(self._loss, WeightedLoss):
+                arguments = (first_tensor(output), *self._loss.weighted_labels(output, target))
             else:
-                accumulator.update(first_tensor(output), first_tensor(target))
-        except LabelsError as error:
-            error.fix = f"choose other --metrics: {format_other_metrics(metric)} (metric '{metric.name}')"
-            raise
+                arguments = (first_tensor(output), first_tensor(target))
+            if arguments[0].is_cpu:
+                accumulator.update(*arguments)
+                return
+        self._pending.append((metric, map_tensors(arguments, _copy_dense)))
+        self._pending_bytes += sum(array.nbytes for array in list_arrays(arguments))
+
+    def _add_pending(self) -> None:
+        """Bring the batches that are kept on a device to the host, with one wait, and add them there."""
+        if not self._pending:
+            return
+        staging = Staging(self._pending[0][1][0].device)
+
+        def start_download(tensor: Tensor) -> Tensor:
+            host = torch.empty(tensor.shape, dtype=tensor.dtype)
+            staging.start_download(host, tensor)
+            return host
+
+        arrived = [(metric, map_tensors(arguments, start_download)) for metric, arguments in self._pending]
+        staging.finish_downloads()
+        self._pending = []
+        self._pending_bytes = 0
+        for metric, arguments in arrived:
+            with user_code(f"metric '{metric.name}'"), _suggest_others(metric):
+                self._accumulators[metric.name].update(*arguments)
 
     def compute(self) -> dict[str, float]:
         """The values by name. Raises OptionsError if a metric fails, or does not give one number."""
+        self._add_pending()
         values = {}
         for name, accumulator in self._accumulators.items():
             with user_code(f"metric '{name}'"):
@@ -60,11 +91,26 @@ class MetricAccumulators:
     def check(self, output: Tensors, target: Tensors) -> None:
         """Try the metrics on a small batch. Raises OptionsError if one cannot take it, or does not give one number."""
         self.update(output, target)
+        self._add_pending()
         for name, accumulator in self._accumulators.items():
             value = 0.0
             with suppress(Exception), warnings.catch_warnings(action="ignore"):  # the samples may be too few
                 value = accumulator.compute()
             _as_number(name, value)
+
+
+@contextmanager
+def _suggest_others(metric: DatasetMetric) -> Iterator[None]:
+    try:
+        yield
+    except LabelsError as error:
+        error.fix = f"choose other --metrics: {format_other_metrics(metric)} (metric '{metric.name}')"
+        raise
+
+
+def _copy_dense(tensor: Tensor) -> Tensor:
+    """A copy, since a model may reuse the memory of its output."""
+    return tensor.detach().clone(memory_format=torch.contiguous_format)
 
 
 def _device_of(output: Any) -> torch.device:

@@ -18,6 +18,7 @@ from nnlo.model.manual.step import ManualStep
 from nnlo.model.metric_sums import update_weight
 from nnlo.model.replica import place_objective
 from nnlo.optim.groups import ModelGroups
+from nnlo.roles.compute.compiled import CompiledGradient
 from nnlo.roles.compute.prefetch import Prefetcher
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
@@ -110,6 +111,8 @@ class GradientEngine:
         if context.plan.step is StepKind.MANUAL:
             assert isinstance(context.groups, ModelGroups)
             return ManualStep(self.flat, context.groups.optimizers, loss, metrics)
+        if job.devices.compile:
+            return CompiledGradient(job, context, self._gradient, loss, metrics)
         return BatchGradient(context.module, context.layout, self._gradient, loss, metrics, job.amp)
 
     @property

@@ -23,6 +23,8 @@ from nnlo.compress import Codec
 from nnlo.roles.server.send_buffers import SendBufferPool
 from nnlo.roles.server.wire import WireFormat
 from nnlo.tensors.flat import Arena
+from nnlo.tensors.placement import HOST
+from nnlo.tensors.staging import Staging
 
 _REPLY_STREAM = 1  # sets the random streams of replies apart from those of updates
 
@@ -34,14 +36,18 @@ class DeltaEncoder:
         allocate: Allocates memory to send from.
         wire: The format of replies, which must have a codec.
         seed: Seeds the codec.
+        device: Where the centre weights are.
     """
 
-    def __init__(self, allocate: Callable[[int], Tensor], wire: WireFormat, seed: int) -> None:
+    def __init__(
+        self, allocate: Callable[[int], Tensor], wire: WireFormat, seed: int, device: torch.device = HOST
+    ) -> None:
         assert wire.reply_codec is not None
         self._codec: Codec[Any] = wire.reply_codec
         self._seed = seed
         self._pool = SendBufferPool(lambda: wire.reply_arena(allocate(wire.reply_bytes)))
-        self._delta = torch.zeros(wire.layout.numel, dtype=wire.layout.dtype)
+        self._delta = torch.zeros(wire.layout.numel, dtype=wire.layout.dtype, device=device)
+        self._staging = Staging(device)
         self._weights: dict[int, Tensor] = {}  # by peer id
         self._codec_states: dict[int, dict[str, Any]] = {}
         self._restored: set[int] = set()
@@ -64,9 +70,11 @@ class DeltaEncoder:
         weights = self._weights[worker]
         buffer = self._pool.acquire()
         torch.sub(centre.vector, weights, out=self._delta)
-        self._codec.encode(self._delta, buffer.arena.payload, self._codec_states[worker])
-        self._codec.decode(buffer.arena.payload, self._delta)
+        encoded = self._staging.mirror(buffer.arena.payload)
+        self._codec.encode(self._delta, encoded, self._codec_states[worker])
+        self._codec.decode(encoded, self._delta)
         weights.add_(self._delta)
+        self._staging.download((buffer.arena.payload, encoded))
         buffer.arena.copy_buffers(centre)
         self._pool.release(buffer)
         self._pool.send(channel, header, buffer)
@@ -80,5 +88,6 @@ class DeltaEncoder:
         """Restore the workers in `peers`, by number. The centre weights that they get at the start are then ignored."""
         for number in peers.keys() & state.keys():
             worker = peers[number]
-            self._weights[worker], self._codec_states[worker] = state[number]
+            weights, self._codec_states[worker] = state[number]
+            self._weights[worker] = weights.to(self._delta.device)
             self._restored.add(worker)

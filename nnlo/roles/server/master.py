@@ -16,6 +16,7 @@ from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.coordinator.base import Coordinator
 from nnlo.roles.coordinator.validation import StopRequest
 from nnlo.roles.plan import ExchangePlan
+from nnlo.roles.server.device_store import DeviceStore
 from nnlo.roles.server.links import WorkerLink, open_links
 from nnlo.roles.server.replies import Reply, ReplyQueue
 from nnlo.roles.server.snapshot import SnapshotBarrier
@@ -23,6 +24,7 @@ from nnlo.roles.server.store import MasterStore
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.sync_points import NEVER, RUNAWAY_MESSAGE
 from nnlo.tensors.flat import Arena
+from nnlo.tensors.placement import HOST
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.checkpoint.contents import RestoredCheckpoint
 from nnlo.training.checkpoint.serialize import Tree
@@ -115,6 +117,8 @@ class Master(Coordinator):
         else:
             wire = WireFormat.for_worker(job, plan, context.layout)
         init = job.init_context(0, job.topology.workers, context.layout, context.groups)
+        if job.devices.master_gpu and context.device != HOST and not context.shared:
+            return DeviceStore(job.server, plan, wire, init, transport.alloc, context.device)
         shared_weights = context.shared.weights if context.shared else None
         return MasterStore(job.server, plan, wire, init, transport.alloc, shared_weights)
 

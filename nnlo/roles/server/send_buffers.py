@@ -92,6 +92,11 @@ class CopyOnWriteWeights(SendBufferPool):
         """The current weights and buffers, for reading only."""
         return self._current.arena
 
+    @property
+    def stepped(self) -> Arena:
+        """The same, with the weights on the device where they are stepped."""
+        return self._current.arena
+
     def make_writable(self) -> Arena:
         """The current weights and buffers, moved to other memory if theirs is still needed for replies."""
         if not self._current.is_idle():

@@ -90,7 +90,7 @@ class ParameterStore(ABC):
             index = self._plan.weight_index
             vectors = [Update(self._vector(each[0]), combined_info(each, index), len(each)) for each in messages]
         if arena.layout.mutations:
-            arena.layout.apply_mutations(arena.vector, _mean_buffers(messages))
+            arena.layout.apply_mutations(arena.vector, _mean_buffers(messages).to(arena.vector.device))
         reply = merged = self._merge(vectors, arena.vector)
         if self._defers_steps:
             self._deferred_step = partial(self._algorithm.step, arena.vector, merged, infos, self.state)
@@ -179,7 +179,7 @@ class MasterStore(ParameterStore):
         shared_weights: Tensor | None = None,
     ) -> None:
         self.wire = wire
-        self._centre = CopyOnWriteWeights(
+        self._centre = self._make_centre(
             lambda: wire.weights_arena(allocate(wire.weights_bytes) if shared_weights is None else shared_weights)
         )
         self._encoded_replies = SendBufferPool(lambda: wire.reply_arena(allocate(wire.reply_bytes)))
@@ -187,10 +187,15 @@ class MasterStore(ParameterStore):
         self._decoded: dict[int, Tensor] = {}
         self._reply_codec = None if plan.replies_delta else wire.reply_codec
         self._reply_codec_state = self._reply_codec.init(init.seed) if self._reply_codec else None
-        self.deltas = DeltaEncoder(allocate, wire, init.seed) if wire.reply_codec and plan.replies_delta else None
+        weights = self._centre.stepped.vector
+        has_deltas = wire.reply_codec and plan.replies_delta
+        self.deltas = DeltaEncoder(allocate, wire, init.seed, weights.device) if has_deltas else None
         self.version = 0
-        super().__init__(algorithm, plan, self.arena.vector, init)
+        super().__init__(algorithm, plan, weights, init)
         self._defers_steps = plan.reply is ReplyContent.MERGED_UPDATE
+
+    def _make_centre(self, allocate: Callable[[], Arena]) -> CopyOnWriteWeights:
+        return CopyOnWriteWeights(allocate)
 
     @property
     def arena(self) -> Arena:
@@ -233,8 +238,8 @@ class MasterStore(ParameterStore):
         assert self._reply_codec_state is not None
         buffer = self._encoded_replies.acquire()
         buffer.reserved = replies
-        self._reply_codec.encode(reply, buffer.arena.payload, self._reply_codec_state)
-        buffer.arena.copy_buffers(self.arena)
+        self._encode(self._reply_codec, reply, buffer.arena.payload, self._reply_codec_state)
+        buffer.arena.copy_buffers(self._centre.stepped)
         self._encoded_replies.release(buffer)
         return buffer
 
@@ -259,7 +264,7 @@ class MasterStore(ParameterStore):
         deltas = self.deltas
         if restart or not deltas:
             self._centre.send_current(channel, header)
-        arena = self._centre.arena
+        arena = self._centre.stepped
         for peer in peers:
             weights = arena.vector
             if deltas:
@@ -281,6 +286,9 @@ class MasterStore(ParameterStore):
             self._decoded[slot] = codec.room()
         codec.decode(arena.payload, self._decoded[slot])
         return self._decoded[slot]
+
+    def _encode(self, codec: Codec[Any], reply: Tensor, payload: Tensor, state: dict[str, Any]) -> None:
+        codec.encode(reply, payload, state)
 
     def state_dict(self, numbers: Mapping[int, int]) -> dict[str, Any]:
         """The store's part of a checkpoint; `numbers` are those of the workers, by peer id."""
@@ -306,7 +314,7 @@ class MasterStore(ParameterStore):
             self._reply_codec_state = state["replies"]
         load_algorithm_state(self.state, state["algorithm"])
         if self._algorithm.aggregate == 1:  # no later step would apply a partial sum
-            self._algorithm.flush(self.arena.vector, self.state)
+            self._algorithm.flush(self._make_writable().vector, self.state)
         if self.deltas:
             self.deltas.load_state_dict(state["moves"], peers)
 

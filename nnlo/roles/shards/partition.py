@@ -17,6 +17,7 @@ from nnlo.optim.module_optimizer import ModuleOptimizer
 from nnlo.roles.context import RankContext
 from nnlo.roles.server.wire import WireFormat
 from nnlo.tensors.flat import Layout
+from nnlo.tensors.placement import HOST
 from nnlo.tensors.slices import LayoutSlice, split_layout
 from nnlo.training.job import Job
 
@@ -54,6 +55,8 @@ def _needs_shapes(job: Job) -> bool:
 def _find_conflict(job: Job, context: RankContext) -> str | None:
     """What the model, the codecs or the optimizer need that slices cannot give, and the fix."""
     layout = context.layout
+    if job.devices.master_gpu and context.device != HOST:
+        return "servers step their slices on CPUs: drop --master-gpu, or give one server"
     if layout.mutations:
         return (
             f"the model's forward() changes parameter '{layout.mutations[0].name}', which servers would lose: drop it"

@@ -22,6 +22,7 @@ from nnlo.roles.validation.pieces import CHECK_BATCH, compute_digest, pack_score
 from nnlo.roles.validation.snapshot import Snapshot
 from nnlo.runtime.rng import has_random_draws
 from nnlo.tensors.flat import HEADER_BYTES, Arena
+from nnlo.tensors.placement import HOST, copy_to
 from nnlo.training.checkpoint.serialize import serialize
 from nnlo.training.job import Job
 
@@ -34,6 +35,8 @@ _FAULT_LENGTH = 500
 class PieceScorer:
     """Computes pieces with copies of the model, the loss and the metrics, which it makes when it is first asked.
 
+    It does so on the CPU even if the worker trains on a device: only a rank 0 that validates on its CPU asks.
+
     Attributes:
         cancelled: Set to end a piece after the current batch.
     """
@@ -45,7 +48,7 @@ class PieceScorer:
 
     @cached_property
     def _snapshot(self) -> Snapshot:
-        return Snapshot(copy.deepcopy(self._context.module), self._context.layout)
+        return Snapshot(copy_to(self._context.module, HOST), self._context.layout)
 
     @cached_property
     def _evaluation(self) -> Evaluation:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from typing import Any
 
 from nnlo.errors import OptionsError
 from nnlo.options import Options, option
@@ -25,6 +26,14 @@ class DeviceArguments(Options):
     )
     max_gpus: int | None = option(None, help="GPUs to use on each host (default all)", metavar="N", at_least=1)
     master_gpu: bool = option(False, help="let the master's optimizer run on a GPU as well, if the job has any")
+    deterministic: bool = option(
+        False, help="let torch use only kernels that give the same bits in every run; a GPU may be slower with them"
+    )
+    compile: bool = option(False, help="run the training step through torch.compile, which takes a while at the start")
+
+    def recorded(self) -> dict[str, Any]:
+        optional = ("deterministic", "compile")
+        return {name: value for name, value in super().recorded().items() if value or name not in optional}
 
     def check(self) -> None:
         if self.device not in (AUTO, CPU) and not _is_device(self.device):

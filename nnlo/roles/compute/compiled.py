@@ -1,0 +1,62 @@
+"""The gradient of a step that runs through `torch.compile` (--compile)."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any, cast
+
+import torch
+from torch import Tensor, nn
+
+from nnlo.errors import OptionsError, TrainingError, describe_error
+from nnlo.model import BatchGradient, Loss, Metric
+from nnlo.model.keras.module import KerasModule
+from nnlo.model.manual.trial import TrialStep
+from nnlo.roles.context import RankContext
+from nnlo.training.job import Job
+
+
+def check_compilable(job: Job, module: nn.Module, is_worker: bool) -> None:
+    """Raises OptionsError if the job's step cannot be compiled for `module`, which a worker has on its device."""
+    if isinstance(job.loss.step.training, TrialStep):
+        raise OptionsError(
+            "--compile is not for a step that calls the optimizers: drop it, and torch.compile() the model's parts"
+        )
+    if isinstance(module, KerasModule):
+        raise OptionsError("--compile is not for Keras models: drop it")
+    compiler = os.environ.get("CXX", "clang++" if sys.platform == "darwin" else "g++")  # as torch chooses it
+    if is_worker and next(module.parameters()).is_cpu and shutil.which(compiler) is None:
+        raise OptionsError(f"--compile needs a C++ compiler, and there is no '{compiler}': install one, or set CXX")
+
+
+class CompiledGradient(BatchGradient):
+    """Compiles the user's step, or else the model; the module itself stays as it is, with its names.
+
+    The shorter last batch of an epoch runs uncompiled. torch would compile again for it, and from then on use those
+    slower kernels, for any size, for all batches.
+    """
+
+    def __init__(self, job: Job, context: RankContext, gradient: Tensor, loss: Loss, metrics: Sequence[Metric]) -> None:
+        super().__init__(context.module, context.layout, gradient, loss, metrics, job.amp)
+        torch.compiler.reset()  # torch compiles a function only a few times, and a search trains many models
+        module = self.step.module
+        self._plain = (module, loss)
+        if function := loss.step.training:
+            self._compiled = (module, loss.with_step(replace(loss.step, training=torch.compile(function))))
+        else:
+            self._compiled = (cast(nn.Module, torch.compile(module)), loss)
+        full_size = min(job.data.batch_size, context.train_data.samples // job.topology.workers)
+        self._least_samples = 0 if job.data.makes_batches else full_size // job.topology.processes
+
+    def __call__(self, x: Any, y: Any, sums: Tensor, samples: int | None = None) -> Tensor:
+        is_short = samples is not None and samples < self._least_samples
+        self.step.module, self.step.loss = self._plain if is_short else self._compiled
+        try:
+            return super().__call__(x, y, sums, samples)
+        except torch._dynamo.exc.TorchDynamoException as error:
+            reason = describe_error(getattr(error, "inner_exception", error))
+            raise TrainingError(f"--compile: torch cannot compile the step ({reason}): drop --compile") from error

@@ -1,0 +1,135 @@
+"""The master, validation, checkpoints, prediction and the landscape on a device."""
+
+import copy
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import nnlo
+import nnlo.landscape
+from nnlo.comm.virtual import VirtualWorld
+from nnlo.errors import OptionsError
+from nnlo.model import evaluate, get_loss, get_metrics
+from nnlo.model.replica import Replica
+from nnlo.roles.server.store import MasterStore
+from tests.support.jobs import labelled
+
+X, Y = map(torch.from_numpy, labelled(24))
+DATA = TensorDataset(X, Y)
+
+
+class Net(nn.Module):
+    def __init__(self, dropout=0.0):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layers = nn.Sequential(nn.Linear(8, 5), nn.BatchNorm1d(5), nn.Dropout(dropout), nn.Linear(5, 4))
+        self.unused = nn.Parameter(torch.ones(3))
+        self.shift = torch.arange(4.0)
+
+    def forward(self, x):
+        return self.layers(x) + self.shift
+
+
+def fit(dropout=0.0, ranks=3, **options):
+    model = Net(dropout)
+    options = {"batch": 6, "epochs": 2, "loss": nn.CrossEntropyLoss(), "deterministic": True, **options}
+    history = nnlo.fit(model, DATA, DATA, comm=VirtualWorld(ranks), verbose=False, **options)
+    return {**model.state_dict(), "val_loss": history["epochs"][-1]["val_loss"]}
+
+
+def assert_same(device, first, second):
+    torch.testing.assert_close(first, second, **({"rtol": 0, "atol": 0} if device.type == "standin" else {}))
+
+
+MASTERS = {
+    "adamw": {"optimizer": "adamw", "ema": 0.5},
+    "nadam": {"optimizer": "nadam", "weight_decay": 0.1, "synchronous": True, "clip_norm": 0.5},
+    "late": {"optimizer": "momentum", "weight_decay": 0.1, "aggregate": 3, "delay_compensation": 0.1},
+    "codecs": {"optimizer": "sgd", "compress": "sign", "compress_down": "topk:ratio=0.3"},
+    "easgd": {"mode": "easgd"},
+    "gem": {"mode": "gem"},
+    "vote": {"mode": "vote"},
+}
+
+
+@pytest.mark.parametrize("options", MASTERS.values(), ids=MASTERS)
+def test_the_master_steps_on_its_device_as_on_the_cpu(device, monkeypatch, options):
+    expected = fit(**options)
+    places = set()
+    merge = MasterStore._merge
+    monkeypatch.setattr(MasterStore, "_merge", lambda *args: places.add(args[2].device) or merge(*args))
+    assert_same(device, fit(master_gpu=True, **options), expected)
+    assert places == {device}
+
+
+def test_several_servers_refuse_master_gpu():
+    with pytest.raises(OptionsError, match="drop --master-gpu"):
+        fit(ranks=4, n_servers=2, master_gpu=True)
+
+
+RESUMED = {
+    "master": {"optimizer": "adam", "master_gpu": True, "synchronous": True, "compress": "qsgd", "compress_down": "sign"},
+    "allreduce": {"mode": "allreduce", "optimizer": "nadam", "compress": "powersgd"},
+    "easgd": {"mode": "easgd", "synchronous": True, "worker_optimizer": "adam"},
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("options", RESUMED.values(), ids=RESUMED)
+def test_resuming_gives_the_same_bits(tmp_path, options):
+    expected = fit(0.3, checkpoint=tmp_path / "whole", **options)
+    fit(0.3, epochs=1, checkpoint=tmp_path / "half", **options)
+    torch.testing.assert_close(fit(0.3, restore=tmp_path / "half", **options), expected, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"mode": "allreduce", "optimizer": "adam"}, {"synchronous": True, "optimizer": "nadam", "compress": "topk:ratio=0.3"}],
+    ids=["allreduce", "downpour"],
+)  # fmt: skip
+def test_checkpoints_move_between_cpu_and_device(tmp_path, options):
+    options = {**options, "lr": 1e-3, "optimizer_params": {"eps": 1e-3}}  # else Adam magnifies rounding errors
+    fit(epochs=1, checkpoint=tmp_path, device="cpu", **options)
+    fit(epochs=2, checkpoint=tmp_path, restore=tmp_path, master_gpu=True, **options)
+    moved = fit(epochs=3, restore=tmp_path, device="cpu", **options)
+    torch.testing.assert_close(moved, fit(epochs=3, device="cpu", **options), rtol=1e-5, atol=1e-6)
+
+
+def test_validation_waits_for_the_device_only_at_its_end(device, count):
+    model = Net().layers
+    loss = get_loss("categorical_crossentropy")
+    metrics = get_metrics(["acc", "auc", "f1"], loss)
+    batches = list(zip(X.split(4), Y.split(4), strict=True))
+    replica = Replica(model, device)
+    count.clear()
+    results = replica.evaluate(model, batches, loss, metrics)
+    assert count["blocking"] <= 2
+    assert results == pytest.approx(evaluate(model, batches, loss, metrics), rel=1e-12)
+
+
+def test_prediction_runs_on_the_device_and_leaves_the_model(device):
+    model = Net()
+    model.layers[3].bias = model.tied = nn.Parameter(torch.ones(4))
+    places = set()
+    model.register_forward_hook(lambda _, __, output: places.add(output.device))
+    outputs = nnlo.predict(model, X, batch=10, deterministic=True)
+    assert places == {device}
+    torch.testing.assert_close(outputs, model.eval()(X))
+
+
+def test_the_landscape_is_that_of_the_cpu(device):
+    model = Net()
+    other = copy.deepcopy(model)
+    other.layers[0].weight.data.mul_(0.5)
+    places = set()
+    model.register_forward_hook(lambda _, __, output: places.add(output.device))
+    loss = nn.CrossEntropyLoss(torch.tensor([1.0, 2.0, 3.0, 4.0]))
+    options = {"measure": "spectrum,path", "eigenvalues": 2, "lanczos_steps": 3, "points": 3, "batch": 12}
+    here, there = (
+        nnlo.landscape.analyze(model, loss, DATA, DATA, others=[other], device=name, **options)
+        for name in ("cpu", device.type)
+    )
+    assert device in places
+    for name in ("eigenvalues", "barrier", "loss"):
+        assert there[name] == pytest.approx(here[name], rel=1e-4, abs=1e-6)
