@@ -70,10 +70,16 @@ def test_several_servers_refuse_master_gpu():
 
 
 RESUMED = {
-    "master": {"optimizer": "adam", "master_gpu": True, "synchronous": True, "compress": "qsgd", "compress_down": "sign"},
+    "master": {
+        "optimizer": "adam",
+        "master_gpu": True,
+        "synchronous": True,
+        "compress": "qsgd",
+        "compress_down": "sign",
+    },
     "allreduce": {"mode": "allreduce", "optimizer": "nadam", "compress": "powersgd"},
     "easgd": {"mode": "easgd", "synchronous": True, "worker_optimizer": "adam"},
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("options", RESUMED.values(), ids=RESUMED)
@@ -85,9 +91,12 @@ def test_resuming_gives_the_same_bits(tmp_path, options):
 
 @pytest.mark.parametrize(
     "options",
-    [{"mode": "allreduce", "optimizer": "adam"}, {"synchronous": True, "optimizer": "nadam", "compress": "topk:ratio=0.3"}],
+    [
+        {"mode": "allreduce", "optimizer": "adam"},
+        {"synchronous": True, "optimizer": "nadam", "compress": "topk:ratio=0.3"},
+    ],
     ids=["allreduce", "downpour"],
-)  # fmt: skip
+)
 def test_checkpoints_move_between_cpu_and_device(tmp_path, options):
     options = {**options, "lr": 1e-3, "optimizer_params": {"eps": 1e-3}}  # else Adam magnifies rounding errors
     fit(epochs=1, checkpoint=tmp_path, device="cpu", **options)
