@@ -36,7 +36,7 @@ class AllreduceOptions(SyncEveryOptions, CompressOptions):
     bucket_mib: float | None = option(
         None,
         help="size of the parts of the gradient that are summed while the backward pass is still running; 0: sum "
-        f"the whole gradient afterwards (default 0 if workers share memory, else {BUCKET_MIB:g})",
+        f"the whole gradient afterwards (default 25 on GPUs, 0 if workers share memory, else {BUCKET_MIB:g})",
         metavar="MIB",
         at_least=0,
     )

@@ -342,6 +342,8 @@ class World(ABC):
     """Runs one coroutine per rank. Only rank 0 gets the result of its own; the others get None."""
 
     size: int
+    #: Whether the ranks go on with another `run` after one of them has failed.
+    outlives_errors = False
 
     @abstractmethod
     def run(self, main: Main[T]) -> T | None:

@@ -1,8 +1,7 @@
-"""Collectives of a few ranks through torch.distributed: gloo, or NCCL if each rank has a GPU of its own.
+"""Collectives through torch.distributed: gloo, or NCCL and its like if each rank has a GPU of its own.
 
 The ranks meet at a store that the first of them opens on a free port, so that many groups can share a host. Neither
-the store nor gloo authenticates its peers, so a group on one host listens on the loopback interface only. Vectors stay
-in nnlo's own memory; NCCL works on a copy on the GPU.
+the store nor the backends authenticate their peers, so a group on one host listens on the loopback interface only.
 """
 
 from __future__ import annotations
@@ -10,6 +9,7 @@ from __future__ import annotations
 import os
 import socket
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from datetime import timedelta
@@ -23,9 +23,11 @@ from torch import Tensor
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport, Waitable
 from nnlo.errors import OptionsError
+from nnlo.runtime.accelerator import device_identity, use_device
 
-BACKENDS = ("gloo", "nccl")
 LOOPBACK = "127.0.0.1"
+#: The variables that name the network interface of gloo and of NCCL.
+_INTERFACES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
 #: How long ranks wait for one another when they form a group.
 RENDEZVOUS_TIMEOUT = timedelta(seconds=60)
 #: How long a rank may wait for another in training: without limit, since MPI ends the job if a rank fails.
@@ -74,40 +76,62 @@ class TorchGroup:
         staged = memory.to(self._device)
         return _TorchRequest(dist.broadcast(staged, root, async_op=True), memory, staged)
 
+    def all_gather(self, local: Tensor, table: Tensor) -> Waitable:
+        """As `Transport.all_gather`, for memory on the group's device."""
+        return _TorchRequest(dist.all_gather(list(table), local, async_op=True), table, table)
+
     def close(self) -> None:
         dist.destroy_process_group()
 
 
-async def create_torch_group(world: Transport, group: Transport | None, backend: str) -> TorchGroup | None:
-    """Form a torch.distributed group of the ranks of `group`; gives None on ranks whose `group` is None.
+def default_backend(device_type: str) -> str | None:
+    """The backend with which torch.distributed reaches the memory of such devices; None if there is none."""
+    backend = dist.Backend.default_device_backend_map.get(device_type) if dist.is_available() else None
+    return backend if backend and device_type in dist.Backend.backend_capability.get(backend, ()) else None
 
-    Every rank of `world` calls this. Raises the same OptionsError on every rank if one of them cannot take part.
+
+async def find_obstacle(world: Transport, backend: str, device: torch.device | None) -> str | None:
+    """Why the ranks that give their `device` cannot use `backend`; None if they can. All of `world` get the same."""
+    fault = None
+    place = None
+    if device is not None and not (dist.is_available() and dist.is_backend_available(backend)):
+        fault = f"this torch has no {backend}"
+    elif device is not None and dist.is_initialized():
+        fault = "this program uses torch.distributed itself"
+    elif device is not None and device.type != "cpu":
+        place = [socket.gethostname(), device_identity(device)]
+    gathered = await all_gather_object(world, [fault, place])
+    users = Counter(tuple(place) for _, place in gathered if place)
+    shared = (f"{count} ranks share a GPU of {host}" for (host, _), count in users.items() if count > 1)
+    return next((fault for fault, _ in gathered if fault), None) or next(shared, None)
+
+
+async def create_torch_group(
+    world: Transport, group: Transport | None, backend: str, device: torch.device | None = None
+) -> TorchGroup | None:
+    """Form a torch.distributed group of the ranks of `group`, each with its `device`, by default the CPU.
+
+    Every rank of `world` calls this, after `find_obstacle`; those whose `group` is None get None.
+
+    Raises:
+        OptionsError: On every rank, if one cannot take part. It has the reason alone, without an option or a fix.
     """
-    own = _own_address()
     name = socket.gethostname()
-    hosts = await all_gather_object(world, name if group else None)
-    await run_on_all(world, partial(check_backend, backend, hosts.count(name)))
     is_local = group is not None and set(await all_gather_object(group, name)) == {name}
-    store = await run_on_all(world, lambda: open_store(is_local) if group and group.rank == 0 else None)
+    own_store = await run_on_all(world, lambda: open_store(is_local) if group and group.rank == 0 else None)
     if group is None:
-        await run_on_all(world, lambda: None)
+        for _ in range(2):
+            await run_on_all(world, lambda: None)
         return None
-    address, first, port = (await all_gather_object(group, [own, name, store and store.port]))[0]
-    reached = LOOPBACK if first == name else address
-    device = torch.device("cuda", hosts[: world.rank].count(name)) if backend == "nccl" else torch.device("cpu")
-    with _gloo_on_loopback() if is_local else nullcontext():
-        return await run_on_all(world, partial(_join_group, backend, group, store, (reached, port), device))
-
-
-def check_backend(backend: str, ranks_here: int) -> None:
-    """Raises OptionsError if torch or this host lacks the backend, or if the program uses torch.distributed itself."""
-    if not dist.is_available() or not (dist.is_gloo_available() if backend == "gloo" else dist.is_nccl_available()):
-        raise OptionsError(f"--team-backend {backend}: this torch has none: take mpi")
-    if dist.is_initialized():
-        raise OptionsError(f"--team-backend {backend}: this program uses torch.distributed itself: take mpi")
-    if backend == "nccl" and torch.cuda.device_count() < ranks_here:
-        supply = f"{torch.cuda.device_count()} for {ranks_here} ranks on {socket.gethostname()}"
-        raise OptionsError(f"--team-backend nccl needs a GPU for every rank, and there are {supply}: take gloo or mpi")
+    address, first, port = (await all_gather_object(group, [_own_address(), name, own_store and own_store.port]))[0]
+    store = await run_on_all(world, lambda: own_store or _reach_store(LOOPBACK if first == name else address, port))
+    try:
+        with _on_loopback() if is_local else nullcontext():
+            return await run_on_all(world, partial(_join_group, backend, group, store, device or torch.device("cpu")))
+    except OptionsError:
+        if dist.is_initialized():
+            dist.destroy_process_group()
+        raise
 
 
 def _own_address() -> str:
@@ -134,29 +158,37 @@ def open_store(is_local: bool) -> Any:
 
 
 @contextmanager
-def _gloo_on_loopback() -> Iterator[None]:
+def _on_loopback() -> Iterator[None]:
     """Groups that are formed in this context use the loopback interface, unless the user has named another one."""
-    if "GLOO_SOCKET_IFNAME" in os.environ:
-        yield
-        return
-    os.environ["GLOO_SOCKET_IFNAME"] = "lo" if sys.platform == "linux" else "lo0"
+    unset = [name for name in _INTERFACES if name not in os.environ]
+    os.environ.update(dict.fromkeys(unset, "lo" if sys.platform == "linux" else "lo0"))
     try:
         yield
     finally:
-        del os.environ["GLOO_SOCKET_IFNAME"]
+        for name in unset:
+            del os.environ[name]
 
 
-def _join_group(
-    backend: str, group: Transport, store: Any, address: tuple[str, int], device: torch.device
-) -> TorchGroup:
-    """Join the group through the store of its first rank. Raises OptionsError if that cannot be reached."""
+def _reach_store(address: str, port: int) -> Any:
+    """The store of the group's first rank. Raises OptionsError."""
     try:
-        store = store or dist.TCPStore(*address, is_master=False, timeout=RENDEZVOUS_TIMEOUT)  # type: ignore[attr-defined]
+        return dist.TCPStore(address, port, is_master=False, timeout=RENDEZVOUS_TIMEOUT)  # type: ignore[attr-defined]
+    except RuntimeError as error:
+        raise OptionsError(f"cannot reach {address}:{port} ({_first_line(error)})") from error
+
+
+def _join_group(backend: str, group: Transport, store: Any, device: torch.device) -> TorchGroup:
+    """Join the group, and try it, since NCCL connects only at the first collective. Raises OptionsError."""
+    try:
+        use_device(device)
         dist.init_process_group(
             backend, store=store, rank=group.rank, world_size=group.size, timeout=COLLECTIVE_TIMEOUT
         )
+        dist.all_reduce(torch.zeros(1, device=device))
     except RuntimeError as error:
-        reason = str(error).partition("\n")[0]
-        where = ":".join(map(str, address))
-        raise OptionsError(f"--team-backend {backend}: cannot reach {where} ({reason}): take mpi") from error
+        raise OptionsError(f"{backend} does not start ({_first_line(error)})") from error
     return TorchGroup(device)
+
+
+def _first_line(error: Exception) -> str:
+    return str(error).partition("\n")[0]

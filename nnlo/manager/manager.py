@@ -114,6 +114,7 @@ class MPIManager:
         timeline: Writes a timeline of all ranks.
         monitor: The seconds between two samples of each process's CPU, memory and GPU load.
         team_backend: How the ranks of one worker sum their gradients: "mpi", or "gloo" or "nccl" of torch.distributed.
+        collective_backend: How workers combine their updates: "mpi", "torch" (torch.distributed) or "auto".
         device: What workers compute on: "auto", "cpu", a type of device such as "cuda", or "cuda:N".
         max_gpus: The number of GPUs to use on each host; None for all.
         master_gpu: Runs the master's optimizer on a GPU too.
@@ -189,6 +190,7 @@ class MPIManager:
         timeline: bool = False,
         monitor: float | None = None,
         team_backend: str = RanksArguments.team_backend,
+        collective_backend: str = RanksArguments.collective_backend,
         device: str = DeviceArguments.device,
         max_gpus: int | None = None,
         master_gpu: bool = False,

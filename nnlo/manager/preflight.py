@@ -95,7 +95,7 @@ async def prepare_rank(transport: Transport, job: Job, device: str = CPU) -> tup
     numbers = map(job.topology.rank_with_one_server, (transport.id, leader))
     seed_everything(*(derive_seed(job.seed, SeedPurpose.RANK, number) for number in numbers))
     group = await form_exchange_group(transport, job, node)
-    team = await form_team(transport, job, node)
+    team = await form_team(transport, job, node, place)
     if plan.is_in_place:
         await run_on_all(transport, partial(_require_shared_memory, group, job))
     local_state = LocalState(module, layout, warns=node.worker == 1)

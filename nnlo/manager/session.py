@@ -39,6 +39,7 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.checkpointer import keep_best_monitor, measured_names
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.dispatch import run_role
+from nnlo.roles.peers.route import choose_route
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.replay import open_message_order
 from nnlo.runtime.accelerator import use_device
@@ -140,6 +141,7 @@ class Session:
             exports = await _run_on_rank_zero(transport, partial(prepare_exports, self.reporting.files, job, context))
             threads = await self._set_threads(transport, places)
             context = await self._open_message_order(transport, job, context, threads)
+            context = await choose_route(self.world, transport, job, context, self.config.ranks.collective_backend)
             transport.is_starting = False
             transport.trace.add("setup", 0.0)
             if transport.rank:
@@ -254,6 +256,8 @@ class Session:
             watchdog.stop()
             if context.team:
                 context.team.close()
+        if context.torch_group:  # not after an error: it would wait for collectives that never end
+            context.torch_group.close()
         LOG.info("done", extra=log_extra)
         await collect_local_state(transport, context.local_state)
         if job.worker_accuracy:

@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from nnlo.comm.base import Transport, Waitable
+from nnlo.comm.torch_group import TorchGroup
 from nnlo.data.plan import TrainingDataPlan, ValidationDataPlan
 from nnlo.model import Replica
 from nnlo.model.local_state import LocalState
@@ -54,6 +55,7 @@ class RankContext:
         watchdog: Ends this rank if it hangs.
         device: What this rank computes on.
         replica: On rank 0, the model's copy on its device, if that is not the CPU.
+        torch_group: The workers' group in torch.distributed, if their collectives go that way.
         slices: The slice of each server, if there are several.
         idle_wait: How a worker waits for what rank 0 has to decide; it may validate meanwhile.
     """
@@ -77,6 +79,7 @@ class RankContext:
     watchdog: Watchdog = field(default_factory=Watchdog)
     device: torch.device = HOST
     replica: Replica | None = None
+    torch_group: TorchGroup | None = None
     slices: tuple[LayoutSlice, ...] = ()
     idle_wait: IdleWait = field(default=lambda transport, sources: transport.wait(sources))
 

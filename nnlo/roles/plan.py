@@ -88,6 +88,7 @@ class ExchangePlan:
         bucket_bytes: The size of the buckets that are reduced during the backward pass; 0 for none.
         forces_buckets: Buckets are used even between ranks that share memory.
         vectors: The number of vectors of the model's size in an update.
+        route: The way of the collectives, in words; empty for MPI between CPUs.
         weight_index: Which of an update's sums is its weight in means; None if that is its number of samples.
         step: How batches lead to new weights.
     """
@@ -114,6 +115,7 @@ class ExchangePlan:
     bucket_bytes: int = 0
     forces_buckets: bool = False
     vectors: int = 1
+    route: str = ""
 
     weight_index: int | None = None
     step: StepKind = StepKind.GRADIENT
@@ -202,7 +204,7 @@ class ExchangePlan:
         if self.pattern is Pattern.GOSSIP:
             return "gossip, in step with neighbours on a graph"
         if self.pattern is Pattern.COLLECTIVE:
-            return "collective, lockstep, among all workers"
+            return f"collective, lockstep, among all workers {self.route}".strip()
         protocol = f"{self.participation.value}, {self.order.value}, reply: {self.reply.value}"
         return f"parameter server, {protocol}, through {self.backend.value}"
 

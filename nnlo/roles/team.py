@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Sequence
 
+import torch
 from torch import Tensor
 
+from nnlo.comm.agreement import all_gather_object, raise_on_all
 from nnlo.comm.base import Transport, Waitable
-from nnlo.comm.torch_group import Collectives, TorchGroup, create_torch_group
-from nnlo.errors import PeerLost
+from nnlo.comm.torch_group import Collectives, TorchGroup, create_torch_group, find_obstacle
+from nnlo.errors import OptionsError, PeerLost
+from nnlo.tensors.placement import HOST
 from nnlo.topology import Node, Role
 from nnlo.training.job import Job
 
@@ -66,15 +70,35 @@ class Team:
             self._collectives.close()
 
 
-async def form_team(transport: Transport, job: Job, node: Node) -> Team | None:
+async def form_team(transport: Transport, job: Job, node: Node, device: torch.device) -> Team | None:
     """This rank's team; None if it has none. Every rank of the job calls this, and all raise the same OptionsError."""
     if job.topology.processes == 1:
         return None
     group = await transport.split(node.worker or None)
     collectives: Collectives | None = group
     if job.team_backend != "mpi":
-        collectives = await create_torch_group(transport, group, job.team_backend)
+        collectives = await _form_torch_group(transport, group, job.team_backend, device)
     return Team(group, collectives, job.data.batch_size) if group and collectives else None
+
+
+async def _form_torch_group(
+    transport: Transport, group: Transport | None, backend: str, device: torch.device
+) -> TorchGroup | None:
+    """NCCL sums on the GPU that a rank was dealt; ranks that compute on the CPU take those of their host in turn."""
+    host = socket.gethostname()
+    hosts = await all_gather_object(transport, host if group else None)
+    if backend == "gloo":
+        device = HOST
+    elif device.type != "cuda" and torch.cuda.is_available():
+        device = torch.device("cuda", hosts[: transport.rank].count(host) % torch.cuda.device_count())
+    obstacle = await find_obstacle(transport, backend, device if group else None)
+    if obstacle is None:
+        try:
+            return await create_torch_group(transport, group, backend, device)
+        except OptionsError as error:
+            obstacle = str(error)
+    await raise_on_all(transport, OptionsError(f"--team-backend {backend}: {obstacle}: take mpi"))
+    return None
 
 
 async def form_exchange_group(transport: Transport, job: Job, node: Node) -> Transport | None:

@@ -48,6 +48,8 @@ class TrialWorld(MpiWorld):
     `has_lost_ranks`: whether ranks have died that the others survived; these must then create a new world.
     """
 
+    outlives_errors = True
+
     def __init__(self, comm: MPI.Intracomm) -> None:
         super().__init__(comm)
         self._control = comm.Dup()

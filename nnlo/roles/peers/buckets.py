@@ -10,16 +10,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import Generic, TypeVar
 
 from torch import Tensor, nn
 
-from nnlo.comm.base import Waitable
 from nnlo.errors import TrainingError
 from nnlo.tensors.flat import Layout, is_all_finite
 from nnlo.tensors.ops import multiply_by_samples
 
+T = TypeVar("T")
 
-class Buckets:
+
+class Buckets(Generic[T]):
     """Hooks into the backward pass, and starts the reduction of each bucket as soon as it is complete.
 
     No bucket starts early until one backward pass has shown that no parameter gets its gradient in several steps, as
@@ -46,7 +48,7 @@ class Buckets:
         layout: Layout,
         gradient: Tensor,
         buffers: Tensor,
-        reduce: Callable[[Tensor], Waitable],
+        reduce: Callable[[Tensor], T],
         progress: Callable[[], None],
         nbytes: int,
     ) -> None:
@@ -63,7 +65,7 @@ class Buckets:
         self._has_seen_backward = False
         self._accumulates_twice = False
         self._samples = 0
-        self._started: list[Waitable] = []
+        self._started: list[T] = []
         self._missing: list[set[int]] = []
         trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self._hooks = [
@@ -80,13 +82,13 @@ class Buckets:
         self.is_finite = samples > 0
         self.poisoned_sum = False
 
-    def finish(self) -> list[Waitable]:
+    def finish(self) -> list[T]:
         """Start the remaining buckets; once all that is returned is ready, the gradient is the weighted sum."""
         self._in_backward = False
         self._has_seen_backward |= self._samples > 0
         checked = not self._started
         if checked:
-            self.is_finite = self.is_finite and is_all_finite(self._gradient) and is_all_finite(self._buffers)
+            self.is_finite = self.is_finite and self._is_finite(self._gradient) and self._is_finite(self._buffers)
             if not self.is_finite:
                 self._gradient.zero_()
         while len(self._started) < len(self._buckets):
@@ -109,7 +111,7 @@ class Buckets:
                     f"the backward pass adds to the gradient of '{self._layout.parameters[index].name}' in several "
                     "steps, when it is on its way already: give --bucket-mib 0"
                 )
-        if parameter.grad is not None and not parameter.grad.any():
+        if self._may_be_missing(index, parameter):
             return  # it may be marked as missing once the pass is over, so its bucket has to wait
         self._missing[number].discard(index)
         while self._has_seen_backward and not self._accumulates_twice and self._can_start_next():
@@ -117,11 +119,17 @@ class Buckets:
         if self._started:
             self._progress()
 
+    def _may_be_missing(self, index: int, parameter: Tensor) -> bool:
+        return parameter.grad is not None and not parameter.grad.any()
+
+    def _is_finite(self, tensor: Tensor) -> bool:
+        return is_all_finite(tensor)
+
     def _can_start_next(self) -> bool:
         number = len(self._started)
         if number == len(self._buckets) or self._missing[number]:
             return False
-        return number > 0 or (is_all_finite(self._next_gradient()) and is_all_finite(self._buffers))
+        return number > 0 or (self._is_finite(self._next_gradient()) and self._is_finite(self._buffers))
 
     def _next_gradient(self) -> Tensor:
         """The gradient of the bucket that starts next."""
@@ -133,7 +141,7 @@ class Buckets:
     def _start_next(self, checked: bool) -> None:
         """Start the next bucket; `checked` says that it need not be searched for inf and nan."""
         gradient = self._next_gradient()
-        if self.is_finite and not checked and not is_all_finite(gradient):
+        if self.is_finite and not checked and not self._is_finite(gradient):
             self.is_finite = False
             self.poisoned_sum = True
         self._started.append(self._reduce(multiply_by_samples(gradient, self._samples)))

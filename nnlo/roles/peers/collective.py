@@ -2,17 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from nnlo.algos import Update
+from nnlo.comm.base import Transport
 from nnlo.comm.messages import Flag
 from nnlo.compress import Compressor, Reduction
 from nnlo.data.scheduler import BatchSpan
 from nnlo.model.metric_sums import update_weight
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.peers.buckets import Buckets
+from nnlo.roles.peers.device_link import DeviceLink, DirectLink, HostLink
+from nnlo.roles.peers.device_reducers import (
+    BucketedDeviceMean,
+    BufferSum,
+    CompressedDeviceMean,
+    DeviceGather,
+    DeviceMean,
+)
 from nnlo.roles.peers.reducers import (
     AllGatherReducer,
     AllReduceMean,
@@ -25,18 +36,43 @@ from nnlo.roles.peers.reducers import (
 )
 from nnlo.roles.peers.stats import RoundStats
 from nnlo.roles.peers.worker import PeerWorker
-from nnlo.tensors.flat import is_all_finite
 from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
+
+#: The default size of a bucket on a device, where each has a larger fixed cost; it is that of torch's DDP.
+DEVICE_BUCKET_BYTES = 25 << 20
 
 
 class CollectiveWorker(PeerWorker):
     """A peer whose weights are the same as all others', before a round and after it."""
 
+    _link: DeviceLink | None = None
+    _buffer_sum: BufferSum | None = None
+    #: The weight of this round's batches, as the engine has told it.
+    _weight = 0.0
+
+    def _set_group(self, workers: Transport) -> None:
+        if self._context.torch_group:
+            self._link = DirectLink(workers, self.model.staging, self._context.torch_group)
+        elif self._is_on_device:
+            self._link = HostLink(workers, self.model.staging)
+        super()._set_group(workers)
+
+    async def _add_up(self, vector: Tensor) -> None:
+        """Replace `vector` by its sum over all workers."""
+        if self._link:
+            await self._link.sum(vector)
+        else:
+            await wait_for(self._workers, self._workers.all_reduce(vector))
+
     def _make_reducer(self) -> Reducer:
         workers = self._workers
         model = self.model
         layout = self._context.layout
-        algorithm = self._job.collective
+        codec = self._job.collective.wire(layout)
+        stream = self._init_context().stream
+        compressor = Compressor(codec, self._plan.error_feedback, stream, device=model.x.device) if codec else None
+        if self._link:
+            return self._make_device_reducer(self._link, compressor)
         if self._uses_buckets():
             buckets = Buckets(
                 self._context.module,
@@ -48,31 +84,43 @@ class CollectiveWorker(PeerWorker):
                 self._plan.bucket_bytes,
             )
             return BucketedAllReduce(workers, layout, buckets)
-        codec = algorithm.wire(layout)
-        compressor = Compressor(codec, self._plan.error_feedback, self._init_context().stream) if codec else None
         if compressor and isinstance(codec, Reduction):
-            return CompressedAllReduce(workers, compressor)
+            return CompressedAllReduce(workers, compressor, self._add_up)
         if compressor or self._plan.gathers:
-            return AllGatherReducer(
-                workers, layout, compressor, lambda updates: algorithm.merge(updates, model.x, model.state)
-            )
+            return AllGatherReducer(workers, layout, compressor, self._merge)
         if (averaging := workers.averaging) is None:
             return AllReduceMean(workers, layout)
         is_long = averaging.uses_slices(layout.numel * layout.dtype.itemsize)
         return (SharedMemoryMean if is_long else FusedStatsMean)(workers, layout, averaging)
 
+    def _make_device_reducer(self, link: DeviceLink, compressor: Compressor | None) -> Reducer:
+        layout = self._context.layout
+        self._buffer_sum = buffers = BufferSum(link, self.model.arena.buffers)
+        if self._uses_buckets():
+            nbytes = self._plan.bucket_bytes if self._plan.forces_buckets else DEVICE_BUCKET_BYTES
+            if self.model.gradient.nbytes > nbytes:
+                return BucketedDeviceMean(link, layout, buffers, self._context.module, self.model.gradient, nbytes)
+        if compressor and isinstance(compressor.codec, Reduction):
+            return CompressedDeviceMean(link, buffers, compressor)
+        if compressor or self._plan.gathers:
+            return DeviceGather(link, layout, buffers, compressor, self._merge, is_mean=not self._plan.gathers)
+        return DeviceMean(link, layout, buffers)
+
+    def _merge(self, updates: Sequence[Update]) -> Tensor:
+        return self._job.collective.merge(updates, self.model.x, self.model.state)
+
     def _uses_buckets(self) -> bool:
         """Whether the gradient is reduced during the backward pass.
 
-        In fp16, a gradient may have to be computed twice. That of a team or a GPU arrives here only after the backward
-        pass. Ranks that share memory sum it themselves, so that they gain nothing by doing so early.
+        In fp16, a gradient may have to be computed twice. That of a team arrives here only after the backward
+        pass. CPUs that share memory sum it themselves, so that they gain nothing by doing so early.
         The weight that a step gives its batch is known only afterwards.
         """
         if not self._plan.bucket_bytes or self._workers.size == 1 or self._plan.weight_index is not None:
             return False
-        if self._workers.has_shared_memory and not self._plan.forces_buckets:
+        if self._workers.has_shared_memory and not (self._plan.forces_buckets or self._link):
             return False
-        return not (self._job.amp is torch.float16 or self._context.team or self._context.device.type != "cpu")
+        return not (self._job.amp is torch.float16 or self._context.team)
 
     # Batches.
 
@@ -105,7 +153,12 @@ class CollectiveWorker(PeerWorker):
     async def _compute(self) -> ComputeResult:
         return await self._compute_batches()
 
+    def _after_batch(self, samples: int) -> None:
+        self._weight += samples
+        super()._after_batch(samples)
+
     async def _compute_batches(self) -> ComputeResult:
+        self._weight = 0.0
         if not self._has_batches:
             self.model.metric_sums.zero_()
             self._engine.save_buffers()
@@ -125,7 +178,14 @@ class CollectiveWorker(PeerWorker):
         model.gather_int_buffers()
         is_finite = False
         try:
-            weight: Any = update_weight(result.samples, model.metric_sums, self._plan.weight_index)
+            index = self._plan.weight_index
+            weight: Any
+            if self._is_on_device and index is not None:  # reading the sums would make the host wait
+                weight = update_weight(result.samples, [self._weight], 0)
+            else:
+                weight = update_weight(result.samples, model.metric_sums, index)
+            if self._buffer_sum:
+                self._buffer_sum.samples = result.samples
             is_finite = self._reducer.submit(model.make_update(), model.arena.buffers, weight)
         finally:  # also if another worker turns out to be lost
             if not is_finite:
@@ -134,14 +194,17 @@ class CollectiveWorker(PeerWorker):
         return is_finite
 
     async def _reduce(self, stats: list[RoundStats]) -> Tensor | None:
+        if self._link:
+            self._link.finish()
         samples = [worker.samples for worker in stats]
         if not sum(samples) or any(worker.poisoned_sum for worker in stats):
             return None
         buffers = self.model.arena.buffers
         if buffers.numel():  # they become their mean, weighted by samples
-            await wait_for(
-                self._workers, self._workers.all_reduce(multiply_by_samples(buffers, samples[self._workers.rank]))
-            )
+            if self._buffer_sum:
+                buffers.copy_(self._buffer_sum.total)
+            else:
+                await self._add_up(multiply_by_samples(buffers, samples[self._workers.rank]))
             divide_by_samples(buffers, sum(samples))
         weights: list[Any] = [update_weight(worker.samples, worker.sums, self._plan.weight_index) for worker in stats]
         return await self._reducer.reduce(self.model.update, weights, self.progress.version)
@@ -149,7 +212,7 @@ class CollectiveWorker(PeerWorker):
     def _apply(self, stats: list[RoundStats], merged: Tensor | None, bad_updates: int) -> None:
         if not any(worker.samples for worker in stats):
             self._roll_back()
-        elif merged is None or not is_all_finite(merged):
+        elif merged is None or not self._reducer.is_finite(merged):
             self.progress.flags = Flag.NON_FINITE
             self._count_bad_updates(0 if bad_updates else 1)
             self._reducer.on_dropped()

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 
+import torch
 from torch import Tensor
 
 from nnlo.algos import Algorithm, InitContext
@@ -22,11 +23,13 @@ from nnlo.data.scheduler import BatchSpan
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control
+from nnlo.roles.peers.device_link import HostFlag
 from nnlo.roles.peers.neighbours import NeighbourExchange
 from nnlo.roles.peers.node_mail import Load, NodeMail, RoundReport, weights_bytes
 from nnlo.roles.peers.stats import RoundStats
 from nnlo.roles.peers.worker import PeerWorker
 from nnlo.tensors.flat import HEADER_BYTES, Arena, is_all_finite
+from nnlo.tensors.ops import flag_finite
 from nnlo.topology.mixing import Mixing
 from nnlo.training.checkpoint.serialize import deserialize, serialize
 from nnlo.training.job import Job
@@ -59,7 +62,9 @@ class GossipWorker(PeerWorker):
 
     def _make_reducer(self) -> NeighbourExchange:
         init = self._init_context()
-        return NeighbourExchange(self.transport, self._job.gossip, init, self.model.update, self._mail.lost)
+        return NeighbourExchange(
+            self.transport, self._job.gossip, init, self.model.update, self._mail.lost, self.model.staging
+        )
 
     def _init_context(self) -> InitContext:
         node = self._nodes.index(self.transport.id)
@@ -135,6 +140,7 @@ class GossipWorker(PeerWorker):
     async def _compute(self) -> ComputeResult:
         """Compute a full number of batches in every round, if need be across the end of the node's own epoch."""
         self._has_bad_gradient = False
+        self._gradient_flags: list[Tensor] = []
         batches = self._job.algorithm.batches(self.progress.epoch)
         refill = partial(self._assign_batches, self.progress.epoch)
         self._reducer.begin_round(self._nodes, self.progress.version, self._mixing)
@@ -143,7 +149,12 @@ class GossipWorker(PeerWorker):
         return result
 
     def _after_batch(self, samples: int) -> None:
-        if is_all_finite(self.model.gradient):
+        """A gradient that is not finite is left out. On a device, where the host does not look, it becomes zeros."""
+        if self._is_on_device:
+            self._gradient_flags.append(flag_finite(self.model.gradient))
+            self.model.gradient.masked_fill_(~self._gradient_flags[-1], 0.0)
+            super()._after_batch(samples)
+        elif is_all_finite(self.model.gradient):
             super()._after_batch(samples)
         else:
             self._has_bad_gradient = True
@@ -151,17 +162,25 @@ class GossipWorker(PeerWorker):
     def _submit_update(self, result: ComputeResult) -> bool:
         """The node sends its update even if a gradient was left out, since its neighbours wait for it."""
         self.model.gather_int_buffers()
-        if self._has_bad_gradient:
+        buffers = self.model.arena.buffers
+        has_good_gradients: HostFlag | bool = not self._has_bad_gradient
+        if self._gradient_flags:
+            flag = torch.stack(self._gradient_flags).all()
+            torch.where(flag, buffers, self._engine.saved_buffers, out=buffers)
+            has_good_gradients = HostFlag(self.model.staging, flag)
+        elif self._has_bad_gradient:
             self._engine.restore_buffers()
-        is_finite = self._reducer.submit(self.model.make_update(), self.model.arena.buffers, result.samples)
+        update = self.model.make_update()
+        self._reducer.attach_estimate(self.model.state)
+        is_finite = self._reducer.submit(update, buffers, result.samples)
         if not is_finite:
             self._engine.restore_buffers()
-        return is_finite and not self._has_bad_gradient
+        return is_finite and bool(has_good_gradients)
 
     async def _exchange(self, own_stats: RoundStats) -> None:
         """Of the other nodes' statistics, only the total load matters here; rank 0 counts the bad updates."""
         self._own_stats = own_stats
-        self._reducer.send(self.model.state)
+        self._reducer.send()
         own = Load(own_stats.samples + own_stats.non_finite + own_stats.unread, own_stats.batches)
         self._mail.confirm(own)
         self._engine.prefetcher.prepare()
@@ -237,11 +256,13 @@ class GossipWorker(PeerWorker):
             memory = self.transport.alloc(weights_bytes(self._job, layout))
         nbytes = Arena.nbytes(layout, 0)
         message = Arena(layout, 0, memory[:nbytes])
-        message.vector.copy_(self._job.gossip.shown(x, self.model.state))
-        message.copy_buffers(self.model.arena)
+        arena = self.model.arena
+        parts = [(message.vector, self._job.gossip.shown(x, self.model.state))]
+        parts += [(message.buffers, arena.buffers), (message.counters, arena.counters)]
         if self._job.ema is not None and self._nodes[0] == self.transport.id:
-            memory[-x.nbytes :].view(x.dtype).copy_(x)
+            parts.append((memory[-x.nbytes :].view(x.dtype), x))
             nbytes = len(memory)
+        self.model.staging.download(*parts)
         Header(Kind.NODE_WEIGHTS, nbytes=nbytes).write(message.memory)
         self._snapshots.append((memory, self._weights_channel.isend(memory, nbytes, until_taken=True)))
 

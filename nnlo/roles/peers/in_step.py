@@ -24,10 +24,11 @@ from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.compute.step_engines import PausingEngine, RepeatingEngine
 from nnlo.roles.compute.step_thread import StepThread
 from nnlo.roles.peers.collective import CollectiveWorker
-from nnlo.roles.peers.reducers import Reducer, wait_for
+from nnlo.roles.peers.reducers import Reducer, Sum, wait_for
 from nnlo.roles.peers.stats import RoundStats
 from nnlo.tensors.flat import is_all_finite
 from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
+from nnlo.tensors.placement import sum_dtype
 from nnlo.tensors.structure import map_tensors
 
 #: What a worker does next, besides averaging for the optimizer of a number from 0.
@@ -43,8 +44,9 @@ class InStepMean(Reducer):
     Before each mean, the workers tell each other what they are about to do, so that none waits for what never comes.
     """
 
-    def __init__(self, transport: Transport, x: Tensor) -> None:
+    def __init__(self, transport: Transport, x: Tensor, add_up: Sum) -> None:
         self._transport = transport
+        self._add_up = add_up
         self._x = x
         self.reset()
 
@@ -74,7 +76,7 @@ class InStepMean(Reducer):
         if size == 1:
             return loss or 0.0
         if gradient.numel():
-            await wait_for(self._transport, self._transport.all_reduce(multiply_by_samples(gradient, weight)))
+            await self._add_up(multiply_by_samples(gradient, weight))
             divide_by_samples(gradient, total)
         self.bytes_up = self.bytes_down = self.bytes_up + round(2 * (size - 1) / size * gradient.nbytes)
         return sum(count * value for count, value in rows if count) / float(total)
@@ -83,7 +85,9 @@ class InStepMean(Reducer):
         """End the step. Raises TrainingError if the workers' weights are no longer the same."""
         if self._transport.size == 1:
             return
-        rows = await self._gather(_END, float(self._x.sum(dtype=torch.float64)), float(self._x.norm(1)))
+        total = self._x.sum(dtype=sum_dtype(self._x.device))
+        own_sum, magnitude = torch.stack([total, self._x.norm(1).to(total.dtype)]).tolist()
+        rows = await self._gather(_END, own_sum, magnitude)
         if any(abs(total - rows[0][0]) > _TOLERANCE * rows[0][1] for total, _ in rows):
             raise TrainingError(
                 "a step has left the workers with different weights: change them only by step() of the optimizers, "
@@ -126,7 +130,7 @@ class InStepWorker(CollectiveWorker):
     """Takes the step while it computes; the rest of the round averages the buffers, and decides whether it counts."""
 
     def _make_reducer(self) -> Reducer:
-        self._mean = InStepMean(self._workers, self.model.x)
+        self._mean = InStepMean(self._workers, self.model.x, self._add_up)
         return self._mean
 
     async def _compute(self) -> ComputeResult:

@@ -16,8 +16,11 @@ from nnlo.comm.base import Channel, SendRequest, Transport, Waitable
 from nnlo.comm.messages import Header, Kind
 from nnlo.compress import Compressor
 from nnlo.errors import PeerLost, TrainingError
+from nnlo.roles.peers.device_link import HostFlag
 from nnlo.roles.peers.reducers import Reducer
 from nnlo.tensors.flat import HEADER_BYTES, align_up
+from nnlo.tensors.ops import flag_finite
+from nnlo.tensors.staging import Staging
 from nnlo.topology.mixing import Mixing
 
 
@@ -93,8 +96,8 @@ class NeighbourChannels:
 class NeighbourExchange(Reducer):
     """Exchanges a node's update with its neighbours on the graph of each round.
 
-    A round calls `begin_round`, `submit` once nothing is `unsent`, `send`, and `reduce` once nothing is `pending`.
-    Until there is a graph without it, a lost neighbour counts as one that agrees with this node.
+    A round calls `begin_round`; `attach_estimate` and `submit` once nothing is `unsent`; `send`; and `reduce` once
+    nothing is `pending`. Until there is a graph without it, a lost neighbour counts as one that agrees with this node.
 
     Args:
         transport: A group with all nodes.
@@ -102,6 +105,7 @@ class NeighbourExchange(Reducer):
         init: This node's layout and seed.
         update: The memory of its update, shape (vectors * n,).
         lost: The peers that are known to be lost.
+        staging: Copies between the host and the device of `update`.
 
     Attributes:
         values: What this node and its neighbours sent in the last round, in the order of nodes.
@@ -110,13 +114,22 @@ class NeighbourExchange(Reducer):
     """
 
     def __init__(
-        self, transport: Transport, algorithm: GossipAlgorithm, init: InitContext, update: Tensor, lost: set[int]
+        self,
+        transport: Transport,
+        algorithm: GossipAlgorithm,
+        init: InitContext,
+        update: Tensor,
+        lost: set[int],
+        staging: Staging,
     ) -> None:
+        self._staging = staging
         self._id = transport.id
         self._algorithm = algorithm
         self.reset_codec(init)
         nbytes = self._compressor.codec.nbytes if self._compressor else update.nbytes
         self._channels = NeighbourChannels(transport, tags.NEIGHBOURS, nbytes, lost)
+        self._encoded = staging.mirror(self._channels.outgoing) if self._compressor else update
+        self._estimate = update[:0]
         self._estimate_channels: NeighbourChannels | None = None  # opened once the graph changes
         self._open_estimates = partial(
             NeighbourChannels, transport, tags.ESTIMATES, update.nbytes // algorithm.vectors, lost
@@ -134,7 +147,9 @@ class NeighbourExchange(Reducer):
 
     def reset_codec(self, init: InitContext) -> None:
         codec = self._algorithm.wire(init.layout)
-        self._compressor = Compressor(codec, False, init.stream, tells=True) if codec else None
+        self._compressor = (
+            Compressor(codec, False, init.stream, tells=True, device=self._staging.device) if codec else None
+        )
 
     def begin_round(self, nodes: Sequence[int], number: int, mixing_of: Callable[[int], Mixing]) -> None:
         """Take the graph of round `number` among these peers, and make room for the neighbours' updates."""
@@ -165,6 +180,8 @@ class NeighbourExchange(Reducer):
 
     def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
         """If the update is not finite, a codec encodes zeros instead, since neighbours wait for something."""
+        if not vector.is_cpu:
+            return self._submit_from_device(vector, buffers)
         is_finite = super().submit(vector, buffers, samples)
         if self._compressor:
             self._compressor.encode(vector if is_finite else vector.zero_(), self._channels.outgoing)
@@ -172,12 +189,27 @@ class NeighbourExchange(Reducer):
             self._channels.outgoing.view(self._dtype).copy_(vector)
         return is_finite
 
-    def send(self, state: State) -> None:
-        """Send what was submitted and, to neighbours that need it, the estimate in the algorithm's `state`."""
+    def _submit_from_device(self, vector: Tensor, buffers: Tensor) -> bool:
+        flag = flag_finite(vector, buffers)
+        if self._compressor:
+            self._compressor.encode_if(flag, vector.masked_fill_(~flag, 0), self._encoded)
+        is_finite = HostFlag(self._staging, flag)
+        self._staging.download(
+            (self._channels.outgoing, (self._encoded if self._compressor else vector).view(torch.uint8))
+        )
+        return bool(is_finite)
+
+    def attach_estimate(self, state: State) -> None:
+        """Add the estimate in the algorithm's `state` to the next `submit`, if this node or a neighbour needs it."""
+        if (channels := self._estimate_channels) and (self._reweighs or self._reweighing):
+            outgoing = channels.outgoing.view(self._dtype)
+            self._estimate = self._staging.mirror(outgoing).copy_(self._algorithm.estimate(state))
+            self._staging.start_download(outgoing, self._estimate)
+
+    def send(self) -> None:
+        """Send what was submitted and, to neighbours that need it, the estimate."""
         self._channels.send(self._destinations)
         if channels := self._estimate_channels:
-            if self._reweighs or self._reweighing:
-                channels.outgoing.view(self._dtype).copy_(self._algorithm.estimate(state))
             channels.send(self._reweighing)
 
     def pending(self) -> list[Waitable]:
@@ -189,23 +221,28 @@ class NeighbourExchange(Reducer):
         self.values = self._take(self._channels, own, self._decode)
         self.estimates = []
         if self._reweighs and (channels := self._estimate_channels):
-            own = channels.outgoing.view(self._dtype)
-            self.estimates = self._take(channels, own, lambda memory, _: memory.view(self._dtype))
+            self.estimates = self._take(channels, self._estimate, lambda memory, _: memory.view(self._dtype))
         return vector
 
     def _take(self, channels: NeighbourChannels, own: Tensor, decode: Callable[[Tensor, int], Tensor]) -> list[Value]:
         values = []
         for index, (peer, weight) in enumerate(self._row):
             received = None if index == self.own_index else channels.take(peer)
-            vectors = own if received is None else decode(received, index)
+            vectors = own if received is None else decode(self._to_device(received), index)
             values.append(Value(weight, vectors.view(-1, self._shape[1])))
         return values
+
+    def _to_device(self, received: Tensor) -> Tensor:
+        memory = self._staging.mirror(received)
+        if memory is not received:
+            self._staging.upload(memory, received)
+        return memory
 
     def _decode(self, memory: Tensor, index: int) -> Tensor:
         if not self._compressor:
             return memory.view(self._dtype)
         if index not in self._decoded:
-            self._decoded[index] = torch.zeros(self._shape, dtype=self._dtype).view(-1)
+            self._decoded[index] = torch.zeros(self._shape, dtype=self._dtype, device=memory.device).view(-1)
         self._compressor.codec.decode(memory, self._decoded[index])
         return self._decoded[index]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 import torch
@@ -16,6 +16,9 @@ from nnlo.roles.peers.buckets import Buckets
 from nnlo.roles.peers.stats import RoundStats, StatsAllGather
 from nnlo.tensors.flat import Layout, is_all_finite
 from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
+
+#: Replaces a vector by its sum over all workers.
+Sum = Callable[[Tensor], Awaitable[None]]
 
 
 class Reducer(ABC):
@@ -64,6 +67,10 @@ class Reducer(ABC):
         Returns:
             The result, shape (n,).
         """
+
+    def is_finite(self, merged: Tensor) -> bool:
+        """Whether the result of `reduce` is finite."""
+        return is_all_finite(merged)
 
     def on_dropped(self) -> None:  # noqa: B027
         """Called if the result is not finite, and is not applied."""
@@ -139,7 +146,7 @@ class FusedStatsMean(SharedMemoryMean):
 class BucketedAllReduce(AllReduceMean):
     """The same mean, of a gradient whose buckets are reduced while the backward pass is still running."""
 
-    def __init__(self, transport: Transport, layout: Layout, buckets: Buckets) -> None:
+    def __init__(self, transport: Transport, layout: Layout, buckets: Buckets[Waitable]) -> None:
         super().__init__(transport, layout)
         self._buckets = buckets
 
@@ -182,12 +189,17 @@ class AllGatherReducer(Reducer):
         self._merge = merge
         codec = compressor.codec if compressor else None
         nbytes = codec.nbytes if codec else layout.numel * layout.dtype.itemsize
-        self._encoded = transport.alloc(nbytes)
-        self._gathered = transport.alloc(nbytes * transport.size).view(transport.size, nbytes)
+        self._encoded = self._allocate(nbytes)
+        self._gathered = self._allocate(nbytes * transport.size).view(transport.size, nbytes)
+        device = self._encoded.device
         self._decoded = [
-            codec.room() if codec else torch.empty(layout.numel, dtype=layout.dtype) for _ in range(transport.size)
+            codec.room(device) if codec else torch.empty(layout.numel, dtype=layout.dtype, device=device)
+            for _ in range(transport.size)
         ]
         self.bytes_up = self.bytes_down = (transport.size - 1) * nbytes
+
+    def _allocate(self, nbytes: int) -> Tensor:
+        return self._transport.alloc(nbytes)
 
     def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
         is_finite = super().submit(vector, buffers, samples) and self._encode(vector)
@@ -235,8 +247,9 @@ class AllGatherReducer(Reducer):
 class CompressedAllReduce(Reducer):
     """The mean weighted by samples, with a compressor whose output can be summed in transit."""
 
-    def __init__(self, transport: Transport, compressor: Compressor) -> None:
+    def __init__(self, transport: Transport, compressor: Compressor, add_up: Sum) -> None:
         self._transport = transport
+        self._add_up = add_up
         self._compressor = compressor
         share = (transport.size - 1) / transport.size
         self.bytes_up = self.bytes_down = round(2 * share * compressor.codec.nbytes)
@@ -246,7 +259,7 @@ class CompressedAllReduce(Reducer):
         if not share:
             vector.zero_()
         for part in self._compressor.reduce(vector, share):
-            await wait_for(self._transport, self._transport.all_reduce(part))
+            await self._add_up(part)
         return vector
 
     def on_dropped(self) -> None:

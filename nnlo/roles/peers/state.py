@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import torch
@@ -17,6 +18,7 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.peers.stats import RoundStats, row_size
 from nnlo.roles.sync_points import SyncPointSchedule
 from nnlo.tensors.flat import Arena
+from nnlo.tensors.placement import HOST
 from nnlo.tensors.staging import Staging
 from nnlo.training.checkpoint.serialize import algorithm_state_dict, split_replicated
 from nnlo.training.job import Job
@@ -91,41 +93,41 @@ class RoundState:
 class LocalModel:
     """A peer's weights, gradient and update, the engine that computes them, and the algorithm's state.
 
-    Vectors are allocated by the transport, so that they are exchanged without a copy.
+    All are on the rank's device. On the CPU, the transport allocates them, so that they are exchanged without a copy.
 
     Attributes:
-        arena: A snapshot for rank 0, ready to be sent: the statistics of all workers, the buffers and the weights.
+        snapshot: A message for rank 0 in the host's memory: the statistics of all workers, buffers and weights.
+        arena: The buffers and the weights on the device; on the CPU, `snapshot` itself.
         x: The weights, shape (n,).
+        host_sums: Where the host gets `metric_sums`; on the CPU, these themselves.
+        staging: Copies between the two.
     """
 
     def __init__(self, transport: Transport, job: Job, context: RankContext, init: InitContext) -> None:
         plan = context.plan
         sums = len(job.sum_names)
         self._algorithm = job.algorithm
+        self.staging = Staging(context.device)
         self.snapshot_bytes = snapshot_bytes(job, context, init.workers)
         memory = transport.alloc(self.snapshot_bytes + REPORT_BYTES)
-        self.arena = Arena(context.layout, init.workers * row_size(sums), memory)
+        self.arena = self.snapshot = Arena(context.layout, init.workers * row_size(sums), memory)
+        allocate: Callable[[int], Tensor] = transport.alloc
+        if context.device != HOST:
+            allocate = partial(torch.zeros, dtype=torch.uint8, device=context.device)
+            self.arena = Arena(context.layout, len(self.snapshot.sums), allocate(self.snapshot_bytes))
         self.x = x = self.arena.vector
-        self.gradient = self.update = transport.alloc(x.nbytes).view(x.dtype)
+        self.gradient = self.update = allocate(x.nbytes).view(x.dtype)
         if not plan.gradient_is_update:
-            self.update = transport.alloc(plan.vectors * x.nbytes).view(x.dtype)
-        self.metric_sums = torch.zeros(sums, dtype=torch.float64)
-        self._staging = Staging(context.device)
-        mirror = Arena(context.layout, len(self.arena.sums), self._staging.mirror(memory))
-        gradient, metric_sums = map(self._staging.mirror, (self.gradient, self.metric_sums))
-        self._inputs = [(x, mirror.vector), (self.arena.buffers, mirror.buffers)]
-        self._outputs = [*self._inputs, (self.gradient, gradient), (self.metric_sums, metric_sums)]
-        self.engine = engine_class(context)(transport, job, context, mirror.vector, gradient, mirror, metric_sums)
+            self.update = allocate(plan.vectors * x.nbytes).view(x.dtype)
+        self.host_sums = torch.zeros(sums, dtype=torch.float64)
+        self.metric_sums = self.staging.mirror(self.host_sums)
+        self.engine = engine_class(context)(transport, job, context, x, self.gradient, self.arena, self.metric_sums)
         self.state = job.algorithm.init(x, self.update, init)
 
-    def upload(self) -> None:
-        """Copy the weights and buffers to the device, before a batch."""
-        for host, mirror in self._inputs:
-            self._staging.upload(mirror, host)
-
-    def download(self) -> None:
-        """Copy the results of a batch from the device."""
-        self._staging.download(*self._outputs)
+    def fill_snapshot(self) -> None:
+        """Bring the weights and buffers of `snapshot` up to date."""
+        self.gather_int_buffers()
+        self.staging.download((self.snapshot.body, self.arena.body))
 
     def gather_int_buffers(self) -> None:
         """Copy the module's integer buffers into the arena; its weights and float buffers lie there anyway."""

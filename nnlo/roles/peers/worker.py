@@ -64,6 +64,7 @@ class PeerWorker(ABC):
         self._epoch_samples = context.train_data.samples
         self.model = LocalModel(transport, job, context, self._init_context())
         self._engine = self.model.engine
+        self._is_on_device = not self.model.x.is_cpu
         sync_points = schedule_sync_points(job, self._epoch_samples)
         self.progress = RoundState(sync_points)
         self._partition = StaticPartition(context.train_data.epoch_batches, workers.rank, workers.size)
@@ -82,13 +83,13 @@ class PeerWorker(ABC):
     def _set_group(self, workers: Transport) -> None:
         """Continue with these workers; the state of reductions and codecs is reset."""
         self._workers = workers
-        self._stats_gather = StatsAllGather(workers, len(self._job.sum_names), self.model.arena.sums)
+        self._stats_gather = StatsAllGather(workers, len(self._job.sum_names), self.model.snapshot.sums)
         self._reducer = self._make_reducer()
         self._partition.resize(workers.rank, workers.size)
 
     def _open_reporter(self) -> None:
         if self._workers.rank == 0 and self._reporter is None:
-            self._reporter = StatsReporter(self.transport, self.model.arena, self.model.snapshot_bytes)
+            self._reporter = StatsReporter(self.transport, self.model.snapshot, self.model.snapshot_bytes)
 
     @property
     def _finished(self) -> bool:
@@ -129,13 +130,15 @@ class PeerWorker(ABC):
         """Start from the weights and the settings of rank 0, which the first worker receives and broadcasts."""
         model = self.model
         # One byte behind the weights says whether settings follow.
-        message = model.arena.storage[Arena.sums_end(model.arena.sums.numel()) : model.snapshot_bytes + 1]
+        message = model.snapshot.storage[Arena.sums_end(model.snapshot.sums.numel()) : model.snapshot_bytes + 1]
         if self._workers.rank == 0:
             parts = deserialize(await self._blobs.receive_all(), "rank 0")
             self._control = Control(**parts.pop("control"))
             message[-1] = bool(self._control.number)
-            model.load_weights(parts)
+            for name, values in parts.items():
+                getattr(model.snapshot, name).copy_(values)
         await wait_for(self._workers, self._workers.broadcast(message, 0))
+        model.staging.upload(model.arena.body, model.snapshot.body)
         if message[-1]:
             self._adopt_control(await self._control_receiver.broadcast(self._workers, self._control))
         model.start()
@@ -180,16 +183,19 @@ class PeerWorker(ABC):
 
     def _before_batch(self, samples: int) -> None:
         self._job.algorithm.probe(self.model.x, self.model.state)
-        self.model.upload()
         self._reducer.before_batch(samples)
 
     def _after_batch(self, samples: int) -> None:
-        self.model.download()
         self._job.algorithm.local(self.model.x, self.model.gradient, samples, self.model.state)
 
     def _finalize_update(self, result: ComputeResult) -> RoundStats:
         """Submit the update to the reducer; returns this worker's statistics."""
+        model = self.model
+        if self._is_on_device:  # the sums travel with whatever the reducer downloads
+            model.staging.start_download(model.host_sums, model.metric_sums)
         samples = result.samples if self._submit_update(result) else 0
+        if self._is_on_device:
+            model.staging.finish_downloads()
         if self._context.signals.caught:
             snapshot_reason = SIGNALLED
         else:
@@ -205,7 +211,7 @@ class PeerWorker(ABC):
             poisoned_sum=self._reducer.poisoned_sum,
             snapshot_reason=snapshot_reason,
             unread=result.unread,
-            sums=self.model.metric_sums.tolist(),
+            sums=model.host_sums.tolist(),
         )
 
     def _commit_round(self, stats: list[RoundStats], merged: Tensor | None) -> None:
@@ -252,7 +258,7 @@ class PeerWorker(ABC):
         # A barrier: rank 0 counts the round of a snapshot at once, so all workers must have completed it.
         await wait_for(self._workers, self._workers.all_gather(torch.zeros(1), torch.zeros(self._workers.size, 1)))
         if self._reporter:
-            self.model.gather_int_buffers()
+            self.model.fill_snapshot()
             await self._reporter.send_snapshot(progress, finished)
         received = await self._reporter.receive_decision(self._context.idle_wait) if self._reporter else None
         if received and received.has_control:

@@ -8,6 +8,7 @@ from typing import Any
 from nnlo.options import Options, option
 
 _TEAM_BACKENDS = ("mpi", "gloo", "nccl")
+_COLLECTIVE_BACKENDS = ("auto", "mpi", "torch")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,6 +36,14 @@ class RanksArguments(Options):
     team_backend: str = option(
         "mpi", help="library that sums the gradients of a worker's ranks", choices=lambda: _TEAM_BACKENDS
     )
+    collective_backend: str = option(
+        "auto",
+        help="library that combines the workers' updates in allreduce, local and --exchange collective: torch is "
+        "torch.distributed on the workers' devices (NCCL, XCCL; gloo on CPUs), and auto takes it for GPUs where it can",
+        choices=lambda: _COLLECTIVE_BACKENDS,
+        metavar="BACKEND",
+    )
 
     def recorded(self) -> dict[str, Any]:
-        return {name: value for name, value in super().recorded().items() if name != "n_servers" or value > 1}
+        omitted = {("n_servers", 1), ("collective_backend", "auto")}
+        return {name: value for name, value in super().recorded().items() if (name, value) not in omitted}

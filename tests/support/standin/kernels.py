@@ -1,5 +1,6 @@
 """Registers the stand-in with torch. Every kernel sees its arguments as host tensors of the same memory."""
 
+import os
 import weakref
 from contextlib import contextmanager, nullcontext
 from functools import cache, partial
@@ -14,6 +15,8 @@ from tests.support.standin.streams import COUNT
 
 NAME = "standin"
 DEVICE = f"{NAME}:0"
+#: Each process has a device of its own, unless they have the same value in this environment variable.
+SHARED = "STANDIN_UUID"
 aten = torch.ops.aten
 #: Kernels whose result the host needs, at least for its shape.
 _BLOCKING = {"_local_scalar_dense", "equal", "allclose", "nonzero", "masked_select", "bincount", "_unique2"}
@@ -193,6 +196,7 @@ def register():
         _is_in_bad_fork=lambda: False,
         device_count=lambda: 1,
         current_device=lambda: 0,
+        get_device_properties=lambda device=None: SimpleNamespace(uuid=os.environ.get(SHARED, os.getpid())),
         get_amp_supported_dtype=lambda: [torch.float16, torch.bfloat16],
         manual_seed=_GENERATOR.manual_seed,
         manual_seed_all=_GENERATOR.manual_seed,

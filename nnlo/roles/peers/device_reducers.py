@@ -1,0 +1,196 @@
+"""The reducers for updates on a device, where each value that the host reads makes it wait for all kernels.
+
+So the device itself finds out whether an update is finite, and leaves it out if not. The host learns of that together
+with the round's other downloads. An update also counts as not finite if its sum with as many like it would overflow;
+then nobody has to look at the result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from nnlo.algos import Update
+from nnlo.compress import Compressor
+from nnlo.roles.peers.buckets import Buckets
+from nnlo.roles.peers.device_link import DeviceLink, HostFlag
+from nnlo.roles.peers.reducers import AllGatherReducer, AllReduceMean, CompressedAllReduce
+from nnlo.tensors.flat import Layout
+from nnlo.tensors.ops import flag_finite, multiply_by_samples, samples_per_unit
+
+
+def _flag_summable(vector: Tensor, factor: float) -> Tensor:
+    """Whether `factor` times `vector` is finite, as `flag_finite` gives it."""
+    if not (vector.is_floating_point() and vector.numel()):
+        return flag_finite(vector)
+    return torch.stack(torch.aminmax(vector)).mul_(factor).isfinite().all()
+
+
+class BufferSum:
+    """The sum of all workers' float `buffers`, each times its samples, as a part of the exchange of updates."""
+
+    def __init__(self, link: DeviceLink, buffers: Tensor) -> None:
+        self._link = link
+        self.own = buffers
+        self.samples = 0
+        self.total = torch.empty_like(buffers)
+
+    def add(self, is_finite: Tensor | None) -> None:
+        """Take part with this worker's buffers if `is_finite`; None if it has no update."""
+        if not self.total.numel():
+            return
+        multiply_by_samples(self.total.copy_(self.own), 0 if is_finite is None else self.samples)
+        self._link.all_reduce(self.total if is_finite is None else self.total.masked_fill_(~is_finite, -0.0))
+
+
+class DeviceMean(AllReduceMean):
+    """The mean weighted by samples. As long as all parts of an update are finite, each is added to the sum."""
+
+    def __init__(self, link: DeviceLink, layout: Layout, buffers: BufferSum) -> None:
+        super().__init__(link.transport, layout)
+        self._link = link
+        self._buffer_sum = buffers
+        self._flags: list[Tensor] = []  # for each part, whether it and those before are finite
+
+    def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
+        self.add_part(multiply_by_samples(vector, samples), buffers)
+        return self._start_sums()
+
+    def submit_empty(self, vector: Tensor) -> None:
+        self._link.all_reduce(multiply_by_samples(vector, 0))
+        self._start_sums()
+
+    def add_part(self, weighted: Tensor, buffers: Tensor) -> None:
+        before = self._flags[-1] if self._flags else flag_finite(buffers)
+        self._flags.append(before & _flag_summable(weighted, self._transport.size))
+        self._link.all_reduce(weighted.masked_fill_(~self._flags[-1], -0.0))
+
+    def _start_sums(self) -> bool:
+        """Returns whether there is an update, and all of it is finite."""
+        flags = self._flags
+        self._flags = []
+        self._buffer_sum.add(flags[-1] if flags else None)
+        ends = [HostFlag(self._link.staging, flag) for flag in flags[:1] + flags[1:][-1:]]
+        self.started = self._link.start()
+        self.poisoned_sum = any(ends) and not all(ends)
+        return bool(ends) and all(ends)
+
+    def is_finite(self, merged: Tensor) -> bool:
+        return True
+
+
+class DeviceBuckets(Buckets[None]):
+    """Buckets that read nothing of the gradient; what `reduce` gets may not be finite."""
+
+    def __init__(self, module: nn.Module, *arguments: Any) -> None:
+        super().__init__(module, *arguments)
+        self._undefined: set[int] = set()
+        trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
+        self._hooks += [
+            parameter.register_hook(partial(self._note_undefined, index))  # type: ignore[no-untyped-call]
+            for index, parameter in enumerate(trained)
+        ]
+
+    def _note_undefined(self, index: int, gradient: Tensor | None) -> None:
+        if gradient is None:
+            self._undefined.add(index)
+
+    def _may_be_missing(self, index: int, parameter: Tensor) -> bool:
+        return index in self._undefined
+
+    def _is_finite(self, tensor: Tensor) -> bool:
+        return True
+
+
+class BucketedDeviceMean(DeviceMean):
+    """The same mean of `gradient`, whose parts of `nbytes` leave while the backward pass is still running."""
+
+    def __init__(
+        self, link: DeviceLink, layout: Layout, buffers: BufferSum, module: nn.Module, gradient: Tensor, nbytes: int
+    ) -> None:
+        super().__init__(link, layout, buffers)
+        add = partial(self.add_part, buffers=buffers.own)
+        self._buckets = DeviceBuckets(module, layout, gradient, buffers.own, add, lambda: None, nbytes)
+
+    def before_batch(self, samples: int) -> None:
+        self._buckets.begin(samples)
+
+    def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
+        self._buckets.finish()
+        return self._start_sums()
+
+    def submit_empty(self, vector: Tensor) -> None:
+        self._buckets.begin(0)
+        self._buckets.finish()
+        self._flags.clear()
+        self._start_sums()
+
+    def close(self) -> None:
+        self._buckets.close()
+
+
+class DeviceGather(AllGatherReducer):
+    """Every rank receives all updates. `is_mean`: whether `merge` is the mean, which need not be looked at."""
+
+    def __init__(
+        self,
+        link: DeviceLink,
+        layout: Layout,
+        buffers: BufferSum,
+        compressor: Compressor | None,
+        merge: Callable[[Sequence[Update]], Tensor],
+        is_mean: bool,
+    ) -> None:
+        self._link = link
+        self._buffer_sum = buffers
+        self._is_mean = is_mean
+        super().__init__(link.transport, layout, compressor, merge)
+
+    def _allocate(self, nbytes: int) -> Tensor:
+        return torch.zeros(nbytes, dtype=torch.uint8, device=self._link.staging.device)
+
+    def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
+        factor = samples / samples_per_unit(vector) * self._transport.size
+        flag = _flag_summable(vector, factor if self._is_mean else 1) & flag_finite(buffers)
+        if self._compressor:
+            flag = self._compressor.encode_if(flag, vector, self._encoded)
+        else:
+            self._encode(vector)
+        is_finite = HostFlag(self._link.staging, flag)
+        self._start_gather(flag)
+        return bool(is_finite)
+
+    def submit_empty(self, vector: Tensor) -> None:
+        self._start_gather(None)
+
+    def _start_gather(self, is_finite: Tensor | None) -> None:
+        self._link.all_gather(self._encoded, self._gathered)
+        self._buffer_sum.add(is_finite)
+        self.started = self._link.start()
+
+    def is_finite(self, merged: Tensor) -> bool:
+        return self._is_mean or super().is_finite(merged)
+
+
+class CompressedDeviceMean(CompressedAllReduce):
+    """The mean with a compressor whose output is summed in transit; through the host, each of its sums blocks."""
+
+    def __init__(self, link: DeviceLink, buffers: BufferSum, compressor: Compressor) -> None:
+        super().__init__(link.transport, compressor, link.sum)
+        self._link = link
+        self._buffer_sum = buffers
+
+    def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
+        flag = flag_finite(vector, buffers)
+        is_finite = HostFlag(self._link.staging, flag)
+        self._buffer_sum.add(flag)
+        self.started = self._link.start()
+        return bool(is_finite)
+
+    def submit_empty(self, vector: Tensor) -> None:
+        self._buffer_sum.add(None)
+        self.started = self._link.start()

@@ -1,0 +1,73 @@
+"""Chooses the way of the collectives among workers: by torch.distributed on their devices, or through MPI."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+
+from nnlo.algos import Pattern
+from nnlo.comm.agreement import all_gather_object, raise_on_all
+from nnlo.comm.base import Transport, World
+from nnlo.comm.torch_group import create_torch_group, default_backend, find_obstacle
+from nnlo.comm.virtual.world import VirtualWorld
+from nnlo.errors import OptionsError
+from nnlo.logs import LOG
+from nnlo.roles.context import RankContext
+from nnlo.topology import Role
+from nnlo.training.job import Job
+
+FLAG = "--collective-backend"
+
+
+async def choose_route(world: World, transport: Transport, job: Job, context: RankContext, wanted: str) -> RankContext:
+    """The context with the workers' group in torch.distributed, if they can have one, and with a plan that says so.
+
+    Every rank of the job calls this. All raise the same OptionsError if `wanted`, the option's value, cannot be had.
+    """
+    if context.plan.pattern is not Pattern.COLLECTIVE:
+        fault = f"{FLAG} {wanted} has no effect unless the workers exchange by collectives, as in allreduce: drop it"
+        if wanted != "auto":
+            await raise_on_all(transport, OptionsError(fault))
+        return context
+    is_worker = job.topology.nodes[transport.rank].role is Role.WORKER
+    kinds = set(await all_gather_object(transport, context.device.type if is_worker else None)) - {None}
+    if wanted != "torch" and (kinds == {"cpu"} or job.topology.workers == 1):
+        return context
+    routed = partial(_with_route, context)
+    if wanted == "mpi":
+        return routed("through the host and MPI")
+    kind = min(kinds)
+    backend = default_backend(kind)
+    obstacle = "their devices are of several types" if len(kinds) > 1 else _find_job_obstacle(world, transport, job)
+    if obstacle is None and backend is None:
+        obstacle = f"torch.distributed has no backend for {kind}"
+    obstacle = obstacle or await find_obstacle(transport, str(backend), context.device if is_worker else None)
+    if obstacle is None:
+        workers = await transport.split(0 if is_worker else None)
+        try:
+            group = await create_torch_group(transport, workers, str(backend), context.device)
+            return replace(routed(f"by {backend}"), torch_group=group)
+        except OptionsError as error:
+            obstacle = str(error)
+            if wanted == "auto" and transport.rank == 0:
+                LOG.warning("%s; the workers exchange through the host and MPI", obstacle)
+    if wanted == "torch":
+        await raise_on_all(transport, OptionsError(f"{FLAG} torch: {obstacle}: give mpi"))
+    return routed(f"through the host and MPI ({obstacle})")
+
+
+def _with_route(context: RankContext, route: str) -> RankContext:
+    return replace(context, plan=replace(context.plan, route=route))
+
+
+def _find_job_obstacle(world: World, transport: Transport, job: Job) -> str | None:
+    """What this job needs that torch.distributed cannot do; None if there is nothing."""
+    if isinstance(world, VirtualWorld):
+        return "all ranks are in one process"
+    if world.outlives_errors:
+        return "a search has to go on after a trial has failed"
+    if transport.is_fault_tolerant and job.fault_tolerance.on_worker_loss == "continue":
+        return "only MPI can continue without a lost worker"
+    if job.team_backend != "mpi":
+        return "the teams use torch.distributed"
+    return None

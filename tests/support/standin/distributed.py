@@ -1,0 +1,58 @@
+"""The stand-in's backend of torch.distributed: gloo on the device's memory, so nothing crosses to the host.
+
+As with NCCL, tensors of the host are refused, and a result may be used only after `wait`: until then it is NaN or 255.
+"""
+
+import torch
+import torch.distributed as dist
+
+from tests.support.standin.kernels import NAME, on_host
+
+BACKEND = "standin_ccl"
+
+
+class _Work(dist.Work):
+    def __init__(self, work, targets, results):
+        super().__init__()
+        self._work = work
+        self._pairs = list(zip(targets, results, strict=True))
+        for target in targets:
+            target.fill_(torch.nan if target.is_floating_point() else 255)
+
+    def is_completed(self):
+        return self._work.is_completed()
+
+    def wait(self, timeout=None):
+        self._work.wait()
+        for target, result in self._pairs:
+            target.copy_(result)
+        return True
+
+
+def _memory_of(tensors):
+    if any(tensor.is_cpu for tensor in tensors):
+        raise RuntimeError("No backend type associated with device type cpu")
+    return [on_host(tensor).data for tensor in tensors]
+
+
+class _Group(dist.ProcessGroup):
+    def __init__(self, store, rank, size, timeout):
+        super().__init__(rank, size)
+        self._gloo = dist.ProcessGroupGloo(store, rank, size, timeout)
+
+    def getBackendName(self):
+        return BACKEND
+
+    def allreduce(self, tensors, options):
+        targets = _memory_of(tensors)
+        sums = [target.clone() for target in targets]
+        return _Work(self._gloo.allreduce(sums, options), targets, sums)
+
+    def allgather(self, tables, tensors, options=None):
+        targets = _memory_of(tables[0])
+        rows = [torch.empty_like(target) for target in targets]
+        return _Work(self._gloo.allgather([rows], [own.clone() for own in _memory_of(tensors)]), targets, rows)
+
+
+def register_backend():
+    dist.Backend.register_backend(BACKEND, _Group, devices=[NAME])
