@@ -229,6 +229,9 @@ class ServerAlgorithm(Algorithm):
     workers_may_step = False
     #: Workers that step themselves call `meet` instead of `send`, `receive`, `merge` and `step`.
     meets = False
+    #: `merge` and `step` change nothing but through `state["optimizer"]`, and workers keep nothing of an update. A
+    #: device can then leave out one that is not finite, without telling the host first.
+    steps_by_optimizer = False
     #: The number of updates that a synchronous step does not wait for.
     backup_workers = 0
     #: The number of updates that `step` adds up before it changes the centre weights. Versions count each of them.

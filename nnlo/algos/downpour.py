@@ -188,6 +188,7 @@ class Downpour(MeanGradient, ServerAlgorithm):
         self.backup_workers = options.backup_workers
         self.aggregate = options.aggregate or 1
         self.keeps_x = not options.local_lr
+        self.steps_by_optimizer = self.aggregate == 1 and type(self) is Downpour
         self._max_staleness = 0 if options.backup_workers else options.max_staleness
         self.divisor = DIVISORS[options.staleness]
         self.workers_may_step = self.reply_is_weights and not (

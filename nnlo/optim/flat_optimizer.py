@@ -14,8 +14,9 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from itertools import groupby
 from typing import Any, TypeAlias
 
@@ -31,10 +32,11 @@ from nnlo.tensors.fused import run_fused
 from nnlo.tensors.missing import MissingFinder, MissingLog, is_missing, mark_missing
 
 #: `x` <- Opt(x, gradient), given torch's state of the parameter and torch's settings of its group.
-Kernel: TypeAlias = "Callable[[Tensor, Tensor, dict[str, Any], dict[str, Any]], None]"
+#: With the keyword `found_inf`, a float32 scalar on the device, it changes nothing if that is 1.
+Kernel: TypeAlias = "Callable[..., None]"
 
 
-def _sgd_kernel(x: Tensor, gradient: Tensor, state: dict[str, Any], group: dict[str, Any]) -> None:
+def _sgd_kernel(x: Tensor, gradient: Tensor, state: dict[str, Any], group: dict[str, Any], **skip: Any) -> None:
     torch._fused_sgd_(
         [x],
         [gradient],
@@ -46,11 +48,12 @@ def _sgd_kernel(x: Tensor, gradient: Tensor, state: dict[str, Any], group: dict[
         nesterov=group["nesterov"],
         maximize=False,
         is_first_step=False,
+        **skip,
     )
 
 
 def _adam_kernel(
-    x: Tensor, gradient: Tensor, state: dict[str, Any], group: dict[str, Any], decoupled: bool = False
+    x: Tensor, gradient: Tensor, state: dict[str, Any], group: dict[str, Any], decoupled: bool = False, **skip: Any
 ) -> None:
     state["step"] += 1
     # Before torch 2.7, only the class tells whether the weight decay is decoupled.
@@ -69,7 +72,10 @@ def _adam_kernel(
         weight_decay=group["weight_decay"],
         eps=group["eps"],
         maximize=False,
+        **skip,
     )
+    if skip:
+        state["step"] -= skip["found_inf"]
 
 
 KERNELS: Mapping[type[torch.optim.Optimizer], Kernel] = {
@@ -114,6 +120,7 @@ class FlatOptimizer:
 
     #: How often the loss was evaluated for the steps so far, if these take a closure.
     evaluations = 0
+    _condition: Tensor | None = None
 
     def __init__(
         self,
@@ -148,15 +155,50 @@ class FlatOptimizer:
         """`vector` <- Opt(vector, gradient), both of shape (n,); clipping overwrites `gradient`."""
         missing = self._finder(gradient, self.frozen)
         self._clip(gradient)
-        if missing or any(self._counts["skipped"].tolist()):
+        has_pieces = bool(missing) or any(self._counts["skipped"].tolist())
+        skip = {}
+        if self._condition is not None:
+            if self._has_state and not has_pieces and self._kernel_can_skip:
+                skip["found_inf"] = self._condition.logical_not().float()
+            elif not self._condition:
+                return
+        if has_pieces:
             self._step_pieces(vector, gradient, {slot.offset for slot in missing})
         elif self._kernel and self._has_state:
             groups = self.optimizer.param_groups
             state = self.optimizer.state
             for part in self._slices:
-                self._kernel(part.view(vector), part.view(gradient), state[part.parameter], groups[part.group])
+                self._kernel(part.view(vector), part.view(gradient), state[part.parameter], groups[part.group], **skip)
         else:
             self._torch_step(vector, gradient)
+
+    @contextmanager
+    def only_if(self, condition: Tensor) -> Iterator[None]:
+        """Within this, a step changes nothing unless `condition`, a bool on the device, is true.
+
+        A kernel leaves that to the device; any other step waits for the value.
+        """
+        self._condition = condition
+        try:
+            yield
+        finally:
+            self._condition = None
+
+    @cached_property
+    def _kernel_can_skip(self) -> bool:
+        """Whether there is a kernel, and this device's heeds `found_inf`."""
+        if self._kernel is None:
+            return False
+        parameter = self._slices[0].parameter
+        x = parameter.new_ones(1)
+        found_inf = parameter.new_ones((), dtype=torch.float32)
+        state = {name: x.clone() for name in ("momentum_buffer", "exp_avg", "exp_avg_sq", "max_exp_avg_sq")}
+        group = {**self.optimizer.param_groups[0], "lr": 1.0}
+        try:
+            self._kernel(x, x.clone(), {**state, "step": found_inf.clone()}, group, found_inf=found_inf)
+        except RuntimeError:
+            return False
+        return bool(x == 1)
 
     def descend(self, vector: Tensor, gradient: Tensor) -> bool:
         """The same step for a gradient of small integers, in one pass; False if that is not possible.

@@ -92,6 +92,9 @@ class ModuleOptimizer(FlatOptimizer):
         return _copy_sharing_memory(self._model.module, self._device)
 
     def step(self, vector: Tensor, gradient: Tensor) -> None:
+        if self._condition is not None and not self._condition:
+            self._finder.log.take()
+            return
         try:
             self._step_with(self.optimizer.step, vector, gradient)
         except Exception as error:
