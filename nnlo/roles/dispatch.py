@@ -19,6 +19,7 @@ from nnlo.roles.peers.worker import PeerWorker, run_peer
 from nnlo.roles.plan import Backend, ExchangePlan, Order, StepKind
 from nnlo.roles.server.aggregator import Aggregator
 from nnlo.roles.server.async_master import AsyncMaster
+from nnlo.roles.server.device_worker import DeviceStoreWorker
 from nnlo.roles.server.master import Master
 from nnlo.roles.server.pipelined_worker import PipelinedWorker
 from nnlo.roles.server.shm_master import SharedMemoryMaster
@@ -91,4 +92,6 @@ def _server_worker_class(context: RankContext) -> type[Worker]:
         return PipelinedShardedWorker if plan.order is Order.PIPELINED else ShardedWorker
     if plan.backend is Backend.MESSAGES:
         return PipelinedWorker if plan.order is Order.PIPELINED else Worker
+    if context.device.type != "cpu":
+        return DeviceStoreWorker
     return SyncSharedMemoryWorker if plan.is_synchronous else AsyncSharedMemoryWorker

@@ -214,7 +214,7 @@ class Arena:
     """The sections of one message, as views of its memory: `header`, `sums`, `counters`, `buffers` and `vector`.
 
     `payload` are the bytes of the vector, or the compressed data. `body` is all that follows the sums. If the storage
-    is on a device, the header and the sums are not part of it, but lie in the host's memory.
+    is on a device, the header and the sums are not part of it, but lie in `host_storage`, which otherwise is the same.
 
     Args:
         layout: the model's layout.
@@ -228,12 +228,12 @@ class Arena:
     def __init__(self, layout: Layout, sums: int, storage: Tensor, encoded: int | None = None) -> None:
         self.layout = layout
         self.storage = storage
-        self._host_storage = storage if storage.is_cpu else torch.zeros(self.sums_end(sums), dtype=torch.uint8)
-        self.header = self._host_storage[:HEADER_BYTES]
+        self.host_storage = storage if storage.is_cpu else torch.zeros(self.sums_end(sums), dtype=torch.uint8)
+        self.header = self.host_storage[:HEADER_BYTES]
         sections = list(_sections(layout, sums, encoded))
         views = [
             memory[start : start + count * dtype.itemsize].view(dtype)
-            for memory, (start, count, dtype) in zip((self._host_storage, *[storage] * 3), sections, strict=True)
+            for memory, (start, count, dtype) in zip((self.host_storage, *[storage] * 3), sections, strict=True)
         ]
         self.sums, self.counters, self.buffers, self.payload = views
         self._body_range = slice(sections[1][0], sections[-1][0] + self.payload.nbytes)
@@ -249,7 +249,7 @@ class Arena:
     @cached_property
     def memory(self) -> memoryview:
         """The message, as far as the host has it, as a memoryview for packing and unpacking headers."""
-        return self._host_storage.numpy().data
+        return self.host_storage.numpy().data
 
     @cached_property
     def totals(self) -> memoryview[float]:

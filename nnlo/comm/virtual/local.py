@@ -10,7 +10,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from nnlo.comm.background import BackgroundExecutor, ThreadTask
 from nnlo.comm.base import Main, Task, Transport, World
@@ -97,6 +97,16 @@ class LocalTransport(VirtualTransport):
 
     def offload(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
         return self.world.start(self.trace.wrap(work, name, samples), name, self.process)
+
+    async def share(self, value: T) -> T:
+        """The first rank's `value`, the very object. Every rank of the group calls this."""
+        turn = self.group.rounds
+        common: dict[int, Any] = self.group.common
+        if self.rank == 0:
+            common[turn] = value
+        await self.all_gather_bytes(b"")
+        shared: T = common[turn]
+        return shared
 
     def run_exclusive(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
         future: Future[T] = Future()

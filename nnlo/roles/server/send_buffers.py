@@ -44,7 +44,7 @@ class SendBuffer:
         if self.header is None or self.header != header:
             header.write(self.arena.memory)
             self.header = header
-        self.sends.append(channel.isend(self.arena.storage, header.nbytes))
+        self.sends.append(channel.isend(self.arena.host_storage, header.nbytes))
 
 
 class SendBufferPool:

@@ -33,7 +33,9 @@ class Snapshot:
 
     def update_average(self, weights: Tensor, decay: float) -> None:
         """Add the weights after a step to their exponential moving average, which starts with the first of them."""
-        self.average = weights.clone() if self.average is None else self.average.lerp_(weights, 1 - decay)
+        self.average = (
+            weights.clone() if self.average is None else self.average.to(weights.device).lerp_(weights, 1 - decay)
+        )
 
     def copy_from(self, arena: Arena) -> None:
         """Copy weights and buffers from an arena into the module."""
