@@ -13,6 +13,7 @@ from torch import nn
 from nnlo.algos import Pattern
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
+from nnlo.comm.virtual.local import LocalTransport
 from nnlo.data.loader import Batch
 from nnlo.data.plan import ProbeBatch
 from nnlo.errors import OptionsError
@@ -42,7 +43,7 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.plan import Backend, ExchangePlan
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.shards.partition import plan_slices, without_model
-from nnlo.roles.shared_store import SharedStoreMemory, StepBarrier
+from nnlo.roles.shared_store import DeviceStoreMemory, SharedStoreMemory, StepBarrier
 from nnlo.roles.team import form_exchange_group, form_team
 from nnlo.tensors.flat import Arena, Layout, align_up
 from nnlo.tensors.named import named_tensors, parameter_dtype
@@ -105,7 +106,7 @@ async def prepare_rank(transport: Transport, job: Job, device: str = CPU) -> tup
     if job.topology.servers > 1:
         context = replace(context, slices=await run_on_all(transport, partial(plan_slices, job, context)))
         return job, without_model(job, context) if node.role is Role.SERVER else context
-    return job, context if uses_devices else await _with_shared_store(context, job)
+    return job, await (_with_device_store if uses_devices else _with_shared_store)(context, job)
 
 
 def _plan_exchange(job: Job, uses_devices: bool) -> ExchangePlan:
@@ -132,8 +133,24 @@ def _can_use_shared_store(group: Transport, job: Job, plan: ExchangePlan) -> boo
         and group.has_shared_memory
         and job.topology.masters == 1
         and not is_ordered
-        and job.scheduler_interval == "epoch"  # else the master has to see every step anyway
     )
+
+
+async def _with_device_store(context: RankContext, job: Job) -> RankContext:
+    """The context with the centre weights on the device, if one process has that to itself; else as it is."""
+    group = context.exchange_group
+    plan = context.plan
+    if not isinstance(group, LocalTransport) or group.size > 2 or plan.is_synchronous:
+        return context
+    if not _can_use_shared_store(group, job, plan):
+        return context
+    sums = len(job.sum_names)
+    nbytes = Arena.nbytes(context.layout, sums) if group.rank == 0 else 0
+    weights = torch.zeros(nbytes, dtype=torch.uint8, device=context.device)
+    shared = await group.share(DeviceStoreMemory(weights, sums, group.peers[1]))
+    assert isinstance(context.groups, ModelGroups)
+    context.groups.missing = await group.share(context.groups.missing)
+    return replace(context, plan=replace(plan, backend=Backend.SHARED_MEMORY), shared=shared)
 
 
 async def _with_shared_store(context: RankContext, job: Job) -> RankContext:
@@ -141,7 +158,8 @@ async def _with_shared_store(context: RankContext, job: Job) -> RankContext:
     group = context.exchange_group
     plan = context.plan
     layout = context.layout
-    if group is None or not (plan.is_in_place or _can_use_shared_store(group, job, plan)):
+    gains = job.scheduler_interval == "epoch"  # else the master has to see every step anyway
+    if group is None or not (plan.is_in_place or (gains and _can_use_shared_store(group, job, plan))):
         return context
     optimizer_bytes = 0
     if not plan.is_in_place:

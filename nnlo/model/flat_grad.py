@@ -34,6 +34,9 @@ class FlatGradients:
     """Collects the gradients of `module` in `vector`, shape (layout.numel,); missing ones are marked.
 
     The mark is that of `nnlo.tensors.missing`. Call `begin`, `backward` and `end` for each batch.
+
+    Attributes:
+        missing: the offsets of the parameters that the last `end` has marked.
     """
 
     def __init__(self, module: nn.Module, layout: Layout, vector: Tensor) -> None:
@@ -43,6 +46,9 @@ class FlatGradients:
         self._versions: list[int] = []
         self._large_views: list[Tensor] = []
         self._written: set[int] = set()
+        self._small_offsets: list[int] = []
+        self._large_offsets: list[int] = []
+        self.missing: list[int] = []
         self._hooks: list[RemovableHandle] = []
         self._parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self._direct_candidates: dict[int, Tensor] = {}
@@ -53,6 +59,7 @@ class FlatGradients:
                 view = view.data  # with a version counter of its own, which tells whether torch has added to it
                 parameter.grad = view
                 self._small_views.append(view)
+                self._small_offsets.append(slot.offset)
                 self._small_parameters.append(parameter)
             else:
                 parameter.grad = None
@@ -61,6 +68,7 @@ class FlatGradients:
                 if slot.size >= HUGE and parameter.dim() == 2 and allows_direct and parameter.dtype == vector.dtype:
                     self._direct_candidates[len(self._large_views)] = parameter
                 self._large_views.append(view)
+                self._large_offsets.append(slot.offset)
 
     def begin(self) -> None:
         """Prepare for a backward pass."""
@@ -82,12 +90,15 @@ class FlatGradients:
 
     def end(self) -> None:
         """Finish a backward pass: mark the gradients of the parameters that got none."""
-        for view, version in zip(self._small_views, self._versions, strict=True):
+        self.missing = []
+        for view, version, offset in zip(self._small_views, self._versions, self._small_offsets, strict=True):
             if view._version == version:
                 mark_missing(view)
+                self.missing.append(offset)
         for index, view in enumerate(self._large_views):
             if index not in self._written:
                 mark_missing(view)
+                self.missing.append(self._large_offsets[index])
 
     def close(self) -> None:
         """Remove the hooks and give `parameter.grad` back to torch."""
@@ -135,14 +146,13 @@ class FlatGradients:
         gradient = parameter.grad
         view = self._large_views[index]
         parameter.grad = None
-        if index not in self._written and (gradient is None or gradient.is_sparse):
-            if gradient is None:
-                mark_missing(view)
-            else:
-                view.zero_()
-            self._written.add(index)
         if gradient is None:
+            if index not in self._written:
+                mark_missing(view)  # at once, since later hooks may send it on
             return
+        if index not in self._written and gradient.is_sparse:
+            view.zero_()
+            self._written.add(index)
         if index in self._written:
             view.add_(as_real(gradient))
         else:

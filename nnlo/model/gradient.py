@@ -56,6 +56,11 @@ class BatchGradient:
         self._gradients.end()
         return loss
 
+    @property
+    def missing(self) -> list[int]:
+        """The offsets of the parameters that the last call has left without a gradient."""
+        return self._gradients.missing
+
     def state_dict(self) -> dict[str, Any] | None:
         """The state of the loss scaling that float16 needs; None without it."""
         return self._step.state_dict() if isinstance(self._step, ScaledStep) else None

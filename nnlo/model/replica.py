@@ -92,8 +92,6 @@ def place_model(
                 trial(module, x, y, *place_objective(loss, metrics, device))
 
     try:
-        if set_device := getattr(torch.get_device_module(device), "set_device", None):
-            set_device(device)
         move_module(module, device)
         try:
             run_trial()

@@ -20,9 +20,10 @@ import struct
 import threading
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple
 
+import torch
 from torch import Tensor
 
 from nnlo.algos.base import State
@@ -249,6 +250,33 @@ class SharedStoreMemory:
         fields[MASTER_WAITING] = master_waiting
         memory_fence()  # a worker that finds the store open must see these three
         fields[VERSION_DUE], fields[SAMPLES_DUE], fields[BATCHES_DUE] = due
+
+
+class DeviceStoreMemory(SharedStoreMemory):
+    """The store of one process, with a single worker, whose `weights` are on a device. Both ranks have this object.
+
+    Attributes:
+        master_state: The master's state with its optimizer, which the worker uses as it is.
+    """
+
+    def __init__(self, weights: Tensor, sums: int, worker: int) -> None:
+        super().__init__(torch.zeros(self.header_bytes(sums), dtype=torch.uint8), sums, 0, nullcontext(), worker)
+        self.weights = weights
+        self.master_state: State = {}
+
+    def share_optimizer(self, state: State, accumulators: Iterable[str], copy_values: bool) -> None:
+        if copy_values:
+            self.master_state = state
+
+    def may_close_with(self, headers: Sequence[Header]) -> bool:
+        """Whether the store would be closed if these updates were applied and in the journal."""
+        fields = self._fields
+        return (
+            fields[VERSION] + len(headers) >= fields[VERSION_DUE]
+            or fields[SAMPLES] + sum(header.samples for header in headers) >= fields[SAMPLES_DUE]
+            or fields[BATCHES] + sum(header.count for header in headers) >= fields[BATCHES_DUE]
+            or not self.can_step(len(headers) + 1)
+        )
 
 
 def _entry_bytes(sums: int) -> int:

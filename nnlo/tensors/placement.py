@@ -1,4 +1,4 @@
-"""Puts modules and other objects on a device, and knows what a device has."""
+"""Puts modules and other objects on a device."""
 
 from __future__ import annotations
 
@@ -42,19 +42,6 @@ def read_on_host(tensor: Tensor) -> Tensor:
     """`host_values`, or else a copy, for which the host waits."""
     values = host_values(tensor)
     return tensor.cpu() if values is None else values
-
-
-def get_device_random_state(device: torch.device) -> Tensor | None:
-    """The state of the generator that dropout uses on a device; None on the CPU, or if the device does not tell."""
-    get_state = getattr(torch.get_device_module(device), "get_rng_state", None)
-    return get_state(device) if get_state else None
-
-
-def set_device_random_state(device: torch.device, state: Tensor | None) -> None:
-    """Restore that state, unless it is from another kind of device."""
-    current = get_device_random_state(device)
-    if state is not None and current is not None and state.shape == current.shape:
-        torch.get_device_module(device).set_rng_state(state, device)
 
 
 class _CopyingTo(TorchFunctionMode):

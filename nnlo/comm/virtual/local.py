@@ -10,7 +10,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from nnlo.comm.background import BackgroundExecutor, ThreadTask
 from nnlo.comm.base import Main, Task, Transport, World
@@ -101,7 +101,7 @@ class LocalTransport(VirtualTransport):
     async def share(self, value: T) -> T:
         """The first rank's `value`, the very object. Every rank of the group calls this."""
         turn = self.group.rounds
-        common: dict[int, Any] = self.group.common
+        common = self.group.common
         if self.rank == 0:
             common[turn] = value
         await self.all_gather_bytes(b"")

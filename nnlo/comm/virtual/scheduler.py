@@ -76,7 +76,7 @@ class VirtualGroup:
     contributions: dict[int, bytes] = field(default_factory=dict)
     rounds: int = 0
     busy: float = 0.0
-    common: dict[int, Tensor] = field(default_factory=dict)
+    common: dict[int, Any] = field(default_factory=dict)
     bells: dict[int, tuple[VirtualProcess, Doorbell]] = field(default_factory=dict)
 
 

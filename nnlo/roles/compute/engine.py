@@ -21,8 +21,10 @@ from nnlo.optim.groups import ModelGroups
 from nnlo.roles.compute.prefetch import Prefetcher
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
+from nnlo.runtime.accelerator import device_generator
 from nnlo.tensors.flat import Arena, FlatModel
-from nnlo.tensors.placement import HOST, get_device_random_state, set_device_random_state
+from nnlo.tensors.missing import MissingLog
+from nnlo.tensors.placement import HOST
 from nnlo.tensors.staging import StagedBatch, Staging
 from nnlo.training.job import Job
 from nnlo.training.seeds import get_random_state, set_random_state
@@ -70,6 +72,7 @@ class GradientEngine:
 
     Attributes:
         saved_buffers: The float buffers from before the last `compute`.
+        missing: On a device, notes the parameters without a gradient for this rank's optimizer.
     """
 
     def __init__(
@@ -96,6 +99,7 @@ class GradientEngine:
         self.flat = FlatModel(context.module, context.layout, x, arena.buffers, adopts=context.shared is not None)
         self._step = self._make_step(job, context)
         self.saved_buffers = arena.buffers.clone()
+        self.missing = context.groups.missing if isinstance(context.groups, ModelGroups) else MissingLog()
         self._local_state = context.local_state
         self._updates = 0
         self._loss: Tensor | float = 0.0  # that of the last batch, as it was differentiated
@@ -214,6 +218,8 @@ class GradientEngine:
         """Compute a gradient, with `sums` that are zero; returns its weight in means."""
         with self.flat.track_parameters():
             self._loss = self._step(x, y, sums, samples)
+        if self._staging and isinstance(self._step, BatchGradient):
+            self.missing.note(self._step.missing)
         if self._weight_index is None:
             return samples
         weight = None if sums.is_cpu else self._step.step.batch_weight
@@ -222,6 +228,7 @@ class GradientEngine:
         if not weight:  # a mean over nothing
             self._gradient.zero_()
             self._loss = 0.0
+            self.missing.void()
         return update_weight(samples, [weight], 0)
 
     def save_buffers(self) -> None:
@@ -235,7 +242,7 @@ class GradientEngine:
 
     async def state_dict(self) -> dict[str, Any]:
         """The state of the random generators, here and on a GPU, the loss scale of fp16, and unsent buffers."""
-        device_state = get_device_random_state(self._device)
+        device_state = generator.get_state() if (generator := device_generator(self._device)) else None
         state = {"random": get_random_state(), "step": self._step.state_dict(), "device": device_state}
         local = self._local_state.state_dict()
         return {**state, "local": local} if local else state
@@ -244,7 +251,9 @@ class GradientEngine:
         set_random_state(state["random"])
         self._step.load_state_dict(state["step"])
         self._local_state.load_state_dict(state.get("local", {}))
-        set_device_random_state(self._device, state.get("device"))
+        generator = device_generator(self._device)
+        if generator and state.get("device") is not None and state["device"].shape == generator.get_state().shape:
+            generator.set_state(state["device"])  # else it is from another kind of device
 
     async def close(self) -> None:
         """Called once there is nothing more to compute."""

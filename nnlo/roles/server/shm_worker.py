@@ -159,7 +159,7 @@ class AsyncSharedMemoryWorker(SharedMemoryWorker):
                 self._receive_weights(self._centre.vector)
                 header = self._finalize_update(header)
         info = UpdateInfo(self.transport.id, header.version, self._shared.version - header.version, header.samples)
-        sums = list(self._send_arena.totals)
+        sums = list(self._message.totals)
         applied = header.has_payload and self._store.is_fresh(info)
         restarts = not applied and restarts_after_rejection(plan, header)
         if applied:

@@ -24,6 +24,7 @@ from nnlo.roles.control import Control, ControlReceiver
 from nnlo.roles.plan import Order
 from nnlo.roles.server.wire import WireFormat
 from nnlo.tensors.flat import HEADER_BYTES, Arena, is_all_finite
+from nnlo.tensors.ops import flag_finite
 from nnlo.tensors.staging import Staging
 from nnlo.training.checkpoint.serialize import (
     algorithm_state_dict,
@@ -100,13 +101,16 @@ class Worker:
         self._init = job.init_context(node.worker, tree.workers, context.layout, context.groups)
         self._compressor = None
         if codec := wire.update_codec:
-            self._compressor = Compressor(codec, plan.error_feedback, self._init.stream, tells=plan.reports_decoded)
+            self._compressor = Compressor(
+                codec, plan.error_feedback, self._init.stream, plan.reports_decoded, context.device
+            )
         self._engine = engine_class(context)(transport, job, context, self.x, self._gradient, arena, self._sums)
         self._download = None
         if self._can_download_early(context):
             self._download = GradientDownload(
                 context.module, context.layout, self._update, self._message.vector, staging
             )
+        self._engine.missing.is_complete = context.team is None  # no other rank's gradients reach a worker's optimizer
         self._blobs = BlobChannel(transport, self._root) if context.checkpointing else None
         self._state = self._algorithm.init(self.x, self._update, self._init)
 
@@ -219,6 +223,7 @@ class Worker:
         if not (self._encode_finite(update) if arena is self._message else self._download_update(update)):
             self._algorithm.dropped(self.x, self._state)
             self._engine.restore_buffers()
+            self._engine.missing.take()
             return replace(header, flags=header.flags | Flag.NON_FINITE, nbytes=HEADER_BYTES)
         if self._compressor and self._plan.reports_decoded:
             self._algorithm.sent(self.x, self._compressor.sent, self._state)
@@ -232,20 +237,24 @@ class Worker:
 
     def _download_update(self, update: Tensor) -> bool:
         """The same on a device, from which the update, the sums and the answer come with one blocking call."""
-        arena = self._send_arena
-        message = self._message
-        is_finite = update.isfinite().all() & arena.buffers.isfinite().all()
-        if self._compressor and not (is_finite and self._encode_update(update)):
-            return False
-        if not self._compressor:
+        is_finite = flag_finite(update, self._send_arena.buffers)
+        if self._compressor:
+            is_finite = self._compressor.encode_if(is_finite, update, self._send_arena.payload)
+        else:
             self._encode_update(update)
         if self._download:
             self._download.start_rest()
-            body = [(message.counters, arena.counters), (message.buffers, arena.buffers)]
-        else:
-            body = [(message.body, arena.body)]
-        self._staging.download(*body, (message.sums, self._sums), (self._is_finite, is_finite))
+        sums = (self._message.sums, self._sums)
+        self._staging.download(*self._sections_to_download(), sums, (self._is_finite, is_finite))
         return bool(self._is_finite)
+
+    def _sections_to_download(self) -> list[tuple[Tensor, Tensor]]:
+        """The sections of the message that are not on their way yet, each with its mirror."""
+        arena = self._send_arena
+        message = self._message
+        if self._download:
+            return [(message.counters, arena.counters), (message.buffers, arena.buffers)]
+        return [(message.body, arena.body)]
 
     def _make_update(self) -> Tensor:
         return self._algorithm.send(self.x, self._state)
