@@ -55,7 +55,7 @@ class FlatGradients:
         allows_direct = vector.is_cpu and os.environ.get(DIRECT_LINEAR_GRAD) != "0"
         for parameter, slot in zip(self._parameters, layout.parameters, strict=True):
             view = slot.view(vector)
-            if slot.size < LARGE and parameter.dtype == vector.dtype:
+            if slot.size < LARGE and parameter.dtype == vector.dtype and parameter.is_contiguous():
                 view = view.data  # with a version counter of its own, which tells whether torch has added to it
                 parameter.grad = view
                 self._small_views.append(view)

@@ -247,6 +247,11 @@ class Arena:
         return self.storage[self._body_range]
 
     @cached_property
+    def batch_counts(self) -> Tensor:
+        """That mask of the layout, on the device of `counters`."""
+        return self.layout.batch_counts.to(self.counters.device)
+
+    @cached_property
     def memory(self) -> memoryview:
         """The message, as far as the host has it, as a memoryview for packing and unpacking headers."""
         return self.host_storage.numpy().data

@@ -330,7 +330,7 @@ def merge_buffers(arena: Arena, messages: Sequence[Sequence[ReceivedUpdate]], we
     if arena.counters.numel():
         counters = [message[0].arena.counters for message in messages]
         largest = reduce(torch.maximum, counters, arena.counters)
-        torch.where(arena.layout.batch_counts, largest, counters[0], out=arena.counters)
+        torch.where(arena.batch_counts, largest, counters[0], out=arena.counters)
 
 
 def _mean_buffers(messages: Sequence[Sequence[ReceivedUpdate]]) -> Tensor:
