@@ -224,8 +224,8 @@ def check_class_axis(subject: str, output: Tensor, target: Tensor, axis: int, is
     if output.dim() < 3 or 1 in (output.shape[1], output.shape[-1]):
         return
     if target.shape == output.shape:
-        own = target.double().sum(axis)
-        other = target.double().sum(-axis)
+        own = target.cpu().double().sum(axis)
+        other = target.cpu().double().sum(-axis)
         is_doubtful = _is_near(other, 1) and not (_is_near(own, 1) and (is_known or axis == -1))
         is_doubtful |= _is_near(other, 0, 1) and not _is_near(own, 0, 1)  # with rows of zeros for padding
     else:
@@ -243,7 +243,7 @@ def _is_near(sums: Tensor, *values: int) -> bool:
 
 def _is_distribution(target: Tensor) -> bool:
     """Whether labels (N, K, *) are soft: probabilities of K classes that add up to 1, but for rounding."""
-    sums = target.double().sum(1)
+    sums = target.cpu().double().sum(1)
     return bool((target >= 0).all()) and torch.allclose(sums, torch.ones_like(sums), atol=0.01)
 
 

@@ -13,8 +13,7 @@ from torch import Tensor
 
 _FURTHER_LOSS = "loss of output "
 _WEIGHT = "weight of "
-#: That of an update which is a mean over nothing.
-LEAST_WEIGHT = 1e-9
+_LEAST_WEIGHT = 1e-9
 
 
 def weighted_sum_names(metric_names: Sequence[str], outputs: int) -> tuple[str, ...]:
@@ -38,7 +37,7 @@ def update_weight(samples: int, sums: Sequence[float] | Tensor, index: int | Non
 
     An update with samples never has the weight 0, so that every mean of them is defined.
     """
-    return samples if index is None or not samples else max(float(sums[index]), LEAST_WEIGHT)
+    return samples if index is None or not samples else max(float(sums[index]), _LEAST_WEIGHT)
 
 
 def compute_means(names: Sequence[str], sums: Sequence[float], samples: float) -> dict[str, float]:

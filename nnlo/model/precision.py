@@ -14,6 +14,7 @@ from torch import Tensor
 from nnlo.errors import OptionsError
 from nnlo.model.step import GradientStep, eval_mode, training_mode
 from nnlo.registry import Registry
+from nnlo.tensors.ops import flag_finite
 
 AMP: Registry[torch.dtype] = Registry("mixed precision (--amp)")
 AMP.register("bf16", torch.bfloat16, aliases=("bfloat16",))
@@ -62,7 +63,7 @@ class ScaledStep:
 
     def _update_scale(self, loss: Tensor) -> bool:
         """Adjust the scale for the next attempt or batch; returns whether to use this gradient."""
-        if bool(torch.isfinite(self._gradient).all()):
+        if flag_finite(self._gradient):
             self.good += 1
             if self.good % GROWTH_INTERVAL == 0:
                 self.scale *= 2.0

@@ -19,7 +19,7 @@ from nnlo.model.metrics import Metric, batch_metrics
 from nnlo.model.scores.dataset_metrics import MetricAccumulators
 from nnlo.model.state import preserve_state
 from nnlo.model.weighted_loss import WeightedLoss
-from nnlo.tensors.placement import host_values, read_on_host, sum_dtype
+from nnlo.tensors.placement import HOST, host_values, read_on_host, sum_dtype
 from nnlo.tensors.structure import count_samples, map_tensors
 
 
@@ -137,13 +137,14 @@ class Evaluation:
         self._sums: Tensor | None = None
         self._total_weight = 0.0
         self._has_weight = False
+        self._device: torch.device | None = None
 
     def score(self, module: nn.Module, x: Any, y: Any, samples: int | None = None) -> BatchScore:
         """Run the module on a batch; the caller sets eval mode and turns gradients off."""
         loss = self._loss
         result = loss.step(module, x, y, validates=True)
         weight = _weight_of(result, x, y, samples)
-        device = next(module.parameters(), torch.empty(0)).device
+        device = self._device = self._device or next((parameter.device for parameter in module.parameters()), HOST)
         if device.type != "cpu":
             _check_labels_on_host(result, loss, self._metrics)
         if result.loss is None and isinstance(loss, WeightedLoss):

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import NnloError, OptionsError
+from nnlo.model.keras.backend import import_keras
 from nnlo.tensors.placement import move_module
 from tests.support.jobs import labelled
 
@@ -227,3 +228,20 @@ def test_labels_that_the_cpu_refuses_are_refused(loss: str, labels: Tensor, valu
 def test_a_loss_that_cannot_be_moved_is_refused(device: torch.device) -> None:
     with pytest.raises(OptionsError, match="--device cpu"):
         fit(plain(), device, loss=lambda output, labels: F.cross_entropy(output * WEIGHTS, labels))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_compiled", [False, True])
+def test_a_keras_model(is_compiled: bool, device: torch.device) -> None:
+    pytest.importorskip("keras")
+    keras = import_keras()
+    figures = []
+    for on in ("cpu", device):
+        keras.utils.set_random_seed(0)
+        layers = keras.layers
+        hidden = layers.Dense(7, kernel_regularizer="l2", kernel_constraint=keras.constraints.MaxNorm(0.5))
+        model = keras.Sequential([keras.Input((8,)), hidden, layers.BatchNormalization(), layers.Dense(4, "softmax")])
+        if is_compiled:
+            model.compile(keras.optimizers.SGD(0.1, momentum=0.5), "sparse_categorical_crossentropy")
+        figures.append(fit(model, on, **{"optimizer": None} if is_compiled else {}))
+    assert figures[1] == pytest.approx(figures[0], rel=1e-4)

@@ -242,6 +242,13 @@ def test_a_gradient_that_comes_in_several_steps_arrives_whole(
     assert_same_result(*(train_on(on, VirtualWorld(2), {}, make) for on in (device, "cpu")))
 
 
+def test_a_batch_without_labels_that_count_sends_zeros(device: torch.device) -> None:
+    data = batches(4)
+    data.batches[2][1][:] = -100
+    algo = {"loss": nn.CrossEntropyLoss()}
+    assert_same_result(*(train_on(on, VirtualWorld(2), algo, wide, data=data) for on in (device, "cpu")))
+
+
 def test_vectors_of_several_pieces_arrive_whole(device: torch.device, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(staging, "PIECE_BYTES", 64)
     copies = staging.Staging(device)

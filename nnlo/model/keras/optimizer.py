@@ -37,7 +37,8 @@ class KerasOptimizer(torch.optim.Optimizer):
         rate = config["learning_rate"]
         parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
         super().__init__(parameters, {"lr": rate} if isinstance(rate, float) else {})
-        with self._keras.device("cpu"):
+        self._device = str(parameters[0].device)
+        with self._keras.device(self._device):
             self._optimizer = type(template).from_config(config)
             self._variables = [self._keras.Variable(parameter.detach()) for parameter in parameters]
             self._optimizer.build(self._variables)
@@ -51,7 +52,7 @@ class KerasOptimizer(torch.optim.Optimizer):
         for variable, parameter in zip(self._variables, group["params"], strict=True):
             variable._value = parameter
         pairs = [(variable._value.grad, variable) for variable in self._variables if variable._value.grad is not None]
-        with torch.no_grad(), self._keras.device("cpu"):
+        with torch.no_grad(), self._keras.device(self._device):
             if "lr" in group:
                 self._optimizer.learning_rate = group["lr"]
             if pairs:

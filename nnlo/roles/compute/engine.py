@@ -74,6 +74,7 @@ class GradientEngine:
     Attributes:
         saved_buffers: The float buffers from before the last `compute`.
         missing: On a device, notes the parameters without a gradient for this rank's optimizer.
+        before_discard: Called before the gradient of a batch without weight is overwritten with zeros.
     """
 
     def __init__(
@@ -101,6 +102,7 @@ class GradientEngine:
         self._step = self._make_step(job, context)
         self.saved_buffers = arena.buffers.clone()
         self.missing = context.groups.missing if isinstance(context.groups, ModelGroups) else MissingLog()
+        self.before_discard: Callable[[], None] = lambda: None
         self._local_state = context.local_state
         self._updates = 0
         self._loss: Tensor | float = 0.0  # that of the last batch, as it was differentiated
@@ -229,6 +231,7 @@ class GradientEngine:
         if weight is None:
             weight = float(sums[self._weight_index])
         if not weight:  # a mean over nothing
+            self.before_discard()
             self._gradient.zero_()
             self._loss = 0.0
             self.missing.void()
@@ -242,6 +245,7 @@ class GradientEngine:
     def restore_buffers(self) -> None:
         """Return to the float buffers from before the last `compute`, whose update is dropped."""
         self.flat.buffers.copy_(self.saved_buffers)
+        self.missing.void()
 
     async def state_dict(self) -> dict[str, Any]:
         """The state of the random generators, here and on a GPU, the loss scale of fp16, and unsent buffers."""

@@ -35,6 +35,7 @@ class GradientDownload:
         self._members: list[set[int]] = []
         self._missing: list[set[int]] = []
         self._started: set[int] = set()
+        self._undefined: set[int] = set()
         self._is_watching = True
         self._accumulates_twice = False
         self._version = 0
@@ -46,6 +47,7 @@ class GradientDownload:
                 self._members.append(set())
             self._parts[-1] = slice(self._parts[-1].start, slot.offset + slot.size)
             self._members[-1].add(index)
+            self._hooks.append(parameter.register_hook(partial(self._note_undefined, index)))  # type: ignore[no-untyped-call]
             hook = partial(self._on_gradient, len(self._parts) - 1, index)
             self._hooks.append(parameter.register_post_accumulate_grad_hook(hook))  # type: ignore[no-untyped-call]
 
@@ -54,10 +56,13 @@ class GradientDownload:
         self._missing = [set(members) for members in self._members]
         self._started.clear()
 
-    def end(self, is_final: bool) -> None:
-        """Note that the backward pass is over, and whether the gradient is still what that has left."""
-        if not is_final:
-            self._started.clear()
+    def cancel(self) -> None:
+        """Wait for the parts that have started, so that the gradient may change; they will be copied again."""
+        self._staging.finish_downloads()
+        self._started.clear()
+
+    def end(self) -> None:
+        """Note that the backward pass is over."""
         self._is_watching = False
         self._version = self._gradient._version
 
@@ -74,7 +79,13 @@ class GradientDownload:
         for hook in self._hooks:
             hook.remove()
 
+    def _note_undefined(self, index: int, gradient: Tensor | None) -> None:
+        if gradient is None:  # as a user's own autograd function may return
+            self._undefined.add(index)
+
     def _on_gradient(self, number: int, index: int, parameter: Tensor) -> None:
+        if index in self._undefined:
+            return  # it may be marked as missing once the pass is over, so its part has to wait
         missing = self._missing[number]
         self._accumulates_twice |= index not in missing
         missing.discard(index)

@@ -15,7 +15,6 @@ from nnlo.compress import Compressor
 from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import PeerLost, ProtocolError
 from nnlo.logs import LOG
-from nnlo.model.metric_sums import LEAST_WEIGHT
 from nnlo.roles.blob_channel import BlobChannel
 from nnlo.roles.compute.gradient_download import GradientDownload
 from nnlo.roles.compute.team_engine import engine_class
@@ -110,6 +109,7 @@ class Worker:
             self._download = GradientDownload(
                 context.module, context.layout, self._update, self._message.vector, staging
             )
+            self._engine.before_discard = self._download.cancel
         self._engine.missing.is_complete = context.team is None  # no other rank's gradients reach a worker's optimizer
         self._blobs = BlobChannel(transport, self._root) if context.checkpointing else None
         self._state = self._algorithm.init(self.x, self._update, self._init)
@@ -211,7 +211,7 @@ class Worker:
 
     def _after_batch(self, samples: int) -> None:
         if self._download:
-            self._download.end(is_final=samples > LEAST_WEIGHT)
+            self._download.end()
         self._algorithm.local(self.x, self._gradient, samples, self._state)
 
     def _finalize_update(self, header: Header) -> Header:
@@ -223,7 +223,6 @@ class Worker:
         if not (self._encode_finite(update) if arena is self._message else self._download_update(update)):
             self._algorithm.dropped(self.x, self._state)
             self._engine.restore_buffers()
-            self._engine.missing.take()
             return replace(header, flags=header.flags | Flag.NON_FINITE, nbytes=HEADER_BYTES)
         if self._compressor and self._plan.reports_decoded:
             self._algorithm.sent(self.x, self._compressor.sent, self._state)
