@@ -6,6 +6,9 @@ All train the same networks (`workloads.py`) with the same optimizer and one thr
 while one computes, all processes of the others are stopped (`turns.py`). The others have their data in memory; nnlo
 reads HDF5 files during training, and measures the loss and accuracy of every batch. The limit for asynchronous modes is
 two independent loops, that for the others two loops that meet after every step.
+
+With `--device cuda`, each process has a GPU, of which there must be two, and DDP uses NCCL. A batch counts once its GPU
+has finished it. Turns are long, since a GPU goes on with its queue while its process is stopped.
 """
 
 from __future__ import annotations
@@ -20,10 +23,15 @@ from pathlib import Path
 from turns import SPEED, Command, Speeds, compared, long_turns, short_turns
 from workloads import ENDLESS, WORKLOADS, Workload
 
+from nnlo.comm.torch_group import default_backend
+from nnlo.runtime.accelerator import accelerator_type, count_devices
+
 SCRIPTS = Path(__file__).parent / "contenders"
 LIMIT, MEETING, DDP = "two loops", "two loops that meet", "DDP, gloo, 2 processes"
 BASES = (LIMIT, MEETING, DDP)
 FIT = "fit on a TensorDataset, allreduce"
+RPC = "RPC parameter server, 2 workers"
+CPU_ONLY = (RPC, FIT)
 SGD = "--optimizer sgd --lr 0.01"
 
 #: The script in `contenders` with its flags, and the number of processes that count samples.
@@ -33,7 +41,7 @@ PEERS = {
     "one loop": ("loops.py", 1),
     "one loop, 2 threads": ("loops.py --threads 2", 1),
     DDP: ("ddp.py", 2),
-    "RPC parameter server, 2 workers": ("rpc.py", 3),
+    RPC: ("rpc.py", 3),
 }
 #: The flags of `TrainingDriver`, and the number of workers. A workload with another optimizer replaces SGD by that.
 MODES = {
@@ -54,17 +62,25 @@ MODES = {
 }
 
 
-def commands(workload: Workload, listed: Path, wanted: Sequence[str]) -> dict[str, Command]:
+def commands(workload: Workload, listed: Path, wanted: Sequence[str], device: str = "cpu") -> dict[str, Command]:
     """The commands of the contenders in `wanted`, or of all, and of those that they are compared with."""
     found: dict[str, Command] = {}
     for name, (line, processes) in PEERS.items():
         script, *flags = line.split()
+        flags += ["--device", device] * (name not in CPU_ONLY)
         found[name] = [sys.executable, str(SCRIPTS / script), workload.model, str(listed), *flags], processes
     for name, (line, workers) in MODES.items():
-        found[name] = training(workload, listed, line, workers), 1 + workers
+        found[name] = training(workload, listed, f"{line} --device {device}", workers), 1 + workers
     fitting = [sys.executable, str(SCRIPTS / "fitting.py"), workload.model, str(listed)]
     found[FIT] = ["mpirun", "-np", "3", *fitting], 3
-    return {name: run for name, run in found.items() if not wanted or name in (*wanted, *BASES)}
+    left_out = () if device == "cpu" else CPU_ONLY + tuple(name for name in MODES if "--hogwild" in name)
+    names = [name for name in found if name not in left_out and (not wanted or name in (*wanted, *BASES))]
+    return {name_on(device, name): found[name] for name in names}
+
+
+def name_on(device: str, name: str) -> str:
+    """The name of a contender, with the backend that DDP has for this type of device."""
+    return name.replace("gloo", str(default_backend(device)))
 
 
 def training(workload: Workload, listed: Path, flags: str, workers: int, checkout: Path | None = None) -> Sequence[str]:
@@ -76,10 +92,10 @@ def training(workload: Workload, listed: Path, flags: str, workers: int, checkou
     return [*command, "--train-data", str(listed), "--epochs", str(ENDLESS), *workload.flags, *flags.split()]
 
 
-def table(speeds: Speeds) -> str:
-    lines = [f"| | samples/s | {' | '.join(f'of {base}' for base in BASES)} |", "| --- " * (2 + len(BASES)) + "|"]
+def table(speeds: Speeds, bases: Sequence[str] = BASES) -> str:
+    lines = [f"| | samples/s | {' | '.join(f'of {base}' for base in bases)} |", "| --- " * (2 + len(bases)) + "|"]
     for name, figures in speeds.items():
-        cells = [f"{value:.3f} ±{error:.3f}" for value, error in map(figures.get, BASES)]
+        cells = [f"{value:.3f} ±{error:.3f}" for value, error in map(figures.get, bases)]
         lines.append(f"| {name} | {figures[SPEED][0]:,.0f} | {' | '.join(cells)} |")
     return "\n".join(lines)
 
@@ -93,15 +109,20 @@ def main() -> None:
     parser.add_argument(
         "--only", nargs="+", default=[], choices=[*PEERS, *MODES, FIT], help="beside what is compared with"
     )
+    parser.add_argument("--device", default="cpu", help="a type of device, such as cuda")
     parser.add_argument("--out", type=Path, help="folder for throughput.json")
     arguments = parser.parse_args()
-    everything, kind = {}, long_turns if arguments.long_turns else short_turns
+    device = arguments.device
+    if device != "cpu" and (accelerator_type() != device or count_devices() < 2 or not default_backend(device)):
+        parser.error(f"--device {device}: DDP needs two such devices, and a backend of torch.distributed for them")
+    bases = [name_on(device, name) for name in BASES]
+    everything, kind = {}, long_turns if arguments.long_turns or device != "cpu" else short_turns
     with tempfile.TemporaryDirectory() as folder:
         for name in arguments.workloads:
             listed = WORKLOADS[name].write(Path(folder))
-            wanted = commands(WORKLOADS[name], listed, arguments.only)
-            everything[name] = compared(wanted, BASES, arguments.rounds, arguments.seconds, kind)
-            print(f"\n{name}\n\n{table(everything[name])}\n", flush=True)
+            wanted = commands(WORKLOADS[name], listed, arguments.only, device)
+            everything[name] = compared(wanted, bases, arguments.rounds, arguments.seconds, kind)
+            print(f"\n{name}\n\n{table(everything[name], bases)}\n", flush=True)
             if arguments.out is not None:
                 (arguments.out / "throughput.json").write_text(json.dumps(everything, indent=1))
 

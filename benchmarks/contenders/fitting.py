@@ -32,6 +32,7 @@ def main() -> None:
         batch=workload.batch,
         epochs=ENDLESS,
         mode="allreduce",
+        device="cpu",
         verbose=False,
     )
 

@@ -15,9 +15,12 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import torch
+from counting import make_counter
 from torch import nn
 from turns import Counter
 from workloads import WORKLOADS, Workload, in_memory
+
+from nnlo.runtime.accelerator import count_devices, use_device
 
 
 class Meeting:
@@ -30,6 +33,15 @@ class Meeting:
         if self._end is not None:
             self._end.send(b"x")
             self._end.recv(1)
+
+
+def take_device(kind: str, place: int) -> torch.device:
+    """The device of process number `place`, which becomes its current one."""
+    if kind == "cpu":
+        return torch.device(kind)
+    device = torch.device(kind, place % count_devices())
+    use_device(device)
+    return device
 
 
 def shuffled(samples: int, batch: int) -> Iterator[torch.Tensor]:
@@ -46,11 +58,15 @@ def train(
     counter: Counter,
     meet: Meeting | None = None,
 ) -> None:
-    """Train without end."""
+    """Train without end, on the model's device; each batch is copied there."""
+    device = next(model.parameters()).device
     optimizer = workload.build_optimizer(model.parameters())
     for rows in shuffled(len(x), workload.batch):
         optimizer.zero_grad()
-        nn.functional.cross_entropy(model(x[rows]), y[rows]).backward()
+        features, labels = x[rows], y[rows]
+        if device.type != "cpu":
+            features, labels = (part.pin_memory().to(device, non_blocking=True) for part in (features, labels))
+        nn.functional.cross_entropy(model(features), labels).backward()
         optimizer.step()
         counter.add(len(rows))
         if meet:
@@ -64,6 +80,7 @@ def main() -> None:
     parser.add_argument("--count", type=int, default=1, choices=(1, 2))
     parser.add_argument("--threads", type=int, default=1, help="of each loop")
     parser.add_argument("--barrier", action="store_true", help="meet after every step")
+    parser.add_argument("--device", default="cpu", help="a type of device")
     parser.add_argument("folder", type=Path, help="of the counters")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
@@ -74,7 +91,9 @@ def main() -> None:
     mine = slice(place, None, arguments.count)
     workload = WORKLOADS[arguments.workload]
     meet = Meeting(ends[place]) if arguments.barrier else None
-    train(workload, workload.build(), x[mine].contiguous(), y[mine].contiguous(), Counter(arguments.folder), meet)
+    model = workload.build().to(take_device(arguments.device, place))
+    counter = make_counter(arguments.folder, arguments.device)
+    train(workload, model, x[mine].contiguous(), y[mine].contiguous(), counter, meet)
 
 
 if __name__ == "__main__":

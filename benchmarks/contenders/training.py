@@ -10,7 +10,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from turns import Counter
+from counting import make_counter
 
 from nnlo.cli.resolve import build_manager, command
 from nnlo.comm import world_comm
@@ -21,8 +21,8 @@ from nnlo.comm.trace import Trace
 class Counting(Trace):
     """Counts the samples that this rank has computed; the master may learn of them a tenth of a second later."""
 
-    def __init__(self, folder: Path) -> None:
-        self.counter = Counter(folder)
+    def __init__(self, folder: Path, device: str = "cpu") -> None:
+        self.counter = make_counter(folder, device)
 
     def add(self, name: str, began: float, *values: int) -> None:
         if name == "compute":
@@ -32,7 +32,7 @@ class Counting(Trace):
 def main() -> None:
     *flags, folder = sys.argv[1:]
     line = command()
-    Transport.trace = Counting(Path(folder))
+    Transport.trace = Counting(Path(folder), flags[flags.index("--device") + 1] if "--device" in flags else "cpu")
     build_manager(line, line.parse(flags), world_comm(), output=None).train()
 
 
