@@ -58,6 +58,7 @@ nav:
       - Callbacks: howto/callbacks.md
       - Write an algorithm: howto/algorithm.md
       - Run on a cluster: howto/cluster.md
+      - Train on GPUs: howto/gpus.md
       - Checkpoints and restarts: howto/checkpoints.md
       - The virtual clock: howto/virtual-clock.md
       - Reproducible runs: howto/reproducibility.md
