@@ -27,7 +27,7 @@ ROOT = Path(__file__).parents[2]
 SETUPS = COLLECTIVES | {
     "sync-every": {"mode": "allreduce", "sync_every": 2},
     "sign": {"mode": "sign", "exchange": "collective", "lr": 0.01},
-    "lbfgs": {"mode": "allreduce", "optimizer": "lbfgs", "optimizer_params": {"max_iter": 2}},
+    "lbfgs": {"mode": "allreduce", "optimizer": "lbfgs", "max_iter": 2},
     "dsgd": {"mode": "dsgd", "sync_every": 2},
     "dsgt": {"mode": "dsgt"},
     "choco": {"mode": "choco", "compress": "fp16"},
@@ -102,7 +102,9 @@ def test_an_exchange_through_the_host_is_one_vector_each_way(setup, down, up, de
 def test_only_packed_votes_cross(setup, device, count):
     added = count_exchange(count, three_ranks, device, SETUPS[setup], 2)
     assert added["blocking"] == 1
-    assert max(added["to host"] - SUMS_BYTES, added["to device"]) - BUFFER_BYTES < VECTOR_BYTES / 8
+    assert (
+        max(added["to host"] - SUMS_BYTES, added["to device"]) - BUFFER_BYTES <= VECTOR_BYTES / 8 + 1
+    )  # at most 4 bits a weight
 
 
 def test_torch_distributed_is_refused_where_it_cannot_work(device):

@@ -85,7 +85,7 @@ def main(device):
     comm = MPI.COMM_WORLD
     cases = [(algo, None) for algo in COLLECTIVES.values()]
     cases += [(COLLECTIVES[name], 20) for name in ("allreduce", "buckets")]
-    cases += [({"mode": "allreduce", "optimizer": "lbfgs", "optimizer_params": {"max_iter": 2}}, None)]
+    cases += [({"mode": "allreduce", "optimizer": "lbfgs", "max_iter": 2}, None)]
     for algo, bad_row in cases:
         there = run(comm, device, algo, bad_row=bad_row, collective_backend="torch")
         here = run(comm, "cpu", algo, bad_row=bad_row)
