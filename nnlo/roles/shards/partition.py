@@ -17,6 +17,7 @@ from nnlo.optim.module_optimizer import ModuleOptimizer
 from nnlo.roles.context import RankContext
 from nnlo.roles.server.wire import WireFormat
 from nnlo.tensors.flat import Layout
+from nnlo.tensors.placement import HOST
 from nnlo.tensors.slices import LayoutSlice, split_layout
 from nnlo.training.job import Job
 
@@ -54,6 +55,8 @@ def _needs_shapes(job: Job) -> bool:
 def _find_conflict(job: Job, context: RankContext) -> str | None:
     """What the model, the codecs or the optimizer need that slices cannot give, and the fix."""
     layout = context.layout
+    if job.devices.master_gpu and context.device != HOST:
+        return "servers step their slices on CPUs: drop --master-gpu, or give one server"
     if layout.mutations:
         return (
             f"the model's forward() changes parameter '{layout.mutations[0].name}', which servers would lose: drop it"
@@ -63,7 +66,8 @@ def _find_conflict(job: Job, context: RankContext) -> str | None:
         return "the updates of this --compress cannot be cut into slices: choose another codec, or one server"
     reply_codec = job.server.reply_wire(layout)
     if reply_codec is not None and reply_codec.scope is Scope.VECTOR and context.plan.is_synchronous:
-        return "with --synchronous, this --compress-down needs all weights at once: choose fp16, bf16, sign or bins"
+        fix = "choose fp16, bf16, sign or bins" + (", or --scale off" if job.scale else "")
+        return f"in synchronous steps, this --compress-down needs all weights at once: {fix}"
     if job.optimizer is not None and _needs_shapes(job):
         optimizer = job.optimizer.build(torch.empty(0), context.groups)
         if not (isinstance(optimizer, ModuleOptimizer) and optimizer.has_known_state):
