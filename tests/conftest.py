@@ -27,6 +27,7 @@ settings.load_profile("patient")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--device", help="the accelerator that trainings use: standin, or a real one such as cuda")
+    parser.addoption("--first-rows", action="store_true", help="of the conformance table, only each mode's first row")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -40,15 +41,24 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects by marks
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Leaves to `make test-slow` what only varies a case of the quick tier."""
+    if config.getoption("--first-rows"):
+        first = {}
+        rows = [_params(item).get("row") if "conformance" in item.path.parts else None for item in items]
+        pairs = zip(items, rows, strict=True)
+        items[:] = [item for item, row in pairs if row is None or first.setdefault(row.mode, row) is row]
     seen = set()
     for item in items:
-        params = item.callspec.params if hasattr(item, "callspec") else {}
+        params = _params(item)
         folder = item.path.relative_to(Path(__file__).parent).parts[0]
         if folder == "mpi":
             is_quick = item.get_closest_marker("quick") or ("body" in params and params["np"] == 2)
             is_quick = is_quick and params.get("mpi", "mpich") == "mpich"
+        elif folder in ("conformance", "integration") and config.getoption("--device"):
+            is_quick = params.get("workers") == 2 or params.get("way") == "one process"
+            if "row" in params and params["row"].options.get("hogwild"):
+                item.add_marker(pytest.mark.skip(reason="--hogwild is refused on a device"))
         elif folder in ("conformance", "integration"):  # a test's first case; in the table, each mode's first
             case = (item.path, item.originalname, params["row"].mode if folder == "conformance" and params else None)
             is_quick = case not in seen
@@ -57,6 +67,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             continue
         if not is_quick:
             item.add_marker(pytest.mark.slow)
+
+
+def _params(item: pytest.Item) -> dict[str, Any]:
+    return item.callspec.params if hasattr(item, "callspec") else {}
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadScopeScheduling | None:

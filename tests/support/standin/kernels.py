@@ -22,6 +22,8 @@ aten = torch.ops.aten
 _BLOCKING = {"_local_scalar_dense", "equal", "allclose", "nonzero", "masked_select", "bincount", "_unique2"}
 #: Kernels that torch would otherwise send to code for other devices.
 _OVERRIDDEN = ("convolution", "convolution_backward", "native_batch_norm", "native_layer_norm", "native_group_norm")
+#: Losses that it would otherwise compute into a scalar, with a warning that this is resized.
+_LOSSES = ("mse_loss", "smooth_l1_loss")
 #: Functions that torch composes of other kernels than for a CPU; they run as there, with their backward passes.
 _COMPOSITE = ("lstm.input", "lstm.data", "gru.input", "gru.data", "scaled_dot_product_attention", "dropout")
 _CPU_KEYS = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
@@ -209,7 +211,7 @@ def register():
     _LIBRARIES.extend((every, own))  # what they register ends with them
     every.fallback(_kernel, "PrivateUse1")
     every.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")
-    for name in _OVERRIDDEN:
+    for name in _OVERRIDDEN + _LOSSES:
         own.impl(name, partial(_kernel, getattr(aten, name).default), "PrivateUse1")
     for name in _COMPOSITE:
         packet, _, overload = name.partition(".")
