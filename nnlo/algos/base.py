@@ -325,6 +325,8 @@ class CollectiveAlgorithm(Algorithm):
     #: the backward pass. Workers that share memory do so only if the user `asks_for_buckets`.
     bucket_bytes = 0
     asks_for_buckets = False
+    #: `merge` draws random numbers that all workers must share; CPUs draw others than accelerators.
+    draws_in_merge = False
 
     def begin(self, epoch: int, state: State) -> None:
         """Called before each round with its epoch, which counts from 0 and is the same on all workers."""

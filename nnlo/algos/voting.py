@@ -78,6 +78,7 @@ class Voting(MeanGradient, ServerAlgorithm, CollectiveAlgorithm):
         self.levels = LevelSettings(most=most, zeros=zero == "zero")
         self.zero = zero
         self.count = count
+        self.draws_in_merge = zero == "random"
         self.workers_may_step = zero != "random" and not count  # coins and counts depend on all steps before
 
     def wire(self, layout: Layout) -> PackedLevels:

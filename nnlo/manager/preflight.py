@@ -64,6 +64,8 @@ async def prepare_rank(transport: Transport, job: Job, device: str = CPU) -> tup
     devices = await all_gather_object(transport, device)
     uses_devices = any(devices[node.rank] != CPU for node in job.topology.nodes if node.worker)
     plan = await run_on_all(transport, partial(_plan_exchange, job, uses_devices))
+    if uses_devices and any(devices[node.rank] == CPU for node in job.topology.nodes if node.worker):
+        await run_on_all(transport, partial(_check_mixed_devices, job))
     if torch.accelerator.is_available():  # the checks run on the host, wherever the user has put things
         loss, metrics = place_objective(job.loss, job.metrics, HOST)
         job = replace(job, loss=loss, metrics=metrics)
@@ -115,6 +117,11 @@ def _plan_exchange(job: Job, uses_devices: bool) -> ExchangePlan:
     if plan.is_in_place and uses_devices:
         raise OptionsError("--hogwild computes with weights in the host's memory: give --device cpu, or drop --hogwild")
     return plan
+
+
+def _check_mixed_devices(job: Job) -> None:
+    if job.algorithm.pattern is Pattern.COLLECTIVE and job.collective.draws_in_merge:
+        raise OptionsError("CPUs and GPUs would decide tied votes differently: give all workers the same --device")
 
 
 def _require_shared_memory(group: Transport | None, job: Job) -> None:

@@ -9,11 +9,14 @@ from torch.utils.data import TensorDataset
 
 import nnlo
 import nnlo.landscape
+from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
+from nnlo.manager import session
 from nnlo.model import evaluate, get_loss, get_metrics
 from nnlo.model.replica import Replica
 from nnlo.roles.server.store import MasterStore
+from nnlo.roles.validation.assistant import PieceScorer
 from tests.support.jobs import labelled
 
 X, Y = map(torch.from_numpy, labelled(24))
@@ -45,7 +48,12 @@ def assert_same(device, first, second):
 
 MASTERS = {
     "adamw": {"optimizer": "adamw", "ema": 0.5},
-    "nadam": {"optimizer": "nadam", "weight_decay": 0.1, "synchronous": True, "clip_norm": 0.5},
+    "nadam": {
+        "optimizer": "nadam",
+        "optimizer_params": {"weight_decay": 0.1, "foreach": False},  # torch's default differs by device
+        "synchronous": True,
+        "clip_norm": 0.5,
+    },
     "late": {"optimizer": "momentum", "weight_decay": 0.1, "aggregate": 3, "delay_compensation": 0.1},
     "codecs": {"optimizer": "sgd", "compress": "sign", "compress_down": "topk:ratio=0.3"},
     "easgd": {"mode": "easgd"},
@@ -62,6 +70,17 @@ def test_the_master_steps_on_its_device_as_on_the_cpu(device, monkeypatch, optio
     monkeypatch.setattr(MasterStore, "_merge", lambda *args: places.add(args[2].device) or merge(*args))
     assert_same(device, fit(master_gpu=True, **options), expected)
     assert places == {device}
+
+
+def test_only_packed_votes_cross_on_the_master(device, count):
+    def count_bytes(**options):
+        count.clear()
+        fit(mode="sign", zero="plus", epochs=1, **options)
+        return torch.tensor([count["to device"], count["to host"]])
+
+    long, short = (count_bytes(batch=batch, master_gpu=True) - count_bytes(batch=batch) for batch in (4, 6))
+    packed = -(-sum(parameter.numel() for parameter in Net().parameters()) // 8)
+    assert (long - short).tolist() == [2 * packed, packed]  # one step more
 
 
 def test_several_servers_refuse_master_gpu():
@@ -115,6 +134,33 @@ def test_validation_waits_for_the_device_only_at_its_end(device, count):
     results = replica.evaluate(model, batches, loss, metrics)
     assert count["blocking"] <= 2
     assert results == pytest.approx(evaluate(model, batches, loss, metrics), rel=1e-12)
+
+
+def keep_on_cpu(monkeypatch, rank):
+    prepare = session.prepare_rank
+    monkeypatch.setattr(
+        session, "prepare_rank", lambda group, job, device: prepare(group, job, "cpu" if group.rank == rank else device)
+    )
+
+
+def test_workers_on_devices_share_the_validation_of_a_cpu(monkeypatch):
+    keep_on_cpu(monkeypatch, 0)
+    pieces = []
+    answer = PieceScorer.answer
+    monkeypatch.setattr(PieceScorer, "answer", lambda *args: pieces.append(args[1].count) or answer(*args))
+    model = Net()
+    x, y = map(torch.from_numpy, labelled(240))
+    world = VirtualWorld(3, costs=Costs(compute=1e-3, offload=1e-2, notice=0.01))
+    loss = nn.CrossEntropyLoss(torch.tensor([1.0, 2.0, 3.0, 4.0]))
+    history = nnlo.fit(model, DATA, TensorDataset(x, y), batch=12, epochs=1, loss=loss, comm=world, verbose=False)
+    assert sum(pieces) > 5
+    assert history["epochs"][-1]["val_loss"] == pytest.approx(loss(model.eval()(x), y).item(), rel=1e-5)
+
+
+def test_coins_of_a_vote_need_one_kind_of_device(monkeypatch):
+    keep_on_cpu(monkeypatch, 1)
+    with pytest.raises(OptionsError, match="give all workers the same --device"):
+        fit(mode="sign", zero="random", exchange="collective")
 
 
 def test_prediction_runs_on_the_device_and_leaves_the_model(device):
