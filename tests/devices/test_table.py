@@ -20,10 +20,10 @@ def draws(row):
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: row.id)
 def test_the_result_is_that_of_the_cpu(row, device):
     data = Rows(*quadratic(72), 8)
+    epochs = 1 + row.options.get("post_local_from", 0)
+    options = {"epochs": epochs, "num_servers": row.servers}
     there, here = (
-        train_here(
-            world(row), data, row.algo("mse", row.quadratic, metrics=()), linear, num_servers=row.servers, device=place
-        )
+        train_here(world(row), data, row.algo("mse", row.quadratic, metrics=()), linear, device=place, **options)
         for place in (str(device), "cpu")
     )
     assert there.history["devices"][-1] == str(device)
