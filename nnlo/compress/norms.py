@@ -42,7 +42,7 @@ def l2_norm(vector: Tensor) -> float | Tensor:
     info = torch.finfo(vector.dtype)
     if len(vector) and not vector.is_cpu:
         largest = as_divisor(max_abs(vector))
-        return (torch.linalg.vector_norm(vector / largest) * largest).clamp_(max=info.max)
+        return torch.clamp(torch.linalg.vector_norm(vector / largest) * largest, max=info.max)
     squares = torch.dot(vector, vector).item()
     if info.tiny / info.eps < squares < math.inf:
         return math.sqrt(squares)

@@ -46,6 +46,7 @@ class MetricAccumulators:
 
     def _update(self, metric: DatasetMetric, output: Tensors, target: Tensors) -> None:
         accumulator = self._accumulators[metric.name]
+        arguments: tuple[Any, ...]
         with _suggest_others(metric):
             if isinstance(metric, ObjectMetric):
                 accumulator.update(output, target)
