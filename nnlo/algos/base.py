@@ -229,6 +229,9 @@ class ServerAlgorithm(Algorithm):
     workers_may_step = False
     #: Workers that step themselves call `meet` instead of `send`, `receive`, `merge` and `step`.
     meets = False
+    #: `merge` and `step` change nothing but through `state["optimizer"]`, and workers keep nothing of an update. A
+    #: device can then leave out one that is not finite, without telling the host first.
+    steps_by_optimizer = False
     #: The number of updates that a synchronous step does not wait for.
     backup_workers = 0
     #: The number of updates that `step` adds up before it changes the centre weights. Versions count each of them.
@@ -322,6 +325,8 @@ class CollectiveAlgorithm(Algorithm):
     #: the backward pass. Workers that share memory do so only if the user `asks_for_buckets`.
     bucket_bytes = 0
     asks_for_buckets = False
+    #: `merge` draws random numbers that all workers must share; CPUs draw others than accelerators.
+    draws_in_merge = False
 
     def begin(self, epoch: int, state: State) -> None:
         """Called before each round with its epoch, which counts from 0 and is the same on all workers."""

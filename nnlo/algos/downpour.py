@@ -188,6 +188,7 @@ class Downpour(MeanGradient, ServerAlgorithm):
         self.backup_workers = options.backup_workers
         self.aggregate = options.aggregate or 1
         self.keeps_x = not options.local_lr
+        self.steps_by_optimizer = self.aggregate == 1 and type(self) is Downpour
         self._max_staleness = 0 if options.backup_workers else options.max_staleness
         self.divisor = DIVISORS[options.staleness]
         self.workers_may_step = self.reply_is_weights and not (
@@ -293,7 +294,7 @@ def _apply_partial_sum(w: Tensor, state: State, full: int) -> None:
     """Step with the mean of the updates that were added up, at the whole rate if they are `full` in number."""
     updates, samples, weight = state["partial_totals"].tolist()
     state["partial_totals"].zero_()
-    gradient = state["partial_sum"].div_(weight / samples_per_unit(w))
+    gradient = state["partial_sum"].to(w.device).div_(weight / samples_per_unit(w))
     _step_scaled(state["optimizer"], w, gradient, updates * weight, full * samples)
 
 

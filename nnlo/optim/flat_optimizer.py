@@ -14,8 +14,9 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from itertools import groupby
 from typing import Any, TypeAlias
 
@@ -28,13 +29,14 @@ from nnlo.optim.groups import ParameterGroup
 from nnlo.runtime.scoped import skip_compiler_import
 from nnlo.tensors.flat import TensorSlot
 from nnlo.tensors.fused import run_fused
-from nnlo.tensors.missing import MissingFinder, is_missing, mark_missing
+from nnlo.tensors.missing import MissingFinder, MissingLog, is_missing, mark_missing
 
 #: `x` <- Opt(x, gradient), given torch's state of the parameter and torch's settings of its group.
-Kernel: TypeAlias = "Callable[[Tensor, Tensor, dict[str, Any], dict[str, Any]], None]"
+#: With the keyword `found_inf`, a float32 scalar on the device, it changes nothing if that is 1.
+Kernel: TypeAlias = "Callable[..., None]"
 
 
-def _sgd_kernel(x: Tensor, gradient: Tensor, state: dict[str, Any], group: dict[str, Any]) -> None:
+def _sgd_kernel(x: Tensor, gradient: Tensor, state: dict[str, Any], group: dict[str, Any], **skip: Any) -> None:
     torch._fused_sgd_(
         [x],
         [gradient],
@@ -46,11 +48,12 @@ def _sgd_kernel(x: Tensor, gradient: Tensor, state: dict[str, Any], group: dict[
         nesterov=group["nesterov"],
         maximize=False,
         is_first_step=False,
+        **skip,
     )
 
 
 def _adam_kernel(
-    x: Tensor, gradient: Tensor, state: dict[str, Any], group: dict[str, Any], decoupled: bool = False
+    x: Tensor, gradient: Tensor, state: dict[str, Any], group: dict[str, Any], decoupled: bool = False, **skip: Any
 ) -> None:
     state["step"] += 1
     # Before torch 2.7, only the class tells whether the weight decay is decoupled.
@@ -69,7 +72,10 @@ def _adam_kernel(
         weight_decay=group["weight_decay"],
         eps=group["eps"],
         maximize=False,
+        **skip,
     )
+    if skip:
+        state["step"] -= skip["found_inf"]
 
 
 KERNELS: Mapping[type[torch.optim.Optimizer], Kernel] = {
@@ -109,10 +115,12 @@ class FlatOptimizer:
         kernel: replaces torch's step.
         slots: the parameters whose gradients may be marked as missing.
         split_groups: the groups of a checkpoint in which unused parameters have groups of their own.
+        log: what is known of missing gradients without reading them.
     """
 
     #: How often the loss was evaluated for the steps so far, if these take a closure.
     evaluations = 0
+    _condition: Tensor | None = None
 
     def __init__(
         self,
@@ -122,13 +130,15 @@ class FlatOptimizer:
         kernel: Kernel | None = None,
         slots: Sequence[TensorSlot] = (),
         split_groups: Sequence[ParameterGroup] = (),
+        log: MissingLog | None = None,
     ) -> None:
         self.optimizer = optimizer
         self._slices = tuple(parts)
         self._clip = clip
         self._kernel = kernel
         self._has_state = False
-        self._finder = MissingFinder(slots)
+        self._finder = MissingFinder(slots, log)
+        self._with_momentum: set[int] = set()  # the numbers of the slots whose momentum is known to have begun
         self._counts = {"skipped": torch.zeros(len(self._finder.slots), dtype=torch.int64)}
         self._members = [
             [(index, slot) for index, slot in enumerate(self._finder.slots) if part.start <= slot.offset < part.stop]
@@ -143,19 +153,52 @@ class FlatOptimizer:
 
     def step(self, vector: Tensor, gradient: Tensor) -> None:
         """`vector` <- Opt(vector, gradient), both of shape (n,); clipping overwrites `gradient`."""
-        for start, stop in self.frozen:
-            mark_missing(gradient[start:stop])
-        missing = self._finder(gradient)
+        missing = self._finder(gradient, self.frozen)
         self._clip(gradient)
-        if missing or any(self._counts["skipped"].tolist()):
+        has_pieces = bool(missing) or any(self._counts["skipped"].tolist())
+        skip = {}
+        if self._condition is not None:
+            if self._has_state and not has_pieces and self._kernel_can_skip:
+                skip["found_inf"] = self._condition.logical_not().float()
+            elif not self._condition:
+                return
+        if has_pieces:
             self._step_pieces(vector, gradient, {slot.offset for slot in missing})
         elif self._kernel and self._has_state:
             groups = self.optimizer.param_groups
             state = self.optimizer.state
             for part in self._slices:
-                self._kernel(part.view(vector), part.view(gradient), state[part.parameter], groups[part.group])
+                self._kernel(part.view(vector), part.view(gradient), state[part.parameter], groups[part.group], **skip)
         else:
             self._torch_step(vector, gradient)
+
+    @contextmanager
+    def only_if(self, condition: Tensor) -> Iterator[None]:
+        """Within this, a step changes nothing unless `condition`, a bool on the device, is true.
+
+        A kernel leaves that to the device; any other step waits for the value.
+        """
+        self._condition = condition
+        try:
+            yield
+        finally:
+            self._condition = None
+
+    @cached_property
+    def _kernel_can_skip(self) -> bool:
+        """Whether there is a kernel, and this device's heeds `found_inf`."""
+        if self._kernel is None:
+            return False
+        parameter = self._slices[0].parameter
+        x = parameter.new_ones(1)
+        found_inf = parameter.new_ones((), dtype=torch.float32)
+        state = {name: x.clone() for name in ("momentum_buffer", "exp_avg", "exp_avg_sq", "max_exp_avg_sq")}
+        group = {**self.optimizer.param_groups[0], "lr": 1.0}
+        try:
+            self._kernel(x, x.clone(), {**state, "step": found_inf.clone()}, group, found_inf=found_inf)
+        except RuntimeError:
+            return False
+        return bool(x == 1)
 
     def descend(self, vector: Tensor, gradient: Tensor) -> bool:
         """The same step for a gradient of small integers, in one pass; False if that is not possible.
@@ -220,7 +263,10 @@ class FlatOptimizer:
             index, slot = member
             # SGD does not dampen a parameter's first gradient; until then, its momentum is marked as missing.
             momentum = state.get("momentum_buffer") if group.get("dampening") else None
-            is_first = momentum is not None and is_missing(momentum[slot.offset - part.start :][: slot.size])
+            is_first = False
+            if momentum is not None and slot.offset not in missing and index not in self._with_momentum:
+                is_first = is_missing(momentum[slot.offset - part.start :][: slot.size])
+                self._with_momentum.add(index)
             return slot.offset in missing, skipped[index] if "step" in state else 0, is_first
 
         for (is_absent, behind, is_first), run in groupby(members, describe):
@@ -248,7 +294,7 @@ class FlatOptimizer:
         if self.optimizer.state:
             return
         widest = max(part.stop - part.start for part in self._slices)
-        zeros = torch.zeros(widest, dtype=self._slices[0].parameter.dtype)
+        zeros = self._slices[0].parameter.new_zeros(widest)
         originals = [part.parameter.data for part in self._slices]
         for part in self._slices:
             part.parameter.data = part.parameter.grad = zeros[: part.stop - part.start]
@@ -265,6 +311,7 @@ class FlatOptimizer:
         """Clear the optimizer's state; the learning rate stays."""
         self.optimizer.state.clear()
         self._counts["skipped"].zero_()
+        self._with_momentum.clear()
         if isinstance(self.optimizer, torch.optim.Adagrad):  # in torch 2.6, only its constructor creates the state
             groups = [dict(group) for group in self.optimizer.param_groups]
             self.optimizer.state.update(torch.optim.Adagrad(groups, **self.optimizer.defaults).state)
@@ -306,6 +353,8 @@ class FlatOptimizer:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load those tensors of `state` that this optimizer has too; its settings stay as they are."""
+        self._finder.log.void()  # the next step may use a restored sum
+        self._with_momentum.clear()
         if state["state"]:
             self.begin()
         runs = [(part.start, part.stop) for part in self._slices]

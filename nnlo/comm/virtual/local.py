@@ -98,6 +98,16 @@ class LocalTransport(VirtualTransport):
     def offload(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
         return self.world.start(self.trace.wrap(work, name, samples), name, self.process)
 
+    async def share(self, value: T) -> T:
+        """The first rank's `value`, the very object. Every rank of the group calls this."""
+        turn = self.group.rounds
+        common = self.group.common
+        if self.rank == 0:
+            common[turn] = value
+        await self.all_gather_bytes(b"")
+        shared: T = common[turn]
+        return shared
+
     def run_exclusive(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
         future: Future[T] = Future()
         future.set_result(self.trace.wrap(work, name, samples)())

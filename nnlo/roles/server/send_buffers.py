@@ -44,7 +44,7 @@ class SendBuffer:
         if self.header is None or self.header != header:
             header.write(self.arena.memory)
             self.header = header
-        self.sends.append(channel.isend(self.arena.storage, header.nbytes))
+        self.sends.append(channel.isend(self.arena.host_storage, header.nbytes))
 
 
 class SendBufferPool:
@@ -90,6 +90,11 @@ class CopyOnWriteWeights(SendBufferPool):
     @property
     def arena(self) -> Arena:
         """The current weights and buffers, for reading only."""
+        return self._current.arena
+
+    @property
+    def stepped(self) -> Arena:
+        """The same, with the weights on the device where they are stepped."""
         return self._current.arena
 
     def make_writable(self) -> Arena:

@@ -1,5 +1,6 @@
 """Registers the stand-in with torch. Every kernel sees its arguments as host tensors of the same memory."""
 
+import os
 import weakref
 from contextlib import contextmanager, nullcontext
 from functools import cache, partial
@@ -14,11 +15,15 @@ from tests.support.standin.streams import COUNT
 
 NAME = "standin"
 DEVICE = f"{NAME}:0"
+#: Each process has a device of its own, unless they have the same value in this environment variable.
+SHARED = "STANDIN_UUID"
 aten = torch.ops.aten
 #: Kernels whose result the host needs, at least for its shape.
 _BLOCKING = {"_local_scalar_dense", "equal", "allclose", "nonzero", "masked_select", "bincount", "_unique2"}
 #: Kernels that torch would otherwise send to code for other devices.
 _OVERRIDDEN = ("convolution", "convolution_backward", "native_batch_norm", "native_layer_norm", "native_group_norm")
+#: Losses that it would otherwise compute into a scalar, with a warning that this is resized.
+_LOSSES = ("mse_loss", "smooth_l1_loss")
 #: Functions that torch composes of other kernels than for a CPU; they run as there, with their backward passes.
 _COMPOSITE = ("lstm.input", "lstm.data", "gru.input", "gru.data", "scaled_dot_product_attention", "dropout")
 _CPU_KEYS = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
@@ -193,6 +198,7 @@ def register():
         _is_in_bad_fork=lambda: False,
         device_count=lambda: 1,
         current_device=lambda: 0,
+        get_device_properties=lambda device=None: SimpleNamespace(uuid=os.environ.get(SHARED, os.getpid())),
         get_amp_supported_dtype=lambda: [torch.float16, torch.bfloat16],
         manual_seed=_GENERATOR.manual_seed,
         manual_seed_all=_GENERATOR.manual_seed,
@@ -205,7 +211,7 @@ def register():
     _LIBRARIES.extend((every, own))  # what they register ends with them
     every.fallback(_kernel, "PrivateUse1")
     every.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")
-    for name in _OVERRIDDEN:
+    for name in _OVERRIDDEN + _LOSSES:
         own.impl(name, partial(_kernel, getattr(aten, name).default), "PrivateUse1")
     for name in _COMPOSITE:
         packet, _, overload = name.partition(".")
