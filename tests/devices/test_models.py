@@ -6,8 +6,10 @@ import copy
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any
 
+import h5py
 import pytest
 import torch
 import torch.nn.functional as F
@@ -131,6 +133,15 @@ CASES: dict[str, tuple[Callable[[], nn.Module], dict[str, Any]]] = {
     "modules": (plain, {"loss": Scaled(), "metrics": {"scaled": Scaled(), "auc": "auc", "f1": "f1"}}),
     "partial": (plain, {"loss": partial(F.cross_entropy, weight=WEIGHTS)}),
     "class weights": (plain, {"class_weights": "balanced", "ignore_label": 2}),
+    "scheduler": (plain, {"scheduler": partial(torch.optim.lr_scheduler.ExponentialLR, gamma=0.5)}),
+    "step scheduler": (
+        plain,
+        {
+            "scheduler": partial(torch.optim.lr_scheduler.OneCycleLR, max_lr=0.3, total_steps=8),
+            "scheduler_interval": "step",
+        },
+    ),
+    "aggregate": (plain, {"aggregate": 3}),
     "numbers": (plain, {"step": step_with_numbers}),
     "manual": (plain, {"step": manual_step, "optimizer": two_optimizers}),
     "manual easgd": (plain, {"step": manual_step, "optimizer": two_optimizers, "mode": "easgd", "sync_every": 2}),
@@ -139,7 +150,7 @@ CASES: dict[str, tuple[Callable[[], nn.Module], dict[str, Any]]] = {
 
 def fit(model: Any, device: object, data: Any = (X, Y), **options: Any) -> dict[str, float]:
     options = options if "optimizer" in options else {"optimizer": "sgd", "lr": 0.1, **options}
-    history = nnlo.fit(model, data, (X, Y), batch=6, epochs=2, device=str(device), verbose=False, **options)
+    history = nnlo.fit(model, data, data, batch=6, epochs=2, device=str(device), verbose=False, **options)
     assert history["devices"][-1] == str(device)
     last = history["epochs"][-1]
     return {name: value for name, value in last.items() if name.startswith("val_") or name in ("loss", "size", "rows")}
@@ -161,6 +172,12 @@ def test_the_result_is_that_of_the_cpu(case: str, device: torch.device) -> None:
 @pytest.mark.parametrize("options", [{"synchronous": True}, {"optimizer": None, "mode": "easgd"}], ids=str)
 def test_changed_parameters_reach_a_master(options: dict[str, Any], device: torch.device) -> None:
     assert_same_training(Mutating, device, comm=VirtualWorld(3), **options)
+
+
+def test_sample_weights(device: torch.device, tmp_path: Path) -> None:
+    with h5py.File(tmp_path / "data.h5", "w") as file:
+        file.update(features=X.numpy(), labels=Y.numpy(), weights=torch.linspace(0, 2, len(Y)).numpy())
+    assert_same_training(plain, device, data=tmp_path / "data.h5", sample_weights_name="weights")
 
 
 @pytest.mark.slow

@@ -249,7 +249,12 @@ def test_a_batch_without_labels_that_count_sends_zeros(device: torch.device) -> 
     assert_same_result(*(train_on(on, VirtualWorld(2), algo, wide, data=data) for on in (device, "cpu")))
 
 
-def test_vectors_of_several_pieces_arrive_whole(device: torch.device, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("has_streams", [True, False])
+def test_vectors_of_several_pieces_arrive_whole(
+    has_streams: bool, device: torch.device, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not has_streams:
+        monkeypatch.delattr(torch.get_device_module(device), "Stream", raising=False)
     monkeypatch.setattr(staging, "PIECE_BYTES", 64)
     copies = staging.Staging(device)
     host = torch.rand(50)

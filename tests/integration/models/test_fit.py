@@ -103,7 +103,9 @@ class Remembering(nn.Linear):
         return (self.mixing @ super().forward(x).T).T
 
 
-def test_buffers_of_any_kind_arrive_in_the_model():
+def test_buffers_of_any_kind_arrive_in_the_model(request):
+    if request.config.getoption("--device") == "standin":
+        pytest.skip("the stand-in has no sparse tensors")
     model = Remembering()
     nnlo.fit(model, (X, Y), **QUIET)
     torch.testing.assert_close(model.sums, X.sum().repeat(2))

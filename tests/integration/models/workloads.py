@@ -199,7 +199,7 @@ class GraphNetwork(nn.Module):
 
     def forward(self, graphs):
         nodes = self.message(graphs.x + graphs.adjacency @ graphs.x).tanh()
-        return self.head(torch.zeros(graphs.num_graphs, 4).index_add(0, graphs.graph_of_node, nodes))
+        return self.head(nodes.new_zeros(graphs.num_graphs, 4).index_add(0, graphs.graph_of_node, nodes))
 
 
 def graph_batch():
