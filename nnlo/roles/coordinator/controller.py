@@ -249,7 +249,7 @@ class TrainingController:
 
     def _check_setting(self, name: str, value: Any, is_new: bool) -> None:
         numbers = value if isinstance(value, tuple) else (value,)
-        is_shared = self._context.plan.backend is Backend.SHARED_MEMORY
+        is_shared = self._context.plan.backend is Backend.SHARED_MEMORY and self._context.device.type == "cpu"
         fault = None
         if not all(isinstance(number, float) and 0 <= number < math.inf for number in numbers):
             fault = "only numbers can be changed, to values that are finite and not negative"
