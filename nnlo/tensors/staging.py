@@ -50,9 +50,8 @@ class Staging:
         self.device = device
         self._module: Any = None if device.type == "cpu" else torch.get_device_module(device)
         self._has_streams = all(hasattr(self._module, name) for name in ("Stream", "stream", "current_stream"))
-        self._batch_stream, self._download_stream = (
-            self._module.Stream(device) if self._has_streams else None for _ in range(2)
-        )
+        self._batch_stream: Any = self._module.Stream(device) if self._has_streams else None
+        self._download_stream: Any = self._module.Stream(device) if self._has_streams else None
         self._downloads: list[_Download] = []
         self._spare_pieces: defaultdict[int, list[Tensor]] = defaultdict(list)  # by their bytes
         self._sources: list[Tensor] = []  # without streams, those of the uploads that may not have ended
@@ -182,4 +181,4 @@ def _pair_pieces(first: Tensor, second: Tensor) -> Iterator[tuple[Tensor, Tensor
     if not first.numel():
         return iter(())
     length = PIECE_BYTES // first.itemsize
-    return zip(first.view(-1).split(length), second.view(-1).split(length), strict=True)
+    return zip(torch.split(first.view(-1), length), torch.split(second.view(-1), length), strict=True)

@@ -61,7 +61,8 @@ class VirtualTransport(Transport):
         if turn not in common:
             common[turn] = self.alloc(nbytes)
         await self.all_gather_bytes(b"")
-        return common[turn]
+        memory: Tensor = common[turn]
+        return memory
 
     def mutex(self, memory: Tensor) -> AbstractContextManager[None]:
         return nullcontext()  # ranks take turns only where they await something
