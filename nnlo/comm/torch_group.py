@@ -185,7 +185,7 @@ def _join_group(backend: str, group: Transport, store: Any, device: torch.device
             backend, store=store, rank=group.rank, world_size=group.size, timeout=COLLECTIVE_TIMEOUT
         )
         dist.all_reduce(torch.zeros(1, device=device))
-    except RuntimeError as error:
+    except (RuntimeError, ValueError) as error:
         raise OptionsError(f"{backend} does not start ({_first_line(error)})") from error
     return TorchGroup(device)
 

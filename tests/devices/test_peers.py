@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch import nn
 
+from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.runtime.rng import has_random_draws, isolated_rng
@@ -135,3 +136,18 @@ def test_isolated_draws_leave_the_generator_of_the_device_alone(device):
         assert draw().tolist() != expected
     assert has_random_draws(draw)
     assert draw().tolist() == expected
+
+
+def test_the_others_go_on_without_a_lost_worker(device):
+    faults = [Fault(2, 1, FaultKind.DIE, 0.0)]
+    worlds = (VirtualWorld(4, costs=Costs(compute=1e-3, notice=0.02), faults=faults) for _ in range(2))
+    there, here = (run(next(worlds), place, SETUPS["buckets"], 9) for place in (device, "cpu"))
+    assert [lost["rank"] for lost in there.history["lost"]] == [2]
+    assert_same(there, here)
+
+
+@pytest.mark.parametrize("setup", ["powersgd", "choco"])
+def test_a_checkpoint_of_the_device_resumes_on_it(setup, device, tmp_path):
+    run(three_ranks(), device, SETUPS[setup], 4, checkpoint=tmp_path)
+    resumed = run(three_ranks(), device, SETUPS[setup], 4, epochs=2, restore=tmp_path)
+    assert_same(resumed, run(three_ranks(), "cpu", SETUPS[setup], 4, epochs=2))
