@@ -6,8 +6,10 @@ import copy
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any
 
+import h5py
 import pytest
 import torch
 import torch.nn.functional as F
@@ -16,7 +18,9 @@ from torch import Tensor, nn
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import NnloError, OptionsError
+from nnlo.model import BatchGradient, DeviceGradient, Replica, get_loss
 from nnlo.model.keras.backend import import_keras
+from nnlo.tensors.flat import FlatModel, Layout
 from nnlo.tensors.placement import move_module
 from tests.support.jobs import labelled
 
@@ -131,6 +135,15 @@ CASES: dict[str, tuple[Callable[[], nn.Module], dict[str, Any]]] = {
     "modules": (plain, {"loss": Scaled(), "metrics": {"scaled": Scaled(), "auc": "auc", "f1": "f1"}}),
     "partial": (plain, {"loss": partial(F.cross_entropy, weight=WEIGHTS)}),
     "class weights": (plain, {"class_weights": "balanced", "ignore_label": 2}),
+    "scheduler": (plain, {"scheduler": partial(torch.optim.lr_scheduler.ExponentialLR, gamma=0.5)}),
+    "step scheduler": (
+        plain,
+        {
+            "scheduler": partial(torch.optim.lr_scheduler.OneCycleLR, max_lr=0.3, total_steps=8),
+            "scheduler_interval": "step",
+        },
+    ),
+    "aggregate": (plain, {"aggregate": 3}),
     "numbers": (plain, {"step": step_with_numbers}),
     "manual": (plain, {"step": manual_step, "optimizer": two_optimizers}),
     "manual easgd": (plain, {"step": manual_step, "optimizer": two_optimizers, "mode": "easgd", "sync_every": 2}),
@@ -139,7 +152,7 @@ CASES: dict[str, tuple[Callable[[], nn.Module], dict[str, Any]]] = {
 
 def fit(model: Any, device: object, data: Any = (X, Y), **options: Any) -> dict[str, float]:
     options = options if "optimizer" in options else {"optimizer": "sgd", "lr": 0.1, **options}
-    history = nnlo.fit(model, data, (X, Y), batch=6, epochs=2, device=str(device), verbose=False, **options)
+    history = nnlo.fit(model, data, data, batch=6, epochs=2, device=str(device), verbose=False, **options)
     assert history["devices"][-1] == str(device)
     last = history["epochs"][-1]
     return {name: value for name, value in last.items() if name.startswith("val_") or name in ("loss", "size", "rows")}
@@ -161,6 +174,12 @@ def test_the_result_is_that_of_the_cpu(case: str, device: torch.device) -> None:
 @pytest.mark.parametrize("options", [{"synchronous": True}, {"optimizer": None, "mode": "easgd"}], ids=str)
 def test_changed_parameters_reach_a_master(options: dict[str, Any], device: torch.device) -> None:
     assert_same_training(Mutating, device, comm=VirtualWorld(3), **options)
+
+
+def test_sample_weights(device: torch.device, tmp_path: Path) -> None:
+    with h5py.File(tmp_path / "data.h5", "w") as file:
+        file.update(features=X.numpy(), labels=Y.numpy(), weights=torch.linspace(0, 2, len(Y)).numpy())
+    assert_same_training(plain, device, data=tmp_path / "data.h5", sample_weights_name="weights")
 
 
 @pytest.mark.slow
@@ -223,6 +242,19 @@ def test_labels_that_the_cpu_refuses_are_refused(loss: str, labels: Tensor, valu
             nnlo.fit(plain(), (X, labels), batch=6, epochs=1, loss=loss, device=str(on), verbose=False)
         errors.append(repr(refused.value))
     assert errors[0] == errors[1]
+
+
+def test_the_released_device_gradient_gives_that_of_the_cpu(device: torch.device) -> None:
+    module = nn.Sequential(*plain(), nn.BatchNorm1d(4))
+    layout = Layout.of(module)
+    flat = FlatModel(module, layout, torch.zeros(layout.numel), torch.zeros(8))
+    loss = get_loss("categorical_crossentropy")
+    there, here = torch.zeros(2, layout.numel).unbind()
+    sums = torch.zeros(2, 1, dtype=torch.float64)
+    DeviceGradient(Replica(module, device), flat, there, loss)(X, Y, sums[0])
+    assert module[-1].num_batches_tracked == 1
+    BatchGradient(module, layout, here, loss)(X, Y, sums[1])
+    torch.testing.assert_close((there, sums[0].float()), (here, sums[1].float()))
 
 
 def test_a_loss_that_cannot_be_moved_is_refused(device: torch.device) -> None:
