@@ -11,12 +11,16 @@ from torch.utils.data import DataLoader
 from nnlo.algos import MODES, SHARED
 from nnlo.cli.command import Command
 from nnlo.cli.foreign_flags import ForeignArguments
+from nnlo.cli.model_params import read_model_params
 from nnlo.data import Data, H5Data, as_data, names_files
+from nnlo.data.base import BatchSize
 from nnlo.data.prepare import prepare, preparers, ready
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager
 from nnlo.model import ModelPytorch, ModelSource, load_model
+from nnlo.model.keras.backend import is_keras
+from nnlo.model.manual.trial import takes_optimizers
 from nnlo.optim.spec import MODEL_OPTIMIZER, SETTING_ALIASES
 from nnlo.options import Options, build_options, flag_of
 from nnlo.runtime.launcher import launched_rank
@@ -38,7 +42,7 @@ from nnlo.training.config.core import (
 )
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
-from nnlo.training.config.legacy import LegacyArguments
+from nnlo.training.config.legacy import DUMMY_LOSS, LegacyArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.run_config import RunConfig
@@ -49,8 +53,10 @@ from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
 from nnlo.version import __version__
 
 PROG = "TrainingDriver"
-DESCRIPTION = "Train a PyTorch model on several ranks: mpirun -np 3 TrainingDriver --model mnist"
+DESCRIPTION = "Train a PyTorch or Keras model on several ranks: mpirun -np 3 TrainingDriver --model mnist"
 NOTES = "A model or a ready-made data set can have defaults of its own, which take precedence over those shown here."
+#: NNLO's form of the command line.
+BY_POSITION = {"model": "MODEL", "train_data": "TRAIN.list", "val_data": "VAL.list"}
 
 Values = Mapping[str, Any]
 
@@ -73,15 +79,15 @@ _RECORDED: tuple[type[Options], ...] = (
 )
 
 
-def command() -> Command:
-    """The command line of TrainingDriver."""
+def command(prog: str = PROG, description: str = DESCRIPTION) -> Command:
+    """The command line of TrainingDriver, perhaps under another name."""
     modes = [MODES[name].options for name in MODES]
     inputs = [ModelArguments, WeightsArguments, DataArguments, DataLoadingArguments]
     method = [TrainingArguments, OptimizerArguments, ScheduleArguments, *SHARED, *modes]
     runtime = [RanksArguments, DeviceArguments, FaultToleranceArguments, CheckpointArguments, ReplayArguments]
     outputs = [OutputArguments, MonitoringArguments, CallbackArguments]
     sections = [*inputs, *method, *runtime, *outputs, LegacyArguments, ForeignArguments]
-    return Command(PROG, DESCRIPTION, sections, version=__version__, notes=NOTES)
+    return Command(prog, description, sections, version=__version__, notes=NOTES, by_position=BY_POSITION)
 
 
 def model_defaults(command_line: Command, source: ModelSource) -> Values:
@@ -113,17 +119,33 @@ def resolve_layers(
     Defaults that the given options replace in --optimizer-params, contradict or leave without effect, are dropped.
     Raises OptionsError.
     """
+    if user_options.get("loss") == DUMMY_LOSS and source.get_hook("training_step"):
+        user_options = {name: value for name, value in user_options.items() if name != "loss"}
     of_model = model_defaults(command_line, source)
     mode = build_options(TrainingArguments, user_options, dataset_defaults, of_model).mode
     own_optimizer = {"optimizer": MODEL_OPTIMIZER} if source.get_hook("get_optimizer") else {}
     of_mode = mode_defaults(mode, {**own_optimizer, **user_options})
     of_model = drop_other_optimizer_defaults(of_model, {**of_mode, **user_options})
+    of_model = {**of_model, **_replacement_rate(command_line, source, user_options)}
     defaults = drop_conflicting_defaults(mode, {**of_model, **dataset_defaults, **of_mode}, user_options)
     applicable = drop_inapplicable({**defaults, **user_options}, user_options, ())
     for name in user_options.get("optimizer_params", {}):
         applicable.pop(SETTING_ALIASES.get(name, name), None)
     layers = (of_mode, dataset_defaults, of_model)
     return user_options, *({name: applicable[name] for name in layer if name in applicable} for layer in layers)
+
+
+def _replacement_rate(command_line: Command, source: ModelSource, user_options: Values) -> Values:
+    """The model's default `lr` for a class that the user puts in the place of the optimizers of its manual step.
+
+    torch's own rates would not do: that of RMSprop is ten times what a GAN can take.
+    """
+    if "lr" not in source.defaults or not takes_optimizers(source.get_hook("training_step")):
+        return {}
+    rate = command_line.checked({"lr": source.defaults["lr"]})
+    if user_options.get("worker_optimizer", MODEL_OPTIMIZER) != MODEL_OPTIMIZER:
+        return {"worker_optimizer_params": rate}
+    return rate if user_options.get("optimizer", MODEL_OPTIMIZER) != MODEL_OPTIMIZER else {}
 
 
 def mode_defaults(mode: str, user_options: Values) -> Values:
@@ -250,11 +272,11 @@ class ResolvedConfig:
         """The manager's `data` and `val_data`; `files` reads lists of files. Raises OptionsError and DataError."""
         is_batch_chosen = any("batch" in layer for layer in self.layers)
 
-        def reader(dataset: Any, default_batch: int, name: str) -> Data:
+        def reader(dataset: Any, default_batch: BatchSize, name: str) -> Data:
             has_own_batch = isinstance(dataset, (Data, DataLoader)) and not is_batch_chosen
             return as_data(dataset, None if has_own_batch else default_batch, name)
 
-        data = files if self.train_set is None else reader(self.train_set, files.batch_size, "train_data")
+        data = files if self.train_set is None else reader(self.train_set, files.requested_batch, "train_data")
         if self.val_set is not None:
             return data, reader(self.val_set, data.batch_size, "val_data")
         return data, None if data is files or self.val_list is None else files
@@ -295,8 +317,12 @@ def build_manager(
     arguments |= {"features_name": files.features_name, "labels_name": files.labels_name}
     train_list = changes.pop("train_list", resolved.train_list)
     val_list = changes.pop("val_list", resolved.val_list)
+    reading = build_options(DataLoadingArguments, user_options)
+    found = read_model_params(resolved.source, train_list or val_list, files.features_name, files.labels_name, reading)
+    params = found | build_options(ModelArguments, *layers).model_params
+    arguments["model_params"] = found | arguments["model_params"]
     callbacks = changes.pop("callbacks", ())
-    callbacks = [callbacks] if isinstance(callbacks, Callback) else callbacks
+    callbacks = [callbacks] if isinstance(callbacks, Callback) or is_keras(callbacks, "Callback") else callbacks
     keywords = {
         "callbacks": [*build_options(CallbackArguments, user_options).build(), *callbacks],
         "verbose": True,
@@ -307,7 +333,7 @@ def build_manager(
         if is_rank_zero and user_options.get(name):
             LOG.warning("%s %s", flag_of(name), warning)
     weights = build_options(WeightsArguments, user_options).initial
-    builder = ModelPytorch(comm, resolved.source, weights, **build_options(ModelArguments, *layers).model_params)
+    builder = ModelPytorch(comm, resolved.source, weights, **params)
     data, val_data = resolved.readers(files)
     return MPIManager.from_config(config, comm, data, resolved.algo(), builder, train_list, val_list, val_data)
 
@@ -320,7 +346,7 @@ def make_algo(
     optimizer = build_options(OptimizerArguments, *layers)
     objects = objects or {}
     has_optimizer = MODES[training.mode].needs_optimizer
-    return Algo(
+    algo = Algo(
         optimizer.optimizer if has_optimizer else None,
         mode=training.mode,
         loss=objects.get("loss", model.loss if any("loss" in layer for layer in layers) else None),
@@ -330,9 +356,12 @@ def make_algo(
         clip_norm=optimizer.clip_norm if has_optimizer else None,
         clip_value=optimizer.clip_value if has_optimizer else None,
         fused=optimizer.fused,
+        scale=build_options(ScheduleArguments, *layers).scale,
         mode_options=build_options(MODES[training.mode].options, *layers),
         **(optimizer_settings(optimizer) if has_optimizer else {}),
     )
+    algo.chosen = layers[0]
+    return algo
 
 
 def make_data(

@@ -15,9 +15,10 @@ from nnlo.cli.resolve import ResolvedConfig, build_manager
 from nnlo.data.fold import Fold
 from nnlo.data.lists import summarize_files
 from nnlo.errors import OptionsError
-from nnlo.logs import configure_logging
+from nnlo.logs import LOG, configure_logging
 from nnlo.manager import MPIManager
 from nnlo.manager.checks import check_split
+from nnlo.model.manual.trial import takes_optimizers
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments, check_searcher_options
 from nnlo.optimize.command import build_command
 from nnlo.optimize.cross_validation import FileFold, file_folds, fold_groups, pool_files
@@ -101,10 +102,24 @@ class SearchConfig:
         self.blocks = Blocks.of(comm.size, self.search.block_size)
         self.devices = build_options(DeviceArguments, user_options)
         self.device_options: dict[str, Any] = {}
-        self.objective = FigureOfMerit.of(self.search.figure_of_merit)
-        if not any(map(self.source.get_hook, ("training_step", "validation_step"))):  # else only a trial can tell
-            self.objective.check(self._metric_names())
+        self.objective = self._choose_objective()
         self._check_folds()
+
+    def _choose_objective(self) -> FigureOfMerit:
+        """The figure of merit that is given, else the model's, else the validation loss. Raises OptionsError."""
+        of_model = self.source.figure_of_merit
+        is_given = "figure_of_merit" in self._options
+        measured = self._metric_names()
+        objective = FigureOfMerit.of(self.search.figure_of_merit if is_given or not of_model else of_model, measured)
+        if not any(map(self.source.get_hook, ("training_step", "validation_step"))):  # else only a trial can tell
+            objective.check(measured)
+        if takes_optimizers(self.source.get_hook("training_step")) and objective.name.endswith("loss"):
+            problem = f"{objective.name} says little of networks that train against each other"
+            if of_model and objective.name != of_model.partition(",")[0]:
+                raise OptionsError(f"--figure-of-merit {problem}: drop it, to search by {of_model}")
+            if not (is_given or of_model) and launched_rank() == 0:
+                LOG.warning("%s: for a GAN, name a metric of its samples with --figure-of-merit", problem)
+        return objective
 
     # The search space.
 
@@ -189,7 +204,7 @@ class SearchConfig:
             self.search.n_fold > 1 or build_options(DataLoadingArguments, self._options).train_split is not None
         )
         validates = splits_data or self.resolved.val_list is not None or self.resolved.val_set is not None
-        return MeasuredNames(self.resolved.algo().metrics, validates)
+        return MeasuredNames(self.resolved.algo().with_model_metrics(self.source.metrics).metrics, validates)
 
     # A single trial.
 

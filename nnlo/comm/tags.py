@@ -21,5 +21,9 @@ NODE_MAIL = 20
 NEIGHBOURS = 21
 #: The estimates that neighbours keep of each other, when their graph changes.
 ESTIMATES = 22
+#: Pieces of a validation from rank 0 to a worker, and their scores back.
+VALIDATION = 40
+#: The weights for these pieces.
+VALIDATION_WEIGHTS = 41
 #: The messages of the fault-tolerant all-gather; channels use lower tags.
 GATHERED = 1 << 14

@@ -70,6 +70,7 @@ class MPIManager:
         val_list: The validation files, in the same forms; None for none.
         num_masters: Above 1, rank 0 is the root of `num_masters - 1` aggregators, which share the workers.
         num_processes: The ranks of each worker; each of them computes a part of every batch.
+        num_servers: The parameter servers, ranks 0 to `num_servers - 1`, each of which holds a slice of the weights.
         rounds: The number of steps of the centre weights to train for, instead of `num_epochs`.
         callbacks: Called on rank 0 during training.
         early_stopping: A rule such as "val_loss,~<,4"; see `EarlyStopping`.
@@ -145,6 +146,7 @@ class MPIManager:
         num_masters: int = RanksArguments.n_masters,
         num_processes: int = RanksArguments.n_processes,
         *,
+        num_servers: int = RanksArguments.n_servers,
         rounds: int | None = None,
         callbacks: Sequence[Callback] = (),
         early_stopping: str | EarlyStopping | None = None,
@@ -232,7 +234,7 @@ class MPIManager:
             val_data, val_list = wrap_data("val_data", val_data, val_list, size)
         check_types(data, val_data, algo, model_builder)
         check_split(config.train_split, val_list, val_data)
-        algo = algo.for_builder(model_builder)
+        algo = algo.with_model_metrics(model_builder.model_metrics).for_builder(model_builder)
         self.world = choose_world(comm, config.training.wait, config.training.transport)
         topology = make_topology(self.world, algo, config.ranks)
         self._config = replace(config, devices=resolve_devices(self.world, config.devices))
@@ -246,6 +248,7 @@ class MPIManager:
         output = config.output
         self.overwrite = output.overwrite
         selection = OutputSelection(output.save_model, output.report, config.observation.timeline, config.exports)
+        selection = replace(selection, samples=model_builder.draw_samples is not None)
         selection.check_folder(config.folder)
         self.files: OutputFiles | None = None
         if config.folder is not None:
@@ -439,7 +442,7 @@ def _recorded_settings(config: RunConfig, algo: Algo, data: Data) -> dict[str, A
     return {
         **algo.recorded(),
         **weighting_of(data).recorded(),
-        "batch": data.batch_size,
+        "batch": data.requested_batch,
         "epochs": config.training.epochs,
         "rounds": config.training.rounds,
         "schedule": config.schedule.recorded(),

@@ -9,7 +9,8 @@ from typing import Any
 
 from torch import nn
 
-from nnlo.model.source import HOOKS, ModelSource, load_model
+from nnlo.errors import OptionsError
+from nnlo.model.source import HOOKS, ModelSource, load_keras_file, load_model
 from nnlo.model.weight_files import load_weights
 
 
@@ -22,10 +23,13 @@ class ModelBuilder:
 
     Attributes:
         training_step: `(model, batch)` returns the loss, or a dict with "loss", further numbers to record and
-            optionally "samples", the weight of the batch in means.
+            optionally "samples", the weight of the batch in means. `(model, batch, optimizers)` steps by itself.
         validation_step: the same for validation.
-        get_optimizer: `(model)` returns a torch optimizer.
+        get_optimizer: `(model)` returns a torch optimizer or, for such a step, a list of them.
         get_scheduler: `(optimizer)` returns a torch learning rate scheduler.
+        model_metrics: metrics that belong to the model. They replace the default ones, and those of `Algo` add to them.
+        draw_samples: `(model, batches, figure)` draws on a matplotlib figure, given the trained model in eval mode and
+            an iterator over the validation batches. The run saves the picture at its end.
     """
 
     name: str = "model"
@@ -34,6 +38,8 @@ class ModelBuilder:
     validation_step: Callable[..., Any] | None = None
     get_optimizer: Callable[..., Any] | None = None
     get_scheduler: Callable[..., Any] | None = None
+    model_metrics: Any = None
+    draw_samples: Callable[..., Any] | None = None
 
     def __init__(self, comm: object = None) -> None:
         self.comm = comm
@@ -44,7 +50,7 @@ class ModelBuilder:
             cls.name = cls.__name__
 
     def build_model(self) -> nn.Module:
-        """A new torch module, the same on every rank; classifiers return logits."""
+        """A new torch module or Keras model, the same on every rank; classifiers in torch return logits."""
         raise NotImplementedError(f"{type(self).__name__} must override build_model(), which returns a torch module")
 
     def param_groups(self, model: nn.Module) -> Iterable[Mapping[str, Any]] | None:
@@ -60,8 +66,9 @@ class ModelPytorch(ModelBuilder):
 
     Args:
         comm: kept as the attribute `comm`; may be None.
-        source: the name of a ready-made model, such as "mnist", or the path of a .py file with get_model().
-        weights: the weights to start from, a .safetensors file or a state_dict written by torch.save.
+        source: the name of a ready-made model, such as "mnist", the path of a .py file with get_model(), or that
+            of a Keras model.
+        weights: the weights to start from, a .safetensors file, a state_dict written by torch.save, or a file of Keras.
         **params: the arguments of get_model().
 
     Raises:
@@ -81,6 +88,8 @@ class ModelPytorch(ModelBuilder):
         self.weights = None if weights is None else Path(weights)
         self.params = params
         self.name = self.source.name
+        self.model_metrics = self.model_metrics or self.source.metrics
+        self.draw_samples = self.draw_samples or self.source.draw
         for hook in HOOKS:
             if getattr(self, hook) is None:  # a method of a subclass wins over the file
                 setattr(self, hook, self.source.get_hook(hook))
@@ -94,3 +103,29 @@ class ModelPytorch(ModelBuilder):
     def param_groups(self, model: nn.Module) -> Iterable[Mapping[str, Any]] | None:
         groups: Iterable[Mapping[str, Any]] | None = self.source.param_groups(model)
         return groups
+
+
+class ModelFromJson(ModelPytorch):
+    """Builds the Keras model of a JSON file, as Keras 1, 2 or 3 has written it, or of a .keras file.
+
+    Args:
+        comm: kept as the attribute `comm`; may be None.
+        filename: the file.
+        custom_objects: the classes and functions that it names and Keras does not have, by name.
+        weights: the weights to start from: an .h5 or .keras file, or one that a training has written.
+
+    Raises:
+        OptionsError: if the file or Keras is missing; from `build_model`, for a layer that is unknown or holds code.
+        DataError: from `build_model`, for weights that are missing or do not fit.
+    """
+
+    def __init__(
+        self,
+        comm: object,
+        filename: str | os.PathLike[str],
+        custom_objects: Mapping[str, Any] | None = None,
+        weights: str | os.PathLike[str] | None = None,
+    ) -> None:
+        if not isinstance(filename, (str, os.PathLike)):
+            raise OptionsError(f"ModelFromJson takes one file, not {filename!r:.60}: join several models in a builder")
+        super().__init__(comm, load_keras_file(Path(filename), custom_objects), weights)

@@ -13,7 +13,7 @@ from nnlo.comm.mpi.world import MpiWorld
 from nnlo.data.fold import Fold
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager
-from nnlo.manager.devices import DeviceAssignment, assign_devices
+from nnlo.manager.devices import DeviceAssignment, assign_devices, warn_of_unused_master_gpu
 from nnlo.optimize.block import TrialTrainer
 from nnlo.optimize.cross_validation import FoldTrainer, fold_group_of
 from nnlo.optimize.plan import SearchPlan, run_search
@@ -48,13 +48,14 @@ def launch_search(
         return MpiWorld(comm).run(lambda transport: run_search(transport, blocks, plan.create_search, trainer, signals))
 
 
-def assign_device(comm: Any, blocks: Blocks, options: DeviceArguments) -> dict[str, Any]:
+def assign_device(comm: Any, blocks: Blocks, options: DeviceArguments, servers: int = 1) -> dict[str, Any]:
     """The device of this rank, as arguments for its trials' managers; blocks on one host take its GPUs in turn.
 
-    Every rank of `comm` calls this. Raises the same OptionsError on every rank.
+    The first `servers` ranks of a block are no workers. Every rank of `comm` calls this, and all raise the same
+    OptionsError.
     """
     masters = [blocks.head(number) for number in range(1, blocks.count + 1)]
-    workers = [rank for rank in range(1, comm.size) if rank not in masters]
+    workers = [rank for rank in range(1, comm.size) if rank - blocks.head(blocks.block(rank)) >= servers]
     assignments: list[DeviceAssignment] = []
 
     async def main(transport: Transport) -> None:
@@ -65,6 +66,8 @@ def assign_device(comm: Any, blocks: Blocks, options: DeviceArguments) -> dict[s
     MpiWorld(comm).run(main)
     if comm.rank == 0 and assignments[0].description:
         LOG.info("GPUs: %s", assignments[0].description)
+    if comm.rank == 0:
+        warn_of_unused_master_gpu(options, assignments[0])
     device = assignments[0].devices[comm.rank]
     return {"device": device, "max_gpus": None, "master_gpu": device != CPU and comm.rank in masters}
 

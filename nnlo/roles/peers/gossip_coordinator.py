@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
@@ -17,11 +17,12 @@ from nnlo.comm.messages import Flag
 from nnlo.data.scheduler import UNBOUNDED
 from nnlo.errors import PeerLost
 from nnlo.roles.context import RankContext
-from nnlo.roles.coordinator.validation import Evaluate, Snapshot, StopRequest
+from nnlo.roles.coordinator.validation import StopRequest
 from nnlo.roles.peers.coordinator import PeerCoordinator
 from nnlo.roles.peers.node_mail import CoordinatorMail, NodeDecision, RoundReport, weights_bytes
 from nnlo.roles.peers.partition import StaticPartition
 from nnlo.roles.peers.restore import send_states
+from nnlo.roles.validation.snapshot import Snapshot
 from nnlo.tensors.flat import Arena
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.checkpoint.serialize import serialize
@@ -62,14 +63,19 @@ class NodeEvaluator:
         norms = [float(torch.dist(node.vector, mean.vector)) for node in nodes]
         self.distances = {"consensus": sum(norms) / len(norms), "consensus_max": max(norms), "distances": norms}
 
-    def evaluate(self, evaluate: Evaluate) -> dict[str, Any]:
+    def snapshots(self) -> Iterator[Snapshot]:
+        """Yield the model with the weights of each node in turn."""
+        for arena in self.arenas.values():
+            self._snapshot.copy_from(arena)
+            yield self._snapshot
+
+    def summarize(self, metrics: Sequence[dict[str, float]]) -> dict[str, Any]:
         """Each node's distance from the mean, progress, loss and metrics, by rank; and how far apart the nodes are."""
         if not self.arenas:  # all nodes were lost at this sync point
             return {}
         nodes = {}
-        for (peer, arena), distance in zip(self.arenas.items(), self.distances["distances"], strict=True):
-            self._snapshot.copy_from(arena)
-            nodes[str(peer)] = {"distance": distance, **self.progress[peer], **evaluate(self._snapshot.module)}
+        for peer, distance, own in zip(self.arenas, self.distances["distances"], metrics, strict=True):
+            nodes[str(peer)] = {"distance": distance, **self.progress[peer], **own}
         vectors = [arena.vector for arena in self.arenas.values()]
         results = {"nodes": nodes, **self.distances, "consensus_unit": _unit_consensus(vectors)}
         if self._pairwise:
@@ -110,7 +116,7 @@ class GossipCoordinator(PeerCoordinator):
         self._sent_control = 0
         self._own_batches = _count_own_batches(self._pools, self._workers)
         self._nodes = NodeEvaluator(context, job.gossip.graph.pairwise)
-        self.validation.validator.extra_metrics = self._nodes.evaluate
+        self.validation.validator.extra_models = self._nodes
 
     def algorithm_report(self) -> dict[str, Any]:
         return {**super().algorithm_report(), **self._nodes.distances}
@@ -141,7 +147,10 @@ class GossipCoordinator(PeerCoordinator):
         began = self.transport.trace.now()
         sources = {peer: self._mail.listen(peer) for peer in self._membership.present}
         deadline = None if self.validation.is_running else self._failure_detector.deadline()
-        ready = await self.transport.wait([*sources.values(), *self.validation.sources()], deadline)
+        report = self._mail.peek_round()
+        is_held_up = report and report.has_weights and self.validation.is_running
+        wait = self.validation.dispatcher.wait if is_held_up else self.transport.wait
+        ready = await wait([*sources.values(), *self.validation.sources()], deadline)
         self.transport.trace.add("idle", began)
         if not ready:
             raise self._failure_detector.timeout_error(self._mail.slowest())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
@@ -78,11 +78,12 @@ def fingerprint(
         "optimizer": job.optimizer and job.optimizer.name,
         "samples": samples,
         "split": f"data_split: {job.data_split or 'as the mode says'}, classes: {job.classes or 'all'}",
-        "batch": job.data.batch_size,
+        "batch": job.data.requested_batch,
         "grain": grain,
         "seed": job.seed,
         "files": files,
         "order": order,
+        **({"scale": asdict(job.scale)} if job.scale else {}),
     }
 
 
