@@ -39,6 +39,7 @@ class DatasetOrder:
     def __init__(self, data: DatasetData, index: SampleIndex, seed: int, trains: bool = True) -> None:
         self.batches, self.samples = count_epoch(data, index.samples, trains)
         self._rows = rows_of(index.spans(0))
+        self._blocks = np.split(self._rows, np.searchsorted(self._rows, data.block_starts))
         self._batch = data.batch_size
         self._seed = seed
         self._trains = trains
@@ -46,7 +47,10 @@ class DatasetOrder:
         self._epoch_rows = lru_cache(maxsize=2)(self._permute)
 
     def _permute(self, epoch: int) -> Rows:
-        return np.random.default_rng([self._seed, epoch]).permutation(self._rows) if self._shuffles else self._rows
+        if not self._shuffles:
+            return self._rows
+        rng = np.random.default_rng([self._seed, epoch])
+        return np.concatenate([rng.permutation(block) for block in self._blocks])
 
     def rows(self, epoch: int, k: int) -> Rows:
         """The samples of batch k."""

@@ -100,6 +100,8 @@ class DatasetData(Data):
         self.dataset = dataset
         self.shuffles = shuffles
         self.drop_last = drop_last
+        #: The samples at which blocks begin, which are taken in order and shuffled only within.
+        self.block_starts: Rows = np.empty(0, dtype=np.int64)
         #: Whether a single sample that is left over joins the batch before it, as with files.
         self.joins_single_sample = loader is None
         self._reader = _MapReader(dataset, default_collate if loader is None else loader.collate_fn)

@@ -5,10 +5,11 @@ from __future__ import annotations
 import copy
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn.functional import normalize
 
 from nnlo.comm import tags
@@ -28,6 +29,7 @@ from nnlo.training.callbacks import CallbackList
 from nnlo.training.checkpoint.serialize import serialize
 from nnlo.training.history import History
 from nnlo.training.job import Job
+from nnlo.training.nodes import NodeCallback, NodeView
 
 _PROGRESS_COUNTS = ("samples", "updates", "refused", "bytes_up", "bytes_down")
 
@@ -117,6 +119,15 @@ class GossipCoordinator(PeerCoordinator):
         self._own_batches = _count_own_batches(self._pools, self._workers)
         self._nodes = NodeEvaluator(context, job.gossip.graph.pairwise)
         self.validation.validator.extra_models = self._nodes
+        self._numbers = {peer: number for number, peer in enumerate(self._workers)}
+        self._node_callbacks = [callback for callback in callbacks.callbacks if isinstance(callback, NodeCallback)]
+        make_val_loader = context.val_data and partial(context.val_data.make_loader, context.layout.input_dtype)
+        for callback in self._node_callbacks:
+            callback.nodes = NodeView(job, self._node_models, make_val_loader)
+
+    def _node_models(self) -> Iterator[tuple[int, nn.Module]]:
+        for peer, snapshot in zip(self._nodes.arenas, self._nodes.snapshots(), strict=True):
+            yield self._numbers[peer], snapshot.module
 
     def algorithm_report(self) -> dict[str, Any]:
         return {**super().algorithm_report(), **self._nodes.distances}
@@ -195,6 +206,11 @@ class GossipCoordinator(PeerCoordinator):
             vector.copy_(self._weight_channels[self._workers[0]].incoming[-vector.nbytes :].view(vector.dtype))
         if self.failure is None:
             self._record_round(stats, Flag.NONE)
+        for callback in self._node_callbacks:
+            by_node = zip(map(self._numbers.__getitem__, self._workers), stats, strict=True)
+            callback.record_round(
+                self.samples_done, {n: own.sums[0] / own.samples for n, own in by_node if own.samples}
+            )
         if not report.has_weights:
             return
         self._nodes.set_weights(arenas, self.arena)
