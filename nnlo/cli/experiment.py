@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
@@ -22,9 +22,10 @@ from nnlo.experiments.runner import train_all_runs, train_run
 from nnlo.experiments.runs import RunFactory
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.logs import LOG, configure_logging
+from nnlo.model import load_model
 from nnlo.options import Options, build_options, fields_of, option, unwrap_optional
 from nnlo.runtime.launcher import check_single_process, launched_rank
-from nnlo.training.config.core import OptimizerArguments, modes_with_option
+from nnlo.training.config.core import ModelArguments, OptimizerArguments, modes_with_option
 
 EXCLUDED_OPTIONS = (
     "output", "trial_name", "overwrite", "checkpoint", "restore", "record", "replay", "config", "evaluate", "csv",
@@ -32,7 +33,7 @@ EXCLUDED_OPTIONS = (
 )  # fmt: skip
 """Options of training that an experiment's runs cannot have, since their results go to the experiment's own folder."""
 
-EXPERIMENT_OPTIONS = {"costs", "landscape"}.union(field.name for field in fields_of(ExperimentOptions))
+EXPERIMENT_OPTIONS = {"costs", "landscape", "lidar"}.union(field.name for field in fields_of(ExperimentOptions))
 OPTIMIZER_OPTIONS = ("optimizer", "lr", "momentum")
 
 
@@ -82,16 +83,23 @@ class TrainingRunFactory(RunFactory):
         hint = self._command.hint(name)
         return hint is not None and unwrap_optional(hint)[0] not in (tuple, list)
 
-    def mode_independent_options(self, options: Mapping[str, Any]) -> dict[str, Any]:
+    def mode_independent_options(self, options: Mapping[str, Any], has_data: bool = False) -> dict[str, Any]:
         common = {name: value for name, value in options.items() if name != "mode" and not modes_with_option(name)}
-        config = ResolvedConfig.of(self._command, options)
+        config = self._without_data(options) if has_data else ResolvedConfig.of(self._command, options)
         if MODES[config.training.mode].votes:
             config = config.with_options(self._command, common)
         optimizer = build_options(OptimizerArguments, *config.layers)
         return common | {name: value for name in OPTIMIZER_OPTIONS if (value := getattr(optimizer, name)) is not None}
 
-    def build_manager(self, options: Mapping[str, Any], comm: Any, **changes: Any) -> MPIManager:
-        return build_manager(self._command, options, comm, **changes)
+    def build_manager(
+        self, options: Mapping[str, Any], comm: Any, datasets: tuple[Any, Any] | None = None, **changes: Any
+    ) -> MPIManager:
+        config = datasets and replace(self._without_data(options), train_set=datasets[0], val_set=datasets[1])
+        return build_manager(self._command, options, comm, config, **changes)
+
+    def _without_data(self, options: Mapping[str, Any]) -> ResolvedConfig:
+        source = load_model(build_options(ModelArguments, options).model)
+        return ResolvedConfig(source, None, None, {}, resolve.resolve_layers(self._command, source, {}, options))
 
 
 def load_planner(arguments: ExperimentArguments, warns: bool = True) -> ExperimentPlanner:

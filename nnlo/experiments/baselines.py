@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from nnlo.errors import OptionsError
-from nnlo.experiments.runs import Run, RunFactory, format_value
+from nnlo.experiments.runs import GRAPH_CHOICES, Run, RunFactory, format_value
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.training.config.core import DataArguments, ModelArguments, option_names
 from nnlo.training.config.ranks import RanksArguments
@@ -17,13 +17,18 @@ from nnlo.training.config.weights import WeightsArguments
 CONDITIONS = {"seed", "workers"}.union(
     *map(option_names, (ModelArguments, WeightsArguments, DataArguments, DataLoadingArguments))
 )
+ALONE = "each alone"
 ISOLATED_WORKERS = {"mode": "dsgd", "graph": "none"}
 #: With one worker, this exchanges nothing.
 SINGLE_PROCESS = {"mode": "allreduce"}
 
 
 def create_baselines(
-    document: YamlDocument, runs: Sequence[Run], solo_options: Mapping[str, Any], factory: RunFactory
+    document: YamlDocument,
+    runs: Sequence[Run],
+    solo_options: Mapping[str, Any],
+    factory: RunFactory,
+    has_data: bool = False,
 ) -> tuple[Run, ...]:
     """Create a pair of baselines for each set of runs with the same CONDITIONS.
 
@@ -34,29 +39,32 @@ def create_baselines(
         runs: The runs of the experiment.
         solo_options: Options of the baselines, which override those of the runs.
         factory: Tells which options depend on the mode.
+        has_data: Whether the experiment brings the data.
 
     Raises:
         OptionsError: If the options of a run cannot be combined.
     """
-    options = [{"workers": run.workers, **_baseline_options(document, run, solo_options, factory)} for run in runs]
+    options = [
+        {"workers": run.workers, **_baseline_options(document, run, solo_options, factory, has_data)} for run in runs
+    ]
     single_worker = [
-        {**{name: run_options[name] for name in run_options if name != "data_split"}, "workers": 1}
+        {**{name: run_options[name] for name in run_options if name not in ("data_split", "results")}, "workers": 1}
         for run_options in options
     ]
     return (
-        *_distinct_runs("each alone", runs, options, ISOLATED_WORKERS),
+        *_distinct_runs(ALONE, runs, options, ISOLATED_WORKERS),
         *_distinct_runs("one process, all data", runs, single_worker, SINGLE_PROCESS),
     )
 
 
 def _baseline_options(
-    document: YamlDocument, run: Run, solo_options: Mapping[str, Any], factory: RunFactory
+    document: YamlDocument, run: Run, solo_options: Mapping[str, Any], factory: RunFactory, has_data: bool
 ) -> dict[str, Any]:
     try:
-        common = factory.mode_independent_options(run.options)
+        common = factory.mode_independent_options(run.options, has_data)
     except OptionsError as error:
         document.fail(run.place, f"run '{run.name}': {error}")
-    dropped = option_names(RanksArguments) | ({"rounds"} if "epochs" in solo_options else set())
+    dropped = option_names(RanksArguments) | {*GRAPH_CHOICES} | ({"rounds"} if "epochs" in solo_options else set())
     return {**{name: value for name, value in common.items() if name not in dropped}, **solo_options}
 
 

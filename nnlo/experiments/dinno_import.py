@@ -1,30 +1,50 @@
 """Reads experiment files of nn_distributed_training, the code published with DiNNO (javieryu/nn_distributed_training).
 
-Such a file has `experiment` and `problem_configs`, which are translated into our `experiment` and `runs`; errors still
-name the original lines. Settings that have no meaning here are ignored, and their names reported.
+Such a file has `experiment` and `problem_configs`, or one `problem` to repeat on several graphs. They are translated
+into our `experiment` and `runs`; errors still name the original lines. Settings that have no meaning here are ignored,
+and their names reported.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
-from nnlo.errors import OptionsError
+from nnlo.errors import DataError, OptionsError
+from nnlo.experiments.dinno_data import locate_plan, require_mnist
+from nnlo.experiments.dinno_results import METRICS, SHOWN_METRICS
+from nnlo.experiments.runs import MAX_RUNS
+from nnlo.experiments.settings import flags_as_keys
 from nnlo.experiments.yaml_document import YamlDocument
-from nnlo.text.yaml_reader import KeyPath, convert_untyped
+from nnlo.options import TYPE_DESCRIPTIONS
+from nnlo.text.yaml_reader import KeyPath, convert_option, convert_untyped
 
 PROBLEMS = "problem_configs"
-IGNORED = ("data_dir", "use_cuda", "val_batch_size", "profile")
+SCALED_PROBLEM = "problem"
+IGNORED = ("use_cuda", "profile", "dynamic_graph")
 SPLITS = {"hetero": "label", "random": "even"}
 GRAPHS = ("cycle", "complete", "wheel", "random")
-METRICS = {
-    "forward_pass_count": "forward_passes",
-    "validation_loss": "val_loss",
-    "consensus_error": "consensus_unit",
-    "top1_accuracy": "val_acc",
-    "current_epoch": "own_epochs",
+LIDAR_OPTIONS = {
+    "num_beams": "beams",
+    "beam_samps": "beam_samples",
+    "beam_length": "beam_length",
+    "collision_samps": "probes",
+    "fine_samps": "fine_probes",
+    "samp_distribution_factor": "spacing_power",
+    "clipped_lidar": "clipped",
+    "round_density": "round_density",
+    "border_width": "border",
+    "num_scans": "scans",
+    "spline_res": "scans_per_waypoint",
+    "num_scans_in_window": "window",
+    "num_validation_scans": "validation_scans",
 }
+PLAN_SETTINGS = ("data_dir", "waypoint_subdir", "split_type")
+SCALING_SETTINGS = ("const", "min_N", "max_N", "target_fied", "min_fied", "max_fied", "num_nodes", "num_trials")
+METRIC_SETTINGS = ("tloss_decay", "mesh_only_at_end")
+DENSITY_PARAMS = {"shape": "shape", "scale": "scale"}
 MODEL_PARAMS = {
     "num_filters": "num_filters",
     "kernel_size": "kernel_size",
@@ -32,7 +52,13 @@ MODEL_PARAMS = {
     "kernal_size": "kernel_size",
     "linear_width": "linear_width",
 }
-SOLO_OPTIONS = {"optimizer": "optimizer", "lr": "lr", "epochs": "epochs", "train_batch_size": "batch"}
+SOLO_OPTIONS = {
+    "optimizer": "optimizer",
+    "lr": "lr",
+    "epochs": "epochs",
+    "train_batch_size": "batch",
+    "val_batch_size": "val_batch",
+}
 DINNO_OPTIONS = {
     "rho_init": "rho",
     "rho_scaling": "rho_scale",
@@ -73,14 +99,20 @@ ALGORITHMS: dict[str, tuple[Mapping[str, str], Mapping[str, Any]]] = {
     "next": (NEXT_OPTIONS, {"mode": "next", **PLAIN_SGD}),
     "choco": (CHOCO_OPTIONS, {"mode": "choco", **PLAIN_SGD}),
 }
-PROBLEM_OPTIONS = {"problem_name": "name", "train_batch_size": "batch"}
+PROBLEM_OPTIONS = {
+    "problem_name": "name",
+    "train_batch_size": "batch",
+    "val_batch_size": "val_batch",
+    "comm_radius": "radio_range",
+}
 LOSSES = {"NLL": "categorical_crossentropy"}
+LIDAR_LOSSES = {"BCE": "binary_crossentropy", "MSE": "mse", "L1": "mae"}
 DECAYS = ("constant", "linear", "log")
 
 
 def is_dinno_file(document: YamlDocument) -> bool:
     """Whether the document is an experiment of nn_distributed_training."""
-    return isinstance(document.content, Mapping) and PROBLEMS in document.content
+    return isinstance(document.content, Mapping) and not document.content.keys().isdisjoint((PROBLEMS, SCALED_PROBLEM))
 
 
 def translate_dinno_file(document: YamlDocument) -> tuple[YamlDocument, list[str]]:
@@ -90,8 +122,11 @@ def translate_dinno_file(document: YamlDocument) -> tuple[YamlDocument, list[str
     """
     translator = _Translator(document)
     translator.translate_experiment()
-    for number, name in enumerate(translator.mapping((PROBLEMS,))):
-        translator.translate_problem(number, (PROBLEMS, name))
+    if PROBLEMS not in document.content or "scaling" in translator.mapping(("experiment",)):
+        translator.translate_scaling(("experiment", "scaling"))
+    else:
+        for number, name in enumerate(translator.mapping((PROBLEMS,))):
+            translator.translate_problem(number, (PROBLEMS, name))
     if not translator.runs:
         document.fail((PROBLEMS,), f"{PROBLEMS}: no problem in it: give one with an optimizer_config")
     content = {"experiment": translator.common, "runs": translator.runs}
@@ -103,7 +138,7 @@ class _Translator:
     """Collects the settings of the translated experiment, and for each the place of its original in `lines`."""
 
     document: YamlDocument
-    common: dict[str, Any] = field(default_factory=lambda: {"model": "conv1"})
+    common: dict[str, Any] = field(default_factory=lambda: {"model": "conv1", "time_in_name": True})
     runs: list[dict[str, Any]] = field(default_factory=list)
     lines: dict[KeyPath, KeyPath] = field(default_factory=dict)
     ignored: set[str] = field(default_factory=set)
@@ -133,6 +168,17 @@ class _Translator:
         except OptionsError as error:
             self.document.fail(place, str(error))
 
+    def _require(self, place: KeyPath, hint: Any) -> Any:
+        """The value at that place, in this type. Raises OptionsError, also if there is none."""
+        name = str(place[-1])
+        try:
+            value = convert_option(name, self.mapping(place[:-1]).get(name), hint)
+        except OptionsError as error:
+            self.document.fail(place, flags_as_keys(error))
+        if not isinstance(value, hint):
+            self.document.fail(place, f"{name}: expected {TYPE_DESCRIPTIONS[hint]}")
+        return value
+
     def _look_up(self, place: KeyPath, value: Any, known: Mapping[str, Any] | tuple[str, ...]) -> Any:
         """The translation of `value`, or `value` itself if `known` is a tuple. Raises OptionsError if it is unknown."""
         if not isinstance(value, str) or value not in known:
@@ -147,13 +193,17 @@ class _Translator:
 
     def translate_experiment(self) -> None:
         renamed = {"name": "name", "output_metadir": "folder", "seed": "seed", "writeout": "writeout"}
+        has_lidar = "data" in self.mapping(("experiment",))
+        losses = LIDAR_LOSSES if has_lidar else LOSSES
         handlers: dict[str, Callable[[KeyPath, Any], None]] = {
+            "data_dir": lambda place, value: self._translate_data_dir(place),
+            "data": lambda place, value: self._translate_lidar(place),
             "data_split_type": lambda place, value: self._set_common(
                 "data_split", self._look_up(place, value, SPLITS), place
             ),
-            "loss": lambda place, value: self._set_common("loss", self._look_up(place, value, LOSSES), place),
+            "loss": lambda place, value: self._set_common("loss", self._look_up(place, value, losses), place),
             "graph": lambda place, value: self._translate_graph(place),
-            "model": lambda place, value: self._translate_model(place),
+            "model": lambda place, value: self._translate_model(place, has_lidar),
             "individual_training": lambda place, value: self._translate_solo(place),
         }
         for name, value, place in self._entries(("experiment",)):
@@ -161,9 +211,42 @@ class _Translator:
                 self._set_common(renamed[name], value, place)
             elif name in handlers:
                 handlers[name](place, value)
-            else:
-                self._fail_unknown(place, (*renamed, *handlers))
-        self.common.setdefault("loss", LOSSES["NLL"])
+            elif name != "scaling":
+                self._fail_unknown(place, (*renamed, *handlers, "scaling"))
+        self.common.setdefault("loss", next(iter(losses.values())))
+        if has_lidar:
+            self.common["model"] = "density"
+            self.common["lidar"]["seed"] = self.common.get("seed", 0)
+            if "workers" in self.common:
+                self.common["lidar"]["robots"] = self.common["workers"]
+            if self.common["loss"] != LIDAR_LOSSES["BCE"]:
+                self.common.setdefault("model_params", {})["sigmoid"] = True
+
+    def _translate_data_dir(self, place: KeyPath) -> None:
+        folder = self._require(place, Path)
+        try:
+            require_mnist(folder)
+        except (OptionsError, DataError) as error:
+            self.document.fail(place, f"data_dir: {str(error).removeprefix('--source ')}")
+        self._set_common("data", "mnist", place)
+
+    def _translate_lidar(self, place: KeyPath) -> None:
+        lidar = {}
+        for name, value, inner in self._entries(place):
+            if name in LIDAR_OPTIONS:
+                lidar[LIDAR_OPTIONS[name]] = self._convert(inner, value)
+                self.lines["experiment", "lidar", LIDAR_OPTIONS[name]] = inner
+            elif name not in PLAN_SETTINGS:
+                self._fail_unknown(inner, (*PLAN_SETTINGS, *LIDAR_OPTIONS))
+        split = self.mapping(place).get("split_type", "trajectory")
+        is_random = self._look_up((*place, "split_type"), split, ("trajectory", "random")) == "random"
+        subfolder = None if is_random else self._require((*place, "waypoint_subdir"), str)
+        folder = self._require((*place, "data_dir"), Path)
+        try:
+            lidar |= locate_plan(folder, subfolder, lidar.get("scans_per_waypoint"))
+        except OptionsError as error:
+            self.document.fail((*place, "data_dir"), f"data_dir: {error}")
+        self._set_common("lidar", lidar, place)
 
     def _fail_unknown(self, place: KeyPath, known: tuple[str, ...]) -> None:
         self.document.fail(place, f"unknown setting '{place[-1]}': there are {', '.join(known)}")
@@ -177,13 +260,14 @@ class _Translator:
             elif kind == "random" or name in ("num_nodes", "type"):
                 self._set_common(names[name], value, inner)
 
-    def _translate_model(self, place: KeyPath) -> None:
-        """Translate the model's settings; pixels are normalised, as in the published runs."""
-        params: dict[str, Any] = {"normalize": True}
+    def _translate_model(self, place: KeyPath, has_lidar: bool) -> None:
+        """Translate the model's settings; MNIST's pixels are normalised, as in the published runs."""
+        known = DENSITY_PARAMS if has_lidar else MODEL_PARAMS
+        params: dict[str, Any] = {} if has_lidar else {"normalize": True}
         for name, value, inner in self._entries(place):
-            if name not in MODEL_PARAMS:
-                self._fail_unknown(inner, tuple(MODEL_PARAMS))
-            params[MODEL_PARAMS[name]] = value
+            if name not in known:
+                self._fail_unknown(inner, tuple(known))
+            params[known[name]] = value
         self._set_common("model_params", params, place)
 
     def _translate_solo(self, place: KeyPath) -> None:
@@ -201,16 +285,45 @@ class _Translator:
 
     # Problems, each of which becomes a run.
 
+    def translate_scaling(self, place: KeyPath) -> None:
+        """Repeat the one problem for evenly spaced numbers of nodes, or Fiedler values; nodes have whole classes."""
+        for name, _, inner in self._entries(place):
+            if name not in SCALING_SETTINGS:
+                self._fail_unknown(inner, SCALING_SETTINGS)
+        constant = self._look_up((*place, "const"), self.mapping(place).get("const"), ("fiedler", "num_nodes"))
+        trials = self._require((*place, "num_trials"), int)
+        if not 1 <= trials <= MAX_RUNS:
+            self.document.fail((*place, "num_trials"), f"num_trials must be from 1 to {MAX_RUNS:,}, not {trials}")
+        sweeps_nodes = constant == "fiedler"
+        node_range = ("min_N", "max_N") if sweeps_nodes else ("num_nodes", "num_nodes")
+        value_range = ("target_fied", "target_fied") if sweeps_nodes else ("min_fied", "max_fied")
+        first, last = (self._require((*place, name), int) for name in node_range)
+        low, high = (self._require((*place, name), float) for name in value_range)
+        self.common.setdefault("data_split", SPLITS["hetero"])
+        for trial in range(trials):
+            nodes = first + (last - first) * trial // max(1, trials - 1)
+            fiedler = round(low + (high - low) * trial / max(1, trials - 1), 9)
+            self.translate_problem(trial, (SCALED_PROBLEM,))
+            run = self.runs[-1]
+            run |= {"name": f"{run['name']} {trial}: {nodes} nodes, fiedler={fiedler:.3g}"}
+            run |= {"workers": nodes, "fiedler": fiedler}
+            run["results"]["file"] = str(trial)
+            self.lines |= {("runs", trial, name): place for name in ("workers", "fiedler")}
+
     def translate_problem(self, number: int, place: KeyPath) -> None:
-        run: dict[str, Any] = {}
+        results: dict[str, Any] = {}
+        run: dict[str, Any] = {"results": results}
         for name, value, inner in self._entries(place):
             self.lines["runs", number, PROBLEM_OPTIONS.get(name, name)] = inner
             if name in PROBLEM_OPTIONS:
                 run[PROBLEM_OPTIONS[name]] = value
             elif name == "metrics":
-                self._translate_metrics(inner, value)
+                results["metrics"] = self._translate_metrics(inner, value)
+            elif name == "save_models":
+                results[name] = value
             elif name == "metrics_config":
                 self._translate_frequency((*inner, "evaluate_frequency"), self.mapping(inner).get("evaluate_frequency"))
+                results |= {key: item for key, item in self.mapping(inner).items() if key in METRIC_SETTINGS}
             elif name == "evaluate_frequency":
                 self._translate_frequency(inner, value)
             elif name == "verbose_evals":
@@ -219,17 +332,20 @@ class _Translator:
                 run |= self._translate_optimizer(number, inner)
             else:
                 self._fail_unknown(
-                    inner, (*PROBLEM_OPTIONS, "metrics", "metrics_config", "verbose_evals", "optimizer_config")
+                    inner,
+                    (*PROBLEM_OPTIONS, "metrics", "metrics_config", "save_models", "verbose_evals", "optimizer_config"),
                 )
         self.lines["runs", number] = place
         if "mode" not in run:
             self.document.fail(place, f"{place[-1]}: no optimizer_config: give one with an alg_name")
         self.runs.append({"name": str(place[-1]), **run})
 
-    def _translate_metrics(self, place: KeyPath, value: Any) -> None:
-        names = value if isinstance(value, list) else [value]
-        shown = [self._look_up(place, name, METRICS) for name in names]
+    def _translate_metrics(self, place: KeyPath, value: Any) -> list[str]:
+        """Show those of the metrics that a validation has; returns all of them."""
+        names = [self._look_up(place, name, METRICS) for name in (value if isinstance(value, list) else [value])]
+        shown = [SHOWN_METRICS[name] for name in names if name in SHOWN_METRICS]
         self._set_common("show", list(dict.fromkeys([*self.common.get("show", ()), *shown])), place)
+        return list(dict.fromkeys(names))
 
     def _translate_frequency(self, place: KeyPath, value: Any) -> None:
         """Set the number of rounds between validations, which must be the same for all problems."""

@@ -12,9 +12,12 @@ from typing import Any
 from nnlo.comm.costs import Costs
 from nnlo.errors import OptionsError
 from nnlo.experiments.baselines import create_baselines
+from nnlo.experiments.mapping import check_runs, parse_lidar
 from nnlo.experiments.minima import MinimaOptions, parse_landscape
-from nnlo.experiments.runs import Run, RunFactory, check_names, check_setting, normalized_entries, parse_runs
+from nnlo.experiments.runs import Run, RunFactory, check_names, check_setting, parse_runs
+from nnlo.experiments.settings import normalized_entries
 from nnlo.experiments.yaml_document import YamlDocument
+from nnlo.lidar import LidarOptions
 from nnlo.options import Options, fields_of, hints_of, option, to_plain_value
 from nnlo.text.yaml_reader import convert_option, is_null
 
@@ -30,6 +33,7 @@ class ExperimentOptions(Options):
 
     name: str | None = option(None, help="the name in the output folder's name (default that of the file)")
     folder: Path = option(Path("experiments"), help="where to create the output folder")
+    time_in_name: bool = option(False, help="put the time of day into the output folder's name, after the date")
     virtual: bool = option(False, help="run in one process, on the virtual clock")
     solo: bool = option(False, help="also train each worker alone on its own samples, and one process on all of them")
     evaluate_on: str = option("validation", help="the samples to validate on", choices=lambda: EVALUATE_ON)
@@ -68,6 +72,7 @@ class Experiment:
         baselines: The runs that `solo` adds.
         solo_options: The options that `solo` sets for them.
         landscape: What to measure of the minimum of each run; None for nothing.
+        lidar: The robots whose scans all runs train on; None if the runs name their data.
     """
 
     options: ExperimentOptions
@@ -76,6 +81,7 @@ class Experiment:
     baselines: tuple[Run, ...] = ()
     solo_options: Mapping[str, Any] = field(default_factory=dict)
     landscape: MinimaOptions | None = None
+    lidar: LidarOptions | None = None
 
     @property
     def all_runs(self) -> tuple[Run, ...]:
@@ -95,12 +101,18 @@ class Experiment:
         options = _build_options(document, own)
         if options.name is None:
             options = replace(options, name=document.path.stem)
+        lidar = parse_lidar(document, others.get("lidar", False), common.get("workers"))
+        if lidar:
+            common = {"model": "density", "workers": lidar.robots, **common}
         runs = parse_runs(document, content["runs"], common, factory)
+        check_runs(document, runs, lidar is not None)
         solo_options = _parse_solo_options(document, others.get("solo", {}), factory)
-        baselines = create_baselines(document, runs, solo_options, factory) if options.solo else ()
+        baselines = create_baselines(document, runs, solo_options, factory, lidar is not None) if options.solo else ()
+        check_runs(document, baselines, lidar is not None)
         check_names(document, runs, baselines)
         landscape = parse_landscape(document, others.get("landscape", False))
-        return cls(options, runs, _parse_costs(document, others.get("costs", {})), baselines, solo_options, landscape)
+        costs = _parse_costs(document, others.get("costs", {}))
+        return cls(options, runs, costs, baselines, solo_options, landscape, lidar)
 
     def with_options(self, **options: Any) -> Experiment:
         """A copy with some of the experiment's own options replaced."""
@@ -118,6 +130,8 @@ class Experiment:
         own["solo"] = to_plain_value(self.solo_options) or own["solo"]
         own["costs"] = {name: getattr(self.costs, name) for name in COSTS}
         own["landscape"] = self.landscape and self.landscape.recorded()
+        own["lidar"] = self.lidar and self.lidar.recorded()
+        own["time_in_name"] = own["time_in_name"] or None
         return {
             "experiment": {name: value for name, value in own.items() if value is not None},
             "runs": [run.recorded() for run in self.runs],
@@ -138,7 +152,7 @@ def _split_settings(
             others[name] = value
         elif name in names:
             own[name] = value
-        elif name in ("costs", "landscape"):
+        elif name in ("costs", "landscape", "lidar"):
             others[name] = value
         else:
             common[name] = check_setting(document, factory, name, value, place)

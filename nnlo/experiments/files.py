@@ -23,11 +23,13 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.experiments.batches import UpdateLog
 from nnlo.experiments.experiment import Experiment
 from nnlo.experiments.file_names import file_stems, truncate
+from nnlo.experiments.mapping import MAPS_FILE, draw_survey
 from nnlo.experiments.minima import draw_minima
 from nnlo.experiments.plots.figures import draw_all, draw_graph
 from nnlo.experiments.results import RunResult, read_result
 from nnlo.experiments.runs import Run
 from nnlo.experiments.summary import format_csv
+from nnlo.lidar import LidarOptions, Survey
 from nnlo.model import load_model
 from nnlo.text.yaml_reader import format_yaml
 from nnlo.topology.mixing import Mixing
@@ -42,11 +44,12 @@ FILE_LIST_OPTIONS = ("train_data", "val_data")
 INPUT_OPTIONS = ("model", "weights", "graph_file", *FILE_LIST_OPTIONS)
 
 
-def fingerprint_inputs(runs: Sequence[Run]) -> dict[str, str]:
+def fingerprint_inputs(runs: Sequence[Run], lidar: LidarOptions | None = None) -> dict[str, str]:
     """Fingerprint the inputs: a hash for each file that the runs name, and the ready-made data sets that they use."""
     options = [(name, run.options.get(name)) for run in runs for name in INPUT_OPTIONS]
+    options += [("lidar", path) for path in (lidar.plan, *lidar.waypoint_files)] if lidar else []
     option_of_path = {str(path): name for name, path in options if path is not None}
-    data_sets = {_ready_made_data_set(run.options) for run in runs} - {None}
+    data_sets = {_ready_made_data_set(run.options) for run in runs if not lidar} - {None}
     hashes = {}
     for path, name in option_of_path.items():
         with suppress(DataError, OSError):  # a ready-made model, or missing files, which their run reports
@@ -64,8 +67,25 @@ def _ready_made_data_set(options: Mapping[str, Any]) -> str | None:
     return ready(load_model(options.get("model", ModelArguments.model)).data_sets)
 
 
+def _as_released(description: dict[str, Any]) -> dict[str, Any]:
+    """The description that releases stored for a file of nn_distributed_training, of which they read less."""
+
+    def without(settings: Any, *names: str) -> Any:
+        if not isinstance(settings, dict):
+            return settings
+        return {name: value for name, value in settings.items() if name not in names}
+
+    own = description["experiment"]
+    if not own.get("time_in_name"):
+        return description
+    return {
+        "experiment": {**without(own, "time_in_name"), "solo": without(own["solo"], "val_batch")},
+        "runs": [without(run, "data", "val_batch", "results") for run in description["runs"]],
+    }
+
+
 class ExperimentFiles:
-    """The output folder of an experiment: `path` is `<folder>/<date>_<name>`.
+    """The output folder of an experiment: `path` is `<folder>/<date>_<name>`, perhaps with the time after the date.
 
     If the same experiment was begun before with the same model and data, its latest folder is used again, whatever the
     date. A number is appended if a different experiment of that name was begun today.
@@ -78,9 +98,11 @@ class ExperimentFiles:
         folder = experiment.options.folder
         name = truncate(re.sub(r"[^\w.=+-]+", "_", self.title))
         self._stems = file_stems(run.name for run in experiment.all_runs)
-        self._inputs = fingerprint_inputs(experiment.runs)
-        earlier = [path for path in folder.glob(f"{DATE_GLOB}_{name}*") if self._is_same_experiment(path)]
+        self._inputs = fingerprint_inputs(experiment.runs, experiment.lidar)
+        earlier = [path for path in folder.glob(f"{DATE_GLOB}_*{name}*") if self._is_same_experiment(path)]
         day = (today or datetime.date.today()).isoformat()
+        if experiment.options.time_in_name:
+            day += datetime.datetime.now().strftime("_%H-%M")
         suffixes = itertools.chain([""], (f"_{number}" for number in itertools.count(2)))
         paths = (folder / f"{day}_{name}{suffix}" for suffix in suffixes)
         self.path = max(earlier) if earlier else next(path for path in paths if self._read_description(path) is None)
@@ -91,7 +113,8 @@ class ExperimentFiles:
             inputs = json.loads((path / INPUTS).read_text(encoding="utf-8"))
         except (OSError, ValueError):
             return False
-        return bool(inputs == self._inputs and self._read_description(path) == self._description)
+        descriptions = (self._description, _as_released(self._description))
+        return bool(inputs == self._inputs and self._read_description(path) in descriptions)
 
     def _read_description(self, path: Path) -> Any:
         """The description of the experiment whose folder `path` is; None if there is none that can be read."""
@@ -135,8 +158,11 @@ class ExperimentFiles:
         return result if result.is_complete else None
 
     def save_result(self, run: Run, result: RunResult, update_log: UpdateLog | None) -> None:
-        """Write the result of the run, and its log of updates if it has one."""
+        """Write the result of the run, and before that its further files and its log of updates."""
         path = self._result_path(run)
+        for name, content in result.files.items():
+            with atomic_write(self.path / name.format(self._stems[run.name])) as scratch:
+                scratch.write_bytes(content)
         if update_log is not None:
             update_log.write(path.with_suffix(".safetensors"))
         result.write(path)
@@ -150,12 +176,15 @@ class ExperimentFiles:
         draw = partial(draw_graph, title=f"{self.title}: {name}", graph=graph, gap=mixing.spectral_gap)
         try_drawing(self.path / f"graph_{stem}.png", draw)
 
-    def write_summary(self, results: Sequence[RunResult]) -> list[Path]:
-        """Write the table and the plots; returns their paths."""
+    def write_summary(self, results: Sequence[RunResult], survey: Survey | None = None) -> list[Path]:
+        """Write the table and the plots, with those of a `survey`; returns their paths."""
         options = self._experiment.options
         self._write("summary.csv", format_csv(results, options.show))
         separate = options.figures == "separate"
         plots = draw_all(self.path / "figures", self.title, results, separate, options.show)
+        if survey is not None:
+            maps = {result.name: self.path / MAPS_FILE.format(self._stems[result.name]) for result in results}
+            plots += draw_survey(self.path / "figures", self.title, survey, results, maps)
         return [self.path / "summary.csv", *plots, *draw_minima(self.path / "figures", self.title, results)]
 
 
@@ -174,5 +203,5 @@ class NullExperimentFiles(ExperimentFiles):
     def save_result(self, run: Run, result: RunResult, update_log: UpdateLog | None) -> None:
         pass
 
-    def write_summary(self, results: Sequence[RunResult]) -> list[Path]:
+    def write_summary(self, results: Sequence[RunResult], survey: Survey | None = None) -> list[Path]:
         return []

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -13,7 +13,8 @@ from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.errors import DataError, OptionsError
 from nnlo.experiments.file_names import file_stems
 from nnlo.experiments.results import RunResult
-from nnlo.experiments.runs import Run, normalized_entries
+from nnlo.experiments.runs import Run
+from nnlo.experiments.settings import parse_section, without_flags
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.landscape.analysis import Analysis
 from nnlo.landscape.comparison import draw_comparison
@@ -21,13 +22,10 @@ from nnlo.landscape.options import LandscapeOptions
 from nnlo.landscape.plots import Results, draw
 from nnlo.manager import MPIManager
 from nnlo.manager.sharing import all_gather_tensors, get_model_state
-from nnlo.options import build_options, fields_of, hints_of, option, validate_option
-from nnlo.text.yaml_reader import convert_option, is_null
+from nnlo.options import build_options, option
 from nnlo.training.config.core import DataArguments
 from nnlo.training.config.devices import CPU, DeviceArguments
 from nnlo.training.snapshots import SnapshotKeeper
-
-_PLACE = ("experiment", "landscape")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,28 +45,7 @@ class MinimaOptions(LandscapeOptions):
 
 def parse_landscape(document: YamlDocument, settings: Any) -> MinimaOptions | None:
     """The options of `landscape`: true, false or a mapping. Raises OptionsError, with the line."""
-    if not isinstance(settings, Mapping):
-        if not is_null(settings) and str(settings).lower() not in ("true", "false"):
-            document.fail(_PLACE, f"landscape: expected true, or settings such as {{probes: 50}}, not {settings!r}")
-        return None if str(settings).lower() == "false" else MinimaOptions()
-    fields = {field.name: field for field in fields_of(MinimaOptions)}
-    values = {}
-    for name, value, place in normalized_entries(document, settings, _PLACE):
-        if name not in fields:
-            document.fail(place, f"landscape: unknown setting '{name}': it has {', '.join(fields)}")
-        hint = hints_of(MinimaOptions)[name]
-        try:
-            values[name] = validate_option(fields[name], hint, convert_option(name, value, hint))
-        except OptionsError as error:
-            document.fail(place, _without_flags(error))
-    try:
-        return MinimaOptions(**values)
-    except OptionsError as error:
-        document.fail(_PLACE, _without_flags(error))
-
-
-def _without_flags(error: Exception) -> str:
-    return "landscape: " + re.sub(r"--([\w-]+)", lambda flag: flag[1].replace("-", "_"), str(error))
+    return parse_section(document, "landscape", settings, MinimaOptions, "{probes: 50}")
 
 
 class _SnapshotsInMemory(SnapshotKeeper):
@@ -128,7 +105,7 @@ class MinimumProbe:
         try:
             landscape = (VirtualWorld(1) if is_virtual else self._trainer.world).run(measure)
         except (OptionsError, DataError) as error:
-            return result and replace(result, outcome=f"failed: {_without_flags(error)}")
+            return result and replace(result, outcome=f"failed: {without_flags('landscape', error)}")
         return result and replace(result, landscape=landscape or {})
 
 

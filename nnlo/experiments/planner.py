@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, TypeVar
 
 from nnlo.algos import Pattern
@@ -15,10 +15,13 @@ from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.lists import resolve_files
 from nnlo.errors import NnloError, OptionsError
 from nnlo.experiments.delays import BatchDelay, make_delay_sampler
+from nnlo.experiments.dinno_results import ResultsOptions
 from nnlo.experiments.experiment import Experiment
+from nnlo.experiments.fiedler import disk_graph
 from nnlo.experiments.results import expected_metrics
-from nnlo.experiments.runs import Run, RunFactory
+from nnlo.experiments.runs import GRAPH_CHOICES, Run, RunFactory
 from nnlo.experiments.yaml_document import YamlDocument
+from nnlo.lidar import Drive, Survey
 from nnlo.manager import MPIManager
 from nnlo.manager.data_setup import plan_training_data
 from nnlo.topology import Topology
@@ -64,6 +67,11 @@ class ExperimentPlanner:
             self._call_for_run(run, self._check_and_add_graph)
         self._check_shown_metrics(all_runs)
 
+    @cached_property
+    def survey(self) -> Survey | None:
+        """The scans of the experiment's robots; None without `lidar`. Raises OptionsError and DataError."""
+        return self.experiment.lidar and Survey(self.experiment.lidar)
+
     def _default_workers(self, runs: Sequence[Run]) -> Callable[[Run], int]:
         """Return a function that gives the number of workers of a run that does not set it."""
         largest = max(runs, key=lambda run: run.ranks)
@@ -103,26 +111,28 @@ class ExperimentPlanner:
         job.algorithm.check(job.topology.workers, job.epochs)
         if self.virtual and job.algorithm.pattern is Pattern.SERVER and job.server.in_place:
             raise OptionsError("--hogwild needs shared memory, which --virtual does not simulate: drop one of them")
+        if (results := run.settings.results) is not None:
+            ResultsOptions(**results).check_job(job, self.survey is not None, _has_validation(manager))
         return manager
 
     def _metric_names(self, run: Run) -> set[str]:
         """The names of the metrics that the run will have."""
         manager = self._check_run(run)
         job = manager.job
-        validates = manager.val_list is not None or job.train_split is not None or job.val_data is not job.data
         if job.loss.step.function(validates=True):  # only a first batch shows what a user's step returns
             return set(self.experiment.options.show)
-        return expected_metrics(job, validates)
+        return expected_metrics(job, _has_validation(manager))
 
     def _check_and_add_graph(self, run: Run) -> None:
         """Check the run, and add its graph to `graphs`, with its size in the name if one of another size has that."""
         job = self._check_run(run).job
         workers = run.workers or 0
-        if job.algorithm.pattern is not Pattern.GOSSIP:
+        if job.algorithm.pattern is not Pattern.GOSSIP or run.settings.radio_range is not None:
             return
         algorithm = job.gossip
         mixings = algorithm.mixings(workers)
-        name = str(algorithm.graph)
+        fiedler = run.settings.fiedler
+        name = f"fiedler={fiedler:g} seed={_seed_of(run)} of {workers}" if fiedler else str(algorithm.graph)
         names = [name] if len(mixings) == 1 else [f"{name}, round {number}" for number in range(1, len(mixings) + 1)]
         if names[0] in self.graphs and self.graphs[names[0]].nodes != workers:
             names = [f"{label} of {workers}" for label in names]
@@ -164,7 +174,28 @@ class ExperimentPlanner:
 
     def build_reader(self, run: Run, comm: Any, batch: int) -> MPIManager:
         """Build a manager for the run's own training and validation data, in batches of that size."""
-        return self._factory.build_manager({**run.options, "batch": batch}, comm, output=None, report=False)
+        return self._build({**run.training_options, "batch": batch}, comm)
+
+    def _build(self, options: Mapping[str, Any], comm: Any, **changes: Any) -> MPIManager:
+        datasets = self.survey and (self.survey.train, self.survey.validation)
+        return self._factory.build_manager(options, comm, datasets, output=None, report=False, **changes)
+
+    def _graph_option(self, run: Run) -> dict[str, Any]:
+        """The option `graph` that `radio_range` or `fiedler` stands for; empty without them."""
+        settings = run.settings
+        if len(chosen := [name for name in GRAPH_CHOICES if run.options.get(name) is not None]) > 1:
+            raise OptionsError(f"{' and '.join(chosen)} each choose the graph: keep one of them")
+        if settings.fiedler is not None:
+            links = disk_graph(run.workers or 0, settings.fiedler, _seed_of(run))
+            return {"graph": lambda round_number: links}
+        if settings.radio_range is None:
+            return {}
+        assert self.survey is not None
+        if run.workers != len(self.survey.robots):
+            raise OptionsError(f"radio_range links all {len(self.survey.robots)} robots: give as many workers")
+        manager = self._build(run.training_options, VirtualWorld(run.ranks))  # tells how fast the robots move
+        manager.close()
+        return {"graph": partial(Drive(self.survey, manager.job).links, settings.radio_range)}
 
     def build_manager(self, run: Run, comm: Any) -> MPIManager:
         """Build the manager of the run on `comm`, with its delays and the experiment's validation settings."""
@@ -173,17 +204,28 @@ class ExperimentPlanner:
         if type(run.delay) is not BatchDelay:
             nodes = Topology.of(run.ranks, *run.rank_counts).nodes
             delay = make_delay_sampler(run.delay, _seed_of(run), [node.worker for node in nodes])
-        changes = {"output": None, "verbose": options.verbose, "report": False, "delay": delay}
-        manager = self._factory.build_manager(run.options, comm, **changes)
+        manager = self._build(
+            run.training_options | self._graph_option(run), comm, verbose=options.verbose, delay=delay
+        )
+        if self.survey is not None:
+            manager.job = self.survey.assign(manager.job)
         if options.evaluate_on == "train":
             if manager.job.train_split is not None:
                 raise OptionsError("train_split has no effect with 'evaluate_on: train': drop one of them")
             manager.val_list = manager.train_list
             manager.job = replace(manager.job, val_data=copy.copy(manager.job.data))
+        if (val_batch := run.settings.val_batch) is not None and _has_validation(manager):
+            manager.job = replace(manager.job, val_data=copy.copy(manager.job.val_data))
+            manager.job.val_data.batch_size = val_batch
         if "validate_every" not in run.options:
             interval = options.batches_between(manager.job.round_batches)
             manager.job = replace(manager.job, validate_every=interval)
         return manager
+
+
+def _has_validation(manager: MPIManager) -> bool:
+    job = manager.job
+    return manager.val_list is not None or job.train_split is not None or job.val_data is not job.data
 
 
 def _seed_of(run: Run) -> int:

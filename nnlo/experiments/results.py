@@ -53,6 +53,7 @@ class RunResult:
         virtual: Whether the run was on the virtual clock.
         metric_modes: "min", "max" or None for the user's metrics whose names do not tell; not in the file if empty.
         landscape: The shape of its minimum, as in landscape.json; not in the file if empty.
+        files: Further files to write, by their path in the experiment's folder, with {} for the run; not in the file.
     """
 
     name: str
@@ -65,6 +66,7 @@ class RunResult:
     virtual: bool = False
     metric_modes: Mapping[str, str | None] = field(default_factory=dict)
     landscape: Mapping[str, Any] = field(default_factory=dict)
+    files: Mapping[str, bytes] = field(default_factory=dict, repr=False)
 
     @property
     def is_complete(self) -> bool:
@@ -100,6 +102,7 @@ class RunResult:
 
     def write(self, path: Path) -> None:
         fields = {name: value for name, value in vars(self).items() if value or name not in _OPTIONAL_FIELDS}
+        del fields["files"]
         with atomic_write(path) as scratch:
             scratch.write_text(json.dumps(_to_strict_json(fields), indent=1) + "\n", encoding="utf-8")
 

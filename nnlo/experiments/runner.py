@@ -5,21 +5,30 @@ On the virtual clock, further processes train some of the runs at the same time.
 
 from __future__ import annotations
 
+import io
 import threading
 from collections import deque
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
+
+import torch
 
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.errors import DataError, OptionsError, TrainingError
+from nnlo.experiments.baselines import ALONE
 from nnlo.experiments.batches import UpdateLog
+from nnlo.experiments.dinno_results import ResultsOptions, ResultsRecorder
+from nnlo.experiments.file_names import slug
 from nnlo.experiments.files import ExperimentFiles, NullExperimentFiles
+from nnlo.experiments.mapping import MAPS_FILE
 from nnlo.experiments.minima import MinimumProbe
 from nnlo.experiments.planner import ExperimentPlanner
 from nnlo.experiments.pool import RunOutput, RunPool, take_runs
 from nnlo.experiments.results import RunResult, failure_result, metric_value, result_from_history
 from nnlo.experiments.runs import Run
 from nnlo.experiments.summary import format_table
+from nnlo.lidar.maps import MapRecorder
 from nnlo.runtime.threads import allowed_cores
 from nnlo.training.history import package_versions
 
@@ -55,7 +64,7 @@ class _ResultRecorder:
     def add_result(self, run: Run, result: RunResult, update_log: UpdateLog | None) -> None:
         """Record a result; several threads may do so."""
         with self._lock:
-            self.results[run.name] = result
+            self.results[run.name] = replace(result, files={})
             self.files.save_result(run, result, update_log)
             print(f"{run.name}: {_format_result(result, self._experiment.options.show)}", flush=True)
 
@@ -66,7 +75,7 @@ class _ResultRecorder:
         """
         known = (self.results.get(run.name) or self.files.load_result(run) for run in self._experiment.all_runs)
         results = [result for result in known if result is not None]
-        paths = self.files.write_summary(results)
+        paths = self.files.write_summary(results, self._planner.survey)
         text = format_table(results, self._experiment.options.show)
         print("\n".join([text, *(f"  {path}" for path in paths)]), flush=True)
         if failures := [f"{result.name}: {result.outcome}" for result in results if not result.is_complete]:
@@ -111,6 +120,12 @@ def train_run(planner: ExperimentPlanner, run: Run) -> RunOutput | None:
     manager = planner.build_manager(run, world)
     update_log = UpdateLog() if planner.experiment.options.keep_batches else None
     manager.callbacks += [update_log] if update_log else []
+    survey = planner.survey
+    maps = survey and MapRecorder(survey)
+    is_solo = run in planner.experiment.baselines
+    options = None if run.settings.results is None else ResultsOptions(**run.settings.results)
+    recorder = options and ResultsRecorder(options, survey, is_solo)
+    manager.callbacks += filter(None, (maps, recorder))
     virtual = isinstance(world, VirtualWorld)
     landscape = planner.experiment.landscape
     probe = landscape and MinimumProbe(manager, landscape)
@@ -119,9 +134,22 @@ def train_run(planner: ExperimentPlanner, run: Run) -> RunOutput | None:
     except (OptionsError, DataError, TrainingError) as error:
         return (failure_result(run, error, virtual), None) if virtual or world.rank == 0 else None
     result = None if history is None else result_from_history(run, history, virtual)
+    if result is not None:
+        files = {MAPS_FILE: maps.contents()} if maps else {}
+        if options and recorder:
+            stem = "solo" if run.name == ALONE and is_solo else slug(options.file) if options.file else "{}"
+            files |= {stem + ending: contents for ending, contents in recorder.contents().items()}
+        result = replace(result, files={name: _saved_bytes(contents) for name, contents in files.items()})
     if probe and landscape:
         result = probe.add_to(result, run, planner.build_reader(run, world, landscape.batch))
     return None if result is None else (result, update_log)
+
+
+def _saved_bytes(contents: Any) -> bytes:
+    """What `torch.save` writes; unlike tensors, bytes pass between processes without shared memory."""
+    file = io.BytesIO()
+    torch.save(contents, file)
+    return file.getvalue()
 
 
 def _format_result(result: RunResult, show: tuple[str, ...]) -> str:

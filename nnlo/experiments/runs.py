@@ -8,21 +8,25 @@ from __future__ import annotations
 import itertools
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
+from nnlo.algos import MODES
 from nnlo.errors import OptionsError
 from nnlo.experiments.delays import BatchDelay, parse_delay
+from nnlo.experiments.dinno_results import ResultsOptions
 from nnlo.experiments.file_names import slug
+from nnlo.experiments.settings import convert_setting, flags_as_keys, normalized_entries
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.manager import MPIManager
-from nnlo.options import build_options, to_plain_value
+from nnlo.options import Options, build_options, fields_of, option, to_plain_value
 from nnlo.text.yaml_reader import KeyPath, convert_untyped, is_null
 from nnlo.topology import Topology
 from nnlo.training.config.applicable import drop_inapplicable, find_unused_options
-from nnlo.training.config.core import option_aliases
+from nnlo.training.config.core import TrainingArguments, modes_with_option
 from nnlo.training.config.ranks import RanksArguments
 
 RunOptions = dict[str, Any]
@@ -85,7 +89,7 @@ class Run:
 
     Attributes:
         name: Its name, which is unique in the experiment.
-        options: Its options for TrainingDriver.
+        options: Its options for TrainingDriver, and its `RunSettings`.
         place: The entry in the file that it comes from.
         workers: The number of workers; None for as many as the ranks allow.
         delay: The artificial delay of its batches.
@@ -96,6 +100,16 @@ class Run:
     place: KeyPath
     workers: int | None = None
     delay: BatchDelay = field(default_factory=BatchDelay)
+
+    @property
+    def settings(self) -> RunSettings:
+        """Those of its options that the experiment applies."""
+        return build_options(RunSettings, self.options)
+
+    @property
+    def training_options(self) -> dict[str, Any]:
+        """All other options."""
+        return {name: value for name, value in self.options.items() if name not in RUN_SETTINGS}
 
     @property
     def file_name(self) -> str:
@@ -136,12 +150,20 @@ class RunFactory(ABC):
         """Whether a list stands for several values of the option, because a single value is never a list."""
 
     @abstractmethod
-    def mode_independent_options(self, options: Mapping[str, Any]) -> dict[str, Any]:
-        """The options without the mode and those that only some modes read, with the optimizer settings in effect."""
+    def mode_independent_options(self, options: Mapping[str, Any], has_data: bool = False) -> dict[str, Any]:
+        """The options without the mode and those that only some modes read, with the optimizer settings in effect.
+
+        has_data: whether the experiment brings the data, so that none are looked for.
+        """
 
     @abstractmethod
-    def build_manager(self, options: Mapping[str, Any], comm: Any, **changes: Any) -> MPIManager:
-        """Build the manager of a training on `comm`; `changes` override its arguments. Raises OptionsError."""
+    def build_manager(
+        self, options: Mapping[str, Any], comm: Any, datasets: tuple[Any, Any] | None = None, **changes: Any
+    ) -> MPIManager:
+        """Build the manager of a training on `comm`; `changes` override its arguments. Raises OptionsError.
+
+        datasets: the training and validation data, in place of those that the options or the model name.
+        """
 
 
 def _parse_workers(value: Any) -> int:
@@ -161,24 +183,35 @@ def _parse_delays(spec: Any) -> BatchDelay:
         raise OptionsError(f"delays: {error}") from None
 
 
+@dataclass(frozen=True, kw_only=True)
+class RunSettings(Options):
+    """The settings among a run's options that the experiment applies, not TrainingDriver."""
+
+    val_batch: int | None = option(None, help="samples in a batch of validation", at_least=1)
+    radio_range: float | None = option(None, help="link robots up to so many pixels apart", at_least=0)
+    fiedler: float | None = option(None, help="link the nodes by a random graph of this Fiedler value", above=0)
+    results: dict[str, Any] | None = option(None, help="what to record of each node; see ResultsOptions")
+
+
+def _parse_run_setting(name: str, value: Any) -> Any:
+    try:
+        value = convert_setting(RunSettings, name, value)
+        if isinstance(value, dict):
+            value = to_plain_value({key: convert_setting(ResultsOptions, key, item) for key, item in value.items()})
+            ResultsOptions(**value)
+    except OptionsError as error:
+        raise OptionsError(flags_as_keys(error)) from None
+    return value
+
+
 #: The settings of a run that are not options of training, with their checks.
-RUN_SETTINGS: Mapping[str, Callable[[Any], Any]] = {"workers": _parse_workers, "delays": _parse_delays}
-ALIASES = {"delay": "delays", **option_aliases()}
-
-
-def normalized_entries(
-    document: YamlDocument, settings: Mapping[Any, Any], place: KeyPath
-) -> Iterator[tuple[str, Any, KeyPath]]:
-    """Yield (option, value, place) for each entry, with normalised names. Raises OptionsError for a duplicate."""
-    seen: set[str] = set()
-    for key, value in settings.items():
-        spelling = str(key).replace("-", "_")
-        name = ALIASES.get(spelling, spelling)
-        where = (*place, str(key))
-        if name in seen:
-            document.fail(where, f"'{name}' comes twice, under two spellings: drop one")
-        seen.add(name)
-        yield name, value, where
+RUN_SETTINGS: Mapping[str, Callable[[Any], Any]] = {
+    "workers": _parse_workers,
+    "delays": _parse_delays,
+    **{setting.name: partial(_parse_run_setting, setting.name) for setting in fields_of(RunSettings)},
+}
+#: Each of these settings chooses the graph.
+GRAPH_CHOICES = ("graph", "radio_range", "fiedler")
 
 
 def check_setting(document: YamlDocument, factory: RunFactory, name: str, value: Any, place: KeyPath) -> Any:
@@ -267,7 +300,16 @@ def _expand_entry(name: str, common: Mapping[str, Any], own: Mapping[str, Any]) 
     if settings["mode"] is None:
         del settings["mode"]
     varied = [key for key, value in settings.items() if isinstance(value, list)]
-    return expand_grid(name, settings, lambda options: drop_inapplicable(options, own, varied))
+    if own.keys() & GRAPH_CHOICES:
+        settings = {key: value for key, value in settings.items() if key in own or key not in GRAPH_CHOICES}
+    return expand_grid(name, settings, lambda options: _drop_graph_settings(drop_inapplicable(options, own, varied)))
+
+
+def _drop_graph_settings(options: RunOptions) -> RunOptions:
+    """The options without the experiment's settings for graphs, unless the mode has one."""
+    if MODES.canonical(options.get("mode", TrainingArguments.mode)) in modes_with_option("graph"):
+        return options
+    return {name: value for name, value in options.items() if name not in ("radio_range", "fiedler", "results")}
 
 
 def _make_run(name: str, options: dict[str, Any], place: KeyPath) -> Run:

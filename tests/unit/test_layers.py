@@ -21,7 +21,7 @@ LAYERS = (
     ("training",),
     ("roles", "callbacks"),
     ("manager",),
-    ("optimize", "experiments", "prediction", "landscape"),
+    ("optimize", "experiments", "prediction", "landscape", "lidar"),
     ("cli", "doctor"),
     ("api", "main", "__main__", "drivers", "models"),
 )

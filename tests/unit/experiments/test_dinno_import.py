@@ -42,7 +42,6 @@ def published(**changes: Any) -> dict[str, Any]:
     adam |= {"primal_lr_start": 0.005, "primal_lr_finish": 0.0005, "rho_scaling": 1.0003, "primal_iterations": 2}
     experiment: dict[str, Any] = {
         "name": "some",
-        "data_dir": "../data/",
         "output_metadir": "results",
         "use_cuda": True,
         "writeout": True,
@@ -73,10 +72,11 @@ def test_the_published_settings(tmp_path: Path) -> None:
     assert {run.workers for run in found.runs} == {10}
     assert options.show == ("forward_passes", "val_loss", "consensus_unit", "val_acc", "own_epochs")
     _, passed = translate_dinno_file(YamlDocument(tmp_path / "theirs.yaml"))
-    assert passed == ["data_dir", "profile", "use_cuda", "val_batch_size"]
+    assert passed == ["profile", "use_cuda"]
     common = {
         "model": "conv1", "data_split": "label", "loss": "categorical_crossentropy", "graph": "cycle", "batch": 64,
         "model_params": {"normalize": True, "num_filters": 3, "kernel_size": 5, "linear_width": 64}, "rounds": 2000,
+        "val_batch": 128, "results": {"metrics": METRICS},
     }  # fmt: skip
     plain = {"optimizer": "sgd", "momentum": 0.0}
     assert {run.name: run.options for run in found.runs} == {
@@ -89,6 +89,7 @@ def test_the_published_settings(tmp_path: Path) -> None:
     }  # fmt: skip
     dinno, dsgt, _ = (found.build_manager(run, found.create_world(run)).job for run in found.runs)
     assert (dinno.rounds, dinno.validate_every, dsgt.validate_every) == (2000, 20 * 10 * 2, 20 * 10)
+    assert (dinno.data.batch_size, dinno.val_data.batch_size) == (64, 128)
 
 
 def test_what_older_files_call_otherwise(tmp_path: Path) -> None:
@@ -126,14 +127,14 @@ TEXT = yaml.safe_dump(published(), sort_keys=False)
 @pytest.mark.parametrize(
     ("old", "new", "complaint"),
     [
-        ("type: cycle", "type: tree", "line 11: type: 'tree' is none of cycle, complete, wheel, random"),
+        ("type: cycle", "type: tree", "line 10: type: 'tree' is none of cycle, complete, wheel, random"),
         (
             "num_nodes: 10",
             "num_nodes: 10\n    colour: 1",
-            "line 11: unknown setting 'colour': there are num_nodes, type",
+            "line 10: unknown setting 'colour': there are num_nodes, type",
         ),
-        ("data_split_type: hetero", "data_split_type: x", "line 7: data_split_type: 'x' is none of hetero, random"),
-        ("loss: NLL", "loss: MSE", "line 8: loss: 'MSE' is none of NLL"),
+        ("data_split_type: hetero", "data_split_type: x", "line 6: data_split_type: 'x' is none of hetero, random"),
+        ("loss: NLL", "loss: MSE", "line 7: loss: 'MSE' is none of NLL"),
         ("alg_name: dsgt", "alg_name: sgp", "alg_name: 'sgp' is none of dinno, cadmm, dsgt, dsgd"),
         ("    - top1_accuracy\n", "    - f1\n", "metrics: 'f1' is none of forward_pass_count, validation_loss"),
         ("alpha: 0.005", "alpha: 0.005\n      beta: 1", "unknown setting 'beta': there are alpha, init_grads"),
@@ -146,7 +147,7 @@ TEXT = yaml.safe_dump(published(), sort_keys=False)
         ("num_filters: 3", "num_filters: 3\n    depth: 2", "unknown setting 'depth': there are num_filters"),
         ("train_solo: false", "train_solo: false\n    rate: 2", "unknown setting 'rate': there are train_solo"),
         ("problem_name: dsgt", "problem_name: dinno", "the run 'dinno' has the name of another one"),
-        ("  loss: NLL", "  loss: NLL\n  seed: x", "line 9: --seed must be a whole number, not 'x'"),
+        ("  loss: NLL", "  loss: NLL\n  seed: x", "line 8: --seed must be a whole number, not 'x'"),
     ],
 )
 def test_an_error_names_the_line_of_their_file(tmp_path: Path, old: str, new: str, complaint: str) -> None:
@@ -182,7 +183,7 @@ def test_it_runs(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch
     path = tmp_path / "theirs.yaml"
     path.write_text(yaml.safe_dump(content))
     code, out, err = drive(ExperimentDriver, capsys, path, "--virtual")
-    assert code == 0 and "without meaning here: data_dir, profile, use_cuda, val_batch_size" in err, err
+    assert code == 0 and "without meaning here: profile, use_cuda" in err, err
     (folder,) = (tmp_path / "results").iterdir()
     assert "forward_passes 96" in out and "own_epochs" in out
     for name, steps in (("dinno", 2), ("dsgt", 1), ("dsgd", 1)):

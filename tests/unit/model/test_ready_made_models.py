@@ -26,7 +26,7 @@ SHAPES = {
     "vanilla_cnn": (28, 28, 1),
 }
 """The form of a sample, for each of the ready-made classifiers at its defaults."""
-CLASSIFIERS = [name for name in ready_made() if not name.startswith("gan")]
+CLASSIFIERS = [name for name in ready_made() if not name.startswith(("gan", "density"))]
 
 
 def count(module: nn.Module) -> int:
