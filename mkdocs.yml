@@ -50,6 +50,7 @@ nav:
       - Train on a graph: howto/gossip.md
       - Compare trainings: howto/experiments.md
       - The shape of a minimum: howto/landscape.md
+      - Robots that map a floor plan: howto/lidar.md
       - Search hyperparameters: howto/search.md
       - Learning rates and stopping: howto/rates.md
       - Train a GAN: howto/gan.md

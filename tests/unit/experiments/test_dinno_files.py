@@ -162,6 +162,7 @@ runs:
     experiment = experimenter(home, content).experiment
     stored = yaml.safe_load((folder / "experiment.yaml").read_text())
     stored["experiment"]["costs"] = experiment.recorded()["experiment"]["costs"]
+    stored["runs"][0]["delays"] = experiment.runs[0].delay.recorded()
     (folder / "experiment.yaml").write_text(yaml.safe_dump(stored))
     assert ExperimentFiles(experiment).path == folder
 
