@@ -17,29 +17,37 @@ from nnlo.models._checks import non_negative, whole, yes_or_no
 
 
 class Sine(nn.Module):
-    """sin(scale (W x + b)), with W uniform within the root of 6 / `outputs`."""
+    """sin(scale (W x + b)), with W uniform within the root of 6 / `outputs`; `spread` multiplies W and b."""
 
-    def __init__(self, inputs: int, outputs: int, scale: float) -> None:
+    def __init__(self, inputs: int, outputs: int, scale: float, spread: float) -> None:
         super().__init__()
         self.scale = scale
         self.linear = nn.Linear(inputs, outputs)
         nn.init.uniform_(self.linear.weight, -math.sqrt(6 / outputs), math.sqrt(6 / outputs))
+        for parameter in self.linear.parameters():
+            parameter.data.mul_(spread)
 
     def forward(self, points: Tensor) -> Tensor:
         waves: Tensor = (self.scale * self.linear(points)).sin()
         return waves
 
 
-def get_model(shape: Sequence[int] = (2, 256, 64, 64, 64, 1), scale: float = 1.0, sigmoid: bool = False) -> nn.Module:
+def get_model(
+    shape: Sequence[int] = (2, 256, 64, 64, 64, 1), scale: float = 1.0, spread: float = 1.0, sigmoid: bool = False
+) -> nn.Module:
     """Points (N, 2), in pixels, to the logits (N, 1) of a wall, through layers of the widths in `shape`.
 
     scale: the frequency of the sines; for a plan that is ten times as wide as the default of 160 pixels, a tenth.
+    spread: multiplies the first layer's initial weights. With a `scale` that is as much smaller, the map starts the
+        same, but the gradients of that layer no longer dwarf the others, so that nodes agree in far fewer rounds.
     sigmoid: return probabilities, for losses such as mse.
     """
     if not isinstance(shape, (list, tuple)) or len(shape) < 3 or (shape[0], shape[-1]) != (2, 1):
         raise OptionsError(f"model 'density': shape is {shape}, give widths from 2 to 1, such as [2, 256, 64, 1]")
     widths = [whole("density", "a width in shape", width, 1) for width in shape]
-    layers: list[nn.Module] = [Sine(widths[0], widths[1], non_negative("density", "scale", scale))]
+    layers: list[nn.Module] = [
+        Sine(widths[0], widths[1], non_negative("density", "scale", scale), non_negative("density", "spread", spread))
+    ]
     for inputs, outputs in pairwise(widths[1:]):
         layers += [nn.ReLU(), nn.Linear(inputs, outputs)]
     return nn.Sequential(*layers, *([nn.Sigmoid()] if yes_or_no("density", "sigmoid", sigmoid) else []))

@@ -8,23 +8,25 @@ experiment:
   lidar:
     robots: 4
     rooms: 6
-    scans: 200     # on each robot's tour, with 200 samples each
-    window: 20
-  radio_range: 80  # pixels; the plan has 160 by 120
-  model_params: {shape: [2, 128, 32, 32, 1], scale: 1.0}
+    scans: 100      # on each robot's tour, with 100 samples each
+    beams: 10
+    window: 25
+    validation_scans: 60
+  radio_range: 110  # pixels; the plan has 160 by 120
+  model_params: {shape: [2, 64, 32, 32, 1], scale: 0.01, spread: 100}
   batch: 500
-  val_batch: 5000
-  rounds: 400
-  evaluate_every: 20 rounds
+  val_batch: 6000
+  rounds: 250
   show: [val_loss, consensus]
-  solo: {epochs: 25}   # as many samples as DiNNO takes
+  solo: {rounds: 1250}   # as many steps of Adam as each robot takes in DiNNO
 
 runs:
   - name: DiNNO
     mode: dinno
-    rho: 0.01
+    rho: 0.002
+    rho_scale: 1.015
     primal_steps: 5
     optimizer: adam
-    lr: 0.005
+    lr: 0.02
     schedule: log
     schedule_params: {end: 0.1}

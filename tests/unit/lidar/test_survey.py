@@ -108,6 +108,9 @@ def test_files_of_waypoints(tmp_path: Path) -> None:
 
 
 def test_the_density_network() -> None:
+    torch.manual_seed(0)
+    same = load_model("density").get_model(scale=0.005, spread=10)
+    torch.manual_seed(0)
     model = load_model("density").get_model(scale=0.05)
     weight, bias, *others = model.parameters()
     assert sum(parameter.numel() for parameter in model.parameters()) == 25_601
@@ -117,5 +120,6 @@ def test_the_density_network() -> None:
     for matrix, offset in zip(others[::2], others[1::2], strict=True):
         values = values.relu() @ matrix.T + offset
     torch.testing.assert_close(model(points), values)
+    torch.testing.assert_close(same(points), values)
     with pytest.raises(OptionsError, match="give widths from 2 to 1"):
         load_model("density").get_model(shape=[3, 4, 1])
