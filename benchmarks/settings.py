@@ -41,6 +41,8 @@ SETTINGS: dict[str, Callable[[int], str]] = {
     "dsgd": lambda m: f"--mode dsgd --lr {larger(0.1, m)}",
     "dsgt": lambda m: f"--mode dsgt --lr {larger(0.1, m)}",
     "dinno": lambda m: "--mode dinno",
+    "prox-pda": lambda m: "--mode prox-pda",
+    "next": lambda m: "--mode next",
     "choco, sign": lambda m: f"--mode choco --compress sign --choco-gamma 0.4 --lr {larger(0.1, m)}",
     "downpour, topk 1 %": lambda m: f"--compress topk:ratio=0.01 --lr {smaller(2e-3, m)}",
     "downpour, qsgd": lambda m: f"--compress qsgd --lr {smaller(2e-3, m)}",

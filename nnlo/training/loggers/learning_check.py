@@ -21,6 +21,8 @@ class LearningCheck(Callback):
     The first epoch counts only if it is the last too, since it holds the warm-up.
     """
 
+    may_stop = False
+
     def __init__(self, job: Job, first_loss: Callable[[], float]) -> None:
         self._job = job
         self._first_loss = first_loss

@@ -7,7 +7,7 @@ from typing import Any
 
 from nnlo.algos import MODES
 from nnlo.optim import Schedule
-from nnlo.options import flag_of
+from nnlo.options import fields_of, flag_of
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import (
     DataArguments,
@@ -97,6 +97,7 @@ def default_options(mode: str | None) -> dict[str, Any]:
     sections = [*_SECTIONS, *([registered.options] if registered else [])]
     records = [
         *(section().recorded() for section in sections),
+        {field.name: field.default for field in fields_of(RanksArguments)},  # some are recorded only if they are given
         {"schedule": Schedule.of().recorded()},
         registered.defaults if registered else {},
     ]

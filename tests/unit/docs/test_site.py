@@ -24,9 +24,19 @@ DOCS = ROOT / "docs"
 PAGES = {str(path.relative_to(DOCS)): path.read_text() for path in sorted(DOCS.rglob("*.md"))}
 SCRIPTS = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"]
 DRIVERS = [*(name for name in SCRIPTS if name != "nnlo"), *COMMANDS]
-WRONG = {"--epoch", "--batch-size", "--no"}
-"""What pages write that is no flag: two that are misspelt, and the beginning of `--no-NAME`."""
-ELSEWHERE = {"--out", "--shapes", "--with-ft", "--parameters", "--workers", "--batch-seconds", "--link", "--ranks"}
+WRONG = {"--epoch", "--checkpoint-int", "--no"}
+"""What pages write that is no flag: two that are shortened, and the beginning of `--no-NAME`."""
+ELSEWHERE = {
+    "--out",
+    "--shapes",
+    "--with-ft",
+    "--parameters",
+    "--workers",
+    "--batch-seconds",
+    "--link",
+    "--ranks",
+    "--page",
+}
 """Flags of the benchmarks."""
 OWN = {"--trim"}
 """Flags of a mode that a page defines."""
@@ -54,7 +64,7 @@ def known(command: Command) -> set[str]:
 @pytest.mark.parametrize("page", PAGES)
 def test_every_flag_exists(page: str) -> None:
     text = re.sub(r"<!--.*?-->|^#SBATCH.*$", "", PAGES[page], flags=re.MULTILINE)
-    flags = set(re.findall(r"(?<![\w-])--[a-z][a-z-]*[a-z]", text))
+    flags = set(re.findall(r"(?<![\w-])--[a-z][a-z\d-]*[a-z\d]", text))
     assert flags - WRONG - ELSEWHERE - OWN - LAUNCHERS <= set().union(*(known(command_of(name)) for name in DRIVERS))
 
 
@@ -101,7 +111,9 @@ def test_a_table_has_every_option_once(driver: str) -> None:
 
 def test_what_a_table_says() -> None:
     table = format_tables(command_of("TrainingDriver"))
-    assert "| `--batch N` | `100` | samples per batch and worker |" in table
+    assert (
+        "| `--batch N` | `100` | samples per batch and worker, or all: each step takes all training samples |" in table
+    )
     assert "| `--seed N` | `0` |" in table
     assert "| `--fused`, `--no-fused` | on |" in table
     assert "| `--overwrite` |  | replace existing output files |" in table
