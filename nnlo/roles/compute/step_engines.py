@@ -29,7 +29,7 @@ class PausingEngine(GradientEngine):
 
     @cached_property
     def _thread(self) -> StepThread:
-        return StepThread()
+        return StepThread(device=self._device)
 
     async def _compute_batch(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
         await self._transport.compute(lambda: None, batch.samples)  # the time of the step on a virtual clock

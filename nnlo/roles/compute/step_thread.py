@@ -10,6 +10,8 @@ from typing import Any, NamedTuple, TypeVar
 
 import torch
 
+from nnlo.runtime.accelerator import use_device
+
 T = TypeVar("T")
 
 
@@ -32,13 +34,14 @@ class StepThread:
 
     Args:
         is_serial: Whether torch computes on one core in it, so that sums are rounded alike on ranks with more or fewer.
+        device: The current device in it; each thread has its own.
     """
 
-    def __init__(self, is_serial: bool = False) -> None:
+    def __init__(self, is_serial: bool = False, device: torch.device | str = "cpu") -> None:
         self._to_thread: SimpleQueue[Any] = SimpleQueue()
         self._to_role: SimpleQueue[Any] = SimpleQueue()
         threads = torch.get_num_threads()
-        arguments = (self._to_thread, self._to_role, 1 if is_serial else threads)
+        arguments = (self._to_thread, self._to_role, 1 if is_serial else threads, device)
         threading.Thread(target=_serve, args=arguments, name="nnlo step", daemon=True).start()
         self._to_role.get()
         torch.set_num_threads(threads)  # each thread has its own number, but new ones take the last that was set
@@ -68,7 +71,8 @@ class StepThread:
             self._to_thread.put(_Outcome(error=_Abandoned()))
 
 
-def _serve(to_thread: SimpleQueue[Any], to_role: SimpleQueue[Any], threads: int) -> None:
+def _serve(to_thread: SimpleQueue[Any], to_role: SimpleQueue[Any], threads: int, device: torch.device | str) -> None:
+    use_device(device)
     torch.get_num_threads()  # torch initialises a thread at its first call, which would undo the next line
     torch.set_num_threads(threads)
     to_role.put(None)

@@ -201,7 +201,7 @@ class ClosureWorker(InStepWorker):
 
     @cached_property
     def _thread(self) -> StepThread:
-        return StepThread(is_serial=self._job.topology.workers > 1)
+        return StepThread(is_serial=self._job.topology.workers > 1, device=self._context.device)
 
     async def _take_step(self) -> ComputeResult:
         model = self.model
