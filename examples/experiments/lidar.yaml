@@ -17,6 +17,7 @@ experiment:
   batch: 500
   val_batch: 6000
   rounds: 250
+  evaluate_every: 100   # batches; a tour is an epoch, so that its ends alone would show robots that never move
   show: [val_loss, consensus]
   solo: {rounds: 1250}   # as many steps of Adam as each robot takes in DiNNO
 
