@@ -80,7 +80,9 @@ class Navigator:
 
     def choose_tours(self, robots: int, stops: int, rng: np.random.Generator) -> list[Points]:
         """The waypoints of a closed tour for each robot, in a sector of its own of the largest connected area."""
-        area = self._plan.points_of(np.array(sorted(max(nx.connected_components(self._graph), key=len))) * self._step)
+        areas: list[set[_Cell]] = list(nx.connected_components(self._graph))
+        largest = max(areas, key=len)
+        area = self._plan.points_of(np.array(sorted(largest)) * self._step)
         chosen = [rng.choice(area)]
         distances = np.full(len(area), np.inf)
         while len(chosen) < robots * stops:  # each as far as possible from those before
