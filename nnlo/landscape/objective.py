@@ -71,7 +71,7 @@ class Objective:
 
     def move(self, point: Point, offset: Tensor) -> Point:
         """The point with a vector added to its trainable weights; its buffers stay as they are."""
-        parts = zip(self.names, offset.split(self._sizes), strict=True)
+        parts = zip(self.names, torch.split(offset, self._sizes), strict=True)
         return {**point, **{name: point[name] + part.view(point[name].shape) for name, part in parts}}
 
     async def losses(self, count: int, point_at: Callable[[int], Point]) -> list[float]:
@@ -142,7 +142,8 @@ class Objective:
                 sums[1] += weight
                 if backward and value.requires_grad:
                     backward(value)
-                    for parameter, part in zip(self._parameters.values(), sums[2:].split(self._sizes), strict=True):
+                    parts = torch.split(sums[2:], self._sizes)
+                    for parameter, part in zip(self._parameters.values(), parts, strict=True):
                         if parameter.grad is not None:
                             part.add_(as_real(parameter.grad).flatten(), alpha=weight)
                         parameter.grad = None
@@ -167,7 +168,7 @@ class Objective:
             gradients = torch.autograd.grad(value, [*self._parameters.values()], create_graph=True, allow_unused=True)
             terms = [
                 torch.dot(flat := as_real(gradient).flatten(), part.to(flat))
-                for gradient, part in zip(gradients, vector.split(self._sizes), strict=True)
+                for gradient, part in zip(gradients, torch.split(vector, self._sizes), strict=True)
                 if gradient is not None and gradient.requires_grad
             ]
             torch.autograd.backward(terms)  # `grad` would pass over a function that is `once_differentiable`

@@ -80,7 +80,7 @@ async def measure_plane(
     x_axis, y_axis = (_covering(values, options.grid) for values in coordinates.T)
     plane = await _scan(objective, x_axis, y_axis, lambda x, y: mix_points(corners, [1 - x - y, x, y]))
     paths = []
-    parts = coordinates.split([len(trajectory.points) for trajectory in trajectories])
+    parts = torch.split(coordinates, [len(trajectory.points) for trajectory in trajectories])
     for (name, epochs, snapshots), part in zip(trajectories, parts, strict=True):
         losses = await objective.losses(len(snapshots), snapshots.__getitem__)
         x, y = part.T.tolist()

@@ -21,6 +21,7 @@ from nnlo.tensors.structure import map_movable, to_device
 PIECE_BYTES = 4 << 20
 #: On a device without streams, so many bytes may be on their way before an upload waits.
 _MOST_IN_FLIGHT = 256 << 20
+_STREAM_NAMES = ("Stream", "stream", "current_stream")
 
 
 class _Download(NamedTuple):
@@ -48,8 +49,8 @@ class Staging:
 
     def __init__(self, device: torch.device) -> None:
         self.device = device
-        self._module: Any = None if device.type == "cpu" else torch.get_device_module(device)
-        self._has_streams = all(hasattr(self._module, name) for name in ("Stream", "stream", "current_stream"))
+        self._module: Any = torch.get_device_module(device)
+        self._has_streams = device.type != "cpu" and all(hasattr(self._module, name) for name in _STREAM_NAMES)
         self._batch_stream: Any = self._module.Stream(device) if self._has_streams else None
         self._download_stream: Any = self._module.Stream(device) if self._has_streams else None
         self._downloads: list[_Download] = []
@@ -65,7 +66,7 @@ class Staging:
 
     def upload(self, target: Tensor, host: Tensor) -> None:
         """Copy `host`, shape (n,), which may change after the call. Kernels that are queued later see the values."""
-        if self._module is None:
+        if self.device.type == "cpu":
             _copy_on_host(target, host)
             return
         for piece, values in _pair_pieces(target, host):

@@ -277,5 +277,6 @@ def _with_hooks(loss: Loss, builder: ModelBuilder, optimizer: OptimizerSpec | No
                 "a step with optimizers of its own works in --mode allreduce, local, and easgd without "
                 "--elastic-momentum: choose one of them"
             )
-        training = TrialStep(training, lambda module: optimizer.create_for_step(builder.get_optimizer, module))
+        manual: Callable[..., Any] = training
+        training = TrialStep(manual, lambda module: optimizer.create_for_step(builder.get_optimizer, module))
     return loss.with_step(replace(loss.step, training=training, validation=validation))

@@ -123,7 +123,8 @@ class SliceServer:
             self._store.decode_ahead(peer, link.arena(peer))
 
     def _discard_if_ordered(self, peer: int) -> None:
-        if self._to_discard[peer] and self._arrived.pop(peer, None):
+        if self._to_discard[peer] and peer in self._arrived:
+            del self._arrived[peer]
             self._to_discard[peer] -= 1
             self._listen(peer)
 
