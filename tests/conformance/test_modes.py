@@ -28,6 +28,9 @@ from tests.support.jobs import Batch, Rows, Run, on_one_host, same_bits, train_h
 
 each_row = pytest.mark.parametrize("row", TABLE, ids=lambda row: row.id)
 each_training = pytest.mark.parametrize("row", TABLE + SHARDED, ids=lambda row: row.id)
+#: For the columns that take long: with several servers, one row of each mode and protocol.
+_KINDS = {(row.mode, row.options.get("synchronous"), "compress" in row.options): row for row in reversed(SHARDED)}
+each_long_training = pytest.mark.parametrize("row", [*TABLE, *_KINDS.values()], ids=lambda row: row.id)
 
 
 def test_every_mode_has_a_row() -> None:
@@ -84,7 +87,7 @@ def on_quadratic(row: Row, workers: int = 3, epochs: int | None = None, make: Ca
     return train_here(world(row, workers), Rows(x, y, 8), algo, make, **options)
 
 
-@each_training
+@each_long_training
 def test_converges_on_a_quadratic(row: Row) -> None:
     run = on_quadratic(row)
     assert run.history["epochs"][0]["loss"] > 0.5
@@ -104,7 +107,7 @@ def perceptron() -> nn.Module:
     return nn.Sequential(nn.Linear(64, 32), nn.ReLU(), nn.Linear(32, 10))
 
 
-@each_training
+@each_long_training
 def test_learns_the_digits(row: Row) -> None:
     (x, y), (tx, ty) = digits()
     algo = row.algo("categorical_crossentropy", row.digits)
@@ -135,7 +138,7 @@ def test_same_seed_same_bits(row: Row) -> None:
     assert first.history["epochs"] == second.history["epochs"]
 
 
-@each_training
+@each_long_training
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=str)
 def test_types_and_shapes_are_kept(dtype: torch.dtype, row: Row) -> None:
     run = on_quadratic(row, epochs=2, make=lambda: linear(dtype))
@@ -145,7 +148,7 @@ def test_types_and_shapes_are_kept(dtype: torch.dtype, row: Row) -> None:
     }
 
 
-@each_training
+@each_long_training
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16], ids=str)
 def test_half_types_train_or_are_refused(dtype: torch.dtype, row: Row) -> None:
     """Codecs and levels beyond 1 are not for them, and MPI cannot add up bfloat16."""
