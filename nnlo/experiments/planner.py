@@ -70,7 +70,7 @@ class ExperimentPlanner:
     @cached_property
     def survey(self) -> Survey | None:
         """The scans of the experiment's robots; None without `lidar`. Raises OptionsError and DataError."""
-        return self.experiment.lidar and Survey(self.experiment.lidar)
+        return Survey(self.experiment.lidar) if self.experiment.lidar else None
 
     def _default_workers(self, runs: Sequence[Run]) -> Callable[[Run], int]:
         """Return a function that gives the number of workers of a run that does not set it."""
@@ -177,7 +177,7 @@ class ExperimentPlanner:
         return self._build({**run.training_options, "batch": batch}, comm)
 
     def _build(self, options: Mapping[str, Any], comm: Any, **changes: Any) -> MPIManager:
-        datasets = self.survey and (self.survey.train, self.survey.validation)
+        datasets = (self.survey.train, self.survey.validation) if self.survey else None
         return self._factory.build_manager(options, comm, datasets, output=None, report=False, **changes)
 
     def _graph_option(self, run: Run) -> dict[str, Any]:

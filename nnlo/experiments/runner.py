@@ -121,10 +121,10 @@ def train_run(planner: ExperimentPlanner, run: Run) -> RunOutput | None:
     update_log = UpdateLog() if planner.experiment.options.keep_batches else None
     manager.callbacks += [update_log] if update_log else []
     survey = planner.survey
-    maps = survey and MapRecorder(survey)
+    maps = MapRecorder(survey) if survey else None
     is_solo = run in planner.experiment.baselines
     options = None if run.settings.results is None else ResultsOptions(**run.settings.results)
-    recorder = options and ResultsRecorder(options, survey, is_solo)
+    recorder = ResultsRecorder(options, survey, is_solo) if options else None
     manager.callbacks += filter(None, (maps, recorder))
     virtual = isinstance(world, VirtualWorld)
     landscape = planner.experiment.landscape

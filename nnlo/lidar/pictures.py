@@ -44,11 +44,12 @@ def draw_plan(path: Path, title: str, survey: Survey) -> None:
             color = _color(robot)
             points, density = (tensor.numpy() for tensor in scans.tensors)
             hits = points[density[:, 0] >= SOLID]
+            hits = hits[:: len(hits) // _MAX_HITS + 1]
             first = points[: scans.starts[1]] if len(scans.starts) > 1 else points
             style = "." if survey.options.route == "random" else "-"
             panel.plot(*scans.places.T, style, color=color, label=f"robot {robot + 1}")
-            panel.scatter(*hits[:: len(hits) // _MAX_HITS + 1].T, s=1, color=color, linewidths=0)
-            panel.scatter(*first.T, s=4, color=color, alpha=0.6, linewidths=0)
+            panel.scatter(hits[:, 0], hits[:, 1], s=1, color=color, linewidths=0)
+            panel.scatter(first[:, 0], first[:, 1], s=4, color=color, alpha=0.6, linewidths=0)
         figure.legend(loc="outside lower center", ncols=min(len(survey.robots), 7))
         add_heading(figure, f"{title}: the plan", "each robot's path, the samples of its first scan, and all its hits")
 

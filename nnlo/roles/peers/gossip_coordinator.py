@@ -121,7 +121,8 @@ class GossipCoordinator(PeerCoordinator):
         self.validation.validator.extra_models = self._nodes
         self._numbers = {peer: number for number, peer in enumerate(self._workers)}
         self._node_callbacks = [callback for callback in callbacks.callbacks if isinstance(callback, NodeCallback)]
-        make_val_loader = context.val_data and partial(context.val_data.make_loader, context.layout.input_dtype)
+        val_data = context.val_data
+        make_val_loader = partial(val_data.make_loader, context.layout.input_dtype) if val_data else None
         for callback in self._node_callbacks:
             callback.nodes = NodeView(job, self._node_models, make_val_loader)
 
