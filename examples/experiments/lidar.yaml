@@ -12,7 +12,7 @@ experiment:
     beams: 10
     window: 25
     validation_scans: 60
-  radio_range: 110  # pixels; the plan has 160 by 120
+  radio_range: 125  # pixels; the plan has 160 by 120
   model_params: {shape: [2, 64, 32, 32, 1], scale: 0.01, spread: 100}
   batch: 500
   val_batch: 6000
@@ -25,9 +25,9 @@ runs:
   - name: DiNNO
     mode: dinno
     rho: 0.002
-    rho_scale: 1.015
+    rho_scale: 1.018
     primal_steps: 5
     optimizer: adam
     lr: 0.02
     schedule: log
-    schedule_params: {end: 0.1}
+    schedule_params: {end: 0.015}
