@@ -152,7 +152,10 @@ class Job:
 
     def scaled(self, earlier: Mapping[str, Any] | None) -> Job:
         """The job after `auto_scale`. `earlier`: the fingerprint of a run that it resumes. Raises OptionsError."""
-        if self.auto_scale is None:
+        if self.auto_scale is None or self.data.is_full_batch:  # more workers do not make that batch larger
+            return self
+        spec = self.torch_optimizer
+        if spec and spec.kind and issubclass(spec.kind.torch_class, torch.optim.LBFGS):  # its step has its own length
             return self
         kind = self.optimizer.kind if self.optimizer else None
         is_sgd = kind is not None and issubclass(kind.torch_class, torch.optim.SGD)

@@ -94,6 +94,12 @@ def assert_same(actual: Tensor, expected: Tensor) -> None:
     torch.testing.assert_close(actual, expected, rtol=0, atol=1e-10)
 
 
+@pytest.mark.parametrize("optimizer", ["lbfgs", "sgd"])
+def test_the_full_batch_keeps_the_default_rate_on_more_workers(optimizer: str) -> None:
+    options = {"optimizer": optimizer, "optimizer_params": {"max_iter": 2} if optimizer == "lbfgs" else {}}
+    assert_same(fit(3, **options)[0], fit(1, **options)[0])
+
+
 @pytest.mark.parametrize(
     ("workers", "data", "optimizer"),
     [

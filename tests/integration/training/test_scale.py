@@ -79,6 +79,7 @@ def test_the_rules(workers: int, settings: dict[str, Any], rate: float, options:
         (16, {"mode": "local", "optimizer": torch.optim.Adam, "lr": 0.1}),
         (16, {"mode": "easgd"}),
         (16, {"mode": "dsgd"}),
+        (4, {"mode": "allreduce", "optimizer": "lbfgs"}),
     ],
 )
 def test_what_stays_as_it_is(workers: int, settings: dict[str, Any]) -> None:
