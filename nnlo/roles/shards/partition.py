@@ -11,6 +11,7 @@ from torch import nn
 
 from nnlo.compress.base import Scope, SliceableCodec
 from nnlo.errors import OptionsError
+from nnlo.model.keras.optimizer import ConstrainedSpec
 from nnlo.model.local_state import LocalState
 from nnlo.optim.groups import ModelGroups
 from nnlo.optim.module_optimizer import ModuleOptimizer
@@ -61,6 +62,8 @@ def _find_conflict(job: Job, context: RankContext) -> str | None:
         return (
             f"the model's forward() changes parameter '{layout.mutations[0].name}', which servers would lose: drop it"
         )
+    if isinstance(job.optimizer, ConstrainedSpec):
+        return "servers cannot apply the Keras model's constraints to their slices: give one server, or --mode easgd"
     update_codec = job.server.wire(layout)
     if update_codec is not None and not isinstance(update_codec, SliceableCodec):
         return "the updates of this --compress cannot be cut into slices: choose another codec, or one server"

@@ -248,6 +248,7 @@ def test_what_would_train_otherwise_is_refused():
     for model, options, message in [
         (stateful, {}, "is stateful"),
         (Own([keras.Input((5,)), layers.Dense(3)]), {}, "Own.train_step would not be called"),
+        (make(), {"comm": VirtualWorld(4), "n_servers": 2}, "cannot apply the Keras model's constraints"),
         (make(), {"metrics": [keras.metrics.Precision()]}, "is one of Keras"),
         (make(), {"callbacks": [keras.callbacks.EarlyStopping()]}, "val_loss is not measured"),
         (make(), {"callbacks": [keras.callbacks.ModelCheckpoint("a.keras", save_freq=2)]}, "save_freq"),
