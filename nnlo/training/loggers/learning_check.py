@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from nnlo.algos.scaling import MANY_WORKERS
 from nnlo.logs import LOG
+from nnlo.model.manual.trial import TrialStep
 from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.job import Job
 
@@ -26,7 +27,8 @@ class LearningCheck(Callback):
     def __init__(self, job: Job, first_loss: Callable[[], float]) -> None:
         self._job = job
         self._first_loss = first_loss
-        self._is_watching = job.topology.workers >= MANY_WORKERS
+        is_manual = isinstance(job.loss.step.training, TrialStep)  # as that of a GAN, whose loss need not fall
+        self._is_watching = job.topology.workers >= MANY_WORKERS and not (is_manual or job.data.is_full_batch)
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
         job = self._job

@@ -17,6 +17,7 @@ import nnlo
 from nnlo.comm.costs import Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError, TrainingError
+from nnlo.training.loggers import learning_check
 
 #: Five batches of 8 and one of 4: with 4 workers, two have no batch in the second round.
 X = torch.randn(44, 3, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
@@ -73,6 +74,14 @@ def plain_loop(batch: int, x: Tensor = X, create: Any = get_optimizers, decay: f
 
 def assert_same(actual: Tensor, expected: Tensor) -> None:
     torch.testing.assert_close(actual, expected, rtol=0, atol=1e-12)
+
+
+@pytest.mark.slow
+def test_a_loss_that_does_not_fall_is_no_fault(monkeypatch: pytest.MonkeyPatch, caplog: Any) -> None:
+    monkeypatch.setattr(learning_check, "MANY_WORKERS", 2)
+    monkeypatch.setattr(learning_check, "_GRACE_BATCHES", 1)
+    fit(2, mode="allreduce", lr=1e-9)
+    assert "do not seem to learn" not in caplog.text
 
 
 @pytest.mark.parametrize(
