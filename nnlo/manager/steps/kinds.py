@@ -12,6 +12,7 @@ from nnlo.algos.downpour import Downpour
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
+from nnlo.model.keras.module import KerasModule
 from nnlo.model.manual.trial import TrialStep
 from nnlo.optim import NO_CLIP
 from nnlo.optim.groups import ModelGroups
@@ -78,6 +79,11 @@ def _prepare_manual_step(job: Job, step: TrialStep, groups: ModelGroups, module:
         "a worker that has no samples at all: start fewer workers, or give --mode local": lacks_samples,
         "'samples' in its result, which comes after the gradients are averaged: drop that, or give --mode local": (
             job.topology.workers > 1 and job.weight_index is not None
+        ),
+        "one Keras model for several workers in one process: use mpirun, or give --mode local": (
+            job.topology.workers > 1
+            and isinstance(module, KerasModule)
+            and any(map(module.is_copy_of, job.built_modules))
         ),
     }
     _refuse_conflicts(_MANUAL, conflicts)

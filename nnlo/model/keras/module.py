@@ -121,6 +121,10 @@ class KerasModule(nn.Module):
         """Whether it has its weights; a model without `keras.Input` gets them from the first batch."""
         return _UNBUILT not in self._parameters
 
+    def is_copy_of(self, other: object) -> bool:
+        """Whether it takes turns with `other` in using one Keras model."""
+        return isinstance(other, KerasModule) and other is not self and other._shared is self._shared
+
     def _register_tensors(self) -> None:
         shared = self._shared
         del self._parameters[_UNBUILT]

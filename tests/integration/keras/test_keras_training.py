@@ -244,11 +244,17 @@ def test_what_would_train_otherwise_is_refused():
         def train_step(self, data):
             return {}
 
+    def step(model, batch, optimizers):
+        model(batch[0]).sum().backward()
+        optimizers.step()
+
+    manual = {"step": step, "optimizer": lambda model: torch.optim.SGD(model.parameters()), "mode": "allreduce"}
     stateful = keras.Sequential([keras.Input((5, 1), batch_size=16), layers.GRU(3, stateful=True)])
     for model, options, message in [
         (stateful, {}, "is stateful"),
         (Own([keras.Input((5,)), layers.Dense(3)]), {}, "Own.train_step would not be called"),
         (make(), {"comm": VirtualWorld(4), "n_servers": 2}, "cannot apply the Keras model's constraints"),
+        (make(), {"comm": VirtualWorld(3), **manual}, "one Keras model for several workers"),
         (make(), {"metrics": [keras.metrics.Precision()]}, "is one of Keras"),
         (make(), {"callbacks": [keras.callbacks.EarlyStopping()]}, "val_loss is not measured"),
         (make(), {"callbacks": [keras.callbacks.ModelCheckpoint("a.keras", save_freq=2)]}, "save_freq"),
