@@ -213,6 +213,8 @@ def build_model(job: Job, warns: bool = False) -> nn.Module:
     module = as_torch_module(job.builder.build_model())
     if not isinstance(module, nn.Module):
         raise OptionsError(f"build_model() must return a torch module, not {type(module).__name__}")
+    if isinstance(module, KerasModule):
+        module = next(filter(module.duplicates, job.built_modules), module)
     if module in job.built_modules:
         with user_code("build_model() returns the same module each time, and it cannot be copied"):
             module = copy_to(module, HOST)

@@ -125,6 +125,14 @@ class KerasModule(nn.Module):
         """Whether it takes turns with `other` in using one Keras model."""
         return isinstance(other, KerasModule) and other is not self and other._shared is self._shared
 
+    def duplicates(self, other: object) -> bool:
+        """Whether `other` was made of the same Keras model by another call, so that both may have the same tensors."""
+        return (
+            isinstance(other, KerasModule)
+            and other._shared is not self._shared
+            and other._shared.model is self._shared.model
+        )
+
     def _register_tensors(self) -> None:
         shared = self._shared
         del self._parameters[_UNBUILT]

@@ -14,6 +14,7 @@ import nnlo
 from nnlo.algos import MODES
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
+from tests.support.jobs import Rows, same_bits, train_here
 
 keras = pytest.importorskip("keras")
 layers = keras.layers
@@ -232,6 +233,17 @@ def test_early_stopping_leaves_the_weights_of_its_last_epoch():
     assert len(history["epochs"]) == 2
     for got, wanted in zip(model.get_weights(), stop.weights, strict=True):
         np.testing.assert_array_equal(got, wanted)
+
+
+@pytest.mark.parametrize("ranks", [1, 3])
+def test_a_builder_may_return_the_same_model_each_time(ranks):
+    def train(build):
+        comm = VirtualWorld(ranks) if ranks > 1 else None
+        return train_here(comm, Rows(X, CLASSES, 4), nnlo.Algo(mode="local"), build).state
+
+    expected = train(make)
+    model = make()
+    assert same_bits(train(lambda: model), expected)
 
 
 def test_validate_every_0_turns_validation_off():
