@@ -14,6 +14,7 @@ import nnlo
 from nnlo.algos import MODES
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
+from tests.support.jobs import Rows, same_bits, train_here
 
 keras = pytest.importorskip("keras")
 layers = keras.layers
@@ -234,6 +235,17 @@ def test_early_stopping_leaves_the_weights_of_its_last_epoch():
         np.testing.assert_array_equal(got, wanted)
 
 
+@pytest.mark.parametrize("ranks", [1, 3])
+def test_a_builder_may_return_the_same_model_each_time(ranks):
+    def train(build):
+        comm = VirtualWorld(ranks) if ranks > 1 else None
+        return train_here(comm, Rows(X, CLASSES, 4), nnlo.Algo(mode="local"), build).state
+
+    expected = train(make)
+    model = make()
+    assert same_bits(train(lambda: model), expected)
+
+
 def test_validate_every_0_turns_validation_off():
     history = nnlo.fit(torch.nn.Linear(5, 3), (X, CLASSES), (X, CLASSES), validate_every=0, **QUIET)
     assert not history["validations"] and "val_loss" not in history["epochs"][-1]
@@ -244,10 +256,17 @@ def test_what_would_train_otherwise_is_refused():
         def train_step(self, data):
             return {}
 
+    def step(model, batch, optimizers):
+        model(batch[0]).sum().backward()
+        optimizers.step()
+
+    manual = {"step": step, "optimizer": lambda model: torch.optim.SGD(model.parameters()), "mode": "allreduce"}
     stateful = keras.Sequential([keras.Input((5, 1), batch_size=16), layers.GRU(3, stateful=True)])
     for model, options, message in [
         (stateful, {}, "is stateful"),
         (Own([keras.Input((5,)), layers.Dense(3)]), {}, "Own.train_step would not be called"),
+        (make(), {"comm": VirtualWorld(4), "n_servers": 2}, "cannot apply the Keras model's constraints"),
+        (make(), {"comm": VirtualWorld(3), **manual}, "one Keras model for several workers"),
         (make(), {"metrics": [keras.metrics.Precision()]}, "is one of Keras"),
         (make(), {"callbacks": [keras.callbacks.EarlyStopping()]}, "val_loss is not measured"),
         (make(), {"callbacks": [keras.callbacks.ModelCheckpoint("a.keras", save_freq=2)]}, "save_freq"),
