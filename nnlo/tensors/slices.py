@@ -51,13 +51,14 @@ class LayoutSlice:
         return tuple((start - self.start, stop - self.start) for start, stop in inside if start < stop)
 
 
-def split_layout(layout: Layout, count: int, keeps_tensors: bool) -> tuple[LayoutSlice, ...]:
+def split_layout(layout: Layout, count: int, keeps_tensors: bool, runs: Iterable[int] = ()) -> tuple[LayoutSlice, ...]:
     """Divide a layout into slices, none of them empty.
 
     Args:
         layout: the layout.
         count: the number of slices; there are fewer if the layout does not allow so many.
         keeps_tensors: whether slices end only where parameters do.
+        runs: where the ranges begin that an optimizer steps one by one; a border is aligned within its range.
     """
     total = layout.numel
     step = min(_ALIGNMENT, 1 << max(1, total // count).bit_length() - 1)
@@ -70,5 +71,8 @@ def split_layout(layout: Layout, count: int, keeps_tensors: bool) -> tuple[Layou
         above = min(bisect_left(places, ideal), len(places) - 1)
         nearest = above if places[above] - ideal <= ideal - places[above - 1] else above - 1
         chosen.append(min(max(nearest, chosen[-1] + 1), len(places) - remaining))
-    edges = [*(places[index] for index in chosen), total]
-    return tuple(LayoutSlice.of(layout, start, stop) for start, stop in pairwise(edges))
+    edges = [places[index] for index in chosen]
+    if not keeps_tensors:
+        starts = sorted({0, *runs})
+        edges = [edge - (edge - starts[bisect_right(starts, edge) - 1]) % step for edge in edges]
+    return tuple(LayoutSlice.of(layout, start, stop) for start, stop in pairwise([*edges, total]))

@@ -29,7 +29,7 @@ class SliceOptimizerSpec(OptimizerSpec):
 
     def build(self, vector: Tensor, groups: Sequence[ParameterGroup] = ()) -> FlatOptimizer:
         assert isinstance(groups, ModelGroups)
-        clipped = [ParameterGroup(group.settings, self.part.clip(group.runs)) for group in _flat_groups(groups)]
+        clipped = [ParameterGroup(group.settings, self.part.clip(group.runs)) for group in flat_groups(groups)]
         own = ModelGroups.of(clipped, groups.module, self.part.layout, groups.keeps_missing)
         if self.is_flat:
             return super().build(vector, own)
@@ -44,7 +44,7 @@ class _SliceModuleOptimizer(ModuleOptimizer):
         return [names[parameter] for group in self.optimizer.param_groups for parameter in group["params"]]
 
 
-def _flat_groups(groups: ModelGroups) -> Sequence[ParameterGroup]:
+def flat_groups(groups: ModelGroups) -> Sequence[ParameterGroup]:
     """The groups that `OptimizerSpec.build` gives a flat optimizer of the whole vector."""
     if groups.unused and not groups.keeps_missing:
         return exclude_from_decay(groups, groups.layout, groups.unused)
@@ -68,7 +68,7 @@ class OptimizerStates:
         self._groups = groups
         self._slices = slices
         self._first = first
-        self._runs = [run for group in _flat_groups(groups) for run in group.runs]
+        self._runs = [run for group in flat_groups(groups) for run in group.runs]
         #: For each slice, the runs that reach into it: the number of each, and where within it the slice's part lies.
         self._pieces = [
             [
@@ -108,7 +108,7 @@ class OptimizerStates:
         numbers = iter(range(len(self._runs)))
         param_groups = [
             {**saved, "params": [next(numbers) for _ in group.runs]}
-            for saved, group in zip(states[0]["param_groups"], _flat_groups(self._groups), strict=True)
+            for saved, group in zip(states[0]["param_groups"], flat_groups(self._groups), strict=True)
         ]
         joined = {"state": dict(sorted(entries.items())), "param_groups": param_groups, "factor": states[0]["factor"]}
         return {**joined, "skipped": skipped} if skipped.any() else joined
@@ -122,7 +122,7 @@ class OptimizerStates:
             held = [{slot.name for slot in part.layout.parameters} for part in self._slices]
             own = [{number: entry for number, entry in entries if names[number] in each} for each in held]
             return [{**saved, "optimizer": {**saved["optimizer"], "state": state}} for state in own]
-        if len(saved["param_groups"]) != len(_flat_groups(self._groups)):  # stored format 1 may have further groups
+        if len(saved["param_groups"]) != len(flat_groups(self._groups)):  # stored format 1 may have further groups
             layout = self._groups.layout
             whole = self._spec.build(torch.zeros(layout.numel, dtype=layout.dtype), self._groups)
             whole.load_state_dict(saved)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
@@ -16,6 +17,7 @@ from nnlo.optim.groups import ModelGroups
 from nnlo.optim.module_optimizer import ModuleOptimizer
 from nnlo.roles.context import RankContext
 from nnlo.roles.server.wire import WireFormat
+from nnlo.roles.shards.optimizers import flat_groups
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.placement import HOST
 from nnlo.tensors.slices import LayoutSlice, split_layout
@@ -28,7 +30,9 @@ def plan_slices(job: Job, context: RankContext) -> tuple[LayoutSlice, ...]:
     flag = f"--n-servers {servers}"
     if conflict := _find_conflict(job, context):
         raise OptionsError(f"{flag}: {conflict}")
-    slices = slices_of(job, context.layout)
+    assert isinstance(context.groups, ModelGroups)
+    runs = [start for group in flat_groups(context.groups) for start, _ in group.runs] if job.optimizer else []
+    slices = slices_of(job, context.layout, runs)
     if len(slices) < servers:
         unit = (
             "tensors, which this optimizer or codec needs whole" if _keeps_tensors(job, context.layout) else "weights"
@@ -37,9 +41,9 @@ def plan_slices(job: Job, context: RankContext) -> tuple[LayoutSlice, ...]:
     return slices
 
 
-def slices_of(job: Job, layout: Layout) -> tuple[LayoutSlice, ...]:
-    """The slices of a job that `plan_slices` accepts."""
-    return split_layout(layout, job.topology.servers, _keeps_tensors(job, layout))
+def slices_of(job: Job, layout: Layout, runs: Iterable[int] = ()) -> tuple[LayoutSlice, ...]:
+    """The slices of a job that `plan_slices` accepts. `runs`, as for `split_layout`, move borders by a few weights."""
+    return split_layout(layout, job.topology.servers, _keeps_tensors(job, layout), runs)
 
 
 def _keeps_tensors(job: Job, layout: Layout) -> bool:

@@ -104,6 +104,26 @@ def test_any_number_of_servers_gives_the_same_bits_and_checkpoints(what: str, tm
         assert set(resumed.history["epochs"][-1]["ranks"]) == {str(after + worker) for worker in range(workers)}
 
 
+class Decayed(Built):
+    """Its parameter groups begin at odd places of the flat vector."""
+
+    def param_groups(self, model: nn.Module) -> list[dict[str, Any]]:
+        return [{"params": [each for each in model.parameters() if each.dim() == 1], "weight_decay": 0.0}]
+
+
+@pytest.mark.parametrize("algo", [SGD, {"optimizer": "adamw", "lr": 0.01}], ids=["sgd", "adamw"])
+def test_fused_steps_of_parameter_groups_give_the_same_bits(algo: dict[str, Any]) -> None:
+    def weights(servers: int) -> dict[str, Tensor]:
+        builder = Decayed(lambda: nn.Sequential(nn.Linear(8, 25), nn.Tanh(), nn.Linear(25, 21), nn.Linear(21, 4)))
+        arguments = (Rows(*labelled(SAMPLES), BATCH), Algo(**algo, synchronous=True), builder, EPOCHS, ["all"], None)
+        manager = MPIManager(VirtualWorld(servers + 2), *arguments, num_servers=servers, output=None)
+        manager.train()
+        assert manager.model is not None
+        return manager.model.state_dict()
+
+    assert same_bits(weights(5), weights(1))
+
+
 def _shapes(tree: Any) -> Any:
     if isinstance(tree, dict):
         return {key: _shapes(value) for key, value in tree.items()}
