@@ -70,7 +70,7 @@ def _find_conflict(job: Job, context: RankContext) -> str | None:
         return "the updates of this --compress cannot be cut into slices: choose another codec, or one server"
     reply_codec = job.server.reply_wire(layout)
     if reply_codec is not None and reply_codec.scope is Scope.VECTOR and context.plan.is_synchronous:
-        fix = "choose fp16, bf16, sign or bins" + (", or --scale off" if job.scale else "")
+        fix = "choose fp16, bf16, sign or bins, or give --no-synchronous"
         return f"in synchronous steps, this --compress-down needs all weights at once: {fix}"
     if job.optimizer is not None and _needs_shapes(job):
         optimizer = job.optimizer.build(torch.empty(0), context.groups)
