@@ -341,7 +341,7 @@ class MPIManager:
         if result is None or self.model is None:
             return None
         one_process = isinstance(self.world, VirtualWorld)
-        job = replace(self.job, loss=weighted_loss(self.job))
+        job = replace(self.job, loss=weighted_loss(self.job)).scaled(None)
         return format_report(job, result, result.layout, dry_run.worker_stats, one_process)
 
     @property
