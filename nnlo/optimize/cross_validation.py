@@ -113,6 +113,8 @@ FoldResult = list[float] | str | None
 class _FoldProgressCallback(Callback):
     """Reports each epoch of a fold to the coordinator, as evidence that the trial makes progress."""
 
+    may_stop = False
+
     def __init__(self, link: CoordinatorLink) -> None:
         self._link = link
 
