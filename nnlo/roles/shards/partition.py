@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
@@ -17,6 +18,7 @@ from nnlo.optim.groups import ModelGroups
 from nnlo.optim.module_optimizer import ModuleOptimizer
 from nnlo.roles.context import RankContext
 from nnlo.roles.server.wire import WireFormat
+from nnlo.roles.shards.optimizers import flat_groups
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.placement import HOST
 from nnlo.tensors.slices import LayoutSlice, split_layout
@@ -29,7 +31,9 @@ def plan_slices(job: Job, context: RankContext) -> tuple[LayoutSlice, ...]:
     flag = f"--n-servers {servers}"
     if conflict := _find_conflict(job, context):
         raise OptionsError(f"{flag}: {conflict}")
-    slices = slices_of(job, context.layout)
+    assert isinstance(context.groups, ModelGroups)
+    runs = [start for group in flat_groups(context.groups) for start, _ in group.runs] if job.optimizer else []
+    slices = slices_of(job, context.layout, runs)
     if len(slices) < servers:
         unit = (
             "tensors, which this optimizer or codec needs whole" if _keeps_tensors(job, context.layout) else "weights"
@@ -38,9 +42,9 @@ def plan_slices(job: Job, context: RankContext) -> tuple[LayoutSlice, ...]:
     return slices
 
 
-def slices_of(job: Job, layout: Layout) -> tuple[LayoutSlice, ...]:
-    """The slices of a job that `plan_slices` accepts."""
-    return split_layout(layout, job.topology.servers, _keeps_tensors(job, layout))
+def slices_of(job: Job, layout: Layout, runs: Iterable[int] = ()) -> tuple[LayoutSlice, ...]:
+    """The slices of a job that `plan_slices` accepts. `runs`, as for `split_layout`, move borders by a few weights."""
+    return split_layout(layout, job.topology.servers, _keeps_tensors(job, layout), runs)
 
 
 def _keeps_tensors(job: Job, layout: Layout) -> bool:
@@ -69,7 +73,7 @@ def _find_conflict(job: Job, context: RankContext) -> str | None:
         return "the updates of this --compress cannot be cut into slices: choose another codec, or one server"
     reply_codec = job.server.reply_wire(layout)
     if reply_codec is not None and reply_codec.scope is Scope.VECTOR and context.plan.is_synchronous:
-        fix = "choose fp16, bf16, sign or bins" + (", or --scale off" if job.scale else "")
+        fix = "choose fp16, bf16, sign or bins, or give --no-synchronous"
         return f"in synchronous steps, this --compress-down needs all weights at once: {fix}"
     if job.optimizer is not None and _needs_shapes(job):
         optimizer = job.optimizer.build(torch.empty(0), context.groups)
