@@ -189,6 +189,14 @@ def test_one_vector_crosses_each_way_for_an_exchange(
     assert added["to device"] == pytest.approx(exchanges * nbytes, rel=0.01)
 
 
+def test_the_gradient_of_a_model_with_counters_crosses_once(device: torch.device, count: Counter[str]) -> None:
+    def make() -> nn.Module:
+        return nn.Sequential(nn.Linear(8, 400), nn.BatchNorm1d(400), nn.Linear(400, 4))
+
+    added = count_further_batches(count, 3, lambda data: train_on(device, VirtualWorld(2), {}, make, data=data))
+    assert added["to host"] == pytest.approx(3 * (VECTOR_BYTES + 4 * 4 * 400), rel=0.01)
+
+
 def test_the_gradient_and_the_next_batch_travel_during_the_computation(
     device: torch.device, count: Counter[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

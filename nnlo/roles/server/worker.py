@@ -106,6 +106,7 @@ class Worker:
         self._engine = engine_class(context)(transport, job, context, self.x, self._gradient, arena, self._sums)
         self._download = None
         if self._can_download_early(context):
+            arena.counters = arena.counters.data  # else torch counts a write to them as a change of the gradient
             self._download = GradientDownload(
                 context.module, context.layout, self._update, self._message.vector, staging
             )
