@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
 from nnlo.model.step import GradientStep, eval_mode, training_mode
@@ -81,6 +81,9 @@ def check_amp(step: GradientStep, x: Any, y: Any) -> None:
         raise OptionsError("--amp needs a model of float32: drop --amp, or build the model in torch.float32")
     try:
         with (training_mode if step.loss.step.training else eval_mode)(step.module):
+            for layer in step.module.modules():
+                if isinstance(layer, nn.RNNBase) and not next(layer.parameters()).is_cpu:
+                    layer.training = True  # cuDNN has no backward pass in eval mode
             step.backward(x, y)
     except RuntimeError as error:
         reason = str(error).partition("\n")[0]

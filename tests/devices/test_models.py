@@ -224,6 +224,17 @@ def test_mixed_precision_is_tried_on_the_device_alone(amp: str, device: torch.de
         fit(model, device, amp=amp)
 
 
+def test_mixed_precision_is_tried_with_recurrent_layers_in_training_mode(device: torch.device) -> None:
+    class AsInCudnn(nn.RNN):
+        def forward(self, x: Tensor) -> Tensor:
+            if torch.is_autocast_enabled(device.type) and not self.training:
+                raise RuntimeError("cudnn RNN backward can only be called in training mode")
+            return F.linear(x, self.weight_ih_l0)
+
+    model = nn.Sequential(AsInCudnn(X.shape[1], 4, bias=False))
+    assert fit(model, device, amp="bf16")["loss"] < 2
+
+
 @pytest.mark.parametrize(
     ("loss", "labels", "value"),
     [
