@@ -5,8 +5,10 @@ from __future__ import annotations
 import socket
 from collections import Counter
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
+from nnlo.algos import Algorithm, ServerAlgorithm
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.errors import OptionsError
@@ -38,6 +40,16 @@ class DeviceAssignment(NamedTuple):
     @classmethod
     def none(cls, ranks: int) -> DeviceAssignment:
         return cls([CPU] * ranks, "")
+
+
+def options_for_algorithm(options: DeviceArguments, algorithm: Algorithm, warns: bool) -> DeviceArguments:
+    """The options, but with the CPU for auto if workers compute in memory that the ranks share."""
+    is_in_place = isinstance(algorithm, ServerAlgorithm) and algorithm.in_place
+    if not is_in_place or options.device == CPU or options.requires_gpu:
+        return options
+    if warns and count_devices():
+        LOG.warning("--hogwild computes with weights in the host's memory, so it uses no GPU: drop it to use them")
+    return replace(options, device=CPU, master_gpu=False)
 
 
 async def assign_devices(

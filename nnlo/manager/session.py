@@ -26,6 +26,7 @@ from nnlo.manager.devices import (
     assign_devices,
     choose_devices,
     describe_devices,
+    options_for_algorithm,
     warn_of_unused_master_gpu,
 )
 from nnlo.manager.evaluate import measure_worker, run_evaluation
@@ -48,6 +49,7 @@ from nnlo.runtime.watchdog import Watchdog
 from nnlo.tensors.flat import Layout
 from nnlo.topology import Role
 from nnlo.training.callbacks import CallbackList
+from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.run_config import RunConfig
 from nnlo.training.history import History, begin_history, describe_file_list
 from nnlo.training.io.weights import select_saved_tensors
@@ -108,7 +110,7 @@ class Session:
             job = replace(job, train_files=[])  # not read, so not copied to the cache either
         with CachedFiles(job) as cache:
             job = await resolve_weights(transport, await cache.copy_files(transport), trains=False)
-            device = (await self._assign_devices(transport, {0})).devices[transport.rank]
+            device = (await self._assign_devices(transport, self.config.devices, {0})).devices[transport.rank]
             return await run_evaluation(transport, job, self.state.model, device)
 
     async def check_data(self, transport: Transport) -> list[str]:
@@ -128,7 +130,8 @@ class Session:
         places = await _gather_places(transport)
         await _run_on_rank_zero(transport, self._check_output_files)
         workers = [node.rank for node in self.job.topology.nodes if node.worker]
-        assignment = await self._assign_devices(transport, workers, validators=[0])
+        options = options_for_algorithm(self.config.devices, self.job.algorithm, warns=transport.rank == 0)
+        assignment = await self._assign_devices(transport, options, workers, validators=[0])
         with CachedFiles(await run_on_all(transport, partial(self._job_with_files, transport.rank == 0))) as cache:
             job = await resolve_weights(transport, await cache.copy_files(transport))
             job = await _scale(transport, job)
@@ -186,10 +189,13 @@ class Session:
         TrainingController(job, context, CallbackList(), lambda: 0).publish()  # tries the scheduler
 
     async def _assign_devices(
-        self, transport: Transport, gpu_ranks: Collection[int], validators: Collection[int] = ()
+        self,
+        transport: Transport,
+        options: DeviceArguments,
+        gpu_ranks: Collection[int],
+        validators: Collection[int] = (),
     ) -> DeviceAssignment:
         """Choose the device of each rank and make it the current one; ranks in one process all share one GPU."""
-        options = self.config.devices
         if isinstance(self.world, VirtualWorld):
             visible = VisibleDevices.own()
             devices = choose_devices(options, [visible], [0])

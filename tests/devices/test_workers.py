@@ -17,6 +17,7 @@ from nnlo import Algo, Callback
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.errors import OptionsError, TrainingError
+from nnlo.logs import LOG
 from nnlo.tensors import staging
 from tests.support.jobs import Batches, Rows, Run, cut, labelled, on_one_host, train_here
 
@@ -129,6 +130,14 @@ def test_a_resumed_run_ends_like_a_whole_one(
 def test_hogwild_is_refused(device: torch.device) -> None:
     with pytest.raises(OptionsError, match=r"--hogwild .* --device cpu"):
         train_on(device, on_one_host(3), {"hogwild": True}, wide)
+
+
+def test_hogwild_takes_the_cpu_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
+    warnings = []
+    monkeypatch.setattr(LOG, "warning", lambda text, *_, **__: warnings.append(text))
+    run = train_here(on_one_host(3), batches(4), Algo("sgd", hogwild=True), wide)
+    assert set(run.history["devices"]) == {"cpu"}
+    assert sum("uses no GPU" in text for text in warnings) == 1
 
 
 # What crosses.
