@@ -135,11 +135,13 @@ async def create_torch_group(
 
 
 def _own_address() -> str:
-    """Where other hosts reach this one: the address of its name or, if that cannot be resolved, the name itself."""
+    """Where other hosts reach this one: the address of its name or, if it has none for them, the name itself."""
+    name = socket.gethostname()
     try:
-        return socket.gethostbyname(socket.gethostname())
+        address = socket.gethostbyname(name)
     except OSError:
-        return socket.gethostname()
+        return name
+    return name if address.startswith("127.") else address  # Debian gives a host's own name 127.0.1.1
 
 
 def open_store(is_local: bool) -> Any:
