@@ -34,6 +34,8 @@ def pytest_configure(config: pytest.Config) -> None:
     """Data that someone prepared on this machine are not read: runs without --train-data would train on them."""
     if config.getoption("--device") == "standin":
         importlib.import_module("tests.support.standin")
+    elif config.getoption("--device"):
+        os.environ["NVIDIA_TF32_OVERRIDE"] = "0"  # cuDNN would round too much for comparisons with the CPU
     if not hasattr(config, "workerinput"):
         home = tempfile.TemporaryDirectory(prefix="nnlo-tests-")
         config.add_cleanup(home.cleanup)
