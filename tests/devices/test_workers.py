@@ -17,6 +17,7 @@ from nnlo import Algo, Callback
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.errors import OptionsError, TrainingError
+from nnlo.logs import LOG
 from nnlo.tensors import staging
 from tests.support.jobs import Batches, Rows, Run, cut, labelled, on_one_host, train_here
 
@@ -131,6 +132,14 @@ def test_hogwild_is_refused(device: torch.device) -> None:
         train_on(device, on_one_host(3), {"hogwild": True}, wide)
 
 
+def test_hogwild_takes_the_cpu_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
+    warnings = []
+    monkeypatch.setattr(LOG, "warning", lambda text, *_, **__: warnings.append(text))
+    run = train_here(on_one_host(3), batches(4), Algo("sgd", hogwild=True), wide)
+    assert set(run.history["devices"]) == {"cpu"}
+    assert sum("uses no GPU" in text for text in warnings) == 1
+
+
 # What crosses.
 
 
@@ -187,6 +196,14 @@ def test_one_vector_crosses_each_way_for_an_exchange(
     assert added["blocking"] == exchanges
     assert added["to host"] == pytest.approx(exchanges * nbytes, rel=0.01)
     assert added["to device"] == pytest.approx(exchanges * nbytes, rel=0.01)
+
+
+def test_the_gradient_of_a_model_with_counters_crosses_once(device: torch.device, count: Counter[str]) -> None:
+    def make() -> nn.Module:
+        return nn.Sequential(nn.Linear(8, 400), nn.BatchNorm1d(400), nn.Linear(400, 4))
+
+    added = count_further_batches(count, 3, lambda data: train_on(device, VirtualWorld(2), {}, make, data=data))
+    assert added["to host"] == pytest.approx(3 * (VECTOR_BYTES + 4 * 4 * 400), rel=0.01)
 
 
 def test_the_gradient_and_the_next_batch_travel_during_the_computation(
