@@ -66,8 +66,8 @@ def refused(comm: MPI.Comm, *arguments: str) -> str:
 
 
 def body_unknown_option(comm: MPI.Comm) -> None:
-    said = refused(comm, "--batch_size", "3")
-    assert said == f"{TRAINING}: unknown option --batch-size: did you mean --batch?"
+    said = refused(comm, "--batches", "3")
+    assert said == f"{TRAINING}: unknown option --batches: did you mean --batch?"
 
 
 def body_every_bad_file_of_a_list_is_named(comm: MPI.Comm) -> None:
@@ -121,7 +121,7 @@ def body_non_finite_gradients_in_a_row(comm: MPI.Comm) -> None:
 
 
 def body_searches_that_cannot_work(comm: MPI.Comm) -> None:
-    known = "neither a parameter of model 'mlp' (hidden, layers, inputs, classes) nor an option of training"
+    known = "neither a parameter of model 'mlp' (hidden, layers, inputs, classes, dropout) nor an option of training"
     spaces = {"strange.yaml": "depth: [1, 2]", "empty.yaml": "", "crossed.yaml": "lr: {low: 1.0, high: 0.1}"}
     spaces |= {"misspelt.yaml": "optimizer: [sgd, adamm]", "unread.yaml": "gem_lr: {low: 0.1, high: 1.0}"}
 

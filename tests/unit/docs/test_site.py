@@ -24,8 +24,8 @@ DOCS = ROOT / "docs"
 PAGES = {str(path.relative_to(DOCS)): path.read_text() for path in sorted(DOCS.rglob("*.md"))}
 SCRIPTS = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"]
 DRIVERS = [*(name for name in SCRIPTS if name != "nnlo"), *COMMANDS]
-WRONG = {"--epoch", "--checkpoint-int", "--no"}
-"""What pages write that is no flag: two that are shortened, and the beginning of `--no-NAME`."""
+WRONG = {"--batches", "--epoch", "--checkpoint-int", "--no"}
+"""What pages write that is no flag: a wrong one, two that are shortened, and the beginning of `--no-NAME`."""
 ELSEWHERE = {
     "--out",
     "--shapes",
