@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -32,6 +32,7 @@ from nnlo.roles.peers.reducers import (
     FusedStatsMean,
     Reducer,
     SharedMemoryMean,
+    Sum,
     wait_for,
 )
 from nnlo.roles.peers.stats import RoundStats
@@ -57,12 +58,19 @@ class CollectiveWorker(PeerWorker):
             self._link = HostLink(workers, self.model.staging)
         super()._set_group(workers)
 
-    async def _add_up(self, vector: Tensor) -> None:
-        """Replace `vector` by its sum over all workers."""
-        if self._link:
-            await self._link.sum(vector)
-        else:
-            await wait_for(self._workers, self._workers.all_reduce(vector))
+    # Reducers keep these two functions, so they must not refer to the worker: a cycle would hold its memory.
+
+    @property
+    def _add_up(self) -> Sum:
+        """Replaces a vector by its sum over all workers."""
+        workers = self._workers
+        return self._link.sum if self._link else lambda vector: wait_for(workers, workers.all_reduce(vector))
+
+    @property
+    def _merge(self) -> Callable[[Sequence[Update]], Tensor]:
+        algorithm = self._job.collective
+        model = self.model
+        return lambda updates: algorithm.merge(updates, model.x, model.state)
 
     def _make_reducer(self) -> Reducer:
         workers = self._workers
@@ -105,9 +113,6 @@ class CollectiveWorker(PeerWorker):
         if compressor or self._plan.gathers:
             return DeviceGather(link, layout, buffers, compressor, self._merge, is_mean=not self._plan.gathers)
         return DeviceMean(link, layout, buffers)
-
-    def _merge(self, updates: Sequence[Update]) -> Tensor:
-        return self._job.collective.merge(updates, self.model.x, self.model.state)
 
     def _uses_buckets(self) -> bool:
         """Whether the gradient is reduced during the backward pass.
