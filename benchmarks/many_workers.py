@@ -195,7 +195,7 @@ def draw(rows: Sequence[Row], path: Path) -> None:
             panel.yaxis.set_major_formatter("{x:g}")
             panel.minorticks_off()
             panel.set(xlabel="workers", ylabel="seconds", title=f"{problem.title}, to an accuracy of {problem.target}")
-        figure.axes[0].legend(loc="lower left", fontsize=8)
+            panel.legend(loc="lower left", fontsize=8)
         add_heading(figure, "Time to accuracy", f"no rate given; virtual clock; x: not within {EPOCHS} epochs")
 
 
