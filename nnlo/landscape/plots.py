@@ -181,6 +181,6 @@ def _draw_plane(results: Results, path: Path) -> bool:
         panel.set_title("from the square to the star", fontsize=8.5)
         is_positive = min(np.nanmin(np.array(run["loss"], float)) for run in runs) > 0
         curves.set(xlabel="epoch", ylabel="training loss", yscale="log" if is_positive else "linear")
-        curves.set_title("the snapshots themselves, which lie off the plane", fontsize=8.5)
+        curves.set_title("the snapshots, which lie off the plane", fontsize=8.5)
         curves.legend(loc="upper right")
     return True
