@@ -86,7 +86,8 @@ def choose_devices(
     """
     devices = [CPU] * len(visible_by_rank)
     if options.master_gpu:
-        gpu_ranks, validators = [*gpu_ranks, *validators], ()
+        gpu_ranks = [*gpu_ranks, *validators]
+        validators = ()
     with_gpu = [rank for rank in gpu_ranks if visible_by_rank[rank].gpus]
     if options.device == CPU or not (options.requires_gpu or with_gpu):
         return devices
