@@ -28,7 +28,7 @@ from nnlo.comm.base import Transport
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.drivers.ExperimentDriver import experiment
-from nnlo.optimize.block import CoordinatorLink, TrialTrainer, WeightsSerializer
+from nnlo.optimize.block import DispatcherLink, TrialTrainer, WeightsSerializer
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plan import SearchPlan, run_search
@@ -73,7 +73,7 @@ class TinyTrainer(TrialTrainer):
     """Trains each trial for one epoch."""
 
     async def train(
-        self, group: Transport, work: TrialAssignment, talk: CoordinatorLink | None
+        self, group: Transport, work: TrialAssignment, talk: DispatcherLink | None
     ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
         if talk is None:
             return None, None

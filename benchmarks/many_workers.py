@@ -29,12 +29,13 @@ from scaling_report import table
 from trainings import COSTS, VALIDATED_TOGETHER, in_memory
 
 from nnlo import Callback
-from nnlo.cli.resolve import ResolvedConfig, build_manager, command
+from nnlo.cli.training import command
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data import as_data
 from nnlo.data.lists import read_list
 from nnlo.data.prepare import prepare
 from nnlo.model import load_model
+from nnlo.resolve.training import ResolvedConfig, build_manager
 from nnlo.training.plots.curves import add_heading
 from nnlo.training.plots.style import COLORS, open_figure
 

@@ -21,8 +21,8 @@ from nnlo.comm.base import Transport
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.optimize.arguments import POPULATION
-from nnlo.optimize.block import CoordinatorLink, TrialTrainer, WeightsSerializer
-from nnlo.optimize.coordinator import SearchObserver
+from nnlo.optimize.block import DispatcherLink, TrialTrainer, WeightsSerializer
+from nnlo.optimize.dispatcher import SearchObserver
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plan import run_search
 from nnlo.optimize.protocol import TrialAssignment, TrialOutcome
@@ -71,7 +71,7 @@ class Evaluation(TrialTrainer):
         self._function = function
 
     async def train(
-        self, group: Transport, work: TrialAssignment, talk: CoordinatorLink | None
+        self, group: Transport, work: TrialAssignment, talk: DispatcherLink | None
     ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
         if talk is None:
             return None, None

@@ -11,12 +11,13 @@ import h5py
 import numpy as np
 
 from nnlo import Algo, Callback, Data, H5Data, ModelPytorch, MPIManager
-from nnlo.cli.resolve import command, drop_other_optimizer_defaults, make_algo, mode_defaults, model_defaults
+from nnlo.cli.training import command
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.lists import read_list
 from nnlo.model import load_model
 from nnlo.options import build_options
+from nnlo.resolve.training import drop_other_optimizer_defaults, make_algo, mode_defaults, model_defaults
 from nnlo.training.config.core import ModelArguments, TrainingArguments
 
 MODEL = "mnist"

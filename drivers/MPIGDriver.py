@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NoReturn
 
 import nnlo.runtime.fast_import  # noqa: F401  (before anything imports torch)
-from nnlo.cli import resolve
+from nnlo.cli import training
 from nnlo.cli.command import Command, run
 from nnlo.drivers.TrainingDriver import train
 
@@ -18,7 +18,7 @@ DESCRIPTION = (
 
 
 def command() -> Command:
-    return resolve.command(PROG, DESCRIPTION)
+    return training.command(PROG, DESCRIPTION)
 
 
 def main(argv: Sequence[str] | None = None) -> NoReturn:

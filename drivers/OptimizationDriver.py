@@ -11,7 +11,6 @@ import nnlo
 import nnlo.runtime.fast_import  # before anything imports torch
 from nnlo.algos import MODES, SHARED
 from nnlo.cli.command import Command, run
-from nnlo.cli.foreign_flags import ForeignArguments
 from nnlo.cli.search import SINGLE_TRAINING_OPTIONS, SearchConfig, print_dry_run, print_summary
 from nnlo.comm import world_comm
 from nnlo.comm.agreement import broadcast_result, run_on_all_sync
@@ -20,6 +19,7 @@ from nnlo.logs import LOG
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments
 from nnlo.optimize.launch import assign_device, launch_search
 from nnlo.optimize.space_file import space_from_json
+from nnlo.resolve.foreign_flags import ForeignArguments
 from nnlo.runtime.reservation import LOCK_FILE, Reservation
 from nnlo.runtime.status import supervised_status
 from nnlo.training.config.checkpoint import CheckpointArguments

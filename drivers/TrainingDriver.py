@@ -9,13 +9,14 @@ import nnlo.runtime.fast_import  # noqa: F401  (before anything imports torch)
 from nnlo import MPIManager
 from nnlo.cli.command import Command, run
 from nnlo.cli.predict import write_predictions
-from nnlo.cli.resolve import PROG, Values, build_manager, command
-from nnlo.cli.stored_model import StoredModel
+from nnlo.cli.training import PROG, command
 from nnlo.comm import world_comm
 from nnlo.comm.agreement import run_on_all_sync
 from nnlo.errors import OptionsError
 from nnlo.logs import configure_logging
 from nnlo.options import build_options, flag_of
+from nnlo.resolve.stored_model import StoredModel
+from nnlo.resolve.training import Values, build_manager
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.watchdog import SET_UP, Watchdog, watched
 from nnlo.training.config.core import (

@@ -13,8 +13,6 @@ from weakref import WeakKeyDictionary
 from torch import Tensor, nn
 
 from nnlo.algos import MODES
-from nnlo.cli.predict import open_inputs, prediction_world
-from nnlo.cli.resolve import ResolvedConfig, Values, build_manager, command
 from nnlo.comm import world_comm
 from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport
@@ -36,6 +34,8 @@ from nnlo.optim.spec import MODEL_OPTIMIZER
 from nnlo.options import build_options
 from nnlo.prediction.inputs import DatasetInputs, FileInputs
 from nnlo.prediction.predictor import Predictor
+from nnlo.prediction.setup import open_inputs, prediction_world
+from nnlo.resolve.training import ResolvedConfig, Values, build_manager, training_options
 from nnlo.runtime.accelerator import global_generators
 from nnlo.runtime.launcher import is_launched, launched_rank
 from nnlo.training.callbacks import Callback
@@ -144,8 +144,8 @@ def fit(
     for name, optimizer in optimizers.items():
         if is_keras(optimizer, "BaseOptimizer"):
             optimizers[name] = CompiledOptimizer(optimizer)
-    command_line = command()
-    options = command_line.checked(options) | {name: name_optimizer(value) for name, value in optimizers.items()}
+    option_set = training_options()
+    options = option_set.checked(options) | {name: name_optimizer(value) for name, value in optimizers.items()}
     _choose_compiled_optimizer(model, options)
     _give_optimizer_to_workers(options)
     if options.keys() & {"log_level", "log_file"}:
@@ -160,10 +160,10 @@ def fit(
         validation_step=validation_step,
     )
     with _keep_random_state(), _keep_own_weights(model):
-        resolved = ResolvedConfig.of(command_line, options, ModelSource(module, module.__name__, "fit()"))
+        resolved = ResolvedConfig.of(option_set, options, ModelSource(module, module.__name__, "fit()"))
         weights = None if sample_weights is None else SampleWeights.of(sample_weights)
         resolved = replace(resolved, algo_objects=algo_objects, sample_weights=weights)
-        manager = build_manager(command_line, options, _choose_comm(comm), resolved, **changes)
+        manager = build_manager(option_set, options, _choose_comm(comm), resolved, **changes)
         if "seed" not in options:
             manager.job = replace(manager.job, earlier_fits=_FITS.get(given, 0))
         history = manager.train_in_place(model)
@@ -202,7 +202,7 @@ def predict(
     model = _check_model(model)
     if unknown := sorted(options.keys() - _PREDICTION_OPTIONS):
         raise OptionsError(f"predict() has no option '{unknown[0]}': it has {', '.join(_PREDICTION_OPTIONS)}")
-    options = {"batch": getattr(data, "batch_size", None) or DataArguments.batch, **command().checked(options)}
+    options = {"batch": getattr(data, "batch_size", None) or DataArguments.batch, **training_options().checked(options)}
     world = prediction_world(_choose_comm(comm))
     results: list[Tensor | dict[str, Tensor]] = []
 

@@ -12,10 +12,11 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from counting import make_counter
 
-from nnlo.cli.resolve import build_manager, command
+from nnlo.cli.training import command
 from nnlo.comm import world_comm
 from nnlo.comm.base import Transport
 from nnlo.comm.trace import Trace
+from nnlo.resolve.training import build_manager
 
 
 class Counting(Trace):

@@ -2,7 +2,7 @@
 # Search hyperparameters; submit the same line again to go on where a job had to leave. From the checkout:
 #   sbatch examples/slurm/search.sh --model mnist --epochs 3 --num-iterations 20
 #SBATCH --job-name=nnlo-search
-#SBATCH --ntasks=7             # a coordinator, and blocks of BLOCK ranks: 1 + 2 x 3
+#SBATCH --ntasks=7             # a dispatcher, and blocks of BLOCK ranks: 1 + 2 x 3
 #SBATCH --time=04:00:00        # no longer than this
 #SBATCH --signal=B:USR1@90     # 90 s before that: leave after a checkpoint, with exit code 85
 #SBATCH --output=%x-%j.log     # %x is the job's name, %j its number

@@ -1,1 +1,1 @@
-"""What the commands share: parsing, and resolving options into a run."""
+"""The command lines: parsing, help, and what each command does with its options."""

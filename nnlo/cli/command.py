@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import atexit
 import dataclasses
-import difflib
 import functools
 import gc
 import re
@@ -19,7 +18,6 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from nnlo.cli.console import protect_streams
-from nnlo.cli.foreign_flags import OTHER_WORDS, translate_foreign_options
 from nnlo.cli.released_flags import RELEASED_FLAGS
 from nnlo.cli.short_help import SHORT_HELP
 from nnlo.errors import MpiFault, NnloError, OptionsError
@@ -32,12 +30,12 @@ from nnlo.options import (
     hints_of,
     unique_dict,
     unwrap_optional,
-    validate_option,
 )
+from nnlo.resolve.option_set import OptionSet
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.status import report_error, report_success
 from nnlo.text.decoding import TextError, expand_path
-from nnlo.text.yaml_reader import convert_option, read_yaml
+from nnlo.text.yaml_reader import read_yaml
 
 _EPILOG = (
     "Names can be written with - or _, and shortened if they remain unambiguous. --no-NAME turns a switch off. If an "
@@ -78,7 +76,7 @@ class _ShortHelpAction(argparse.Action):
         parser.exit()
 
 
-class Command:
+class Command(OptionSet):
     """The command line of one program.
 
     Args:
@@ -116,8 +114,8 @@ class Command:
             add_help=False,
             formatter_class=functools.partial(argparse.HelpFormatter, max_help_position=30),
         )
-        self._fields: dict[str, tuple[dataclasses.Field[Any], Any]] = {}
-        self._aliases: dict[str, str] = {}
+        super().__init__(sections, self.parser.full_help_command)
+        self._flagged: set[str] = set()
         self._groups: dict[str, Any] = {}
         self._add_general(version)
         for section in sections:
@@ -148,20 +146,9 @@ class Command:
         group = self._groups[title]
         hints = hints_of(section)
         for field in fields_of(section):
-            if field.name in self._fields and self._fields[field.name][0].metadata == field.metadata:
-                continue  # shared by several modes: the help shows it once, with the first of them
-            self._fields[field.name] = field, hints[field.name]
-            if field.metadata["also"]:
-                self._aliases[field.metadata["also"]] = field.name
-            _add_option(group, field, hints[field.name])
-
-    def field(self, name: str) -> dataclasses.Field[Any] | None:
-        """The field that declares an option; None for the general ones, such as `config`."""
-        return self._fields[name][0] if name in self._fields else None
-
-    def hint(self, name: str) -> Any:
-        """The declared type of an option; None if there is no such field."""
-        return self._fields[name][1] if name in self._fields else None
+            if field.name not in self._flagged:
+                self._flagged.add(field.name)  # several modes share some options: the help shows those once
+                _add_option(group, field, hints[field.name])
 
     def parse(self, argv: Sequence[str] | None = None) -> dict[str, Any]:
         """The options that the user gave, by field name; all others are absent. Raises OptionsError."""
@@ -215,34 +202,6 @@ class Command:
         if not matches:
             raise OptionsError(f"unknown option {name}{self._suggest(name, flags)}")
         return matches[0] + sign + value
-
-    def _suggest(self, name: str, known: Sequence[str]) -> str:
-        """The end of an error message: the known name that is closest to `name`, or how to list all options."""
-        bare = {other.strip("-"): other for other in known}
-        own, remark = OTHER_WORDS.get(name.strip("-").replace("-", "_"), ("", ""))
-        if spelled := bare.get(own) or bare.get(own.replace("_", "-")):
-            return f": give {spelled}{remark}"
-        near = difflib.get_close_matches(name.strip("-"), bare, 1)
-        return f": did you mean {bare[near[0]]}?" if near else f": {self.parser.full_help_command} lists the options"
-
-    def checked(self, values: Mapping[str, Any], source: str = "") -> dict[str, Any]:
-        """Convert and check option values by name. Raises OptionsError, whose message begins with `source`."""
-        try:
-            for alias, name in self._aliases.items():
-                if alias in values and name in values and values[alias] != values[name]:
-                    raise OptionsError(f"{name} and {alias} are the same option: give one of them")
-            known = {self._aliases.get(name, name): value for name, value in values.items()}
-            if "world_size" in self._fields:
-                known = translate_foreign_options(known, self._convert)
-            return {name: self._convert(name, value) for name, value in known.items()}
-        except OptionsError as error:
-            raise OptionsError(f"{source}: {error}" if source else str(error)) from None
-
-    def _convert(self, name: str, value: Any) -> Any:
-        if name not in self._fields:
-            raise OptionsError(f"unknown option '{name}'{self._suggest(name, list(self._fields))}")
-        field, hint = self._fields[name]
-        return validate_option(field, hint, convert_option(name, value, hint, field.metadata["several"]))
 
     def _read_config(self, path: Path) -> dict[str, Any]:
         try:

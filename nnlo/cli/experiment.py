@@ -10,8 +10,6 @@ from typing import Any
 
 from nnlo import MPIManager
 from nnlo.algos import MODES
-from nnlo.cli import resolve
-from nnlo.cli.resolve import ResolvedConfig, build_manager
 from nnlo.comm.agreement import broadcast_result, run_on_all_sync
 from nnlo.errors import OptionsError
 from nnlo.experiments.dinno_import import is_dinno_file, translate_dinno_file
@@ -24,6 +22,7 @@ from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.logs import LOG, configure_logging
 from nnlo.model import load_model
 from nnlo.options import Options, build_options, fields_of, option, unwrap_optional
+from nnlo.resolve.training import ResolvedConfig, build_manager, resolve_layers, training_options
 from nnlo.runtime.launcher import check_single_process, launched_rank
 from nnlo.training.config.core import ModelArguments, OptimizerArguments, modes_with_option
 
@@ -66,28 +65,28 @@ class TrainingRunFactory(RunFactory):
     """Checks the options of runs and builds their managers as TrainingDriver does, except for EXCLUDED_OPTIONS."""
 
     def __init__(self) -> None:
-        self._command = resolve.command()
+        self._option_set = training_options()
 
     def check_option(self, name: str, value: Any) -> Any:
         if name in EXCLUDED_OPTIONS:
             raise OptionsError(f"'{name}' is not for an experiment, whose runs leave all in its folder: drop it")
-        if name in EXPERIMENT_OPTIONS and self._command.field(name) is None:
+        if name in EXPERIMENT_OPTIONS and self._option_set.field(name) is None:
             raise OptionsError(f"{name} is the same for all runs: move it to 'experiment'")
-        checked = self._command.checked({name: value})
+        checked = self._option_set.checked({name: value})
         if name not in checked:
             own = ", ".join(f"{key}: {setting}" for key, setting in checked.items())
             raise OptionsError(f"'{name}' is a name for the command line: {f'write {own}' if own else 'drop it'}")
         return checked[name]
 
     def can_sweep(self, name: str) -> bool:
-        hint = self._command.hint(name)
+        hint = self._option_set.hint(name)
         return hint is not None and unwrap_optional(hint)[0] not in (tuple, list)
 
     def mode_independent_options(self, options: Mapping[str, Any], has_data: bool = False) -> dict[str, Any]:
         common = {name: value for name, value in options.items() if name != "mode" and not modes_with_option(name)}
-        config = self._without_data(options) if has_data else ResolvedConfig.of(self._command, options)
+        config = self._without_data(options) if has_data else ResolvedConfig.of(self._option_set, options)
         if MODES[config.training.mode].votes:
-            config = config.with_options(self._command, common)
+            config = config.with_options(self._option_set, common)
         optimizer = build_options(OptimizerArguments, *config.layers)
         return common | {name: value for name in OPTIMIZER_OPTIONS if (value := getattr(optimizer, name)) is not None}
 
@@ -95,11 +94,11 @@ class TrainingRunFactory(RunFactory):
         self, options: Mapping[str, Any], comm: Any, datasets: tuple[Any, Any] | None = None, **changes: Any
     ) -> MPIManager:
         config = datasets and replace(self._without_data(options), train_set=datasets[0], val_set=datasets[1])
-        return build_manager(self._command, options, comm, config, **changes)
+        return build_manager(self._option_set, options, comm, config, **changes)
 
     def _without_data(self, options: Mapping[str, Any]) -> ResolvedConfig:
         source = load_model(build_options(ModelArguments, options).model)
-        return ResolvedConfig(source, None, None, {}, resolve.resolve_layers(self._command, source, {}, options))
+        return ResolvedConfig(source, None, None, {}, resolve_layers(self._option_set, source, {}, options))
 
 
 def load_planner(arguments: ExperimentArguments, warns: bool = True) -> ExperimentPlanner:

@@ -8,8 +8,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
 
-from nnlo.cli import resolve
 from nnlo.cli.command import Command, run
+from nnlo.cli.training import NOTES
 from nnlo.comm import world_comm
 from nnlo.comm.agreement import run_on_all, run_on_all_sync
 from nnlo.comm.base import Transport
@@ -21,6 +21,7 @@ from nnlo.landscape.options import LandscapeOptions
 from nnlo.landscape.plots import PICTURES, draw
 from nnlo.logs import configure_logging
 from nnlo.options import Options, build_options, option
+from nnlo.resolve.training import build_manager, training_options
 from nnlo.runtime.launcher import launched_rank
 from nnlo.training.config.core import DataArguments, ModelArguments, TrainingArguments, option_names
 from nnlo.training.config.devices import DeviceArguments
@@ -70,7 +71,7 @@ class LandscapeFiles(Options):
 
 def command() -> Command:
     sections = [LandscapeFiles, LandscapeOptions, *_TRAINING_SECTIONS, DeviceArguments]
-    return Command(PROG, DESCRIPTION, sections, version=__version__, notes=resolve.NOTES, hidden=_HIDDEN)
+    return Command(PROG, DESCRIPTION, sections, version=__version__, notes=NOTES, hidden=_HIDDEN)
 
 
 def _prepare(argv: Sequence[str] | None) -> tuple[Analysis, Path]:
@@ -88,7 +89,7 @@ def _prepare(argv: Sequence[str] | None) -> tuple[Analysis, Path]:
     weights = [Path(name).expanduser() for name in files.weights] or [run[-1][1] for run in runs.values()]
     of_training = {"seed"}.union(*map(option_names, _TRAINING_SECTIONS))
     training = {name: value for name, value in values.items() if name in of_training}
-    manager = resolve.build_manager(resolve.command(), training, None, output=None)
+    manager = build_manager(training_options(), training, None, output=None)
     manager.close()
     analysis = Analysis(
         manager=manager,

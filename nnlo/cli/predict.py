@@ -8,44 +8,26 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.cli.command import Command
-from nnlo.cli.model_params import read_model_params
-from nnlo.cli.resolve import Values, choose_dataset, resolve_layers
-from nnlo.cli.stored_model import make_builder
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
-from nnlo.comm.base import Transport, World
-from nnlo.comm.virtual.local import LocalWorld
+from nnlo.comm.base import Transport
 from nnlo.data.base import piece_size
 from nnlo.data.hdf5.selection import FEATURES_FLAG, ArraySpec
-from nnlo.data.lists import FileList, resolve_files
 from nnlo.errors import DataError
 from nnlo.logs import LOG
-from nnlo.manager.checks import choose_world
 from nnlo.manager.provenance import describe_params
 from nnlo.model import load_model
 from nnlo.options import build_options
-from nnlo.prediction.inputs import FileInputs
-from nnlo.prediction.predictor import Predictor, drop_predictions, prediction_paths
+from nnlo.prediction.predictor import Predictor, prediction_paths
+from nnlo.prediction.setup import open_inputs, prediction_world
+from nnlo.resolve.model_params import read_model_params
+from nnlo.resolve.stored_model import make_builder
+from nnlo.resolve.training import Values, choose_dataset, resolve_layers
 from nnlo.training.config.core import DataArguments, ModelArguments, OutputArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.weights import WeightsArguments
 from nnlo.training.provenance import format_params
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
-
-
-def prediction_world(comm: Any) -> World:
-    """The world of a prediction, in which no rank is a master."""
-    world = choose_world(comm, TrainingArguments.wait, "mpi")
-    return LocalWorld(1) if isinstance(world, LocalWorld) else world
-
-
-def open_inputs(files: FileList, features: Any, reading: DataLoadingArguments) -> list[FileInputs]:
-    """The inputs in the dataset `features` of each file. Raises DataError."""
-    spec = ArraySpec.of(features, FEATURES_FLAG, reading.feature_columns)
-    names = drop_predictions(resolve_files(files, "--predict"), spec.name)
-    if not names:
-        raise DataError("--predict: there is no file to predict for: name some")
-    return [FileInputs(name, spec, reading.sample_axis == "last") for name in names]
 
 
 def write_predictions(command_line: Command, user_options: Values, comm: Any) -> list[Path] | None:

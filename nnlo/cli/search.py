@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.cli.command import Command
-from nnlo.cli.resolve import ResolvedConfig, build_manager
 from nnlo.data import as_data
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.fold import Fold
@@ -38,6 +37,7 @@ from nnlo.optimize.space_file import read_space
 from nnlo.optimize.space_skopt import space_from_skopt
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import build_options, flag_of, to_plain_value
+from nnlo.resolve.training import ResolvedConfig, build_manager
 from nnlo.runtime.launcher import launched_rank
 from nnlo.topology import Blocks, Topology
 from nnlo.training.config.applicable import drop_inapplicable

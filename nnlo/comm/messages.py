@@ -42,10 +42,10 @@ class Kind(IntEnum):
 
     # Between peers and rank 0.
     REPORT = 9  # first worker: what all workers did in a round
-    SNAPSHOT = 10  # first worker: the same with the weights, after which rank 0 decides whether to continue
+    FULL_REPORT = 10  # first worker: the same with the weights, after which rank 0 decides whether to continue
     STOPPED = 12  # worker: waits, as another one is lost
-    CONTINUE = 14  # rank 0: the reply to a SNAPSHOT if it is not STOP
-    SNAPSHOT_REQUEST = 15  # rank 0: send a SNAPSHOT after the next round
+    CONTINUE = 14  # rank 0: the reply to a FULL_REPORT if it is not STOP
+    FULL_REPORT_REQUEST = 15  # rank 0: send a FULL_REPORT after the next round
     NODE_WEIGHTS = 16  # node of a graph: its own weights, at a sync point
 
     # From the leader of a team to its members; each may also bring a span of batches.

@@ -5,12 +5,12 @@ MASTER = 0
 
 #: Updates and replies, between a worker or an aggregator and its master.
 EXCHANGE = 1
-#: Statistics of rounds and snapshots of the weights, from the first peer to rank 0.
+#: Statistics of rounds and full reports of the weights, from the first peer to rank 0.
 REPORTS = 2
 #: Messages of any length, such as a worker's state for a checkpoint.
 BLOBS = 3
-#: Requests for a snapshot, from rank 0 to the first peer.
-SNAPSHOT_REQUESTS = 4
+#: Requests for a full report, from rank 0 to the first peer.
+FULL_REPORT_REQUESTS = 4
 #: The weights of each node of a graph, to rank 0.
 NODE_WEIGHTS = 5
 #: The optimizer's settings and the frozen parameters, from rank 0 to a worker.

@@ -17,7 +17,6 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from nnlo.algos import MODES, Pattern
-from nnlo.cli.resolve import ResolvedConfig, build_manager, command, make_algo
 from nnlo.comm import world_comm
 from nnlo.comm.virtual.local import LocalWorld, has_virtual_clock
 from nnlo.errors import OptionsError
@@ -37,6 +36,7 @@ from nnlo.model.keras.backend import is_keras
 from nnlo.model.replica import place_model
 from nnlo.optim.loop import GroupSettings, LoopOptimizer
 from nnlo.options import build_options
+from nnlo.resolve.training import ResolvedConfig, build_manager, make_algo, training_options
 from nnlo.roles.peers.sync_norm import normalize
 from nnlo.runtime.launcher import is_launched, launched_rank
 from nnlo.training.callbacks import Callback
@@ -79,7 +79,9 @@ def init(*, callbacks: Sequence[Callback] = (), verbose: bool = True, comm: Any 
         ...         optimizer.step()
         >>> run.finish()
     """
-    options = command().checked({"mode": "allreduce"} | {name: one for name, one in options.items() if one is not None})
+    options = training_options().checked(
+        {"mode": "allreduce"} | {name: one for name, one in options.items() if one is not None}
+    )
     options["mode"] = MODES.canonical(options["mode"])
     check_options(options)
     if options.keys() & {"log_level", "log_file"}:
@@ -271,10 +273,10 @@ class Run:
         options |= {"epochs": epochs, "scale": "off"}
         hooks = ModuleType(type(objects.split_modules()[0][0]).__name__)
         vars(hooks).update(get_model=lambda: module, get_datasets=lambda: (self._loader, None))
-        command_line = command()
-        resolved = ResolvedConfig.of(command_line, options, ModelSource(hooks, hooks.__name__, "nnlo.init()"))
+        option_set = training_options()
+        resolved = ResolvedConfig.of(option_set, options, ModelSource(hooks, hooks.__name__, "nnlo.init()"))
         changes = {"output": options.get("output"), **self._keywords}
-        manager = build_manager(command_line, options, self._world, resolved, **changes)
+        manager = build_manager(option_set, options, self._world, resolved, **changes)
         manager.job = replace(manager.job, loop=loop, metrics=())
         return manager, module
 

@@ -24,10 +24,10 @@ from nnlo.data.lists import FileList, materialize
 from nnlo.errors import Finished, OptionsError
 from nnlo.logs import LOG, announce_if_slow
 from nnlo.manager.checks import check_split, check_types, choose_world, make_topology, resolve_devices, wrap_data
-from nnlo.manager.coordinator import Reporting
 from nnlo.manager.dry_run import DryRun, format_report
 from nnlo.manager.facts import describe_data, describe_world
 from nnlo.manager.guard import JobGuard
+from nnlo.manager.rank_zero import Reporting
 from nnlo.manager.session import Session, TrainingResult
 from nnlo.manager.sharing import all_gather_tensors, broadcast_model
 from nnlo.manager.weighting import weighted_loss, weighting_of, with_label_weights

@@ -31,7 +31,7 @@ from nnlo.manager.setup.probe import (
     probe_validation,
     refuse_unused_methods,
 )
-from nnlo.manager.steps.kinds import plan_norms, plan_steps
+from nnlo.manager.setup.step_kinds import plan_norms, plan_steps
 from nnlo.manager.weighting import resolve_weights
 from nnlo.model import user_code
 from nnlo.model.keras.module import KerasModule

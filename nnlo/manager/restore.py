@@ -10,8 +10,8 @@ from typing import Any
 
 from nnlo.errors import DataError, Finished, OptionsError
 from nnlo.logs import LOG
-from nnlo.manager.coordinator import RunState
 from nnlo.manager.outputs import ResultWriter, draw_samples, prepare_exports
+from nnlo.manager.rank_zero import RunState
 from nnlo.manager.result import load_result
 from nnlo.roles.context import RankContext
 from nnlo.runtime.status import read_status

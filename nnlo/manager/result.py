@@ -16,7 +16,7 @@ from nnlo.errors import DataError
 from nnlo.logs import LOG
 from nnlo.model.keras.module import KerasModule
 from nnlo.model.local_state import LocalState
-from nnlo.roles.validation.snapshot import Snapshot
+from nnlo.roles.validation.model import ValidationModel
 from nnlo.tensors.flat import Layout
 from nnlo.training.checkpoint.contents import RestoredCheckpoint
 from nnlo.training.checkpoint.serialize import deserialize, serialize
@@ -46,7 +46,7 @@ def load_result(restored: RestoredCheckpoint, module: nn.Module, layout: Layout)
     weights = {name: centre[name] for name in ("vector", "buffers", "counters")}
     if isinstance(average := restored.master.get("ema"), torch.Tensor):
         weights["vector"] = average
-    Snapshot(module, layout).load_state_dict(weights)
+    ValidationModel(module, layout).load_state_dict(weights)
     if isinstance(module, KerasModule):
         module.enforce_constraints()
     path = restored.checkpoint.folder / RESULT_FILE

@@ -19,7 +19,6 @@ from nnlo.data.lists import FileList, resolve_files
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG, announce_if_slow
 from nnlo.manager.check_data import check_job_data
-from nnlo.manager.coordinator import Reporting, RunState, run_coordinator
 from nnlo.manager.data_cache import CachedFiles
 from nnlo.manager.devices import (
     DeviceAssignment,
@@ -31,6 +30,7 @@ from nnlo.manager.evaluate import measure_worker, run_evaluation
 from nnlo.manager.outputs import prepare_exports
 from nnlo.manager.preflight import prepare_rank
 from nnlo.manager.provenance import with_provenance
+from nnlo.manager.rank_zero import Reporting, RunState, run_rank_zero
 from nnlo.manager.restore import earlier_fingerprint, is_restart, load_checkpoint, open_checkpoint_folder
 from nnlo.manager.setup.loop import connect_loop
 from nnlo.manager.setup.own_model import collect_local_state
@@ -166,7 +166,7 @@ class Session:
                 history["arguments"] |= {"scale": "auto", **job.scale.options}
             elif job.auto_scale and job.auto_scale.is_explicit:
                 LOG.info("--scale auto: nothing to change for this mode and number of workers")
-            role = run_coordinator(transport, job, context, self.state, self.reporting, exports, history)
+            role = run_rank_zero(transport, job, context, self.state, self.reporting, exports, history)
             try:
                 await (context.turn.run(role) if context.turn else role)
             finally:
@@ -244,7 +244,7 @@ class Session:
         return replace(context, message_order=order) if order else context
 
     async def _run_other_rank(self, transport: Transport, job: Job, context: RankContext, host: str) -> None:
-        """Run the role of any rank but 0, then send what `run_coordinator` collects for the history."""
+        """Run the role of any rank but 0, then send what `run_rank_zero` collects for the history."""
         log_extra = {"rank": transport.id}
         LOG.info("begins on %s, torch threads: %d", host, torch.get_num_threads(), extra=log_extra)
         watchdog = self.state.guard.watchdog

@@ -1,4 +1,4 @@
-"""Hyperparameter search: a coordinator, blocks of ranks that train trials, searchers and pruners."""
+"""Hyperparameter search: a dispatcher, blocks of ranks that train trials, searchers and pruners."""
 
 from nnlo.optimize.api import optimize
 from nnlo.optimize.search import Limits, Search

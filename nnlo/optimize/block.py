@@ -1,4 +1,4 @@
-"""The ranks of a block: they train the trials that the coordinator assigns, and the first one reports to it."""
+"""The ranks of a block: they train the trials that the dispatcher assigns, and the first one reports to it."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from nnlo.errors import PeerLost
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome
 from nnlo.roles.blob_channel import BlobChannel
 
-COORDINATOR = 0
+DISPATCHER = 0
 #: Serialises the trained weights of a trial when it is called.
 WeightsSerializer = Callable[[], bytes]
 
 
-class CoordinatorLink:
-    """The connection of a block's master to the coordinator. Each message is a JSON object.
+class DispatcherLink:
+    """The connection of a block's master to the dispatcher. Each message is a JSON object.
 
     Attributes:
         verdict: The latest verdict on the current trial.
@@ -28,7 +28,7 @@ class CoordinatorLink:
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
-        self._channel = BlobChannel(transport, transport.peers[COORDINATOR])
+        self._channel = BlobChannel(transport, transport.peers[DISPATCHER])
         self.verdict = EpochVerdict(EpochDecision.CONTINUE)
 
     def begin_trial(self, until: int) -> None:
@@ -36,7 +36,7 @@ class CoordinatorLink:
         self.verdict = EpochVerdict(EpochDecision.CONTINUE, until)
 
     async def report_epoch(self, epoch: int, value: float) -> EpochVerdict:
-        """Report the metric value after an epoch, counted from 1, and return the coordinator's verdict."""
+        """Report the metric value after an epoch, counted from 1, and return the dispatcher's verdict."""
         if self.verdict.decision is EpochDecision.CONTINUE:
             await self._send({"epoch": epoch, "until": self.verdict.until, "value": value})
             await self._receive_verdict()
@@ -47,7 +47,7 @@ class CoordinatorLink:
         await self._send({"fold_epoch": True})
 
     async def poll_verdict(self) -> EpochVerdict:
-        """Return the latest verdict without waiting. The coordinator sends one within an epoch to end all trials."""
+        """Return the latest verdict without waiting. The dispatcher sends one within an epoch to end all trials."""
         self._transport.progress()
         if self.verdict.decision is EpochDecision.CONTINUE and self._channel.listen().ready:
             await self._receive_verdict()
@@ -61,7 +61,7 @@ class CoordinatorLink:
         return message.get("assignment")
 
     async def report_outcome(self, outcome: TrialOutcome, weights: WeightsSerializer | None) -> None:
-        """Report how the trial ended. The weights are serialised and sent only if the coordinator asks for them."""
+        """Report how the trial ended. The weights are serialised and sent only if the dispatcher asks for them."""
         await self._send({"outcome": asdict(outcome), "has_weights": weights is not None})
         if weights is not None and (await self._receive("send_weights"))["send_weights"]:
             await self._channel.send(weights())
@@ -90,14 +90,14 @@ class TrialTrainer(ABC):
 
     @abstractmethod
     async def train(
-        self, group: Transport, assignment: TrialAssignment, link: CoordinatorLink | None
+        self, group: Transport, assignment: TrialAssignment, link: DispatcherLink | None
     ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
         """Train a trial. All ranks of the block call this.
 
         Args:
             group: The ranks of the block.
             assignment: The trial, and how far to train it.
-            link: The connection to the coordinator on the first rank, None on the others.
+            link: The connection to the dispatcher on the first rank, None on the others.
 
         Returns:
             The outcome, and a function that serialises the weights if there are any. Only the first rank's count.
@@ -116,16 +116,16 @@ class BlockRunner:
 
     async def run(self, group: Transport) -> None:
         """Train trials until the search is over; `group` holds the ranks of the block."""
-        link = CoordinatorLink(self._transport) if group.rank == 0 else None
+        link = DispatcherLink(self._transport) if group.rank == 0 else None
         try:
             await self._serve(group, link)
         except PeerLost as lost:  # the block cannot train any more; its remaining ranks wait for the end of the search
-            if lost.peer == COORDINATOR:
+            if lost.peer == DISPATCHER:
                 raise
             if link:
                 await link.report_lost(lost.reason)
 
-    async def _serve(self, group: Transport, link: CoordinatorLink | None) -> None:
+    async def _serve(self, group: Transport, link: DispatcherLink | None) -> None:
         while True:
             received = await link.receive_assignment() if link else None
             fields = (await all_gather_object(group, received))[0]

@@ -23,7 +23,7 @@ from nnlo.comm.mpi.world import run_coroutine
 from nnlo.data.fold import Fold
 from nnlo.data.lists import FileList, resolve_files
 from nnlo.errors import Finished, NnloError, OptionsError, PeerLost, Preempted
-from nnlo.optimize.block import CoordinatorLink, TrialTrainer, WeightsSerializer
+from nnlo.optimize.block import DispatcherLink, TrialTrainer, WeightsSerializer
 from nnlo.optimize.files import trial_folder
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.protocol import TrialAssignment, TrialOutcome
@@ -126,11 +126,11 @@ FoldResult = list[float] | str | None
 
 
 class _FoldProgressCallback(Callback):
-    """Reports each epoch of a fold to the coordinator, as evidence that the trial makes progress."""
+    """Reports each epoch of a fold to the dispatcher, as evidence that the trial makes progress."""
 
     may_stop = False
 
-    def __init__(self, link: CoordinatorLink) -> None:
+    def __init__(self, link: DispatcherLink) -> None:
         self._link = link
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
@@ -158,7 +158,7 @@ class FoldTrainer(TrialTrainer):
         self._runner = TrainingRunner(comm.Split(own_group.ranks[0], comm.rank), build, signals)
 
     async def train(
-        self, group: Transport, assignment: TrialAssignment, link: CoordinatorLink | None
+        self, group: Transport, assignment: TrialAssignment, link: DispatcherLink | None
     ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
         """Train all folds. Raises PeerLost on all remaining ranks if one has died, since folds need every rank."""
         try:
@@ -173,7 +173,7 @@ class FoldTrainer(TrialTrainer):
         results = {int(fold): result for by_fold, _ in reports for fold, result in by_fold.items()}
         return (_combine_folds([results[fold] for fold in range(self._num_folds)]) if link else None), None
 
-    def _train_fold(self, assignment: TrialAssignment, fold: int, link: CoordinatorLink | None) -> FoldResult:
+    def _train_fold(self, assignment: TrialAssignment, fold: int, link: DispatcherLink | None) -> FoldResult:
         checkpoints = self._folder and trial_folder(self._folder, assignment.number) / f"fold-{fold}"
         try:
             split = Fold(fold, self._num_folds)

@@ -13,7 +13,7 @@ from nnlo.comm.base import Transport
 from nnlo.errors import NnloError, OptionsError, Preempted, TrainingError
 from nnlo.logs import LOG
 from nnlo.optimize.block import BlockRunner, TrialTrainer
-from nnlo.optimize.coordinator import SearchCoordinator, SearchObserver
+from nnlo.optimize.dispatcher import SearchObserver, TrialDispatcher
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.journal import JournalContents, TrialJournal, read_trial_journal
 from nnlo.optimize.objective import FigureOfMerit
@@ -38,12 +38,12 @@ async def run_search(
     Args:
         transport: All ranks of the search.
         blocks: Their division into blocks.
-        create: Creates the search and its observer from the clock. It is called on the coordinator only.
+        create: Creates the search and its observer from the clock. It is called on the dispatcher only.
         trainer: Trains the trials on the ranks of a block.
         signals: The signals that preempt the job.
 
     Returns:
-        The search on the coordinator, None on the other ranks.
+        The search on the dispatcher, None on the other ranks.
 
     Raises:
         TrainingError: If too many trials failed, or none succeeded.
@@ -57,22 +57,22 @@ async def run_search(
         await BlockRunner(transport, trainer).run(group)
         await raise_on_all(transport, None)
         return None
-    coordinator = SearchCoordinator(transport, blocks, *created, signals)
+    dispatcher = TrialDispatcher(transport, blocks, *created, signals)
     try:
-        await coordinator.run()
+        await dispatcher.run()
     finally:
-        coordinator.search.close()
-    await raise_on_all(transport, _final_error(coordinator))
-    return coordinator.search
+        dispatcher.search.close()
+    await raise_on_all(transport, _final_error(dispatcher))
+    return dispatcher.search
 
 
-def _final_error(coordinator: SearchCoordinator) -> NnloError | None:
+def _final_error(dispatcher: TrialDispatcher) -> NnloError | None:
     """The error with which the job ends; None if the search succeeded."""
-    search = coordinator.search
+    search = dispatcher.search
     if search.gave_up is not None:
         return TrainingError(search.gave_up)
-    if coordinator.halt_decision is EpochDecision.INTERRUPT:
-        return Preempted(f"stopped by {coordinator.signal_name}: --opt-restore goes on from there")
+    if dispatcher.halt_decision is EpochDecision.INTERRUPT:
+        return Preempted(f"stopped by {dispatcher.signal_name}: --opt-restore goes on from there")
     if search.best is None:
         reasons = [search.trials[number].reason for number in search.ended]
         return TrainingError(f"no trial ended well, the last one: {reasons[-1] if reasons else 'none began'}")
@@ -80,7 +80,7 @@ def _final_error(coordinator: SearchCoordinator) -> NnloError | None:
 
 
 class SearchPlan:
-    """The description of a search. The coordinator creates the search from it, or resumes the one in `folder`.
+    """The description of a search. The dispatcher creates the search from it, or resumes the one in `folder`.
 
     Args:
         searcher: Chooses the hyperparameters.

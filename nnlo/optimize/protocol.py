@@ -1,4 +1,4 @@
-"""The messages between the coordinator of a search and its blocks: assignments, verdicts, outcomes and weights."""
+"""The messages between the dispatcher of a search and its blocks: assignments, verdicts, outcomes and weights."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class TrialAssignment:
 
 
 class EpochDecision(StrEnum):
-    """The coordinator's decision about a running trial, usually made after an epoch."""
+    """The dispatcher's decision about a running trial, usually made after an epoch."""
 
     CONTINUE = "on"  # continue until the end of epoch `until`
     PAUSE = "rest"  # pause the training at this rung

@@ -17,7 +17,7 @@ from nnlo.comm.mpi.trial_world import TrialWorld
 from nnlo.comm.mpi.world import MpiWorld, run_coroutine
 from nnlo.errors import Finished, NnloError, PeerLost, Preempted, TrialFailed, describe_with_location
 from nnlo.manager import MPIManager
-from nnlo.optimize.block import CoordinatorLink, TrialTrainer, WeightsSerializer
+from nnlo.optimize.block import DispatcherLink, TrialTrainer, WeightsSerializer
 from nnlo.optimize.files import trial_folder
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome, pack_weights
@@ -29,7 +29,7 @@ from nnlo.training.signals import SignalCatcher
 #: `build(comm, parameters, **options)` returns the manager of one training on the ranks of `comm`. The options are
 #: arguments for the manager: checkpoint and restore if checkpoints are kept, train_split for cross-validation.
 ManagerFactory = Callable[..., MPIManager]
-#: Seconds between checks within an epoch for a new verdict from the coordinator.
+#: Seconds between checks within an epoch for a new verdict from the dispatcher.
 POLL_SECONDS = 0.05
 STATUS_AFTER = {
     EpochDecision.CONTINUE: Status.DONE,
@@ -39,14 +39,14 @@ STATUS_AFTER = {
 
 
 class ReportingCallback(Callback):
-    """Reports each epoch's metric value to the coordinator, and ends the training if the verdict says so.
+    """Reports each epoch's metric value to the dispatcher, and ends the training if the verdict says so.
 
     `reported_epochs` is the number of epochs that were reported before the training was resumed.
     """
 
     retells = True
 
-    def __init__(self, link: CoordinatorLink, objective: FigureOfMerit, known: int) -> None:
+    def __init__(self, link: DispatcherLink, objective: FigureOfMerit, known: int) -> None:
         self._link = link
         self._objective = objective
         self._reported_epochs = known
@@ -130,7 +130,7 @@ class ManagerTrainer(TrialTrainer):
         self._folder = folder
 
     async def train(
-        self, group: Transport, assignment: TrialAssignment, link: CoordinatorLink | None
+        self, group: Transport, assignment: TrialAssignment, link: DispatcherLink | None
     ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
         checkpoints = self._folder and trial_folder(self._folder, assignment.number)
         try:
@@ -166,7 +166,7 @@ class ManagerTrainer(TrialTrainer):
         )
 
     async def _train_from_scratch(
-        self, group: Transport, assignment: TrialAssignment, link: CoordinatorLink | None, checkpoints: Path | None
+        self, group: Transport, assignment: TrialAssignment, link: DispatcherLink | None, checkpoints: Path | None
     ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
         """Train the trial again from the beginning, since the weights of the finished training are not available."""
         if link and checkpoints is not None:

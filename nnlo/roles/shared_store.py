@@ -243,7 +243,7 @@ class SharedStoreMemory:
 
     def set_control(self, stopping: bool, master_waiting: bool, workers: int, due: tuple[int, int, int]) -> None:
         """Set the master's fields. `due` are the version, samples and batches at which the store closes."""
-        memory_fence()  # the store may reopen here, so a snapshot of the weights must be complete
+        memory_fence()  # the store may reopen here, so a copy of the weights must be complete
         fields = self._fields
         fields[WORKERS] = workers
         fields[STOPPING] = stopping

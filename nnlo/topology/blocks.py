@@ -3,7 +3,7 @@
 A block consists of consecutive ranks, a master and then its workers, so a block that fits on a node stays on it. With 7
 ranks and blocks of 3:
 
-    0 coordinator   1 master: 2 3   4 master: 5 6
+    0 dispatcher    1 master: 2 3   4 master: 5 6
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ class Blocks:
             below = 1 + max(1, count) * size
             what = "1 rank is" if ranks == 1 else f"{ranks} ranks are"
             sizes = f"start {below} or {below + size} (every {size} more will do)"
-            raise OptionsError(f"{_FLAG} {size}: {what} not a coordinator and blocks of {size}: {sizes}")
+            raise OptionsError(f"{_FLAG} {size}: {what} not a dispatcher and blocks of {size}: {sizes}")
         return cls(count, size)
 
     def block(self, rank: int) -> int:
-        """The number of the block that this rank belongs to; 0 for the coordinator."""
+        """The number of the block that this rank belongs to; 0 for the dispatcher."""
         return (rank - 1) // self.size + 1
 
     def head(self, block: int) -> int:
@@ -46,4 +46,4 @@ class Blocks:
         return 1 + (block - 1) * self.size
 
     def __str__(self) -> str:
-        return f"a coordinator and {self.count} block{'s' * (self.count != 1)} of {self.size} ranks"
+        return f"a dispatcher and {self.count} block{'s' * (self.count != 1)} of {self.size} ranks"

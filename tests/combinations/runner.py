@@ -16,7 +16,7 @@ from unittest import mock
 
 import torch
 
-from nnlo.cli.resolve import command
+from nnlo.cli.training import command
 from nnlo.errors import NnloError
 from nnlo.training.io.files import OutputFiles
 from tests.combinations.oracles import check, wait_for_all

@@ -133,7 +133,7 @@ def body_searches_that_cannot_work(comm: MPI.Comm) -> None:
         "--figure-of-merit val_auc,max": "--figure-of-merit val_auc: not measured: choose one of loss, acc",
         "--figure-of-merit val_loss": "--figure-of-merit val_loss: not measured",  # there is no list to validate on
         "--figure-of-merit loss --ga-populations 4": "--ga-populations is read by --hyper-opt genetic alone: drop it",
-        "--figure-of-merit loss --block-size 3": "3 ranks are not a coordinator and blocks of 3: start 4 or 7",
+        "--figure-of-merit loss --block-size 3": "3 ranks are not a dispatcher and blocks of 3: start 4 or 7",
         "--figure-of-merit loss --block-size 1": "--block-size must be at least 2, not 1",
         "--figure-of-merit loss --restore x": "--restore is for one training: give --opt-restore",
         "--figure-of-merit loss --pruner asha --n-fold 2": "--pruner asha looks at one training a trial",

@@ -230,5 +230,5 @@ def test_ranks_that_do_not_divide_are_refused(home: Path, folder: Path) -> None:
     result = searched(folder, home, "--block-size", "3")
     own = [text for text in result.stderr.splitlines() if text.startswith(f"{DRIVER}: ")]
     assert result.code == 2 and len(own) == 1, result
-    assert "--block-size 3: 5 ranks are not a coordinator and blocks of 3: start 4 or 7" in own[0]
+    assert "--block-size 3: 5 ranks are not a dispatcher and blocks of 3: start 4 or 7" in own[0]
     assert not (folder / "base").exists()

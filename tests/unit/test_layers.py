@@ -21,9 +21,11 @@ LAYERS = (
     ("training",),
     ("roles", "callbacks"),
     ("manager",),
+    ("resolve",),
     ("optimize", "experiments", "prediction", "landscape", "lidar"),
+    ("api", "loop"),
     ("cli", "doctor", "supervisor"),
-    ("api", "loop", "main", "__main__", "drivers", "models", "mpi", "train"),
+    ("main", "__main__", "drivers", "models", "mpi", "train"),
 )
 """The parts of nnlo, lowest first: a part imports from its own layer and from those before it."""
 

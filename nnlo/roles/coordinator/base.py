@@ -97,7 +97,7 @@ class Coordinator(ABC):
         )
         self._sync_points = self.validation.sync_points
         self.checkpointer = Checkpointer(transport, job, context, self.validation, stop_request, history, seconds)
-        self.validation.snapshot.copy_to(self.arena)
+        self.validation.model.copy_to(self.arena)
 
     @property
     @abstractmethod
@@ -139,13 +139,13 @@ class Coordinator(ABC):
         return {"samples": self.samples_done, "seconds": self.seconds()}
 
     async def run(self) -> None:
-        """Train. Afterwards, the snapshot holds the final weights, and `failure` says whether the run has failed."""
+        """Train. Afterwards, `validation.model` holds the final weights, and `failure` any error that ended the run."""
         self.controller.publish()
         self.checkpointer.report_start(self.describe_progress())
         await self._serve()
         await self.checkpointer.wait_until_written()
         self.validation.dispatcher.dismiss()
-        self.validation.snapshot.copy_from(self.arena)
+        self.validation.model.copy_from(self.arena)
         if self.failure is None:
             self._message_order.finish(self.arena)
 
@@ -156,7 +156,7 @@ class Coordinator(ABC):
         self.controller.end_step(applied)
 
     def _update_average(self, decay: float) -> None:
-        self.validation.snapshot.update_average(self.arena.vector, decay)
+        self.validation.model.update_average(self.arena.vector, decay)
 
     def restore_control(self, after_epoch_begin: bool) -> None:
         """Undo what callbacks have changed in hooks that the run had been through before its checkpoint."""
@@ -181,7 +181,7 @@ class Coordinator(ABC):
             "random": get_random_state(),
             "control": self.controller.state_dict(),
             "epoch_begun": self.validation.announced_epoch,
-            "ema": self.validation.snapshot.average,
+            "ema": self.validation.model.average,
         }
 
     def _restore(self) -> None:
@@ -199,9 +199,9 @@ class Coordinator(ABC):
                 self.controller.load_state_dict(state["control"])
                 self.controller.check_restored(state["control"])
             if self.job.config.ema is not None:
-                self.validation.snapshot.average = state.get("ema")
+                self.validation.model.average = state.get("ema")
             if self._load_pattern_state(self._restored):
                 self.recorder.load_state_dict(state["recorder"])
             self._update_filter.load_state_dict(state["judge"])
-            self.validation.snapshot.copy_from(self.arena)
+            self.validation.model.copy_from(self.arena)
             set_random_state(state["random"])

@@ -1,4 +1,4 @@
-"""Validation at sync points: a background thread evaluates a snapshot of the weights while training goes on."""
+"""Validation at sync points: a background thread evaluates a copy of the weights while training goes on."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.sync_points import SnapshotSchedule, schedule_sync_points
 from nnlo.roles.validation.dispatcher import PieceDispatcher
+from nnlo.roles.validation.model import ValidationModel
 from nnlo.roles.validation.pieces import list_assistants
-from nnlo.roles.validation.snapshot import Snapshot
 from nnlo.roles.validation.validator import Sharing, Validator
 from nnlo.runtime.accelerator import has_streams
 from nnlo.tensors.flat import Arena
@@ -84,7 +84,7 @@ class ValidationScheduler:
 
     Attributes:
         sync_points: When sync points are due.
-        snapshot: The model that is validated.
+        model: The model that is validated.
         dispatcher: Shares a validation with the workers while training waits for it.
         announced_epoch: The last epoch, from 0, for which `on_epoch_begin` was called.
         on_finished: Called once, when the validation under way has ended.
@@ -117,7 +117,7 @@ class ValidationScheduler:
         self.sync_points = schedule_sync_points(job, self.epoch_samples)
         centre = _find_centre_to_validate(transport, job, context, callbacks)
         self._validates_centre = centre is not None
-        self.snapshot = Snapshot(context.module, context.layout, centre)
+        self.model = ValidationModel(context.module, context.layout, centre)
         dtype = context.layout.input_dtype
         val_loader = context.val_data.make_loader(dtype) if context.val_data else None
         train_loader = (
@@ -189,7 +189,7 @@ class ValidationScheduler:
         for keeper in self._callbacks.callbacks:
             if epoch is not None and isinstance(keeper, SnapshotKeeper):
                 with self._controller.replacing_weights():
-                    self.snapshot.copy_from(progress.arena)
+                    self.model.copy_from(progress.arena)
                 keeper.keep(epoch)
         if not validates:
             schedule.advance(*position)
@@ -211,7 +211,7 @@ class ValidationScheduler:
         if self.sync_points.advance(progress.samples_done, progress.batches_done, finished):
             entry = self._close_epoch(self.sync_points.epochs_closed, progress)
             self._controller.end_epoch()
-        self.snapshot.copy_from(progress.arena)
+        self.model.copy_from(progress.arena)
         self._start(entry, progress.samples_done)
 
     def _close_epoch(self, epoch: int, progress: TrainingProgress) -> Entry:
@@ -233,7 +233,7 @@ class ValidationScheduler:
         self._publish(entry)
 
     def _start(self, entry: Entry | None, samples: int) -> None:
-        """Start to validate the snapshot; `entry` is that of the epoch that ends here, if one does."""
+        """Start to validate `model`; `entry` is that of the epoch that ends here, if one does."""
         epoch_end = entry is not None
         validated_at, results = self._latest
         if entry is not None and samples == validated_at and not self._evaluates_training_set:
@@ -258,7 +258,7 @@ class ValidationScheduler:
         validator.copy_objects()
         has_new_attributes = bool(self._controller.control.attributes)  # which waiting workers may not have yet
         if self.dispatcher.begin(validator.can_share and not has_new_attributes):
-            sharing = Sharing(self.dispatcher.begin_pass, self.snapshot, self.epoch_samples)
+            sharing = Sharing(self.dispatcher.begin_pass, self.model, self.epoch_samples)
             return self._transport.offload_steps(validator.evaluate_in_steps(epoch_end, sharing), "validation", cost)
         work = partial(validator.evaluate, epoch_end)
         if self._needs_main_thread:
@@ -269,7 +269,7 @@ class ValidationScheduler:
 
     @property
     def can_defer(self) -> bool:
-        """Whether a validation reads nothing but the snapshot, so that it can be started over."""
+        """Whether a validation reads nothing but `model`, so that it can be started over."""
         return self.validator.extra_models is None
 
     def defer(self) -> Tree | None:
@@ -279,12 +279,12 @@ class ValidationScheduler:
             return None
         self._pending = None
         self.validator.cancelled = True
-        return {"entry": pending.entry, "samples": pending.samples, "weights": self.snapshot.state_dict()}
+        return {"entry": pending.entry, "samples": pending.samples, "weights": self.model.state_dict()}
 
     async def resume(self, deferred: Tree | None) -> None:
         """Start over a validation that was deferred, if there is one."""
         if deferred is not None:
-            self.snapshot.load_state_dict(deferred["weights"])
+            self.model.load_state_dict(deferred["weights"])
             self._start(deferred["entry"], deferred["samples"])
             if self._controller.awaits_validation:
                 await self.wait()
@@ -349,9 +349,9 @@ class ValidationScheduler:
 def _find_centre_to_validate(
     transport: Transport, job: Job, context: RankContext, callbacks: CallbackList
 ) -> Tensor | None:
-    """The centre weights if they need no snapshot: one process does not train while it validates them.
+    """The centre weights if they need no copy: one process does not train while it validates them.
 
-    A snapshot is needed if it may have other values than they, and if callbacks look at it between two sync points.
+    A copy is needed if it may have other values than they, and if callbacks look at it between two sync points.
     """
     if not transport.is_one_process or context.shared is None or context.device != HOST or context.plan.is_in_place:
         return None

@@ -23,11 +23,11 @@ from nnlo.roles.loop.engine import LoopEngine
 from nnlo.roles.peers.collective import CollectiveWorker
 from nnlo.roles.peers.recovery import NewGroup
 from nnlo.roles.peers.reducers import Reducer, wait_for
-from nnlo.roles.peers.stats import NO_SNAPSHOT, RoundStats, row_size
+from nnlo.roles.peers.stats import NO_FULL_REPORT, RoundStats, row_size
 from nnlo.training.checkpoint.serialize import deserialize, serialize
 from nnlo.training.loop.handover import Loop
 
-#: A snapshot waits for the step that ends an accumulation of gradients, but for no more rounds than these.
+#: A full_report waits for the step that ends an accumulation of gradients, but for no more rounds than these.
 _MOST_DEFERRED_ROUNDS = 256
 
 
@@ -35,7 +35,7 @@ class LoopWorker(CollectiveWorker):
     """A round is one batch. What is left for its end is to average the buffers, and to exchange statistics."""
 
     _engine: LoopEngine
-    _snapshot_reason = NO_SNAPSHOT
+    _report_reason = NO_FULL_REPORT
     _deferred_rounds = 0
     _last_batch: Batch | None = None
 
@@ -138,12 +138,12 @@ class LoopWorker(CollectiveWorker):
 
     async def _exchange(self, own_stats: RoundStats) -> None:
         loop = self._loop
-        self._snapshot_reason = max(self._snapshot_reason, own_stats.snapshot_reason)
-        self._deferred_rounds += self._snapshot_reason != NO_SNAPSHOT
-        own_stats.snapshot_reason = NO_SNAPSHOT
+        self._report_reason = max(self._report_reason, own_stats.report_reason)
+        self._deferred_rounds += self._report_reason != NO_FULL_REPORT
+        own_stats.report_reason = NO_FULL_REPORT
         if not loop.has_pending_gradients or self._deferred_rounds > _MOST_DEFERRED_ROUNDS:
-            own_stats.snapshot_reason = self._snapshot_reason
-            self._snapshot_reason = NO_SNAPSHOT
+            own_stats.report_reason = self._report_reason
+            self._report_reason = NO_FULL_REPORT
             self._deferred_rounds = 0
         self._engine.prefetcher.prepare()
         needs_alignment = False

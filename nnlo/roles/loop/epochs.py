@@ -23,7 +23,7 @@ from nnlo.comm.messages import Header, Kind
 from nnlo.errors import Finished, OptionsError, PeerLost
 from nnlo.optim.loop import read_rate
 from nnlo.roles.blob_channel import BlobChannel
-from nnlo.roles.validation.snapshot import Snapshot
+from nnlo.roles.validation.model import ValidationModel
 from nnlo.tensors.flat import HEADER_BYTES, Arena, Layout
 from nnlo.training.checkpoint.contents import RestoredCheckpoint, worker_file
 from nnlo.training.checkpoint.serialize import Tree
@@ -150,7 +150,7 @@ class EpochFollower:
     def _load(self, module: nn.Module, state: dict[str, Any]) -> None:
         loop = self._loop
         loop.objects.load_state_dict(state["objects"])
-        Snapshot(module, self._layout).load_state_dict(state["weights"])
+        ValidationModel(module, self._layout).load_state_dict(state["weights"])
         loop.epoch = state["epoch"]
         loop.is_resumed = True
         loop.logs = copy.deepcopy(state["logs"])

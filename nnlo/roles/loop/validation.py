@@ -42,7 +42,7 @@ class LoopValidation(ValidationScheduler):
                 f"{entry['epoch']}: call run.log({unlogged[0]}=...) in every epoch"
             )
         if self._callbacks.callbacks:
-            self.snapshot.copy_from(progress.arena)
+            self.model.copy_from(progress.arena)
         self._publish_logged(entry)
         stops = finished or self._stop_request.stop_training or any(report["stops"] for report in reports)
         self._has_stopped = await self._announcer.begin_epoch(stops)

@@ -19,9 +19,9 @@ from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.coordinator.base import Coordinator, Observers
 from nnlo.roles.peers.partition import split_evenly
 from nnlo.roles.peers.recovery import Membership, NewGroup, Position, ReplicaState
-from nnlo.roles.peers.reporting import SnapshotRequester
+from nnlo.roles.peers.reporting import FullReportRequester
 from nnlo.roles.peers.restore import send_states
-from nnlo.roles.peers.state import MODEL_PARTS, REPORT_BYTES, snapshot_bytes
+from nnlo.roles.peers.state import MODEL_PARTS, REPORT_BYTES, full_report_bytes
 from nnlo.roles.peers.stats import SIGNALLED, RoundStats, row_size
 from nnlo.roles.sync_points import RUNAWAY_MESSAGE
 from nnlo.tensors.flat import Arena
@@ -31,9 +31,9 @@ from nnlo.training.job import Job
 
 
 class PeerCoordinator(Coordinator):
-    """Takes no part in the maths: the first worker reports every round, and sends a snapshot at each sync point.
+    """Takes no part in the maths: the first worker reports every round, and sends a full report at each sync point.
 
-    A round is counted once all workers are known to have completed it: with the next report, or with its snapshot.
+    A round is counted once all workers are known to have completed it: with the next report, or with its full report.
     """
 
     def __init__(self, transport: Transport, job: Job, context: RankContext, observers: Observers) -> None:
@@ -42,13 +42,13 @@ class PeerCoordinator(Coordinator):
         self._pools = context.train_data.epoch_batches
         self._row_size = row_size(len(job.sum_names))
         self._table_size = len(self._workers) * self._row_size
-        self._snapshot_bytes = snapshot_bytes(job, context, len(self._workers))
+        self._full_report_bytes = full_report_bytes(job, context, len(self._workers))
         self._open_reports(transport)
         self._base_lr = self._learning_rate = job.base_rate(context.layout, context.groups)
         super().__init__(transport, job, context, observers)
 
         self._membership = Membership(transport, self._workers, self._failure_detector)
-        self._snapshot_requester = SnapshotRequester(transport, self._workers[0])
+        self._requester = FullReportRequester(transport, self._workers[0])
         self._control_sender = ControlSender(transport, context.layout)
         self._rounds = 0
         self._steps = 0
@@ -59,7 +59,7 @@ class PeerCoordinator(Coordinator):
         self._restore()
 
     def _open_reports(self, transport: Transport) -> None:
-        self._reports = transport.channel(self._workers[0], tags.REPORTS, self._snapshot_bytes + REPORT_BYTES)
+        self._reports = transport.channel(self._workers[0], tags.REPORTS, self._full_report_bytes + REPORT_BYTES)
         self._arena = Arena(self._layout, self._table_size, self._reports.incoming)
         self._expects_reports = True
 
@@ -121,7 +121,7 @@ class PeerCoordinator(Coordinator):
         self.validation.collect()
 
     async def _receive_report(self) -> None:
-        """Process the first worker's report or snapshot, if one has arrived."""
+        """Process the first worker's report or full report, if one has arrived."""
         if not (self._expects_reports and self._reports.ready):
             return
         try:
@@ -129,18 +129,18 @@ class PeerCoordinator(Coordinator):
         except PeerLost:  # `_receive_status` deals with that
             self._expects_reports = False
             return
-        if header.kind not in (Kind.REPORT, Kind.SNAPSHOT):
+        if header.kind not in (Kind.REPORT, Kind.FULL_REPORT):
             raise ProtocolError(f"rank 0 got {header.kind.name} from rank {self._reports.peer}")
         table = self._arena.sums.view(-1, self._row_size)[: len(self._workers)]
         stats = [RoundStats.from_row(row) for row in table.tolist()]
         self._commit_held_round()
-        if header.kind is Kind.SNAPSHOT:
+        if header.kind is Kind.FULL_REPORT:
             self._record_round(stats, header.flags)
-            await self._on_snapshot(header, any(worker.snapshot_reason == SIGNALLED for worker in stats))
+            await self._on_full_report(header, any(worker.report_reason == SIGNALLED for worker in stats))
         else:
             self._held_round = (stats, header.flags)
             if self._stop_request.stop_at_once or self.checkpointer.is_due(False, self._signals.caught is not None):
-                self._snapshot_requester.request()
+                self._requester.request()
         self._expects_reports = not self._done
         if self._expects_reports:
             self._reports.post_recv()
@@ -204,10 +204,12 @@ class PeerCoordinator(Coordinator):
         header = Header(Kind.UPDATE, samples=stats.samples, count=stats.batches, busy_us=round(1e6 * stats.busy))
         return ReceivedUpdate(UpdateInfo(peer, self._steps, 0, stats.samples), header, self._arena, stats.sums)
 
-    async def _on_snapshot(self, header: Header, worker_signalled: bool) -> None:
+    async def _on_full_report(self, header: Header, worker_signalled: bool) -> None:
         """Pass a sync point if one is due, then tell the workers how to go on."""
-        self._snapshot_requester.on_snapshot()
-        self._algorithm_report = json.loads(self._arena.storage[self._snapshot_bytes : header.nbytes].numpy().tobytes())
+        self._requester.on_full_report()
+        self._algorithm_report = json.loads(
+            self._arena.storage[self._full_report_bytes : header.nbytes].numpy().tobytes()
+        )
         stop_requested = await self._run_sync_point(finished=bool(header.count))
         training_over = stop_requested or self._finished
         signalled = worker_signalled or self._signals.caught is not None
@@ -233,7 +235,7 @@ class PeerCoordinator(Coordinator):
     # Checkpoints.
 
     async def _save_checkpoint(self, preempting: bool) -> None:
-        """Receive the workers' states and save them with the snapshot, unless a worker is lost."""
+        """Receive the workers' states and save them with the full report, unless a worker is lost."""
         channels = self._membership.channels
         sending = [peer for peer in self._workers if not await self._receive_status(peer)]
         if sending != self._workers:
@@ -350,4 +352,4 @@ class PeerCoordinator(Coordinator):
             self._open_reports(self.transport)
             self._arena.copy_body(before)
             self._reports.post_recv()
-        self._snapshot_requester.redirect(workers[0])
+        self._requester.redirect(workers[0])

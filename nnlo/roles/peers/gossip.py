@@ -38,8 +38,8 @@ from nnlo.training.job import Job
 _EPOCHS_AHEAD = 2
 #: A node announces its loads up to twice this many rounds ahead, once fewer than this many are left.
 _ROUNDS_AHEAD = 64
-#: The number of snapshots by which a node may be ahead of rank 0; each takes a copy of the weights.
-_SNAPSHOTS_AHEAD = 4
+#: The number of full reports by which a node may be ahead of rank 0; each takes a copy of the weights.
+_REPORTS_AHEAD = 4
 
 
 class GossipWorker(PeerWorker):
@@ -56,7 +56,7 @@ class GossipWorker(PeerWorker):
         self._has_bad_gradient = False
         self._own_stats: RoundStats | None = None
         self._awaits_decisions = True
-        self._snapshots: deque[tuple[Tensor, SendRequest]] = deque()
+        self._weight_sends: deque[tuple[Tensor, SendRequest]] = deque()
         self._state_sends: list[SendRequest] = []
         self._weights_channel = transport.channel(transport.peers[tags.MASTER], tags.NODE_WEIGHTS, HEADER_BYTES)
 
@@ -252,8 +252,8 @@ class GossipWorker(PeerWorker):
     async def _send_own_weights(self) -> None:
         layout = self._context.layout
         x = self.model.x
-        if len(self._snapshots) == _SNAPSHOTS_AHEAD or (self._snapshots and self._snapshots[0][1].ready):
-            memory, last_send = self._snapshots.popleft()
+        if len(self._weight_sends) == _REPORTS_AHEAD or (self._weight_sends and self._weight_sends[0][1].ready):
+            memory, last_send = self._weight_sends.popleft()
             await self._mail.wait(lambda: [last_send])
         else:
             memory = self.transport.alloc(weights_bytes(self._job, layout))
@@ -267,7 +267,7 @@ class GossipWorker(PeerWorker):
             nbytes = len(memory)
         self.model.staging.download(*parts)
         Header(Kind.NODE_WEIGHTS, nbytes=nbytes).write(message.memory)
-        self._snapshots.append((memory, self._weights_channel.isend(memory, nbytes, until_taken=True)))
+        self._weight_sends.append((memory, self._weights_channel.isend(memory, nbytes, until_taken=True)))
 
     async def _send_state(self) -> None:
         await self._mail.wait(lambda: self._state_sends)

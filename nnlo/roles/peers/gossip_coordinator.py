@@ -22,7 +22,7 @@ from nnlo.roles.peers.coordinator import PeerCoordinator
 from nnlo.roles.peers.node_mail import CoordinatorMail, NodeDecision, RoundReport, weights_bytes
 from nnlo.roles.peers.partition import StaticPartition
 from nnlo.roles.peers.restore import send_states
-from nnlo.roles.validation.snapshot import SecondSnapshot, Snapshot
+from nnlo.roles.validation.model import SecondValidationModel, ValidationModel
 from nnlo.tensors.flat import Arena
 from nnlo.training.job import Job
 from nnlo.training.nodes import NodeCallback, NodeView
@@ -41,7 +41,7 @@ class NodeEvaluator:
     """
 
     def __init__(self, context: RankContext, pairwise: bool) -> None:
-        self._snapshot = SecondSnapshot(context.module, context.layout)
+        self._model = SecondValidationModel(context.module, context.layout)
         self._pairwise = pairwise
         self.arenas: dict[int, Arena] = {}
         self.distances: dict[str, Any] = {}
@@ -61,12 +61,12 @@ class NodeEvaluator:
         norms = [float(torch.dist(node.vector, mean.vector)) for node in nodes]
         self.distances = {"consensus": sum(norms) / len(norms), "consensus_max": max(norms), "distances": norms}
 
-    def snapshots(self) -> Iterator[Snapshot]:
+    def models(self) -> Iterator[ValidationModel]:
         """Yield the model with the weights of each node in turn."""
         for arena in self.arenas.values():
-            with self._snapshot.turn.take():
-                self._snapshot.copy_from(arena)
-                yield self._snapshot
+            with self._model.turn.take():
+                self._model.copy_from(arena)
+                yield self._model
 
     def summarize(self, metrics: Sequence[dict[str, float]]) -> dict[str, Any]:
         """Each node's distance from the mean, progress, loss and metrics, by rank; and how far apart the nodes are."""
@@ -117,8 +117,8 @@ class GossipCoordinator(PeerCoordinator):
             callback.nodes = NodeView(job, self._node_models, make_val_loader)
 
     def _node_models(self) -> Iterator[tuple[int, nn.Module]]:
-        for peer, snapshot in zip(self._nodes.arenas, self._nodes.snapshots(), strict=True):
-            yield self._numbers[peer], snapshot.module
+        for peer, model in zip(self._nodes.arenas, self._nodes.models(), strict=True):
+            yield self._numbers[peer], model.module
 
     def algorithm_report(self) -> dict[str, Any]:
         return {**super().algorithm_report(), **self._nodes.distances}

@@ -1,4 +1,4 @@
-"""The channels between the first peer and rank 0: reports and snapshots one way, requests and decisions the other."""
+"""The channels between the first peer and rank 0: reports go one way, requests and decisions the other."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ MAX_BUFFERED = 64
 
 
 class Decision(NamedTuple):
-    """Rank 0's reply to a snapshot."""
+    """Rank 0's reply to a full report."""
 
     keep_training: bool
     send_state: bool
@@ -37,19 +37,19 @@ class StatsReporter:
     Args:
         transport: The group of rank 0 and the workers.
         arena: The statistics of all workers, the buffers and the weights, with room for a report behind them.
-        snapshot_bytes: The size of the arena without that room.
+        full_report_bytes: The size of the arena without that room.
 
     Attributes:
         last_round: The round of the last report.
     """
 
-    def __init__(self, transport: Transport, arena: Arena, snapshot_bytes: int) -> None:
+    def __init__(self, transport: Transport, arena: Arena, full_report_bytes: int) -> None:
         coordinator = transport.peers[tags.MASTER]
         self._transport = transport
         self._arena = arena
-        self._snapshot_bytes = snapshot_bytes
+        self._full_report_bytes = full_report_bytes
         self._channel = transport.channel(coordinator, tags.REPORTS, HEADER_BYTES)
-        self._requests = transport.channel(coordinator, tags.SNAPSHOT_REQUESTS, HEADER_BYTES)
+        self._requests = transport.channel(coordinator, tags.FULL_REPORT_REQUESTS, HEADER_BYTES)
         self._requests.post_recv()
         self._stats = arena.storage[: Arena.sums_end(arena.sums.numel())]
         # Recovery from a lost worker would need the buffered reports, so there are none unless that ends the job.
@@ -61,8 +61,8 @@ class StatsReporter:
         self._flushed_at = -math.inf
         self.last_round = 0
 
-    def poll_snapshot_request(self) -> bool:
-        """Whether rank 0 has asked for a snapshot after this round."""
+    def poll_full_report_request(self) -> bool:
+        """Whether rank 0 has asked for a full report after this round."""
         if not self._requests.ready:
             return False
         self._requests.recv_header()
@@ -81,14 +81,14 @@ class StatsReporter:
         if not self._free_slots or self._transport.clock() >= self._flushed_at + FLUSH_SECONDS:
             self._flush()
 
-    async def send_snapshot(self, progress: RoundState, finished: bool) -> None:
+    async def send_full_report(self, progress: RoundState, finished: bool) -> None:
         """Send the last round's statistics with the weights and the algorithm's report."""
         self._flush()
         self._channel.post_recv()
         text = torch.frombuffer(bytearray(json.dumps(progress.report).encode()), dtype=torch.uint8)
-        nbytes = self._snapshot_bytes + len(text)
-        self._arena.storage[self._snapshot_bytes : nbytes].copy_(text)
-        header = Header(Kind.SNAPSHOT, progress.flags, progress.version, nbytes=nbytes, count=int(finished))
+        nbytes = self._full_report_bytes + len(text)
+        self._arena.storage[self._full_report_bytes : nbytes].copy_(text)
+        header = Header(Kind.FULL_REPORT, progress.flags, progress.version, nbytes=nbytes, count=int(finished))
         send = self._start_send(header, self._arena.storage)
         if not send.ready:
             await self._transport.wait([send])
@@ -118,25 +118,25 @@ async def broadcast_decision(workers: Transport, decision: Decision | None, wait
     return Decision(keep_training=bool(bits & 1), send_state=bool(bits & 2), has_control=bool(bits & 4))
 
 
-class SnapshotRequester:
-    """Lets rank 0 ask the first worker for a snapshot after the next round, to save a checkpoint or to stop."""
+class FullReportRequester:
+    """Lets rank 0 ask the first worker for a full report after the next round, to save a checkpoint or to stop."""
 
     def __init__(self, transport: Transport, first_worker: int) -> None:
         self._transport = transport
-        self._channel: Channel = transport.channel(first_worker, tags.SNAPSHOT_REQUESTS, HEADER_BYTES)
+        self._channel: Channel = transport.channel(first_worker, tags.FULL_REPORT_REQUESTS, HEADER_BYTES)
         self._requested = False
 
     def redirect(self, first_worker: int) -> None:
         """Ask this worker from now on."""
         self._requested = False
         if self._channel.peer != first_worker:
-            self._channel = self._transport.channel(first_worker, tags.SNAPSHOT_REQUESTS, HEADER_BYTES)
+            self._channel = self._transport.channel(first_worker, tags.FULL_REPORT_REQUESTS, HEADER_BYTES)
 
     def request(self) -> None:
         """Send a request, unless one is still open."""
         if not self._requested:
-            self._channel.send_header(Header(Kind.SNAPSHOT_REQUEST))
+            self._channel.send_header(Header(Kind.FULL_REPORT_REQUEST))
             self._requested = True
 
-    def on_snapshot(self) -> None:
+    def on_full_report(self) -> None:
         self._requested = False

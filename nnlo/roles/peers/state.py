@@ -27,11 +27,11 @@ from nnlo.training.job import Job
 NOT_BEGUN = -1
 #: The parts of an arena that make up the model.
 MODEL_PARTS = ("vector", "buffers", "counters")
-#: Room behind the weights of a snapshot for the algorithm's report, as JSON.
+#: Room behind the weights of a full report for the algorithm's report, as JSON.
 REPORT_BYTES = 1 << 16
 
 
-def snapshot_bytes(job: Job, context: RankContext, workers: int) -> int:
+def full_report_bytes(job: Job, context: RankContext, workers: int) -> int:
     """The size of an arena with the statistics of all workers, the weights and the buffers."""
     return Arena.nbytes(context.layout, workers * row_size(len(job.sum_names)))
 
@@ -41,7 +41,7 @@ class RoundState:
     """How far the run has come. Between two rounds, this is the same on all workers.
 
     Attributes:
-        sync_points: When rank 0 needs a snapshot.
+        sync_points: When rank 0 needs a full report.
         rounds: The number of completed rounds.
         version: The number of those whose updates were applied.
         epoch: The epoch of the next round.
@@ -53,7 +53,7 @@ class RoundState:
         in_round: Whether a round is in progress.
         stats: What each worker did in the last round.
         flags: `Flag.NON_FINITE` if the sum of its updates was dropped.
-        report: The algorithm's report, if an epoch has ended at the last snapshot.
+        report: The algorithm's report, if an epoch has ended at the last full report.
     """
 
     sync_points: SyncPointSchedule
@@ -96,8 +96,8 @@ class LocalModel:
     All are on the rank's device. On the CPU, the transport allocates them, so that they are exchanged without a copy.
 
     Attributes:
-        snapshot: A message for rank 0 in the host's memory: the statistics of all workers, buffers and weights.
-        arena: The buffers and the weights on the device; on the CPU, `snapshot` itself.
+        full_report: A message for rank 0 in the host's memory: the statistics of all workers, buffers and weights.
+        arena: The buffers and the weights on the device; on the CPU, `full_report` itself.
         x: The weights, shape (n,).
         host_sums: Where the host gets `metric_sums`; on the CPU, these themselves.
         staging: Copies between the two.
@@ -108,13 +108,13 @@ class LocalModel:
         sums = len(job.sum_names)
         self._algorithm = job.algorithm
         self.staging = Staging(context.device)
-        self.snapshot_bytes = snapshot_bytes(job, context, init.workers)
-        memory = transport.alloc(self.snapshot_bytes + REPORT_BYTES)
-        self.arena = self.snapshot = Arena(context.layout, init.workers * row_size(sums), memory)
+        self.full_report_bytes = full_report_bytes(job, context, init.workers)
+        memory = transport.alloc(self.full_report_bytes + REPORT_BYTES)
+        self.arena = self.full_report = Arena(context.layout, init.workers * row_size(sums), memory)
         allocate: Callable[[int], Tensor] = transport.alloc
         if context.device != HOST:
             allocate = partial(torch.zeros, dtype=torch.uint8, device=context.device)
-            self.arena = Arena(context.layout, len(self.snapshot.sums), allocate(self.snapshot_bytes))
+            self.arena = Arena(context.layout, len(self.full_report.sums), allocate(self.full_report_bytes))
         self.x = x = self.arena.vector
         self.gradient = self.update = allocate(x.nbytes).view(x.dtype)
         if not plan.gradient_is_update:
@@ -124,10 +124,10 @@ class LocalModel:
         self.engine = engine_class(context)(transport, job, context, x, self.gradient, self.arena, self.metric_sums)
         self.state = job.algorithm.init(x, self.update, init)
 
-    def fill_snapshot(self) -> None:
-        """Bring the weights and buffers of `snapshot` up to date."""
+    def fill_full_report(self) -> None:
+        """Bring the weights and buffers of `full_report` up to date."""
         self.gather_int_buffers()
-        self.staging.download((self.snapshot.body, self.arena.body))
+        self.staging.download((self.full_report.body, self.arena.body))
 
     def gather_int_buffers(self) -> None:
         """Copy the module's integer buffers into the arena; its weights and float buffers lie there anyway."""

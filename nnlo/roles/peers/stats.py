@@ -11,8 +11,8 @@ from torch import Tensor
 
 from nnlo.comm.base import Transport, Waitable
 
-# Reasons to send rank 0 a snapshot after a round, in rising urgency.
-NO_SNAPSHOT = 0
+# Reasons to send rank 0 a full report after a round, in rising urgency.
+NO_FULL_REPORT = 0
 REQUESTED = 1
 SIGNALLED = 2
 
@@ -30,7 +30,7 @@ class RoundStats:
         bytes_up: The bytes sent.
         bytes_down: The bytes received.
         poisoned_sum: Whether values that are not finite have entered the sum nevertheless.
-        snapshot_reason: NO_SNAPSHOT, REQUESTED by rank 0, or SIGNALLED if the job is preempted.
+        report_reason: NO_FULL_REPORT, REQUESTED by rank 0, or SIGNALLED if the job is preempted.
         unread: The samples of a batch that could not be read.
         sums: Loss and metrics, summed over samples.
     """
@@ -43,7 +43,7 @@ class RoundStats:
     bytes_up: int
     bytes_down: int
     poisoned_sum: bool
-    snapshot_reason: int
+    report_reason: int
     unread: int
     sums: list[float]
 

@@ -34,7 +34,7 @@ from nnlo.roles.peers.recovery import NewGroup, Position, ReplicaState, await_ne
 from nnlo.roles.peers.reducers import Reducer, wait_for
 from nnlo.roles.peers.reporting import StatsReporter, broadcast_decision
 from nnlo.roles.peers.state import MODEL_PARTS, LocalModel, RoundState
-from nnlo.roles.peers.stats import NO_SNAPSHOT, REQUESTED, SIGNALLED, RoundStats, StatsAllGather
+from nnlo.roles.peers.stats import NO_FULL_REPORT, REQUESTED, SIGNALLED, RoundStats, StatsAllGather
 from nnlo.roles.sync_points import schedule_sync_points
 from nnlo.tensors.flat import Arena
 from nnlo.training.checkpoint.serialize import load_algorithm_state
@@ -91,13 +91,13 @@ class PeerWorker(ABC):
     def _set_group(self, workers: Transport) -> None:
         """Continue with these workers; the state of reductions and codecs is reset."""
         self._workers = workers
-        self._stats_gather = StatsAllGather(workers, len(self._job.sum_names), self.model.snapshot.sums)
+        self._stats_gather = StatsAllGather(workers, len(self._job.sum_names), self.model.full_report.sums)
         self._reducer = self._make_reducer()
         self._partition.resize(workers.rank, workers.size)
 
     def _open_reporter(self) -> None:
         if self._workers.rank == 0 and self._reporter is None:
-            self._reporter = StatsReporter(self.transport, self.model.snapshot, self.model.snapshot_bytes)
+            self._reporter = StatsReporter(self.transport, self.model.full_report, self.model.full_report_bytes)
 
     @property
     def _finished(self) -> bool:
@@ -139,15 +139,17 @@ class PeerWorker(ABC):
         """Start from the weights and the settings of rank 0, which the first worker receives and broadcasts."""
         model = self.model
         # One byte behind the weights says whether settings follow.
-        message = model.snapshot.storage[Arena.sums_end(model.snapshot.sums.numel()) : model.snapshot_bytes + 1]
+        message = model.full_report.storage[
+            Arena.sums_end(model.full_report.sums.numel()) : model.full_report_bytes + 1
+        ]
         if self._workers.rank == 0:
             parts = await self._blobs.receive_tree("rank 0")
             self._control = Control(**parts.pop("control"))
             message[-1] = bool(self._control.number)
             for name, values in parts.items():
-                getattr(model.snapshot, name).copy_(values)
+                getattr(model.full_report, name).copy_(values)
         await wait_for(self._workers, self._workers.broadcast(message, 0))
-        model.staging.upload(model.arena.body, model.snapshot.body)
+        model.staging.upload(model.arena.body, model.full_report.body)
         if message[-1]:
             self._adopt_control(await self._control_receiver.broadcast(self._workers, self._control))
         model.start()
@@ -221,9 +223,11 @@ class PeerWorker(ABC):
             is_finite = self._submit_update(result)
         samples = result.samples if is_finite else 0
         if self._context.signals.caught:
-            snapshot_reason = SIGNALLED
+            report_reason = SIGNALLED
         else:
-            snapshot_reason = REQUESTED if self._reporter and self._reporter.poll_snapshot_request() else NO_SNAPSHOT
+            report_reason = (
+                REQUESTED if self._reporter and self._reporter.poll_full_report_request() else NO_FULL_REPORT
+            )
         return RoundStats(
             samples=samples,
             non_finite=result.samples - samples,
@@ -233,7 +237,7 @@ class PeerWorker(ABC):
             bytes_up=self._reducer.bytes_up,
             bytes_down=self._reducer.bytes_down,
             poisoned_sum=self._reducer.poisoned_sum,
-            snapshot_reason=snapshot_reason,
+            report_reason=report_reason,
             unread=result.unread,
             sums=model.host_sums.tolist(),
         )
@@ -267,23 +271,23 @@ class PeerWorker(ABC):
             self.progress.lr_factor = factor
 
     async def _report_round(self) -> bool:
-        """Report to rank 0, with a snapshot if it needs one; returns whether to go on, which it then decides."""
+        """Report to rank 0, with a full report if it needs one; returns whether to go on, which it then decides."""
         progress = self.progress
         finished = self._finished
         counters = (progress.samples_done, progress.batches_done, finished)
         failing = progress.too_many_bad_updates or progress.sync_points.is_runaway(progress.samples_done)
         due = progress.sync_points.is_due(*counters) or failing
-        if not (due or self._control.is_stepwise or any(worker.snapshot_reason for worker in progress.stats)):
+        if not (due or self._control.is_stepwise or any(worker.report_reason for worker in progress.stats)):
             if self._reporter:
                 await self._reporter.report(progress)
             return True
         epoch_ended = due and progress.sync_points.advance_all(*counters)
         progress.report = self._job.algorithm.report(self.model.state) if epoch_ended else {}
-        # A barrier: rank 0 counts the round of a snapshot at once, so all workers must have completed it.
+        # A barrier: rank 0 counts the round of a full report at once, so all workers must have completed it.
         await wait_for(self._workers, self._workers.all_gather(torch.zeros(1), torch.zeros(self._workers.size, 1)))
         if self._reporter:
-            self.model.fill_snapshot()
-            await self._reporter.send_snapshot(progress, finished)
+            self.model.fill_full_report()
+            await self._reporter.send_full_report(progress, finished)
         received = await self._reporter.receive_decision(self._context.idle_wait) if self._reporter else None
         if received and received.has_control:
             self._control = await self._control_receiver.receive()

@@ -15,10 +15,10 @@ from nnlo.roles.control import ControlSender
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.coordinator.base import Coordinator, Observers
 from nnlo.roles.plan import Backend, ExchangePlan, ReplyContent
+from nnlo.roles.server.checkpoint_barrier import CheckpointBarrier
 from nnlo.roles.server.device_store import DeviceStore
 from nnlo.roles.server.links import WorkerLink, open_links
 from nnlo.roles.server.replies import Reply, ReplyQueue
-from nnlo.roles.server.snapshot import SnapshotBarrier
 from nnlo.roles.server.store import MasterStore
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.sync_points import NEVER, RUNAWAY_MESSAGE
@@ -92,7 +92,7 @@ class Master(Coordinator):
         self._replies = ReplyQueue(
             plan, wire, self._scheduler, self._store, self.recorder, self._links, self.controller, sender
         )
-        self._snapshots = SnapshotBarrier(transport, workers, self._failure_detector, context.checkpointing)
+        self._checkpoint_barrier = CheckpointBarrier(transport, workers, self._failure_detector, context.checkpointing)
         self._pending: dict[int, Header] = {}
         self._deferred: dict[int, Header] = {}
         self._unregistered = set(workers)  # those that have not said hello yet
@@ -223,7 +223,7 @@ class Master(Coordinator):
             self._on_update(peer, header)
         elif header.kind is Kind.STATE:
             self._links[peer].release(peer)
-            self._snapshots.paused.add(peer)
+            self._checkpoint_barrier.paused.add(peer)
         elif header.kind is Kind.BYE:
             LOG.debug("worker %d leaves", peer)
             if header.flags & Flag.LOST:
@@ -445,7 +445,7 @@ class Master(Coordinator):
 
     def _blocked_workers(self) -> set[int]:
         """The workers that cannot go on by themselves, so that their silence is no fault."""
-        return self._replies.awaiting_reply.keys() | self._pending.keys() | self._snapshots.paused
+        return self._replies.awaiting_reply.keys() | self._pending.keys() | self._checkpoint_barrier.paused
 
     def _on_workers_lost(self, workers: Sequence[int], lost: PeerLost) -> None:
         for peer in workers:
@@ -460,7 +460,7 @@ class Master(Coordinator):
         self._unregistered.discard(peer)
         self._deferred.pop(peer, None)
         self._replies.remove_worker(peer)
-        self._snapshots.paused.discard(peer)
+        self._checkpoint_barrier.paused.discard(peer)
         self._scheduler.remove_worker(peer)
 
     # Checkpoints.
@@ -482,27 +482,27 @@ class Master(Coordinator):
 
     async def _complete_checkpoint(self) -> None:
         """Once all workers have paused, save the checkpoint and let them go on."""
-        if not self._links or self._pending or self._snapshots.paused != self._links.keys():
+        if not self._links or self._pending or self._checkpoint_barrier.paused != self._links.keys():
             return
         if self.failure:
-            await self._snapshots.discard_states(self._links)
+            await self._checkpoint_barrier.discard_states(self._links)
         else:
             over = self._is_training_over()
             preempting = self._signalled and not over
             await self.checkpointer.begin(self.samples_done, self._store.version, over, preempting)
-            await self._snapshots.collect_states(self._links, self.checkpointer)
+            await self._checkpoint_barrier.collect_states(self._links, self.checkpointer)
             await self._gather_centre(for_checkpoint=True)
             self.checkpointer.commit(self.state_dict(), preempting)
             if preempting:
                 await self._preempt()
             self._stopping |= preempting or self._stop_request.stop_at_once
         self._replies.requests_state = False
-        for peer in self._snapshots.paused:
+        for peer in self._checkpoint_barrier.paused:
             self._replies.on_state_received(peer)
-        self._snapshots.paused.clear()
+        self._checkpoint_barrier.paused.clear()
 
     def state_dict(self) -> Tree:
-        numbers = self._snapshots.numbers
+        numbers = self._checkpoint_barrier.numbers
         return {
             **super().state_dict(),
             "stepper": self._store.state_dict(numbers),
@@ -512,7 +512,7 @@ class Master(Coordinator):
 
     def _load_pattern_state(self, restored: RestoredCheckpoint) -> bool:
         state = restored.master
-        peers = self._snapshots.resuming_workers(restored)
+        peers = self._checkpoint_barrier.resuming_workers(restored)
         self._needs_weights = {peers[number] for number in state["owed"] if number in peers}
         self.controller.control.configure(self._store.state)  # its settings decide which state an optimizer has
         stepper = state["stepper"]
@@ -529,7 +529,7 @@ class Master(Coordinator):
         """Send the workers their saved states, and catch up on what was left open when the checkpoint was saved."""
         replicated = restored.master["stepper"]["algorithm"]
         has_deltas = self._store.deltas is not None and bool(restored.master["stepper"]["moves"])
-        await self._snapshots.send_states(restored, self._scheduler.assigned, replicated, has_deltas)
+        await self._checkpoint_barrier.send_states(restored, self._scheduler.assigned, replicated, has_deltas)
         await self.validation.resume(restored.master.get("validation"))
         restored.drop_tensors()
         await self._run_sync_point()

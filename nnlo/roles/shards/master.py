@@ -46,7 +46,7 @@ class ShardedMaster(Master):
 
     async def _serve(self) -> None:
         store = self._store
-        average = self.validation.snapshot.average
+        average = self.validation.model.average
         await store.start(self.controller.control, average, self._failure_detector, self.recorder.record_sent)
         await super()._serve()
         await self._gather_centre()
@@ -60,7 +60,7 @@ class ShardedMaster(Master):
     async def _gather_centre(self, for_checkpoint: bool = False) -> None:
         await self._store.gather(for_checkpoint)
         if self._store.whole_average is not None:
-            self.validation.snapshot.average = self._store.whole_average
+            self.validation.model.average = self._store.whole_average
 
     def _update_average(self, decay: float) -> None:
         self._store.update_average(decay)

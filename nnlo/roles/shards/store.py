@@ -62,7 +62,7 @@ class SliceStore(MasterStore):
         return squared_norm(mean(vectors), self._clip, self.control.frozen)
 
     def update_average(self, decay: float) -> None:
-        """As `Snapshot.update_average`."""
+        """As `ValidationModel.update_average`."""
         weights = self.arena.vector
         self.average = weights.clone() if self.average is None else self.average.lerp_(weights, 1 - decay)
 

@@ -1,1 +1,1 @@
-"""Evaluating a snapshot of the weights: on rank 0, and with the help of workers that would wait for it."""
+"""Evaluating a copy of the weights: on rank 0, and with the help of workers that would wait for it."""

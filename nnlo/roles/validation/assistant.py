@@ -16,8 +16,8 @@ from nnlo.data.loader import BatchLoader
 from nnlo.errors import PeerLost, TrainingError, describe_error
 from nnlo.model.step import Evaluation, eval_without_grad
 from nnlo.roles.context import RankContext
+from nnlo.roles.validation.model import SecondValidationModel
 from nnlo.roles.validation.pieces import CHECK_BATCH, compute_digest, pack_score
-from nnlo.roles.validation.snapshot import SecondSnapshot
 from nnlo.runtime.rng import has_random_draws
 from nnlo.tensors.flat import HEADER_BYTES, Arena
 from nnlo.tensors.named import list_parts
@@ -44,7 +44,7 @@ class PieceScorer:
         self._job = job
         self._context = context
         self.cancelled = False
-        self._snapshot: SecondSnapshot | None = None
+        self._model: SecondValidationModel | None = None
 
     @cached_property
     def _evaluation(self) -> Evaluation:
@@ -73,15 +73,15 @@ class PieceScorer:
 
     def _compute(self, request: Header, weights: Arena | None, answer: dict[str, Any]) -> None:
         self._context.watchdog.begin()
-        if self._snapshot is None:  # it computes with the weights where they arrive
+        if self._model is None:  # it computes with the weights where they arrive
             assert weights is not None
-            self._snapshot = SecondSnapshot(on_host(self._context.module), self._context.layout, weights.vector)
-        module = self._snapshot.module
+            self._model = SecondValidationModel(on_host(self._context.module), self._context.layout, weights.vector)
+        module = self._model.module
         evaluation = self._evaluation
         span = (request.first, request.first + request.count) if request.count else (CHECK_BATCH, CHECK_BATCH + 1)
-        with self._snapshot.turn.take(), eval_without_grad(module):
+        with self._model.turn.take(), eval_without_grad(module):
             if weights is not None:
-                self._snapshot.copy_from(weights)
+                self._model.copy_from(weights)
             for batch in self._loader.iter_batches(0, *span):
                 score = evaluation.score(module, batch.x, batch.y, batch.samples)
                 if request.count:

@@ -10,9 +10,9 @@ from nnlo.comm.base import Channel, SendRequest, Transport, Waitable
 from nnlo.comm.messages import Header, Kind
 from nnlo.errors import PeerLost
 from nnlo.logs import LOG
+from nnlo.roles.validation.model import ValidationModel
 from nnlo.roles.validation.pieces import unpack_score
 from nnlo.roles.validation.shared_pass import SharedPass
-from nnlo.roles.validation.snapshot import Snapshot
 from nnlo.tensors.flat import HEADER_BYTES, Arena, Layout
 from nnlo.training.checkpoint.serialize import deserialize
 
@@ -73,10 +73,10 @@ class PieceDispatcher:
         self._is_sharing = can_share and bool(self._usable)
         return self._is_sharing
 
-    def begin_pass(self, snapshot: Snapshot) -> SharedPass:
+    def begin_pass(self, model: ValidationModel) -> SharedPass:
         """The next pass over the validation data; called on the validation thread. Scores for the last are dropped."""
         self._version += 1
-        self._pass = SharedPass(self._version, snapshot, self._batches, self._transport.clock)
+        self._pass = SharedPass(self._version, model, self._batches, self._transport.clock)
         return self._pass
 
     async def wait(self, sources: Sequence[Waitable], deadline: float | None = None) -> list[Waitable]:
@@ -137,7 +137,7 @@ class PieceDispatcher:
             if self._weights is None or not all(send.ready for send in self._sends):
                 self._weights = Arena(self._layout, 0, self._transport.alloc(self._weights_bytes))
             self._sends.clear()
-            shared.snapshot.copy_to(self._weights)
+            shared.model.copy_to(self._weights)
             Header(Kind.WEIGHTS, nbytes=self._weights_bytes).write(self._weights.memory)
         shared.invited += 1
         link.version = shared.version

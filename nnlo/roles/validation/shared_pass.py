@@ -11,8 +11,8 @@ from torch import nn
 from nnlo.data.loader import BatchLoader
 from nnlo.model import Loss, Metric
 from nnlo.model.step import BatchScore, Evaluation, eval_mode
+from nnlo.roles.validation.model import ValidationModel
 from nnlo.roles.validation.pieces import CHECK_BATCH, compute_digest, pack_score
-from nnlo.roles.validation.snapshot import Snapshot
 from nnlo.runtime.watchdog import VALIDATION, watched
 from nnlo.tensors.structure import list_arrays
 
@@ -31,7 +31,7 @@ class SharedPass:
 
     Args:
         version: Counts the passes of the run, from 1.
-        snapshot: The model.
+        model: The model.
         batches: The number of batches.
         clock: The transport's clock.
 
@@ -42,9 +42,9 @@ class SharedPass:
         score_bytes: About the size of a score in a message.
     """
 
-    def __init__(self, version: int, snapshot: Snapshot, batches: int, clock: Callable[[], float]) -> None:
+    def __init__(self, version: int, model: ValidationModel, batches: int, clock: Callable[[], float]) -> None:
         self.version = version
-        self.snapshot = snapshot
+        self.model = model
         self.invited = 0
         self._batches = batches
         self._clock = clock
@@ -78,7 +78,7 @@ class SharedPass:
         is_cancelled: Callable[[], bool],
     ) -> Generator[int, None, dict[str, float]]:
         """Like `nnlo.model.evaluate`, in steps: yields the samples that it has computed for each batch."""
-        module = self.snapshot.module
+        module = self.model.module
         evaluation = Evaluation(loss, metrics)
         began = 0.0
         with eval_mode(module):

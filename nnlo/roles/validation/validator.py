@@ -19,8 +19,8 @@ from nnlo.model import Loss, Metric
 from nnlo.model.metrics import DatasetMetric
 from nnlo.model.replica import evaluate_on_device
 from nnlo.model.state import preserve_state
+from nnlo.roles.validation.model import ValidationModel
 from nnlo.roles.validation.shared_pass import SharedPass
-from nnlo.roles.validation.snapshot import Snapshot
 from nnlo.runtime.rng import has_random_draws, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.tensors.named import list_parts
@@ -31,7 +31,7 @@ from nnlo.training.seeds import SeedPurpose, derive_seed
 class ExtraModels(Protocol):
     """Further models that each validation evaluates."""
 
-    def snapshots(self) -> Iterator[Snapshot]:
+    def models(self) -> Iterator[ValidationModel]:
         """Yield each of them; it is not needed after the next is asked for."""
 
     def summarize(self, metrics: Sequence[dict[str, float]]) -> dict[str, Any]:
@@ -43,17 +43,17 @@ class Sharing(NamedTuple):
 
     Attributes:
         begin_pass: Begins a pass over the validation data.
-        snapshot: That of the validator's module.
+        model: That of the validator's module.
         train_samples: The size of the training set, whose pass stays with rank 0.
     """
 
-    begin_pass: Callable[[Snapshot], SharedPass]
-    snapshot: Snapshot
+    begin_pass: Callable[[ValidationModel], SharedPass]
+    model: ValidationModel
     train_samples: int
 
 
 class Validator:
-    """Evaluates a module, which holds one snapshot at a time.
+    """Evaluates a module, which holds one model at a time.
 
     It works with copies of the loss and the metrics. If it is exclusive, or a first batch shows that it draws random
     numbers, each pass gets the same ones, from a stream of its own.
@@ -143,12 +143,12 @@ class Validator:
         """Like `evaluate`; with `sharing`, in steps that yield the samples that they have computed."""
         results: dict[str, Any] = {}
         if self._val_loader is not None:
-            results |= yield from self._validate(self._module, sharing and sharing.begin_pass(sharing.snapshot))
+            results |= yield from self._validate(self._module, sharing and sharing.begin_pass(sharing.model))
             if self.extra_models:
                 metrics = []
-                for snapshot in self.extra_models.snapshots():
-                    shared = sharing and sharing.begin_pass(snapshot)
-                    metrics.append((yield from self._validate(snapshot.module, shared)))
+                for model in self.extra_models.models():
+                    shared = sharing and sharing.begin_pass(model)
+                    metrics.append((yield from self._validate(model.module, shared)))
                 results |= self.extra_models.summarize(metrics)
         if epoch_end and self._train_loader is not None:
             results["training_set"] = self._run_pass(self._module, self._train_loader)

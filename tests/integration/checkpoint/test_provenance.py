@@ -15,11 +15,12 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 import nnlo
 from nnlo.cli.predict import write_predictions
-from nnlo.cli.resolve import build_manager, command
+from nnlo.cli.training import command
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.h5 import H5Data
 from nnlo.data.schema import Schema
 from nnlo.errors import DataError, NnloError, OptionsError
+from nnlo.resolve.training import build_manager
 from nnlo.training.io.weights import copy_state_dict, save_safetensors, set_provenance
 from tests.support.driving import write_h5
 

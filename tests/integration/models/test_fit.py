@@ -13,9 +13,10 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
-from nnlo.cli.resolve import build_manager, command
+from nnlo.cli.training import command
 from nnlo.drivers import ExperimentDriver
 from nnlo.errors import OptionsError
+from nnlo.resolve.training import build_manager
 from tests.support.driving import write_h5
 
 X = torch.randn(12, 5, generator=torch.Generator().manual_seed(0))

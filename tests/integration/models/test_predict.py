@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, IterableDataset, SubsetRandomSampler, T
 
 import nnlo
 from nnlo.cli.predict import write_predictions
-from nnlo.cli.resolve import command
+from nnlo.cli.training import command
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError
 from tests.support.driving import write_h5

@@ -11,10 +11,10 @@ import torch
 
 from nnlo import compatibility
 from nnlo.algos import MODES
-from nnlo.cli.foreign_flags import ForeignArguments
-from nnlo.cli.resolve import command
+from nnlo.cli.training import command
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.options import flag_of
+from nnlo.resolve.foreign_flags import ForeignArguments
 from nnlo.training.config.core import option_names
 from nnlo.training.config.legacy import LegacyArguments
 from tests.combinations.cases import CHANGING, NEUTRAL, draw

@@ -1,4 +1,4 @@
-"""One process validates the centre weights themselves, to the same results as a snapshot of them."""
+"""One process validates the centre weights themselves, to the same results as a copy of them."""
 
 import torch
 from torch import nn
@@ -7,7 +7,7 @@ import nnlo
 from nnlo.roles.coordinator import validation
 
 
-def test_validating_the_centre_gives_the_results_of_a_snapshot(monkeypatch):
+def test_validating_the_centre_gives_the_results_of_a_copy(monkeypatch):
     x = torch.randn(60, 4, generator=torch.Generator().manual_seed(0))
     data = (x, (x.sum(1) > 0).long())
     find = validation._find_centre_to_validate

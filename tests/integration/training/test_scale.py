@@ -15,11 +15,12 @@ from torch import nn
 
 import nnlo
 from nnlo import Algo, MPIManager
-from nnlo.cli.resolve import ResolvedConfig, build_manager, command
+from nnlo.cli.training import command
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.model import load_model
 from nnlo.optim import Schedule
+from nnlo.resolve.training import ResolvedConfig, build_manager
 from nnlo.training.scale import Scale
 from tests.integration.server.test_synchronous import integers, linear
 from tests.support.jobs import Batches, Built, Rows, Run, cut, labelled, on_one_host, same_bits, train_here

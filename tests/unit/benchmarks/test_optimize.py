@@ -13,8 +13,8 @@ import pytest
 from nnlo.comm.base import Transport
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.optimize.block import CoordinatorLink, TrialTrainer, WeightsSerializer
-from nnlo.optimize.coordinator import SearchObserver
+from nnlo.optimize.block import DispatcherLink, TrialTrainer, WeightsSerializer
+from nnlo.optimize.dispatcher import SearchObserver
 from nnlo.optimize.journal import TrialJournal, read_trial_journal
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plan import run_search
@@ -167,7 +167,7 @@ class Clocked(TrialTrainer):
         self.seen: list[tuple[float, float]] = []
 
     async def train(
-        self, group: Transport, work: TrialAssignment, talk: CoordinatorLink | None
+        self, group: Transport, work: TrialAssignment, talk: DispatcherLink | None
     ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
         if talk is None:
             return None, None

@@ -2,7 +2,7 @@
 
 import pytest
 
-from nnlo.cli.resolve import command
+from nnlo.cli.training import command
 from nnlo.errors import OptionsError
 
 

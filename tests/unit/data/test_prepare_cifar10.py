@@ -16,12 +16,12 @@ import h5py
 import numpy as np
 import pytest
 
-from nnlo.cli.resolve import ResolvedConfig
 from nnlo.data.prepare import Images, cifar10, prepare, prepared, preparers, ready
 from nnlo.data.prepare.home import listed_files
 from nnlo.data.prepare.writer import ConcatenatedSamples
 from nnlo.drivers import GetData, TrainingDriver
 from nnlo.errors import DataError, OptionsError
+from nnlo.resolve.training import ResolvedConfig
 from nnlo.runtime.launcher import RANK_VARIABLES
 
 RECORDS = 6

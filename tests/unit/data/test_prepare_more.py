@@ -19,12 +19,13 @@ import h5py
 import numpy as np
 import pytest
 
-from nnlo.cli.resolve import build_manager, command
+from nnlo.cli.training import command
 from nnlo.data.prepare import fashion_mnist, imagenet, mnist, prepare, prepared, showers, writer
 from nnlo.data.prepare.home import listed_files
 from nnlo.data.prepare.pickles import read_pickled_arrays
 from nnlo.drivers import GetData
 from nnlo.errors import DataError, OptionsError
+from nnlo.resolve.training import build_manager
 
 ONE_PIECE = {"train_pieces": 1, "test_pieces": 1}
 

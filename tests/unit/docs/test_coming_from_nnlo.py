@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from nnlo.algos.easgd import EasgdOptions
-from nnlo.cli.resolve import command
+from nnlo.cli.training import command
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.lists import resolve_files
 from nnlo.data.prepare import prepare

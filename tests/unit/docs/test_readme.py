@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from nnlo.cli.resolve import command
+from nnlo.cli.training import command
 
 ROOT = Path(__file__).parents[3]
 README = (ROOT / "README.md").read_text()

@@ -8,10 +8,11 @@ import pytest
 from torch import nn
 
 from nnlo.algos import MODES
-from nnlo.cli.resolve import command, make_algo
+from nnlo.cli.training import command
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.options import build_options
+from nnlo.resolve.training import make_algo
 from nnlo.training.algo import Algo
 from nnlo.training.config.core import ModelArguments, TrainingArguments
 from nnlo.training.config.run_config import make_schedule

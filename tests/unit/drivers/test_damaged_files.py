@@ -12,7 +12,7 @@ from pathlib import Path
 import h5py
 import pytest
 
-from nnlo.cli.resolve import command
+from nnlo.cli.training import command
 from nnlo.data.lists import resolve_files
 from nnlo.errors import DataError, OptionsError
 from nnlo.optimize.journal import TrialJournal, read_trial_journal

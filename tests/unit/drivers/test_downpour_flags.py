@@ -12,12 +12,12 @@ import pytest
 from nnlo import Algo
 from nnlo.algos.base import UpdateInfo
 from nnlo.algos.downpour import Downpour
-from nnlo.cli.resolve import make_algo
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.drivers import TrainingDriver
 from nnlo.errors import OptionsError
 from nnlo.options import build_options
+from nnlo.resolve.training import make_algo
 from nnlo.training.config.core import ModelArguments, TrainingArguments
 from tests.support.driving import COMMON, prepare_folder, refusal, run_driver, write_h5
 from tests.support.jobs import labelled

@@ -8,9 +8,10 @@ from typing import Any
 import pytest
 
 from nnlo.algos import MODES
-from nnlo.cli.resolve import command, make_algo
+from nnlo.cli.training import command
 from nnlo.errors import OptionsError
 from nnlo.options import build_options
+from nnlo.resolve.training import make_algo
 from nnlo.training.algo import Algo
 from nnlo.training.config.core import ModelArguments, TrainingArguments
 from tests.support.driving import prepare_folder, refusal, run_driver

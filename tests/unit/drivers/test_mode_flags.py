@@ -10,9 +10,10 @@ import pytest
 from nnlo.algos import MODES, Mode
 from nnlo.algos.base import ServerOptions
 from nnlo.algos.downpour import Downpour, DownpourOptions
-from nnlo.cli.resolve import command, make_algo
+from nnlo.cli.training import command
 from nnlo.errors import OptionsError
 from nnlo.options import build_options, option
+from nnlo.resolve.training import make_algo
 from nnlo.training.algo import Algo
 from nnlo.training.config.core import ModelArguments, TrainingArguments
 

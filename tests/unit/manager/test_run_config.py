@@ -5,7 +5,7 @@ import inspect
 import pytest
 
 from nnlo import MPIManager
-from nnlo.cli.resolve import command
+from nnlo.cli.training import command
 from nnlo.data.fold import Fold
 from nnlo.training.config.run_config import RunConfig
 

@@ -237,9 +237,9 @@ def test_ranks_divide_into_blocks(ranks: int, size: int, blocks: int) -> None:
 @pytest.mark.parametrize(
     ("ranks", "size", "said"),
     [
-        (6, 3, "6 ranks are not a coordinator and blocks of 3: start 4 or 7"),
-        (1, 2, "1 rank is not a coordinator and blocks of 2: start 3 or 5"),
-        (2, 2, "2 ranks are not a coordinator and blocks of 2: start 3 or 5"),
+        (6, 3, "6 ranks are not a dispatcher and blocks of 3: start 4 or 7"),
+        (1, 2, "1 rank is not a dispatcher and blocks of 2: start 3 or 5"),
+        (2, 2, "2 ranks are not a dispatcher and blocks of 2: start 3 or 5"),
         (7, 1, "--block-size must be at least 2"),
     ],
 )

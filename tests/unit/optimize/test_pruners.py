@@ -22,7 +22,7 @@ NAN = math.nan
 
 @dataclass
 class Search:
-    """A few lines of a coordinator: whichever block is free takes what the pruner says, or else a new trial.
+    """A few lines of a dispatcher: whichever block is free takes what the pruner says, or else a new trial.
 
     loss(number, epoch) is what a trial reports; it fails before the epoch fails(number).
     """

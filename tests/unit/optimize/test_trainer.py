@@ -1,4 +1,4 @@
-"""The outcome and the weights of a trial that the coordinator stops."""
+"""The outcome and the weights of a trial that the dispatcher stops."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from nnlo import Algo
 from nnlo.comm.costs import Costs
 from nnlo.comm.mpi.world import run_coroutine
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.optimize.block import CoordinatorLink
+from nnlo.optimize.block import DispatcherLink
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome
 from nnlo.optimize.trainer import ManagerTrainer, ReportingCallback
@@ -23,7 +23,7 @@ from nnlo.training.checkpoint.serialize import deserialize
 from tests.support.jobs import Rows, labelled, train_here
 
 
-class ScriptedLink(CoordinatorLink):
+class ScriptedLink(DispatcherLink):
     """Records the reported values, and stops the trial after its second epoch."""
 
     def __init__(self) -> None:

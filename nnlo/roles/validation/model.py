@@ -11,7 +11,7 @@ from nnlo.tensors.ownership import ModelTurn
 from nnlo.tensors.placement import device_of
 
 
-class Snapshot:
+class ValidationModel:
     """Gives a model weights and buffers in memory that no transport touches meanwhile, on the model's device.
 
     Args:
@@ -63,8 +63,8 @@ class Snapshot:
         self._flat.load(**state)
 
 
-class SecondSnapshot(Snapshot):
-    """A snapshot of a model that also has other weights; it is to be used only within `turn.take()`."""
+class SecondValidationModel(ValidationModel):
+    """Shares its module with a role that has other weights. Use it only within `turn.take()`."""
 
     def __init__(self, module: nn.Module, layout: Layout, weights: Tensor | None = None) -> None:
         self.turn = ModelTurn(module, layout)

@@ -1,4 +1,4 @@
-"""The options of a training: their command line, their defaults, and the objects that are built from them."""
+"""The options of a training: their defaults, and the objects that are built from them."""
 
 from __future__ import annotations
 
@@ -9,10 +9,6 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from nnlo.algos import MODES, SHARED
-from nnlo.cli.command import Command
-from nnlo.cli.foreign_flags import ForeignArguments
-from nnlo.cli.model_params import read_model_params
-from nnlo.cli.stored_model import make_builder
 from nnlo.compatibility import FILES, TRAINING_FILES
 from nnlo.data import Data, H5Data, as_data, names_files
 from nnlo.data.base import BatchSize
@@ -27,6 +23,10 @@ from nnlo.model.keras.backend import is_keras
 from nnlo.model.manual.trial import takes_optimizers
 from nnlo.optim.spec import MODEL_OPTIMIZER, SETTING_ALIASES
 from nnlo.options import Options, build_options, flag_of
+from nnlo.resolve.foreign_flags import ForeignArguments
+from nnlo.resolve.model_params import read_model_params
+from nnlo.resolve.option_set import OptionSet
+from nnlo.resolve.stored_model import make_builder
 from nnlo.runtime.launcher import launched_rank
 from nnlo.training.algo import Algo, brings_rate
 from nnlo.training.callbacks import Callback
@@ -54,13 +54,6 @@ from nnlo.training.config.weights import WeightsArguments
 from nnlo.training.profiling.session import MonitoringArguments
 from nnlo.training.replay import ReplayArguments
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
-from nnlo.version import __version__
-
-PROG = "TrainingDriver"
-DESCRIPTION = "Train a PyTorch or Keras model on several ranks: mpirun -np 3 TrainingDriver --model mnist"
-NOTES = "A model or a ready-made data set can have defaults of its own, which take precedence over those shown here."
-#: NNLO's form of the command line.
-BY_POSITION = {"model": "MODEL", "train_data": "TRAIN.list", "val_data": "VAL.list"}
 
 Values = Mapping[str, Any]
 
@@ -83,21 +76,25 @@ _RECORDED: tuple[type[Options], ...] = (
 )
 
 
-def command(prog: str = PROG, description: str = DESCRIPTION) -> Command:
-    """The command line of TrainingDriver, perhaps under another name."""
+def training_sections() -> list[type[Options]]:
+    """The classes that declare the options of a training, in the order of the help."""
     modes = [MODES[name].options for name in MODES]
     inputs = [ModelArguments, WeightsArguments, DataArguments, DataLoadingArguments]
     method = [TrainingArguments, OptimizerArguments, ScheduleArguments, *SHARED, *modes]
     runtime = [RanksArguments, DeviceArguments, FaultToleranceArguments, CheckpointArguments, ReplayArguments]
     outputs = [OutputArguments, MonitoringArguments, CallbackArguments]
-    sections = [*inputs, *method, *runtime, *outputs, LegacyArguments, ForeignArguments]
-    return Command(prog, description, sections, version=__version__, notes=NOTES, by_position=BY_POSITION)
+    return [*inputs, *method, *runtime, *outputs, LegacyArguments, ForeignArguments]
 
 
-def model_defaults(command_line: Command, source: ModelSource) -> Values:
+def training_options() -> OptionSet:
+    """The options of a training, for checking the keywords of a Python call."""
+    return OptionSet(training_sections(), "TrainingDriver --help-all")
+
+
+def model_defaults(option_set: OptionSet, source: ModelSource) -> Values:
     """The model's default options. Raises OptionsError for one that models may not set, such as the output folder."""
     origin = f"get_model.defaults of model '{source.name}'"
-    defaults = command_line.checked(source.defaults, origin)
+    defaults = option_set.checked(source.defaults, origin)
     if forbidden := sorted(defaults.keys() - model_option_names()):
         raise OptionsError(f"{origin}: {flag_of(forbidden[0])} is for the command line alone: drop it there")
     if source.get_hook("get_optimizer") is None:
@@ -116,7 +113,7 @@ def drop_other_optimizer_defaults(defaults: Values, chosen: Values) -> Values:
 
 
 def resolve_layers(
-    command_line: Command, source: ModelSource, dataset_defaults: Values, user_options: Values
+    option_set: OptionSet, source: ModelSource, dataset_defaults: Values, user_options: Values
 ) -> tuple[Values, ...]:
     """The given options, then the defaults of the mode, of the data set and of the model.
 
@@ -125,12 +122,12 @@ def resolve_layers(
     """
     if user_options.get("loss") == DUMMY_LOSS and source.get_hook("training_step"):
         user_options = {name: value for name, value in user_options.items() if name != "loss"}
-    of_model = model_defaults(command_line, source)
+    of_model = model_defaults(option_set, source)
     mode = build_options(TrainingArguments, user_options, dataset_defaults, of_model).mode
     own_optimizer = {"optimizer": MODEL_OPTIMIZER} if source.get_hook("get_optimizer") else {}
     of_mode = mode_defaults(mode, {**own_optimizer, **user_options})
     of_model = drop_other_optimizer_defaults(of_model, {**of_mode, **user_options})
-    of_model = {**of_model, **_replacement_rate(command_line, source, user_options)}
+    of_model = {**of_model, **_replacement_rate(option_set, source, user_options)}
     defaults = drop_conflicting_defaults(mode, {**of_model, **dataset_defaults, **of_mode}, user_options)
     applicable = drop_inapplicable({**defaults, **user_options}, user_options, ())
     for name in user_options.get("optimizer_params", {}):
@@ -139,14 +136,14 @@ def resolve_layers(
     return user_options, *({name: applicable[name] for name in layer if name in applicable} for layer in layers)
 
 
-def _replacement_rate(command_line: Command, source: ModelSource, user_options: Values) -> Values:
+def _replacement_rate(option_set: OptionSet, source: ModelSource, user_options: Values) -> Values:
     """The model's default `lr` for a class that the user puts in the place of the optimizers of its manual step.
 
     torch's own rates would not do: that of RMSprop is ten times what a GAN can take.
     """
     if "lr" not in source.defaults or not takes_optimizers(source.get_hook("training_step")):
         return {}
-    rate = command_line.checked({"lr": source.defaults["lr"]})
+    rate = option_set.checked({"lr": source.defaults["lr"]})
     if user_options.get("worker_optimizer", MODEL_OPTIMIZER) != MODEL_OPTIMIZER:
         return {"worker_optimizer_params": rate}
     return rate if user_options.get("optimizer", MODEL_OPTIMIZER) != MODEL_OPTIMIZER else {}
@@ -249,7 +246,7 @@ class ResolvedConfig:
     sample_weights: SampleWeights | None = None
 
     @classmethod
-    def of(cls, command_line: Command, user_options: Values, source: ModelSource | None = None) -> ResolvedConfig:
+    def of(cls, option_set: OptionSet, user_options: Values, source: ModelSource | None = None) -> ResolvedConfig:
         """Load the model unless it is given, find its data, and add their defaults. Raises OptionsError."""
         source = source or load_model(build_options(ModelArguments, user_options).model)
         evaluates = build_options(WeightsArguments, user_options).evaluate is not None
@@ -258,15 +255,15 @@ class ResolvedConfig:
         if datasets := _find_datasets(data, source, build_options(TrainingArguments, user_options).seed):
             train_list, val_list = (part if names_files(part) else None for part in datasets)
             train_set, val_set = (None if names_files(part) else part for part in datasets)
-            layers = resolve_layers(command_line, source, {}, user_options)
+            layers = resolve_layers(option_set, source, {}, user_options)
             return cls(source, train_list, val_list, {}, layers, train_set, val_set)
         train_list, val_list, dataset_defaults = _find_data_lists(data, source, splits, evaluates)
-        layers = resolve_layers(command_line, source, dataset_defaults, user_options)
+        layers = resolve_layers(option_set, source, dataset_defaults, user_options)
         return cls(source, train_list, val_list, dataset_defaults, layers)
 
-    def with_options(self, command_line: Command, user_options: Values) -> ResolvedConfig:
+    def with_options(self, option_set: OptionSet, user_options: Values) -> ResolvedConfig:
         """The same model and data with other options. Raises OptionsError."""
-        return replace(self, layers=resolve_layers(command_line, self.source, self.dataset_defaults, user_options))
+        return replace(self, layers=resolve_layers(option_set, self.source, self.dataset_defaults, user_options))
 
     @property
     def training(self) -> TrainingArguments:
@@ -295,12 +292,12 @@ class ResolvedConfig:
 
 
 def build_manager(
-    command_line: Command, user_options: Values, comm: Any, resolved: ResolvedConfig | None = None, **changes: Any
+    option_set: OptionSet, user_options: Values, comm: Any, resolved: ResolvedConfig | None = None, **changes: Any
 ) -> MPIManager:
     """Build the manager of a training.
 
     Args:
-        command_line: Checks the model's defaults.
+        option_set: Checks the model's defaults.
         user_options: The options that the user has given.
         comm: The communicator to train on.
         resolved: The model and its data, if the options do not name them.
@@ -312,7 +309,7 @@ def build_manager(
     for section in (*_RECORDED, RanksArguments, DeviceArguments, LegacyArguments):
         build_options(section, user_options)  # reports a wrong option before the model is loaded
     with announce_if_slow("loading the model's file and its data", getattr(comm, "rank", 0)):
-        resolved = resolved or ResolvedConfig.of(command_line, user_options)
+        resolved = resolved or ResolvedConfig.of(option_set, user_options)
     layers = resolved.layers
     is_rank_zero = getattr(comm, "rank", 0) == 0
     files = make_data(

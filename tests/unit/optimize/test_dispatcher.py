@@ -1,4 +1,4 @@
-"""A coordinator and its blocks on the virtual clock: every trial runs once, and blocks are never idle."""
+"""A dispatcher and its blocks on the virtual clock: every trial runs once, and blocks are never idle."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from nnlo.comm.base import Transport
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import PeerLost, Preempted, TrainingError
-from nnlo.optimize.block import CoordinatorLink, TrialTrainer, WeightsSerializer
-from nnlo.optimize.coordinator import SearchObserver
+from nnlo.optimize.block import DispatcherLink, TrialTrainer, WeightsSerializer
+from nnlo.optimize.dispatcher import SearchObserver
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plan import run_search
 from nnlo.optimize.protocol import EpochDecision, TrialAssignment, TrialOutcome
@@ -40,7 +40,7 @@ class Curves(TrialTrainer):
         self.trained: list[tuple[int, int]] = []
 
     async def train(
-        self, group: Transport, assignment: TrialAssignment, link: CoordinatorLink | None
+        self, group: Transport, assignment: TrialAssignment, link: DispatcherLink | None
     ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
         if link is None:
             return None, None
@@ -135,7 +135,7 @@ def test_trials_fail_alone() -> None:
 def test_a_metric_that_is_not_finite_is_a_failure() -> None:
     class Diverging(Curves):
         async def train(
-            self, group: Transport, assignment: TrialAssignment, link: CoordinatorLink | None
+            self, group: Transport, assignment: TrialAssignment, link: DispatcherLink | None
         ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
             bad = {"x": math.nan if assignment.number == 2 else assignment.parameters["x"]}
             return await super().train(group, replace(assignment, parameters=bad), link)
@@ -224,7 +224,7 @@ def test_asha_trains_the_best_to_the_end_and_the_others_hardly() -> None:
     assert {one.status for one in search.trials.values()} == {Status.DONE, Status.PRUNED}
 
 
-def test_the_coordinator_receives_the_weights_of_each_new_best() -> None:
+def test_the_dispatcher_receives_the_weights_of_each_new_best() -> None:
     shown: list[int] = []
     best = [math.inf]
 
@@ -260,7 +260,7 @@ def test_a_signal_interrupts_the_trials_so_that_they_can_resume() -> None:
 
     class Caught(Curves):
         async def train(
-            self, group: Transport, assignment: TrialAssignment, link: CoordinatorLink | None
+            self, group: Transport, assignment: TrialAssignment, link: DispatcherLink | None
         ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
             if assignment.number == 5:
                 signals.caught = "SIGUSR1"
@@ -280,7 +280,7 @@ def test_a_signal_interrupts_the_trials_so_that_they_can_resume() -> None:
 def test_a_signal_that_one_rank_alone_gets_is_for_all() -> None:
     class Told(Curves):
         async def train(
-            self, group: Transport, assignment: TrialAssignment, link: CoordinatorLink | None
+            self, group: Transport, assignment: TrialAssignment, link: DispatcherLink | None
         ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
             found = await super().train(group, assignment, link)
             return (TrialOutcome(Status.RUNNING, reason="SIGTERM"), None) if assignment.number == 3 and link else found
@@ -308,7 +308,7 @@ def test_a_block_that_gives_up_says_why() -> None:
 
     class Whole(Curves):
         async def train(
-            self, group: Transport, assignment: TrialAssignment, link: CoordinatorLink | None
+            self, group: Transport, assignment: TrialAssignment, link: DispatcherLink | None
         ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
             raise PeerLost(group.peers[0], "it needs all its ranks")
 
@@ -319,7 +319,7 @@ def test_a_block_that_gives_up_says_why() -> None:
 def test_a_trial_that_kills_its_ranks_has_failed() -> None:
     class Deadly(Curves):
         async def train(
-            self, group: Transport, assignment: TrialAssignment, link: CoordinatorLink | None
+            self, group: Transport, assignment: TrialAssignment, link: DispatcherLink | None
         ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
             found = await super().train(group, assignment, link)
             return (

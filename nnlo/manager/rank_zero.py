@@ -71,7 +71,7 @@ class Reporting:
     observation: ProfilingSession
 
 
-async def run_coordinator(
+async def run_rank_zero(
     transport: Transport,
     job: Job,
     context: RankContext,
@@ -91,7 +91,7 @@ async def run_coordinator(
     check = LearningCheck(job, lambda: state.recorder.first_loss if state.recorder else math.nan)
     callbacks = CallbackList([*reporting.callbacks, log, check, *progress])
     coordinator = make_coordinator(job, context, Observers(callbacks, state, history))
-    model = coordinator.validation.snapshot.module
+    model = coordinator.validation.model.module
     state.model = model
     state.recorder = coordinator.recorder
     state.restored = context.restored is not None

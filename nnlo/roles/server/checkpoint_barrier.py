@@ -17,7 +17,7 @@ from nnlo.training.checkpoint.contents import RestoredCheckpoint
 from nnlo.training.checkpoint.serialize import Tree
 
 
-class SnapshotBarrier:
+class CheckpointBarrier:
     """The channels for the workers' states, and who has paused for the checkpoint under way.
 
     Args:

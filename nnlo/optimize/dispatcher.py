@@ -1,4 +1,4 @@
-"""The coordinator of a search, rank 0: assigns trials to idle blocks, follows them, and stops some of them early."""
+"""The dispatcher, rank 0 of a search: it assigns trials to idle blocks, follows them, and stops some of them early."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class SearchObserver:
         """Called when the search has ended, complete or not."""
 
 
-class SearchCoordinator:
+class TrialDispatcher:
     """The main loop of rank 0. It exchanges the messages; `search` makes the decisions.
 
     Attributes:
