@@ -11,12 +11,13 @@ import nnlo
 import nnlo.runtime.fast_import  # before anything imports torch
 from nnlo.algos import MODES, SHARED
 from nnlo.cli.command import Command, run
-from nnlo.cli.search import SINGLE_TRAINING_OPTIONS, SearchConfig, print_dry_run, print_summary
+from nnlo.cli.search import print_dry_run, print_summary
 from nnlo.comm import world_comm
 from nnlo.comm.agreement import broadcast_result, run_on_all_sync
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments
+from nnlo.optimize.config import SINGLE_TRAINING_OPTIONS, SearchConfig
 from nnlo.optimize.launch import assign_device, launch_search
 from nnlo.optimize.space_file import space_from_json
 from nnlo.resolve.foreign_flags import ForeignArguments

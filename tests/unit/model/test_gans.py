@@ -11,13 +11,13 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from nnlo.cli.search import SearchConfig
 from nnlo.cli.training import command
 from nnlo.data.prepare import prepare, showers
 from nnlo.drivers import OptimizationDriver
 from nnlo.errors import OptionsError
 from nnlo.models import gan, gan3d
 from nnlo.models._shower_error import ShowerError
+from nnlo.optimize.config import SearchConfig
 from nnlo.resolve.training import ResolvedConfig, build_manager
 
 

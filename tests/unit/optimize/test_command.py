@@ -14,11 +14,11 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from nnlo.cli.search import SearchConfig
 from nnlo.cli.training import command
 from nnlo.drivers import OptimizationDriver
 from nnlo.errors import OptionsError
 from nnlo.optimize.command import build_command
+from nnlo.optimize.config import SearchConfig
 from nnlo.optimize.trial import Status, Trial
 
 LINE = command()

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from nnlo.cli.search import SearchConfig
 from nnlo.drivers import OptimizationDriver
 from nnlo.errors import OptionsError
+from nnlo.optimize.config import SearchConfig
 from tests.support.driving import prepare_folder
 
 OWN = """

@@ -1,0 +1,371 @@
+"""Turns options into a search: its space, its plan, and the manager of each trial."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Mapping, Sequence, Sized
+from contextlib import suppress
+from dataclasses import replace
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+from nnlo.data import as_data
+from nnlo.data.datasets.wrappers import DatasetData
+from nnlo.data.fold import Fold
+from nnlo.data.lists import summarize_files
+from nnlo.errors import OptionsError
+from nnlo.logs import LOG, configure_logging
+from nnlo.manager import MPIManager
+from nnlo.manager.checks import check_split
+from nnlo.manager.provenance import fingerprint_data
+from nnlo.model import ModelSource
+from nnlo.model.manual.trial import takes_optimizers
+from nnlo.optimize.arguments import ExampleArguments, SearchArguments, check_searcher_options
+from nnlo.optimize.command import build_command
+from nnlo.optimize.cross_validation import FileFold, file_folds, fold_groups, pool_files
+from nnlo.optimize.files import SearchFiles
+from nnlo.optimize.objective import FigureOfMerit
+from nnlo.optimize.plan import SearchPlan
+from nnlo.optimize.pruners import pruner_of
+from nnlo.optimize.search import Limits
+from nnlo.optimize.searchers import SEARCHERS
+from nnlo.optimize.space import Space
+from nnlo.optimize.space_file import read_space
+from nnlo.optimize.space_skopt import space_from_skopt
+from nnlo.optimize.trial import Parameters, Trial
+from nnlo.options import build_options, flag_of, to_plain_value
+from nnlo.resolve.option_set import OptionSet
+from nnlo.resolve.training import ResolvedConfig, build_manager
+from nnlo.runtime.launcher import launched_rank
+from nnlo.topology import Blocks, Topology
+from nnlo.training.config.applicable import drop_inapplicable
+from nnlo.training.config.checkpoint import CheckpointArguments
+from nnlo.training.config.core import OutputArguments, model_option_names, option_aliases, option_names
+from nnlo.training.config.devices import DeviceArguments
+from nnlo.training.config.faults import FaultToleranceArguments
+from nnlo.training.config.ranks import RanksArguments
+from nnlo.training.config.reading import DataLoadingArguments
+from nnlo.training.metric_monitor import MeasuredNames, find_metric_name
+from nnlo.training.provenance import spell_value
+
+#: Options that no trial's result depends on. They are not stored, and may differ when a search is resumed.
+JOB_OPTIONS = {
+    name
+    for section in (
+        SearchArguments,
+        ExampleArguments,
+        CheckpointArguments,
+        OutputArguments,
+        FaultToleranceArguments,
+        DeviceArguments,
+    )
+    for name in option_names(section)
+} - {"on_bad_file"}
+#: Options whose value decides which other options have an effect.
+SELECTOR_OPTIONS = ("mode", "optimizer", "graph", "schedule")
+#: Options of TrainingDriver that a search refuses.
+SINGLE_TRAINING_OPTIONS = ("check_data", "report", "save_model", "restore", "keep_best")
+#: The most combinations of other options with which a value of the search space is checked.
+MAX_COMBINATIONS = 64
+
+
+class SearchConfig:
+    """The search that the options describe, on one rank. Creating it also sets up the log.
+
+    Args:
+        option_set: Declares the options.
+        user_options: The options that the user has given, by name.
+        comm: The communicator of all ranks of the search.
+        source: The model and its data, unless the options name them.
+
+    Attributes:
+        resolved: The model, the data and the training options that all trials share.
+        device_options: This rank's device, as arguments of its trials' managers; empty until it is assigned.
+
+    Raises:
+        OptionsError: If the search cannot work.
+    """
+
+    def __init__(
+        self, option_set: OptionSet, user_options: Mapping[str, Any], comm: Any, source: ModelSource | None = None
+    ) -> None:
+        self._option_set = option_set
+        self._comm = comm
+        self.search = build_options(SearchArguments, user_options)
+        check_searcher_options(self.search.hyper_opt, user_options)
+        self._options = {**user_options, **build_options(ExampleArguments, user_options).as_model_option(user_options)}
+        self.output = build_options(OutputArguments, user_options)
+        self.checkpoints = build_options(CheckpointArguments, user_options)
+        for name in SINGLE_TRAINING_OPTIONS:
+            if name in user_options:
+                advice = "give --opt-restore to go on with a search" if name == "restore" else "drop it"
+                raise OptionsError(f"{flag_of(name)} is for one training: {advice}")
+        configure_logging(self.output.level, self.output.log_file, launched_rank())
+        self.resolved = self._resolve_shared(source)
+        self.source = self.resolved.source
+        if "model_params" in self.source.defaults:
+            self._options = {"model_params": self.source.defaults["model_params"], **self._options}
+        self.blocks = Blocks.of(comm.size, self.search.block_size)
+        self.devices = build_options(DeviceArguments, user_options)
+        self.device_options: dict[str, Any] = {}
+        self.objective = self._choose_objective()
+        self._check_folds()
+
+    def _resolve_shared(self, source: ModelSource | None) -> ResolvedConfig:
+        """Load the model and find its data, with the options that all trials share. Raises OptionsError."""
+        return ResolvedConfig.of(self._option_set, self._options, source)
+
+    def _choose_objective(self) -> FigureOfMerit:
+        """The figure of merit that is given, else the model's, else the validation loss. Raises OptionsError."""
+        of_model = self.source.figure_of_merit
+        is_given = "figure_of_merit" in self._options
+        measured = self._metric_names()
+        objective = FigureOfMerit.of(self.search.figure_of_merit if is_given or not of_model else of_model, measured)
+        if find_metric_name(objective.name, measured) or not self._may_measure_more():
+            objective.check(measured)
+        if takes_optimizers(self.source.get_hook("training_step")) and objective.name.endswith("loss"):
+            problem = f"{objective.name} says little of networks that train against each other"
+            if of_model and objective.name != of_model.partition(",")[0]:
+                raise OptionsError(f"--figure-of-merit {problem}: drop it, to search by {of_model}")
+            if not (is_given or of_model) and launched_rank() == 0:
+                LOG.warning("%s: for a GAN, name a metric of its samples with --figure-of-merit", problem)
+        return objective
+
+    def _may_measure_more(self) -> bool:
+        """Whether only a trial can tell what is measured: with a step of the user's, or a model's own metrics."""
+        if any(map(self.source.get_hook, ("training_step", "validation_step"))):
+            return True
+        with suppress(OptionsError):  # which a trial, or the check of the space, reports
+            first = {dimension.name: dimension.grid(2)[0] for dimension in self.load_space().dimensions}
+            return hasattr(self.source.get_model(**self.trial_options(first)["model_params"]), "compute_metrics")
+        return False
+
+    # The search space.
+
+    def load_space(self) -> Space:
+        """Read the search space from --search-space, or else from the model, and check it. Raises OptionsError."""
+        space = self._read_space()
+        aliases = {alias: name for alias, name in option_aliases().items() if alias not in self.source.parameters}
+        space = Space(
+            replace(dimension, name=aliases.get(dimension.name, dimension.name)) for dimension in space.dimensions
+        )
+        self._check_names(space.names)
+        self._check_values(space)
+        return space
+
+    def _read_space(self) -> Space:
+        if self.search.search_space is not None:
+            return read_space(self.search.search_space)
+        return space_from_skopt(self.source.parameter_range, f"model '{self.source.name}'")
+
+    def _check_names(self, names: Sequence[str]) -> None:
+        searchable = {*self.source.parameters, *model_option_names()} - {"model_params", "optimizer_params"}
+        if unknown := [name for name in names if name not in searchable]:
+            parameters = ", ".join(self.source.parameters) or "none"
+            raise OptionsError(
+                f"the search space has {', '.join(unknown)}, which is neither a parameter of model "
+                f"'{self.source.name}' ({parameters}) nor an option of training: rename or drop it"
+            )
+
+    def _check_values(self, space: Space) -> None:
+        """Raises OptionsError for an option or a value that no trial can have, whatever the others are."""
+        grids = {
+            dimension.name: dimension.grid(2)
+            for dimension in space.dimensions
+            if dimension.name not in self.source.parameters
+        }
+        for name, values in grids.items():
+            for value in values:
+                self._check_option_is_used(name, _combinations({**grids, name: [value]}))
+
+    def _check_option_is_used(self, name: str, points: Sequence[Parameters]) -> None:
+        """Raises OptionsError unless one of these points gives a valid trial that reads the option `name`."""
+        problems = []
+        for parameters in points:
+            options = self.trial_options(parameters)
+            try:
+                self._resolve(options).algo()
+            except OptionsError as error:
+                problems.append(str(error))
+            else:
+                if name in options:
+                    return
+                problems.append("no trial would read it: drop it")
+        raise OptionsError(f"the search space has {name} {format_value(points[0][name])}: {problems[0]}")
+
+    # The data and the metrics of trials.
+
+    def _check_folds(self) -> None:
+        train_split = build_options(DataLoadingArguments, self._options).train_split
+        if self.search.n_fold > 1 and train_split is not None:
+            raise OptionsError("--n-fold splits the data by itself: drop --train-split")
+        check_split(train_split, self.resolved.val_list, self.resolved.val_set)
+        if self.search.fold_by == "files" and self.resolved.train_set is not None:
+            raise OptionsError("--fold-by files: get_datasets() returns no files: give --fold-by samples")
+        if self.search.fold_by == "files":
+            self._file_folds()
+
+    def _file_folds(self) -> list[FileFold]:
+        """The folds, made of whole files. Raises OptionsError if there are fewer files than folds."""
+        files = pool_files(self.resolved.train_list, self.resolved.val_list)
+        return file_folds(files, self.search.n_fold, self.resolved.training.seed)
+
+    def _fold_data(self, fold: Fold) -> dict[str, Any]:
+        """The training and validation data of a fold, as arguments of its manager."""
+        if self.search.fold_by == "files":
+            files = self._file_folds()[fold.number]
+            return {"train_list": list(files.train_files), "val_list": list(files.val_files), "train_split": None}
+        if self.resolved.train_set is not None:
+            return {"val_list": None}
+        return {"train_list": pool_files(self.resolved.train_list, self.resolved.val_list), "val_list": None}
+
+    def _metric_names(self) -> list[str]:
+        """The names of the losses and metrics that a trial reports."""
+        splits_data = (
+            self.search.n_fold > 1 or build_options(DataLoadingArguments, self._options).train_split is not None
+        )
+        validates = splits_data or self.resolved.val_list is not None or self.resolved.val_set is not None
+        return MeasuredNames(self.resolved.algo().with_model_metrics(self.source.metrics).metrics, validates)
+
+    # A single trial.
+
+    def trial_options(self, parameters: Parameters) -> dict[str, Any]:
+        """The user's options, updated with a trial's hyperparameters, without those that the trial does not read.
+
+        By default a trial has a checkpoint after every epoch, so that a killed search loses only the running epochs.
+        """
+        searched_options = {name: value for name, value in parameters.items() if name not in self.source.parameters}
+        model_params = {name: value for name, value in parameters.items() if name in self.source.parameters}
+        options = {
+            "checkpoint_interval": 1,
+            **self._options,
+            **self._check_searched(searched_options),
+            "model_params": {**self._options.get("model_params", {}), **model_params},
+        }
+        return self._drop_unread(options, [name for name in SELECTOR_OPTIONS if name in searched_options])
+
+    def _check_searched(self, options: Mapping[str, Any]) -> dict[str, Any]:
+        """Convert and check the options that a point of the space sets. Raises OptionsError."""
+        return self._option_set.checked(options, "the search space")
+
+    def _drop_unread(self, options: Mapping[str, Any], searched: Sequence[str]) -> dict[str, Any]:
+        """The options without those that a trial's value of a `searched` option leaves without effect."""
+        return drop_inapplicable(options, options, searched)
+
+    def _resolve(self, options: Mapping[str, Any]) -> ResolvedConfig:
+        """The model and the data of the search, with the options of a trial. Raises OptionsError."""
+        return self.resolved.with_options(self._option_set, options)
+
+    def build_manager(self, comm: Any, parameters: Parameters, **options: Any) -> MPIManager:
+        """Build the manager of a trial, or of one of its folds, on the ranks of `comm`."""
+        overrides = {"output": None, "verbose": False, "report": False, "checkpoint": None, **self.device_options}
+        overrides |= options
+        if overrides["output"] is None:  # the name is that of the search
+            overrides["trial_name"] = None
+        if overrides["checkpoint"] is None:
+            overrides["checkpoint_interval"] = CheckpointArguments.checkpoint_interval
+        trial_options = self.trial_options(parameters)
+        resolved = None
+        if self.resolved.train_set is not None or self.resolved.val_set is not None:  # loaded once for all trials
+            resolved = self._resolve(trial_options)
+        if self.search.n_fold > 1:
+            overrides |= self._fold_data(options["train_split"])
+            resolved = resolved and replace(resolved, val_set=None)
+        return build_manager(self._option_set, trial_options, comm, resolved, **overrides)
+
+    def topology(self, ranks: int) -> Topology:
+        """The roles of so many ranks in a training of this search. Raises OptionsError if they cannot take them."""
+        given = build_options(RanksArguments, self._options)
+        return Topology.of(ranks, given.n_masters, given.n_processes, given.n_servers)
+
+    def trial_command(self, trial: Trial) -> str:
+        """The shell command that trains a trial again, on as many ranks as trained it or one of its folds."""
+        used = self.trial_options(trial.parameters)
+        parameters = {
+            name: value for name, value in trial.parameters.items() if name in used or name in self.source.parameters
+        }
+        options = {name: value for name, value in self._stored_options().items() if name in used}
+        if "output" in self._options:
+            options["output"] = to_plain_value(self._options["output"])
+        ranks = len(fold_groups(range(self.blocks.size), self.search.n_fold, self.topology)[0].ranks)
+        return f"mpirun -np {ranks} {build_command(parameters, options, self.source.parameters)}"
+
+    # The whole search.
+
+    @property
+    def folder(self) -> Path:
+        """The output folder of the search."""
+        stem = f"{self.source.name}_{self.output.trial_name}" if self.output.trial_name else self.source.name
+        return self.checkpoints.checkpoint or self.output.output / f"{stem}_search"
+
+    def build_plan(self, space: Space) -> SearchPlan:
+        """Describe the search over `space`. Raises OptionsError."""
+        search = self.search
+        searcher = search.build_searcher(space)
+        seconds = math.inf if search.seconds is None else search.seconds
+        names = ("hyper_opt", "pruner", "random_state", "n_fold", "fold_by", *SEARCHERS[search.hyper_opt].settings)
+        return SearchPlan(
+            searcher,
+            pruner_of(search.pruner, self.resolved.training.epochs, searcher.trials),
+            self.objective,
+            limits=Limits(search.target_objective, seconds, search.max_failures),
+            folder=self.folder,
+            restore=search.opt_restore,
+            overwrite=self.output.overwrite,
+            settings={  # the keys are stored in the journal
+                **{name: getattr(search, name) for name in names},
+                "training": self._stored_options(),
+                "of the model": to_plain_value(self.source.defaults),
+                **self._data_summaries(),
+                "provenance": self._describe_provenance(space),
+            },
+            files=SearchFiles(self.folder, f"search of {self.source.name}", self.trial_command),
+            verbose=True,
+            folds=search.n_fold,
+            topology=self.topology,
+        )
+
+    def _data_summaries(self) -> dict[str, str]:
+        """Summaries of the data files, to notice changes on resuming. Only rank 0 needs them, for the journal."""
+        if self._comm.rank != 0:
+            return {}
+        lists = {"--train-data": self.resolved.train_list, "--val-data": self.resolved.val_list}
+        return {flag: summarize_files(files, flag) for flag, files in lists.items()}
+
+    def _describe_provenance(self, space: Space) -> dict[str, Any]:
+        """What trials take from the model file: defaults, and data that are no files. Only rank 0 needs that."""
+        if self._comm.rank != 0:
+            return {}
+        chosen = {*space.names, *self._options.get("model_params", {})}
+        params = {name: spell_value(value) for name, value in self.source.default_params.items() if name not in chosen}
+        fingerprints = {}
+        for name, dataset in {"training": self.resolved.train_set, "validation": self.resolved.val_set}.items():
+            if dataset is not None:
+                data = as_data(dataset)
+                samples = None
+                if isinstance(data, DatasetData) and data.sampler:  # whose batches depend on the trial
+                    data = DatasetData(data.dataset, 1)
+                if isinstance(data, DatasetData) and isinstance(data.dataset, Sized):
+                    samples = len(data.dataset)
+                fingerprints[name] = [samples, fingerprint_data(data)]
+                data.close_files()
+        return {"model_params": params, "data": fingerprints}
+
+    def _stored_options(self) -> dict[str, Any]:
+        """The user's options that trials depend on, in types that JSON supports."""
+        return {name: to_plain_value(value) for name, value in self._options.items() if name not in JOB_OPTIONS}
+
+
+def _combinations(grids: Mapping[str, Sequence[Any]]) -> list[Parameters]:
+    """All combinations of these values or, if there are more than MAX_COMBINATIONS, that many at random."""
+    if math.prod(map(len, grids.values())) <= MAX_COMBINATIONS:
+        return [dict(zip(grids, values, strict=True)) for values in product(*grids.values())]
+    rng = random.Random(0)
+    return [{name: rng.choice(values) for name, values in grids.items()} for _ in range(MAX_COMBINATIONS)]
+
+
+def format_value(value: Any) -> str:
+    """A value as text, rounded for reading; the files have all digits."""
+    return f"{value:.4g}" if isinstance(value, float) else str(value)
