@@ -26,7 +26,7 @@ from nnlo.training.seeds import get_random_state, set_random_state
 
 
 class Observers(NamedTuple):
-    """What follows a run on rank 0: its callbacks, the object on which they request a stop, and its history."""
+    """The callbacks of a run, the object on which they request a stop, and the history."""
 
     callbacks: CallbackList
     stop_request: StopRequest
@@ -61,7 +61,7 @@ class Coordinator(ABC):
 
     Attributes:
         samples_done: The samples that workers have processed, including those of rejected updates.
-        batches_done: The same in batches.
+        batches_done: The batches that workers have processed, including those of rejected updates.
         failure: The error that all ranks are to raise once the run has ended in order.
     """
 
@@ -150,7 +150,10 @@ class Coordinator(ABC):
             self._message_order.finish(self.arena)
 
     def _end_step(self, applied: bool) -> None:
-        """Follow a step of a stepwise training, whose result is in `arena` unless no update was `applied`."""
+        """After a step of a stepwise training, update the moving average and the controller.
+
+        `applied` is False if all updates were rejected, so that the weights have not changed.
+        """
         if applied and self.job.config.ema is not None:
             self._update_average(self.job.config.ema)
         self.controller.end_step(applied)
@@ -159,7 +162,7 @@ class Coordinator(ABC):
         self.validation.model.update_average(self.arena.vector, decay)
 
     def restore_control(self, after_epoch_begin: bool) -> None:
-        """Undo what callbacks have changed in hooks that the run had been through before its checkpoint."""
+        """After a resume, undo what callbacks have changed in hooks that had already run before the checkpoint."""
         state = self._restored.master if self._restored else {}
         if "control" in state and (state["epoch_begun"] == self.validation.announced_epoch or not after_epoch_begin):
             self.controller.load_state_dict(state["control"])

@@ -52,8 +52,8 @@ class Checkpointer:
         is_enabled: Whether the job saves checkpoints.
         best: The best value so far of the loss or metric that --keep-best names, or NaN.
         last: The name of the latest checkpoint, if there is one.
-        newest: The same, if this job has written it.
-        fault: The error if a later one could not be written.
+        newest: The name of the latest checkpoint that this job has written.
+        fault: The error of the last attempt to write a checkpoint, if it failed.
     """
 
     newest: str | None = None
@@ -93,13 +93,15 @@ class Checkpointer:
         self._at_end = False  # whether the checkpoint under way is written at the end of an epoch
         self._task: Task[None] | None = None
         self.best = math.nan
-        self.last = next(reversed(self._store.list_names()), None) if self._store else None
+        self.last = None
+        if self._store:
+            self.last = next(reversed(self._store.list_names()), None)
         self._monitor = keep_best_monitor(job, context)
         if self._monitor and context.restored and context.restored.record["keep_best"] == self._monitor.name:
             self.best = context.restored.record["best"]
 
     def check(self) -> None:
-        """Raises TrainingError if the state of a callback cannot be saved, rather than at the first checkpoint."""
+        """Raise TrainingError now if the state of a callback cannot be saved, and not at the first checkpoint."""
         if self._store is not None:
             _callback_states(self._owner.callbacks)
 
@@ -118,7 +120,7 @@ class Checkpointer:
         interval = self._interval_epochs
         return self._validation.sync_points.epochs_closed // interval > self._saved_epochs // interval
 
-    # Its content.
+    # Writing a checkpoint.
 
     async def begin(self, samples: int, steps: int, over: bool, preempting: bool) -> None:
         """Begin a checkpoint, while no update is under way, once the one before it is complete.
@@ -212,7 +214,7 @@ class Checkpointer:
         self._task = self._transport.offload(write, "checkpoint")
 
     def _record(self, history: History) -> Tree:
-        """The `history` without its entries, the callbacks and a request to stop.
+        """Build the checkpoint's record: `history` without its entries, the callbacks' states and a request to stop.
 
         A request to stop at once is left out, since such a run may be resumed later.
         """
@@ -232,7 +234,8 @@ class Checkpointer:
             return False
         value = self._history["epochs"][-1].get(self._monitor.name, math.nan)
         better = self._monitor.is_better(value, self.best)
-        self.best = value if better else self.best
+        if better:
+            self.best = value
         return better
 
     def _write(self, draft: CheckpointDraft, about: dict[str, Any], best: bool, seconds: float) -> None:
@@ -253,7 +256,8 @@ class Checkpointer:
         except DataError as error:
             draft.discard()
             self.fault = error
-            LOG.error("%s; %s", error, f"checkpoint {self.last} stays" if self.last else "there is no checkpoint yet")
+            remark = f"checkpoint {self.last} stays" if self.last else "there is no checkpoint yet"
+            LOG.error("%s; %s", error, remark)
         else:
             self.fault = None
             LOG.info("checkpoint %s: epoch %.4g", path, about["epoch"])
@@ -312,7 +316,8 @@ def keep_best_monitor(job: Job, context: RankContext) -> MetricMonitor | None:
     if not job.config.checkpoints.keep_best:
         return None
     name, *direction = job.config.checkpoints.keep_best
-    return make_monitor(name, direction[0] if direction else None, measured_names(job, context), "--keep-best")
+    mode = direction[0] if direction else None
+    return make_monitor(name, mode, measured_names(job, context), "--keep-best")
 
 
 def measured_names(job: Job, context: RankContext) -> list[str]:

@@ -67,7 +67,7 @@ class _AbsentState(defaultdict[Tensor, Any]):
 
 
 class TrainingController:
-    """Keeps `control` up to date.
+    """Turns what the scheduler and the callbacks change into a `Control` for the other ranks.
 
     Args:
         job: The job.
@@ -76,7 +76,7 @@ class TrainingController:
         lr_samples: Gives the position of the schedule for the next step.
 
     Attributes:
-        control: What holds for the next step.
+        control: The settings of the next step.
         attributes: Follows what callbacks set in the model, the loss and the step.
         is_stepwise: Whether rank 0 has to see each step before the next is taken.
         awaits_validation: Whether training has to wait for each validation, whose result may change it.
@@ -133,7 +133,8 @@ class TrainingController:
     def set_lr(self, lr: float) -> None:
         """Set the learning rate of the first group; other groups keep their proportion to it."""
         groups = self.optimizer.param_groups
-        rates = [group["lr"] for group in (groups if groups[0]["lr"] else self._initial)]
+        reference = groups if groups[0]["lr"] else self._initial
+        rates = [group["lr"] for group in reference]
         for group, rate in zip(groups, rates, strict=True):
             group["lr"] = lr * (rate / rates[0]) if rates[0] else lr
 
@@ -169,7 +170,8 @@ class TrainingController:
         if self._scheduler.mode == "max" and not scores:
             raise OptionsError("scheduler: ReduceLROnPlateau(mode='max') has no metric to follow: give one, as acc")
         name = scores[0] if self._scheduler.mode == "max" else "loss"
-        name = f"val_{name}" if self._context.val_data else name
+        if self._context.val_data:
+            name = f"val_{name}"
         if not isinstance(self._job.config.schedule, Plateau):
             LOG.info("ReduceLROnPlateau follows %s", name)
         return name
@@ -227,14 +229,14 @@ class TrainingController:
         self.publish()
 
     def check_callbacks(self) -> None:
-        """Raises TrainingError if a hook that is not waited for has changed something."""
+        """Raise TrainingError if a callback has changed the training in a hook that workers do not wait for."""
         self._check_published()
         if self._fingerprint is not None:
             self._check_model(has_trained=self._context.turn is not None)
 
     @contextmanager
     def replacing_weights(self) -> Iterator[None]:
-        """What the body changes in the model is not taken for the work of a callback."""
+        """A context in which nnlo itself changes the model, so that no callback is blamed for the change."""
         self.check_callbacks()
         yield
         if self._fingerprint is not None:
@@ -267,11 +269,13 @@ class TrainingController:
     def publish(self) -> None:
         """Bring `control` up to date. Raises TrainingError for a change that cannot take effect."""
         groups = self._read_groups()
-        initial_lr = max(group["lr"] for group in self._initial) if groups else 0.0
+        lr_ratio = 1.0
+        if groups and (initial_lr := max(group["lr"] for group in self._initial)):
+            lr_ratio = max(group["lr"] for group in groups) / initial_lr
         control = Control(
             number=self.control.number,
             groups=groups,
-            lr_ratio=max(group["lr"] for group in groups) / initial_lr if initial_lr else 1.0,
+            lr_ratio=lr_ratio,
             frozen=self._read_frozen() if self._watches_callbacks else (),
             schedule_factor=self._read_schedule(),
             is_stepwise=self.is_stepwise,
@@ -344,7 +348,7 @@ class TrainingController:
     # Checkpoints.
 
     def state_dict(self) -> Tree:
-        """The keys are part of the file format."""
+        """The controller's part of a checkpoint. The keys are part of the file format."""
         names = [slot.name for slot in self._context.layout.parameters]
         return {
             "groups": list(self.control.groups),
@@ -356,7 +360,7 @@ class TrainingController:
         }
 
     def load_state_dict(self, state: Tree) -> None:
-        """Return to a saved state, also from what callbacks have changed since this was built."""
+        """Restore a `state_dict`. This also undoes what callbacks have changed since the controller was built."""
         if state["groups"] or state["frozen"] or self._initial:
             groups = self.optimizer.param_groups
             for group, initial, saved in zip(groups, self._initial, state["groups"] or self._initial, strict=True):

@@ -48,7 +48,10 @@ class FailureDetector:
         self._schedule_check()
 
     def _schedule_check(self) -> None:
-        self.next_check = self._transport.clock() + self._timeout / _CHECKS_PER_TIMEOUT if self._timeout else math.inf
+        if self._timeout:
+            self.next_check = self._transport.clock() + self._timeout / _CHECKS_PER_TIMEOUT
+        else:
+            self.next_check = math.inf
 
     def deadline(self) -> float | None:
         """Until when to wait for a message that is due now, on the transport's clock; None for no limit."""
@@ -70,7 +73,7 @@ class FailureDetector:
         LOG.warning("%s: given up", self.timeout_error(peers))
 
     def timeout_error(self, peers: Sequence[int]) -> TrainingError:
-        """The error about silent ranks. Raise it at once: a rank that hangs cannot take part in an orderly end."""
+        """Build the error for silent ranks. Raise it at once: a rank that hangs cannot take part in an orderly end."""
         hosts = self._history["hosts"]
         ranks = ", ".join(f"rank {self._transport.rank_in_job(peer)} on {hosts[peer]}" for peer in peers)
         return Stalled(f"nothing was heard of {ranks} for {self._timeout:g} s (twice --stall-timeout a batch)")

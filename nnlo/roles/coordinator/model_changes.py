@@ -13,7 +13,7 @@ from nnlo.tensors.hooks import is_users_hook, list_hook_tables
 
 
 class ModelFingerprint:
-    """A module's submodules, tensors, hooks and modes at one time; not what is frozen."""
+    """Records a module's submodules, tensors, hooks and modes, to find later changes. It ignores `requires_grad`."""
 
     def __init__(self, module: nn.Module) -> None:
         self._parts: dict[str, Any] = {}

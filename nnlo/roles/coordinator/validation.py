@@ -88,7 +88,7 @@ class ValidationScheduler:
         dispatcher: Shares a validation with the workers while training waits for it.
         announced_epoch: The last epoch, from 0, for which `on_epoch_begin` was called.
         on_finished: Called once, when the validation under way has ended.
-        is_awaited: Whether rank 0 can do nothing until it has, not even save a checkpoint.
+        is_awaited: Whether rank 0 is blocked until the validation ends, and cannot even save a checkpoint.
     """
 
     is_awaited = False
@@ -120,11 +120,13 @@ class ValidationScheduler:
         self.model = ValidationModel(context.module, context.layout, centre)
         dtype = context.layout.input_dtype
         val_loader = context.val_data.make_loader(dtype) if context.val_data else None
-        train_loader = (
-            context.train_data.accuracy_batches.make_loader(dtype) if job.config.training.model_accuracy else None
-        )
+        train_loader = None
+        if job.config.training.model_accuracy:
+            train_loader = context.train_data.accuracy_batches.make_loader(dtype)
         is_generated = isinstance(val_loader, GeneratorLoader) and job.loss.step.validation is None
-        sample = context.train_data.sample.to_batch(dtype) if is_generated and context.train_data.sample else None
+        sample = None
+        if is_generated and context.train_data.sample:
+            sample = context.train_data.sample.to_batch(dtype)
         self.validator = Validator(
             context.module, job.loss, job.metrics, val_loader, train_loader, context.turn is not None, job.seed, sample
         )
@@ -139,7 +141,9 @@ class ValidationScheduler:
             self.validator.is_exclusive = True
             self._needs_main_thread = True  # where the master's optimizer steps, with the same parameters
         self._has_val_data = val_loader is not None
-        self._val_samples = (context.val_data.samples or 0) if context.val_data else 0
+        self._val_samples = 0
+        if context.val_data:
+            self._val_samples = context.val_data.samples or 0
         self._pending: PendingValidation | None = None
         self._latest = _latest_validation(context.restored.history["validations"] if context.restored else [])
         self._warned = False
@@ -176,16 +180,21 @@ class ValidationScheduler:
         await self._advance(progress, finished)
         stop = self._stop_request.stop_training  # so that a stop comes at the same point with and without the wait
         if (self._controller.awaits_validation or self._validates_centre) and self._pending and not finished:
-            await self._wait_unless_preempted(self._pending.task, is_preempted if self._pending.entry else None)
+            can_preempt = is_preempted if self._pending.entry else None
+            await self._wait_unless_preempted(self._pending.task, can_preempt)
         return stop
 
     async def _keep_snapshot(self, schedule: SnapshotSchedule, progress: TrainingProgress) -> bool:
-        """Keep the weights if a snapshot is due or training ends; returns False if that is all of this sync point."""
+        """Write a snapshot if one is due or training ends; returns whether a validation is due as well."""
         await self.wait()
         position = (progress.samples_done, progress.batches_done, progress.finished)
         validates = schedule.is_validation_due(*position)
         is_last = progress.finished or (validates and self._stop_request.stop_training)
-        epoch = progress.samples_done / self.epoch_samples if is_last else schedule.due_snapshot(progress.samples_done)
+        epoch: float | None
+        if is_last:
+            epoch = progress.samples_done / self.epoch_samples
+        else:
+            epoch = schedule.due_snapshot(progress.samples_done)
         for keeper in self._callbacks.callbacks:
             if epoch is not None and isinstance(keeper, SnapshotKeeper):
                 with self._controller.replacing_weights():
@@ -254,7 +263,9 @@ class ValidationScheduler:
 
     def _offload(self, epoch_end: bool) -> Task[dict[str, Any]]:
         validator = self.validator
-        cost = self._val_samples + (self.epoch_samples if epoch_end and self._evaluates_training_set else 0)
+        cost = self._val_samples
+        if epoch_end and self._evaluates_training_set:
+            cost += self.epoch_samples
         validator.copy_objects()
         has_new_attributes = bool(self._controller.control.attributes)  # which waiting workers may not have yet
         if self.dispatcher.begin(validator.can_share and not has_new_attributes):
@@ -349,9 +360,10 @@ class ValidationScheduler:
 def _find_centre_to_validate(
     transport: Transport, job: Job, context: RankContext, callbacks: CallbackList
 ) -> Tensor | None:
-    """The centre weights if they need no copy: one process does not train while it validates them.
+    """The centre weights, if they can be validated in place; None if the validation needs a copy.
 
-    A copy is needed if it may have other values than they, and if callbacks look at it between two sync points.
+    One process does not train while it validates. It still needs a copy if the validated weights may differ from the
+    centre's, or if callbacks look at the model between two sync points.
     """
     if not transport.is_one_process or context.shared is None or context.device != HOST or context.plan.is_in_place:
         return None

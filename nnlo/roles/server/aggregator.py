@@ -47,7 +47,7 @@ def select_messages(plan: ExchangePlan, workers: Sequence[int], pending: Mapping
 
 
 class Aggregator:
-    """The event loop of an aggregator; the arguments are those of `Worker`."""
+    """The event loop of an aggregator, which relays updates to the master and its replies to the workers."""
 
     def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
         plan = context.plan
@@ -69,7 +69,9 @@ class Aggregator:
         self._channels = {peer: transport.channel(peer, tags.EXCHANGE, wire.update_bytes) for peer in self._workers}
         self._worker_of: dict[Waitable, int] = {channel: worker for worker, channel in self._channels.items()}
         self._inbox = {worker: wire.update_arena(channel.incoming) for worker, channel in self._channels.items()}
-        self._decoded = [torch.empty_like(self._send_arena.vector) for _ in self._workers] if wire.update_codec else []
+        self._decoded = []
+        if wire.update_codec:
+            self._decoded = [torch.empty_like(self._send_arena.vector) for _ in self._workers]
         self._pool = SendBufferPool(lambda: wire.weights_arena(transport.alloc(wire.weights_bytes)))
         self._deltas = None
         if wire.reply_codec and plan.replies_delta:

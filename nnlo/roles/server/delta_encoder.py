@@ -101,7 +101,10 @@ class DeltaEncoder:
         return {numbers[worker]: [weights, self._codec_states[worker]] for worker, weights in self._weights.items()}
 
     def load_state_dict(self, state: dict[int, Any], peers: Mapping[int, int]) -> None:
-        """Restore the workers in `peers`, by number. The centre weights that they get at the start are then ignored."""
+        """Restore the workers in `peers`, which maps their numbers to peer ids.
+
+        These workers then ignore the centre weights that they are sent at the start.
+        """
         for number in peers.keys() & state.keys():
             worker = peers[number]
             weights, self._codec_states[worker] = state[number]

@@ -70,7 +70,7 @@ class DeviceWeights(CopyOnWriteWeights):
         super().send_current(channel, header)
 
     def _download(self) -> None:
-        """Nothing has been sent from the host's copy since `make_writable`, so it may be written."""
+        """Bring the host's copy up to date. That is safe: nothing has been sent from it since `make_writable`."""
         if self._needs_download:
             self._staging.download((self._current.arena.vector, self._vector))
             self._needs_download = False

@@ -1,8 +1,8 @@
 """The worker of a run in one process on a device, where the centre weights and their optimizer are too.
 
-No vector crosses to the host. What the host has to learn of an update, its sums and whether it was finite, it learns
-for many updates at once, if the optimizer can leave out a step by a flag on the device. The journal then lags behind
-the centre weights, but never where the master acts on them.
+No vector crosses to the host. The host only needs each update's sums, and whether it was finite. If the optimizer can
+skip a step by a flag on the device, the host reads these for many updates at once. The journal then lags behind the
+centre weights, but it is up to date whenever the master acts on them.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class DeviceStoreWorker(AsyncSharedMemoryWorker):
         return self._job.schedule_clock(samples, self._shared.version, self._epoch_samples)
 
     def _write_journal(self) -> None:
-        """Read what has become of the updates since the last call, and tell the master."""
+        """Download the sums and finiteness of the updates since the last call, and append them to the journal."""
         if not self._unjournaled:
             return
         rows = torch.empty(len(self._unjournaled), self._rows.shape[1], dtype=torch.float64)

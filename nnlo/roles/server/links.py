@@ -31,13 +31,13 @@ class WorkerLink:
         self._in_use: set[int] = set()  # the workers whose part of the message is still needed
 
     def unpack(self, header: Header) -> dict[int, Header]:
-        """The header of each worker in the message that has arrived and opens with `header`."""
+        """Split the message that has arrived, which begins with `header`, into a header for each worker."""
         worker = self.workers[0]
         self._in_use.add(worker)
         return {worker: header}
 
     def pack(self, headers: Mapping[int, Header], flags: int) -> Opening:
-        """What a message opens with that brings these headers to their workers; `flags` are for an aggregator."""
+        """Build the start of a message that brings these headers to their workers. `flags` are for an aggregator."""
         return headers[self.workers[0]]
 
     def release(self, worker: int) -> None:

@@ -50,7 +50,9 @@ def select_updates(
     if not plan.is_synchronous:
         return [next(iter(pending))]
     awaited = [peer for peer in workers if peer not in pending and (plan.is_lockstep or outstanding(peer))]
-    return [] if len(awaited) > plan.backup_workers else sorted(pending)
+    if len(awaited) > plan.backup_workers:
+        return []
+    return sorted(pending)
 
 
 class Master(Coordinator):
@@ -112,7 +114,9 @@ class Master(Coordinator):
         init = job.init_context(0, job.topology.workers, context.layout, context.groups)
         if job.config.devices.master_gpu and context.device != HOST and not context.shared:
             return DeviceStore(job.server, plan, wire, init, transport.alloc, context.device)
-        shared_weights = context.shared.weights if context.shared else None
+        shared_weights = None
+        if context.shared:
+            shared_weights = context.shared.weights
         return MasterStore(job.server, plan, wire, init, transport.alloc, shared_weights)
 
     @property
@@ -264,11 +268,11 @@ class Master(Coordinator):
         return plan.replies_delta or (plan.reply is ReplyContent.WEIGHTS and not job.server.reply_wire(context.layout))
 
     def _try_fast_path(self, link: WorkerLink, header: Header) -> bool:
-        """Deal with a routine update in full and return True, or change nothing. No result depends on this.
+        """Apply and answer a routine update and return True; otherwise change nothing and return False.
 
         Nearly all updates are routine: they are applied as they are, their worker has further batches, and nothing else
         is due. Such an update bypasses the queues of updates and replies, and is recorded only after its reply has
-        left. That gains about 4 % with `--transport mpi` on the workload "tiny" of the benchmarks.
+        left. The result is that of the general path, about 4 % sooner with `--transport mpi` on the benchmark "tiny".
         """
         if header.kind is not Kind.UPDATE or header.flags or not header.samples or self.controller.is_stepwise:
             return False
@@ -361,7 +365,8 @@ class Master(Coordinator):
         if admitted:
             began = self.transport.trace.now()
             self._begin_step(lr_samples, admitted)
-            receivers = [update.info.sender for update in (updates if self.plan.is_lockstep else admitted)]
+            receiving = updates if self.plan.is_lockstep else admitted
+            receivers = [update.info.sender for update in receiving]
             buffer = self._store.apply(admitted, len(self._links), len(self._links.keys() & receivers))
             self._trace_step(admitted, began)
             replies = dict.fromkeys(receivers, self._replies.reply_for_applied(buffer, lr_samples))
@@ -408,11 +413,15 @@ class Master(Coordinator):
         if self._sync_points.is_due(self.samples_done, self.batches_done, self.finished):
             await self._gather_centre()
             can_preempt = self.job.config.checkpoints.checkpoint and self.job.config.replay.replay is None
-            stop = await self.validation.run_sync_point(self, self._preemption_requested if can_preempt else None)
+            is_preempted = self._preemption_requested if can_preempt else None
+            stop = await self.validation.run_sync_point(self, is_preempted)
             self._stopping |= stop or self.finished
 
     async def _gather_centre(self, for_checkpoint: bool = False) -> None:
-        """Bring `arena` up to date, and `for_checkpoint` the store's state too; see `ShardedMaster`."""
+        """Collect the slices of other servers into `arena`, and `for_checkpoint` their state too.
+
+        With one server there is nothing to collect; `ShardedMaster` overrides this.
+        """
 
     def _queue_replies(self, replies: Mapping[int, Reply | None]) -> None:
         """Accept the next messages of these workers, and reply to those that expect it."""

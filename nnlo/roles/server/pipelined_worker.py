@@ -24,7 +24,9 @@ class PipelinedWorker(Worker):
 
     async def _train_step(self) -> Header:
         """Compute and send updates as long as there are batches; returns the reply to the last."""
-        request = None if self._held_reply else self._push(await self._compute_update())
+        request = None
+        if not self._held_reply:
+            request = self._push(await self._compute_update())
         while self._engine.has_batches:
             header = await self._compute_update()
             reply = await self._next_reply(request)

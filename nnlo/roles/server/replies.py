@@ -117,7 +117,9 @@ class ReplyQueue:
             return None
         if self._plan.is_lockstep:
             return replace(self.after_step, lr_samples=lr_samples, buffer=buffer, control=self._store.control)
-        return replace(self.after_step, buffer=buffer) if buffer else self.after_step
+        if buffer:
+            return replace(self.after_step, buffer=buffer)
+        return self.after_step
 
     def reply_for_rejected(self, header: Header) -> Reply | None:
         """The reply to an update that was not applied; None if its sender expects none."""
@@ -127,7 +129,9 @@ class ReplyQueue:
         needs_weights = header.flags & Flag.UNREAD or has_missed_a_step
         if needs_weights and self._plan.refreshes_idle_workers and not self._plan.reply_into_weights:
             return self.after_step
-        return self._restart if restarts_after_rejection(self._plan, header) else _BATCHES_ONLY
+        if restarts_after_rejection(self._plan, header):
+            return self._restart
+        return _BATCHES_ONLY
 
     def on_state_received(self, peer: int) -> None:
         """Queue the reply to a worker that has sent its state: the weights that it still needs, or only batches."""
@@ -204,7 +208,9 @@ class ReplyQueue:
         """More batches for a worker that has `outstanding` ones, if it needs some and there are any."""
         scheduler = self._scheduler
         spare = outstanding - self._low_water_mark
-        span = scheduler.assign(peer) if spare < scheduler.most_ahead and spare < scheduler.lookahead(peer) else None
+        if spare >= scheduler.most_ahead or spare >= scheduler.lookahead(peer):
+            return None
+        span = scheduler.assign(peer)
         if span:
             LOG.debug("worker %d: epoch %d, batches %d to %d", peer, span.epoch + 1, span.first, span.stop - 1)
         return span

@@ -22,7 +22,14 @@ MAX_PROBES = 8
 
 @dataclass(eq=False, slots=True)
 class SendBuffer:
-    """An arena, the header written to it, the sends in flight from it, and how many more it is `reserved` for."""
+    """Memory that replies are sent from.
+
+    Attributes:
+        arena: The memory.
+        header: The header that was last written to it.
+        sends: The sends from it that may still be in flight.
+        reserved: The number of replies that are yet to be sent from it.
+    """
 
     arena: Arena
     header: Opening | None = None
@@ -59,7 +66,10 @@ class SendBufferPool:
         idle: list[SendBuffer] = []
         for _ in range(min(MAX_PROBES, len(self._spare))):
             spare = self._spare.popleft()
-            (idle if spare.is_idle() else self._spare).append(spare)
+            if spare.is_idle():
+                idle.append(spare)
+            else:
+                self._spare.append(spare)
         self._spare.extendleft(idle[1 : KEPT_SPARES + 1])
         buffer = idle[0] if idle else SendBuffer(self._allocate())
         buffer.header = None

@@ -108,7 +108,9 @@ class SharedMemoryMaster(Master):
         # If a sync point is still due, the job is being preempted: workers go on until the checkpoint, and the sync
         # point is passed once the job is resumed.
         overdue = self._sync_points.is_due(self.samples_done, self.batches_done, self.finished)
-        samples, batches = (NEVER, NEVER) if overdue else self._sync_points.next_due()
+        samples = batches = NEVER
+        if not overdue:
+            samples, batches = self._sync_points.next_due()
         version = NEVER if self.job.rounds is None else self.job.rounds
         if self.controller.is_stepwise:
             version = min(version, self._store.version + 1)
@@ -138,11 +140,14 @@ class SharedMemoryMaster(Master):
     def _blocked_workers(self) -> set[int]:
         """The workers that are silent only because they wait, for a reply or at the barrier.
 
-        If one has held the lock since the last check, these are all the others.
+        If one worker has held the lock since the last check, all the others count as waiting.
         """
         before = self._lock_at_last_check
         holder = self._shared.read_field(LOCK_HOLDER) - 1
         self._lock_at_last_check = (holder, self._shared.read_field(ENTRIES_WRITTEN))
         if holder in self._links and self._lock_at_last_check == before:
             return self._links.keys() - {holder}
-        return super()._blocked_workers().union(self._barrier.arrived_workers() if self._barrier else ())
+        blocked = super()._blocked_workers()
+        if self._barrier:
+            return blocked.union(self._barrier.arrived_workers())
+        return blocked

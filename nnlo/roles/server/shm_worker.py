@@ -103,13 +103,16 @@ class AsyncSharedMemoryWorker(SharedMemoryWorker):
         self._next_poll = 0.0
 
     def _reply_aliases_weights(self, context: RankContext) -> bool:
-        """With Hogwild!, and for a single worker, which changes the centre weights only between its batches."""
+        """Whether the model computes with the shared centre weights themselves.
+
+        It does with Hogwild!, and if it is the only worker, which changes them only between its batches.
+        """
         plan = self._plan
         is_alone = self._job.topology.workers == 1 and not context.layout.mutated
         return plan.is_in_place or (is_alone and plan.reply_into_weights and plan.weights_stay_fixed)
 
     async def _train_step(self) -> Header:
-        """Compute and apply updates until the master says more than which batches come next; returns that reply."""
+        """Compute and apply updates until the master asks for a stop or a checkpoint; returns that reply."""
         while True:
             if self._engine.has_batches:
                 header = await self._compute_update()
@@ -199,7 +202,10 @@ class AsyncSharedMemoryWorker(SharedMemoryWorker):
     # Requests to the master.
 
     async def _poll_master(self) -> Header | None:
-        """The master's reply, if one has come or this worker cannot go on without; asks for batches in time."""
+        """Ask the master for batches before they run out, and return its reply if one has come.
+
+        This waits for the reply only if the worker cannot go on without it.
+        """
         spans = self._engine.prefetcher.spans
         if not spans or self._shared.read_field(MASTER_WAITING) or self._must_ask_master:
             asked_earlier = self._request is not None
@@ -217,7 +223,9 @@ class AsyncSharedMemoryWorker(SharedMemoryWorker):
         self._next_poll = self.transport.clock() + JOURNAL_POLL_SECONDS
         self.transport.progress()
         self.transport.check_liveness()
-        return await self._await_request(Kind.IDLE) if self._channel.ready else None
+        if self._channel.ready:
+            return await self._await_request(Kind.IDLE)
+        return None
 
     def _send_request(self, kind: Kind) -> PendingRequest:
         began = self.transport.trace.now()
@@ -245,7 +253,7 @@ class SyncSharedMemoryWorker(SharedMemoryWorker):
         self._update_bytes = WireFormat.for_messages(job, context.layout).update_bytes
 
     def _reply_aliases_weights(self, context: RankContext) -> bool:
-        """The centre weights stay the same while any worker computes, so a model that only reads them needs no copy."""
+        """Whether the model only reads its weights. It then needs no copy: no step is taken while a worker computes."""
         return self._plan.weights_stay_fixed and not context.layout.mutated
 
     async def _train_step(self) -> Header:
@@ -320,7 +328,7 @@ class SyncSharedMemoryWorker(SharedMemoryWorker):
         self._adopt_shared_version()
 
     def _receive_weights(self, vector: Tensor) -> None:
-        """Copy the centre weights, even if the algorithm has workers with messages repeat the master's step."""
+        """Copy the centre weights. Over messages, some algorithms would repeat the master's step instead."""
         if self._plan.mirrors_centre:
             super()._receive_weights(vector)
             return

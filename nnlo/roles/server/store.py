@@ -1,7 +1,7 @@
 """The parameter store: the only place where the centre weights change.
 
-`MasterStore` is that of a master, which applies the updates that it receives. `SharedParameterStore` is that of a
-worker which applies updates itself, in memory that all ranks share.
+A master applies the updates that it receives to a `MasterStore`. A worker that applies updates itself, in memory that
+all ranks share, does so through a `SharedParameterStore`.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import nullcontext
 from functools import partial, reduce
 from typing import Any
 
@@ -51,7 +50,7 @@ class ParameterStore(ABC):
         self.control = Control()
 
     def configure(self, control: Control, factor: float) -> None:
-        """Set what holds for the next step, and its factor of the learning rate."""
+        """Set the optimizer's settings and the factor of the learning rate for the next step."""
         if control is not self.control:
             self.control = control
             control.configure(self.state)
@@ -97,7 +96,8 @@ class ParameterStore(ABC):
         else:
             reply = self._algorithm.step(arena.vector, merged, infos, self.state)
         if arena.has_buffers:
-            merge_buffers(arena, messages, 1.0 if self._plan.is_synchronous else len(updates) / workers)
+            weight = 1.0 if self._plan.is_synchronous else len(updates) / workers
+            merge_buffers(arena, messages, weight)
         return reply
 
     def _merge(self, updates: Sequence[Update], weights: Tensor) -> Tensor:
@@ -137,7 +137,10 @@ class SharedParameterStore(ParameterStore):
 
     def step_fused(self, update: ReceivedUpdate, workers: int, x: Tensor, worker_state: State) -> None:
         """Instead of `step`, change the centre weights and a worker's own, `x`, in one pass."""
-        with self.control.keep_frozen(self._arena.vector) if self.control.frozen else nullcontext():
+        if self.control.frozen:
+            with self.control.keep_frozen(self._arena.vector):
+                self._algorithm.meet(x, self._arena.vector, worker_state)
+        else:
             self._algorithm.meet(x, self._arena.vector, worker_state)
         if self._arena.has_buffers:
             merge_buffers(self._arena, [[update]], 1 / workers)
@@ -230,7 +233,9 @@ class MasterStore(ParameterStore):
         Returns:
             The reply, for `send_buffer`; None if that is the centre weights.
         """
-        before = self._centre.reserve(replies) if self._plan.replies_before_step else None
+        before = None
+        if self._plan.replies_before_step:
+            before = self._centre.reserve(replies)
         reply = self.step(updates, workers)
         self.version += 1
         if self._reply_codec is None:
@@ -255,8 +260,9 @@ class MasterStore(ParameterStore):
             self._algorithm.flush(self._make_writable().vector, self.state)
 
     def send_buffer(self, channel: Channel, header: Opening, buffer: SendBuffer) -> None:
-        """Send what `apply` has returned."""
-        (self._encoded_replies if self._reply_codec else self._centre).send(channel, header, buffer)
+        """Send the reply that `apply` has prepared in `buffer`."""
+        pool = self._encoded_replies if self._reply_codec else self._centre
+        pool.send(channel, header, buffer)
 
     def send_weights(self, channel: Channel, header: Opening, peers: Collection[int], restart: bool) -> None:
         """Send the centre weights to these workers: in full for a `restart`, else as a reply, which may be a delta."""
@@ -270,8 +276,10 @@ class MasterStore(ParameterStore):
             arena = self._centre.stepped
         for peer in peers:
             weights = arena.vector
-            if deltas:
-                weights = deltas.reset(peer, weights) if restart else deltas.send(peer, channel, header, arena)
+            if deltas and restart:
+                weights = deltas.reset(peer, weights)
+            elif deltas:
+                weights = deltas.send(peer, channel, header, arena)
             self._algorithm.answered(peer, weights, self.state)
 
     def _make_writable(self) -> Arena:
@@ -307,7 +315,7 @@ class MasterStore(ParameterStore):
         }
 
     def load_state_dict(self, state: dict[str, Any], peers: Mapping[int, int]) -> None:
-        """Restore that state before any message is sent; `peers` are the workers that are restored too, by number."""
+        """Restore a `state_dict`, before any message is sent. `peers` maps the numbers of restored workers to ids."""
         for name in ("vector", "buffers", "counters"):
             getattr(self.arena, name).copy_(state[name])
         self.version = state["version"]
@@ -352,7 +360,7 @@ def _group_by_message(updates: Sequence[ReceivedUpdate]) -> list[list[ReceivedUp
 
 
 def combined_info(message: Sequence[ReceivedUpdate], weight_index: int | None) -> UpdateInfo:
-    """The description of a combined update for merging: that of the first, with the weight of all as its samples."""
+    """Describe a combined update for merging: the info of its first update, with the weight of all as samples."""
     first = message[0].info
     if len(message) == 1 and weight_index is None:
         return first

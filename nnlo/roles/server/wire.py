@@ -77,12 +77,12 @@ class WireFormat:
 
     @property
     def weights_message_bytes(self) -> int:
-        """What is sent of the weights to start from."""
+        """The size of the message that gives a worker the weights to start from."""
         return HEADER_BYTES if self.shares_weights else self.weights_bytes
 
     @property
     def reply_message_bytes(self) -> int:
-        """What is sent of a reply."""
+        """The size of a reply's message; only a header if the weights are in shared memory."""
         return HEADER_BYTES if self.shares_weights else self.reply_bytes
 
     @property

@@ -81,7 +81,9 @@ class Worker:
         mirror = staging.mirror(incoming)
         self._centre = wire.weights_arena(mirror)
         self._reply_arena = wire.reply_arena(mirror)
-        self._incoming = None if mirror is incoming else (wire.weights_arena(incoming), wire.reply_arena(incoming))
+        self._incoming = None
+        if mirror is not incoming:
+            self._incoming = (wire.weights_arena(incoming), wire.reply_arena(incoming))
         if context.barrier:
             outgoing = context.barrier.slots[transport.id]
         elif plan.keeps_update or plan.order is Order.PIPELINED:
@@ -89,13 +91,19 @@ class Worker:
         else:
             outgoing = self._channel.send_buffer(wire.update_bytes)
         self._message = wire.update_arena(outgoing)
-        self._send_arena = arena = self._message if mirror.is_cpu else wire.update_arena(staging.mirror(outgoing))
+        arena = self._message
+        if not mirror.is_cpu:
+            arena = wire.update_arena(staging.mirror(outgoing))
+        self._send_arena = arena
         self._sums = staging.mirror(self._message.sums)
         self._is_finite = torch.ones((), dtype=torch.bool)
         self._update_bytes = len(outgoing)
 
         self._update = torch.zeros_like(self._centre.vector) if wire.update_codec else arena.vector
-        self.x = self._centre.vector if self._reply_aliases_weights(context) else torch.zeros_like(self._update)
+        if self._reply_aliases_weights(context):
+            self.x = self._centre.vector
+        else:
+            self.x = torch.zeros_like(self._update)
         self._gradient = self._update if plan.gradient_is_update else torch.zeros_like(self.x)
         self._decoded_reply = torch.zeros_like(self.x) if wire.reply_codec else self._centre.vector
         self._init = job.init_context(node.worker, tree.workers, context.layout, context.groups)
@@ -151,7 +159,10 @@ class Worker:
             reply = await self._register()
             while reply.kind is not Kind.STOP:
                 self._apply_reply(reply)
-                reply = await (self._pause(reply) if reply.flags & Flag.SAVE else self._train_step())
+                if reply.flags & Flag.SAVE:
+                    reply = await self._pause(reply)
+                else:
+                    reply = await self._train_step()
             await self._send(Header(Kind.BYE))
         except PeerLost as lost:
             if lost.peer == self._root:
@@ -192,9 +203,14 @@ class Worker:
         if not self._engine.has_batches:  # in lockstep, workers without a batch take part too
             return Header(Kind.UPDATE, version=self._version)
         result = await self._engine.compute(self._plan.sync_every, self._before_batch, self._after_batch)
+        flags = Flag.NONE
+        if result.exhausted:
+            flags = Flag.EXHAUSTED
+        elif result.unread:
+            flags = Flag.UNREAD
         header = Header(
             Kind.UPDATE,
-            flags=Flag.EXHAUSTED if result.exhausted else Flag.UNREAD if result.unread else Flag.NONE,
+            flags=flags,
             version=self._version,
             samples=result.samples + result.unread,
             nbytes=self._update_bytes if result.samples else HEADER_BYTES,
@@ -203,7 +219,9 @@ class Worker:
             count=result.count,
             busy_us=round(1e6 * result.busy),
         )
-        return self._finalize_update(header) if result.samples and not self._plan.pulls_first else header
+        if result.samples and not self._plan.pulls_first:
+            return self._finalize_update(header)
+        return header
 
     def _before_batch(self, samples: int) -> None:
         self._algorithm.probe(self.x, self._state)
@@ -297,7 +315,9 @@ class Worker:
 
     def _with_signal_flag(self, header: Header) -> Header:
         """The header, flagged if this rank has caught a signal that preempts the job."""
-        return replace(header, flags=header.flags | Flag.SIGNALLED) if self._signals.caught else header
+        if self._signals.caught:
+            return replace(header, flags=header.flags | Flag.SIGNALLED)
+        return header
 
     async def _await_reply(self, request: PendingRequest) -> Header:
         """Wait for the reply to a message, and until the memory that it was sent from may be written again."""
@@ -312,8 +332,10 @@ class Worker:
         reply = self._channel.recv_header()
         if self._incoming and reply.has_payload:
             weights, encoded = self._incoming
-            target, source = (self._centre, weights) if reply.kind is Kind.WEIGHTS else (self._reply_arena, encoded)
-            self._staging.upload(target.body, source.body)
+            if reply.kind is Kind.WEIGHTS:
+                self._staging.upload(self._centre.body, weights.body)
+            else:
+                self._staging.upload(self._reply_arena.body, encoded.body)
         if reply.flags & Flag.CONTROL:
             self._adopt_control(await self._control_receiver.receive())
         trace.add("exchange", request.began, request.header.nbytes, request.header.version, reply.version)
@@ -363,7 +385,8 @@ class Worker:
         self._control = control
         self._attributes.adopt(control.attributes)
         control.configure(self._state)
-        self._set_schedule_factor(self._schedule_factor if control.schedule_factor is None else control.schedule_factor)
+        factor = self._schedule_factor if control.schedule_factor is None else control.schedule_factor
+        self._set_schedule_factor(factor)
 
     def _follow_loop(self, groups: Groups) -> None:
         """Take over the settings that a user's own loop has given its optimizer."""
@@ -405,7 +428,9 @@ class Worker:
             return reply
         del saved, preamble  # the next step may last for the whole run
         self._resume(reply)
-        return await (self._pause(reply) if reply.flags & Flag.SAVE else self._train_step())
+        if reply.flags & Flag.SAVE:
+            return await self._pause(reply)
+        return await self._train_step()
 
     async def _pause(self, reply: Header) -> Header:
         """Send this worker's state, for which `reply` has asked, and wait; returns the next reply."""
@@ -434,7 +459,10 @@ class Worker:
         return await self._await_reply(request)
 
     async def _state_dict(self, needs_weights: bool) -> dict[str, Any]:
-        """All that the next update depends on, but for what comes from the master. The keys are part of the format."""
+        """This worker's part of a checkpoint: all that its next update depends on, except what the master sends.
+
+        The keys are part of the file format.
+        """
         self._engine.flat.gather(self._send_arena.counters)
         algorithm_state = algorithm_state_dict(self._algorithm, self._state, self._update)
         return {
@@ -453,7 +481,7 @@ class Worker:
         }
 
     async def _load_state_dict(self, saved: dict[str, Any], reply: Header) -> None:
-        """Restore that state after the first reply, which stands in for one that was held at the checkpoint."""
+        """Restore a `_state_dict`. The master's first `reply` stands in for one that was held at the checkpoint."""
         if saved["x"] is not None:
             self.x.copy_(saved["x"])
         load_algorithm_state(self._state, saved["algorithm"])

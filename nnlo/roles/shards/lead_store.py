@@ -1,4 +1,4 @@
-"""Rank 0's store: that of the first slice, whose every change the other servers are ordered to repeat on theirs."""
+"""Rank 0's store among several servers: it holds the first slice, and has the others repeat its changes."""
 
 from __future__ import annotations
 
@@ -28,13 +28,15 @@ from nnlo.training.job import Job
 
 
 class LeadStore(SliceStore):
-    """Orders are collected until `send_orders`, so that a busy rank 0 sends few messages.
+    """The store of the first slice. It orders the other servers to repeat each of its steps and replies.
+
+    Orders are collected until `send_orders`, so that a busy rank 0 sends few messages.
 
     Its coroutines raise TrainingError if a server is lost.
 
     Attributes:
         whole: All weights and buffers, as of the last `gather`.
-        whole_average: The same for the moving average.
+        whole_average: The moving average of all weights, as of the last `gather`.
     """
 
     def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
@@ -103,7 +105,11 @@ class LeadStore(SliceStore):
         super().configure(control, factor)
 
     async def prepare(self, updates: Sequence[ReceivedUpdate]) -> set[int]:
-        """Wait until all servers have the updates of a synchronous step, and set `norm`; returns whose are missing."""
+        """Wait until all servers have the updates of a synchronous step, and set `norm`.
+
+        Returns:
+            The workers whose update has not reached every server.
+        """
         self.order(Command.PREPARE, [update.info.sender for update in updates])
         self.send_orders()
         total = self.squared_norm(updates)
@@ -158,7 +164,7 @@ class LeadStore(SliceStore):
         self._record_sent(channel.peer, self._other_weights_bytes if restart else self._other_reply_bytes)
         super().send_weights(channel, header, peers, restart)
 
-    # The whole.
+    # All slices together.
 
     async def gather(self, for_checkpoint: bool) -> None:
         """Bring `whole` and `whole_average` up to date; `for_checkpoint`, also fetch what `state_dict` needs."""
@@ -199,7 +205,7 @@ class LeadStore(SliceStore):
         return {**first, "vector": self.whole.vector, "algorithm": algorithm, "moves": moves}
 
     def _join(self, name: str, values: Sequence[Any]) -> Any:
-        """An entry of the algorithm's state: the optimizer, a value for each weight, or what all slices have alike."""
+        """Join the slices of one entry of the algorithm's state. An entry that is not sliced is taken from rank 0."""
         if name == "optimizer" and self._optimizer_states:
             return self._optimizer_states.join(values)
         pairs = zip(values, self._slices, strict=True)
@@ -209,7 +215,7 @@ class LeadStore(SliceStore):
         return torch.cat(list(values)) if is_sliced else values[0]
 
     def _split(self, name: str, value: Any) -> Sequence[Any]:
-        """The inverse of `_join`."""
+        """Split one entry of the algorithm's state into a value for each slice; the inverse of `_join`."""
         others = len(self._slices) - 1
         if name == "optimizer" and self._optimizer_states:
             return self._optimizer_states.split(value)

@@ -22,7 +22,7 @@ from nnlo.tensors.slices import LayoutSlice
 
 
 class ServerLink(ABC):
-    """A worker's end. The arenas that its methods get are those of whole messages."""
+    """A worker's end of its channel to one server. Its methods take the arenas of whole messages, not of slices."""
 
     channel: Channel
 
@@ -32,11 +32,13 @@ class ServerLink(ABC):
 
     @abstractmethod
     def store_reply(self, header: Header, reply: Arena) -> None:
-        """Put the payload of the message that has arrived, decoded, at its place."""
+        """Decode the slice that has arrived, and write it to its place in `reply`."""
 
 
 class CopyingLink(ServerLink):
-    """Copies slices to and from messages of the format `wire`; `whole` is that of whole messages.
+    """A link that copies slices to and from its messages.
+
+    `wire` is the format of these messages, and `whole` that of a message with all slices.
 
     Attributes:
         update: The message that is sent.
@@ -73,7 +75,10 @@ class CopyingLink(ServerLink):
 
 
 class DirectLink(ServerLink):
-    """Copies no slice: they are the bodies of the channel's messages. An update has the head of the whole one."""
+    """A link that sends a slice straight from the update, and receives one straight into the reply.
+
+    Each update carries the header and the sums of the whole message.
+    """
 
     channel: SplitChannel
 
@@ -101,7 +106,7 @@ def _body_of(wire: WireFormat) -> slice | None:
 def link_to_server(
     transport: Transport, peer: int, wire: WireFormat, part: LayoutSlice, whole: WireFormat, reply: Arena
 ) -> ServerLink:
-    """Open a worker's end for a server other than rank 0; `reply` is where the slices of replies belong."""
+    """Open a worker's link to a server other than rank 0; the slices of replies go into `reply`."""
     target = part.view(reply.vector).view(torch.uint8)
     if (body := _body_of(wire)) and (channel := transport.split_channel(peer, tags.EXCHANGE, body, target)):
         return DirectLink(channel, part, whole)
@@ -109,7 +114,7 @@ def link_to_server(
 
 
 def link_to_worker(transport: Transport, peer: int, wire: WireFormat) -> WorkerLink:
-    """Open the end of a server other than rank 0."""
+    """Open the link to a worker, on a server other than rank 0."""
     body = _body_of(wire)
     split = transport.split_channel(peer, tags.EXCHANGE, body) if body else None
     return WorkerLink(split or transport.channel(peer, tags.EXCHANGE, wire.update_bytes), wire, [peer])

@@ -115,10 +115,11 @@ class ShardedMaster(Master):
 
     def _on_workers_lost(self, workers: Sequence[int], lost: PeerLost) -> None:
         self._store.order(Command.FORGET, workers)
-        for peer in workers if self.plan.is_synchronous else ():
-            header = self._pending.pop(peer, None)
-            if header and header.count:
-                insort(self._scheduler.assigned[peer], BatchSpan(header.epoch, header.first, header.count))
+        if self.plan.is_synchronous:
+            for peer in workers:
+                header = self._pending.pop(peer, None)
+                if header and header.count:
+                    insort(self._scheduler.assigned[peer], BatchSpan(header.epoch, header.first, header.count))
         super()._on_workers_lost(workers, lost)
 
     # Checkpoints know workers by the ranks that they have with one server.

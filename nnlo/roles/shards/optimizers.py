@@ -88,7 +88,7 @@ class OptimizerStates:
         )
 
     def join(self, states: Sequence[Tree]) -> Tree:
-        """The state of the whole. Where slices differ in a count of steps, as after a lost update, the first holds."""
+        """Join the states of the slices. If their step counts differ, as after a lost update, the first one counts."""
         if isinstance(self._first, _SliceModuleOptimizer):
             entries = {number: entry for state in states for number, entry in state["optimizer"]["state"].items()}
             return {**states[0], "optimizer": {**states[0]["optimizer"], "state": dict(sorted(entries.items()))}}
@@ -115,7 +115,7 @@ class OptimizerStates:
         return {**joined, "skipped": skipped} if skipped.any() else joined
 
     def split(self, saved: Tree) -> list[Tree]:
-        """The state of each slice. Raises OptionsError if `saved` is that of other parameter groups."""
+        """Split the state of the whole vector into one for each slice. Raises OptionsError if its groups differ."""
         if isinstance(self._first, _SliceModuleOptimizer):
             self._spec.build(torch.empty(0), self._groups).load_state_dict(saved)  # checks the groups
             names = self._first.parameter_names()
@@ -137,8 +137,9 @@ class OptimizerStates:
                 for index, (number, place) in enumerate(pieces)
                 if number in saved["state"]
             }
-            skipped = {"skipped": saved["skipped"][self._skip_counters(part)]} if "skipped" in saved else {}
-            states.append({**saved, "state": state, **skipped})
+            states.append({**saved, "state": state})
+            if "skipped" in saved:
+                states[-1]["skipped"] = saved["skipped"][self._skip_counters(part)]
         return states
 
 

@@ -18,7 +18,7 @@ _CHUNK_BYTES = 4000
 
 
 class Command(StrEnum):
-    """What an order says. An order is a list of that, the workers that it concerns, and further arguments."""
+    """The kind of an order. An order is a list: the command, the workers that it concerns, and further arguments."""
 
     CONTROL = "control"  # the `Control` for the steps that follow
     PREPARE = "prepare"  # wait for the updates of a synchronous step; answer which are missing, and the squared norm
@@ -61,7 +61,7 @@ class LineReader:
         self._rest = b""
 
     def read(self) -> list[Any]:
-        """The values that the message which has arrived completes. Raises PeerLost."""
+        """Read the message that has arrived, and return the values whose lines are now complete. Raises PeerLost."""
         header = self.channel.recv_header()
         *lines, self._rest = (self._rest + self._memory[HEADER_BYTES : header.nbytes]).split(b"\n")
         return [json.loads(line) for line in lines]

@@ -32,18 +32,20 @@ def plan_slices(job: Job, context: RankContext) -> tuple[LayoutSlice, ...]:
     flag = f"--n-servers {servers}"
     check_rules(job.config.facts | _describe_slicing(job, context))
     assert isinstance(context.groups, ModelGroups)
-    runs = [start for group in flat_groups(context.groups) for start, _ in group.runs] if job.optimizer else []
+    runs = []
+    if job.optimizer:
+        runs = [start for group in flat_groups(context.groups) for start, _ in group.runs]
     slices = slices_of(job, context.layout, runs)
     if len(slices) < servers:
-        unit = (
-            "tensors, which this optimizer or codec needs whole" if _keeps_tensors(job, context.layout) else "weights"
-        )
+        unit = "weights"
+        if _keeps_tensors(job, context.layout):
+            unit = "tensors, which this optimizer or codec needs whole"
         raise OptionsError(f"{flag}: the model has only {len(slices)} {unit}: give at most so many servers")
     return slices
 
 
 def slices_of(job: Job, layout: Layout, runs: Iterable[int] = ()) -> tuple[LayoutSlice, ...]:
-    """The slices of a job that `plan_slices` accepts. `runs`, as for `split_layout`, move borders by a few weights."""
+    """Cut the layout into a slice for each server, without checks. `runs` are passed to `split_layout`."""
     return split_layout(layout, job.topology.servers, _keeps_tensors(job, layout), runs)
 
 
@@ -90,7 +92,9 @@ def sends_norm(job: Job) -> bool:
 def slice_wire(job: Job, whole: Layout, part: LayoutSlice) -> WireFormat:
     """The format between a worker and the server of that slice."""
     wire = WireFormat.for_messages(job, part.layout)
-    codec = wire.update_codec.as_slice_of(whole) if isinstance(wire.update_codec, SliceableCodec) else None
+    codec = None
+    if isinstance(wire.update_codec, SliceableCodec):
+        codec = wire.update_codec.as_slice_of(whole)
     return replace(wire, sums=wire.sums + sends_norm(job), update_codec=codec)
 
 

@@ -40,7 +40,7 @@ class _Order(NamedTuple):
 
 
 class SliceServer:
-    """The event loop of such a server; the arguments are those of `Worker`.
+    """The event loop of a server other than rank 0.
 
     In an asynchronous mode, an update that is still on its way holds up only the orders for its own worker, so slices
     may apply updates in different orders. A run that is recorded or replayed keeps the order of rank 0.
@@ -193,7 +193,10 @@ class SliceServer:
             Command.SEND_WEIGHTS: self._send_weights,
             Command.SEND_RESULT: self._send_result,
         }
-        actions[order.command](*([order.workers] if order.workers else []), *order.arguments)
+        if order.workers:
+            actions[order.command](order.workers, *order.arguments)
+        else:
+            actions[order.command](*order.arguments)
 
     def _set_control(self, fields: dict[str, Any]) -> None:
         control = Control(**fields)
@@ -213,7 +216,7 @@ class SliceServer:
     def _step(
         self, workers: list[int], infos: list[list[int]], version: int, replies: int, factor: float, norm: float
     ) -> None:
-        """An update that has not arrived is left out, unless the algorithm counts the updates of a step."""
+        """Step this slice. The step is skipped if an update is missing, unless the algorithm aggregates updates."""
         store = self._store
         store.absent = [peer for peer in workers if peer not in self._arrived]
         if store.absent and self._algorithm.aggregate == 1:
@@ -253,7 +256,7 @@ class SliceServer:
                 del self._results[version]
 
     def _gather(self, for_checkpoint: bool) -> Tree:
-        """What rank 0 needs of this slice; it also takes over the tallies."""
+        """Return this slice's state and tallies for rank 0, and reset the tallies."""
         store = self._store
         tallies = {}
         for name in self._algorithm.tallies:

@@ -32,7 +32,7 @@ def squared_norm(gradient: Tensor, clip: Clip, frozen: Sequence[Sequence[int]]) 
 
 
 class SliceStore(MasterStore):
-    """The store of the server that this rank is.
+    """The store of the slice that this rank serves.
 
     Attributes:
         part: Its slice.
@@ -62,9 +62,12 @@ class SliceStore(MasterStore):
         return squared_norm(mean(vectors), self._clip, self.control.frozen)
 
     def update_average(self, decay: float) -> None:
-        """As `ValidationModel.update_average`."""
+        """Add the slice's weights after a step to their exponential moving average."""
         weights = self.arena.vector
-        self.average = weights.clone() if self.average is None else self.average.lerp_(weights, 1 - decay)
+        if self.average is None:
+            self.average = weights.clone()
+        else:
+            self.average = self.average.lerp_(weights, 1 - decay)
 
     def _merge(self, updates: Sequence[Update], weights: Tensor) -> Tensor:
         merged = super()._merge(updates, weights)

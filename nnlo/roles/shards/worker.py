@@ -80,9 +80,9 @@ class ShardedChannel(Channel):
     # Sending.
 
     def isend(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> SendRequest:
-        """Call `complete_sends` or `complete_reply` before `memory` is written again.
+        """Queue a message. Call `complete_sends` or `complete_reply` before `memory` is written again.
 
-        An update waits for that or for `post_recv`: receives may still be posted, so its reply could arrive at once.
+        An update is sent only then, or in `post_recv`: receives may still be posted, so its reply could arrive at once.
         """
         header = Header.read(memory.numpy().data)
         header = replace(header, flags=header.flags | self._signalled)
@@ -103,7 +103,9 @@ class ShardedChannel(Channel):
             if codec:
                 codec.decode(update.payload, gradient)
             self._lead.update.sums[-1] = squared_norm(gradient, self._clip, self.frozen) ** 0.5
-        for part in self._find_missing(update.vector) if self._cut_parameters else ():
+        if not self._cut_parameters:
+            return
+        for part in self._find_missing(update.vector):
             if not is_missing(self._cut_parameters[part].view(update.vector)):
                 mark_present(part.view(update.vector))
 
@@ -143,7 +145,7 @@ class ShardedChannel(Channel):
         self._fill_window()
 
     def _post(self, links: Sequence[ServerLink]) -> None:
-        """After a reply without a payload, the receives from all servers but rank 0 are still posted."""
+        """Post a receive on each link that has none. After a reply without a payload, only rank 0's has been used."""
         for link in links:
             if link.channel not in self._posted:
                 link.channel.post_recv()
@@ -163,7 +165,7 @@ class ShardedChannel(Channel):
 
         Raises:
             PeerLost: If rank 0 is lost.
-            TrainingError: If another server is.
+            TrainingError: If another server is lost.
         """
         await self._start_remaining_sends()
         while self._posted and (self._header is None or self._header.has_payload):
