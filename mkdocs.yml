@@ -41,41 +41,50 @@ extra:
 nav:
   - Start: index.md
   - Tutorial: tutorial.md
-  - How to:
+  - Coming from NNLO: coming-from-nnlo.md
+  - Bring your code:
+      - Train with fit: howto/pytorch.md
       - Keep your own loop: howto/loop.md
-      - Bring your PyTorch code: howto/pytorch.md
-      - Bring your Keras model: howto/keras.md
-      - Your data: howto/data.md
-      - Your model: howto/model.md
-      - Choose a mode: howto/modes.md
-      - Train on a graph: howto/gossip.md
-      - Compare trainings: howto/experiments.md
-      - The shape of a minimum: howto/landscape.md
-      - Robots that map a floor plan: howto/lidar.md
-      - Search hyperparameters: howto/search.md
-      - Learning rates and stopping: howto/rates.md
-      - Train a GAN: howto/gan.md
-      - L-BFGS and the full batch: howto/lbfgs.md
-      - Watch a run: howto/watching.md
+      - Write your own step: howto/steps.md
+      - Train a Keras model: howto/keras.md
+      - Write a model file: howto/model.md
+      - Read data from files: howto/data.md
+      - Losses and metrics: howto/losses.md
       - Callbacks: howto/callbacks.md
-      - Write an algorithm: howto/algorithm.md
+  - Tune a training:
+      - Choose a mode: howto/modes.md
+      - Learning rates and stopping: howto/rates.md
+      - Search hyperparameters: howto/search.md
+      - Watch a run: howto/watching.md
+      - L-BFGS and the full batch: howto/lbfgs.md
+      - Train a GAN: howto/gan.md
+  - Run a job:
       - Run on a cluster: howto/cluster.md
       - Train on GPUs: howto/gpus.md
-      - Checkpoints and restarts: howto/checkpoints.md
-      - The virtual clock: howto/virtual-clock.md
+      - Save and resume: howto/checkpoints.md
+      - Survive failures: howto/restarts.md
       - Reproducible runs: howto/reproducibility.md
       - Troubleshooting: howto/troubleshooting.md
-  - Coming from NNLO: coming-from-nnlo.md
-  - Scaling: scaling.md
-  - Studies: studies.md
-  - How it works: design.md
-  - Architecture: architecture.md
+  - Do research:
+      - Compare trainings: howto/experiments.md
+      - The virtual clock: howto/virtual-clock.md
+      - Train on a graph: howto/gossip.md
+      - Write an algorithm: howto/algorithm.md
+      - The shape of a minimum: howto/landscape.md
+      - Robots that map a floor plan: howto/lidar.md
+  - Results:
+      - Scaling: scaling.md
+      - Benchmarks: benchmarks.md
+      - Studies: studies.md
   - Reference:
       - Options: reference/options.md
       - What goes with what: reference/combinations.md
       - Modes: reference/modes.md
       - Python: reference/python.md
+      - Differences from a plain loop: reference/pytorch.md
       - Files: reference/files.md
+      - How it works: design.md
+      - Architecture: architecture.md
 
 plugins:
   - search

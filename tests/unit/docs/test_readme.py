@@ -45,8 +45,9 @@ def test_every_link_leads_to_a_file():
 
 
 def test_the_headline_throughput_is_that_of_the_benchmarks():
-    benchmarks = (ROOT / "benchmarks" / "README.md").read_text()
-    measured = "".join(line for line in benchmarks.splitlines() if line.startswith("| `downpour` |"))
-    ratios = re.findall(r"[\d.]+ ±[\d.]+", read_section("Performance"))
-    assert ratios
-    assert sorted(ratios) == sorted(re.findall(r"[\d.]+ ±[\d.]+", measured))
+    benchmarks = (ROOT / "docs" / "benchmarks.md").read_text()
+    rows = [line for line in benchmarks.splitlines() if re.match(r"\| `downpour` \| (two loops|DDP)", line)]
+    assert len(rows) == 2
+    for row in rows:
+        ratios = [float(ratio) for ratio in re.findall(r"([\d.]+) ±", row)]
+        assert f"{min(ratios):.2f} to {max(ratios):.2f}" in read_section("Performance")
