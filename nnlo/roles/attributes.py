@@ -46,7 +46,15 @@ _HOOK = "hook_"
 
 
 class _Value(NamedTuple):
-    """An attribute or item of `owner`; `state` tells whether it has changed, and is its JSON if it `is_plain`."""
+    """One attribute or item that can be reached from a user's object.
+
+    Attributes:
+        owner: The object that holds it.
+        key: Its name or index in `owner`.
+        value: The value itself.
+        is_plain: Whether it is a number, a text, None, or a short list of these.
+        state: Its JSON if it is plain; otherwise a summary that changes when it is modified in place.
+    """
 
     owner: Any
     key: Any
@@ -76,13 +84,15 @@ def _list_data_objects(data: Any) -> dict[str, Any]:
 
 
 def _find_shared(job: Job, context: RankContext) -> set[str]:
-    """The names of the objects of which all ranks have the very same, since they run in one process."""
+    """The names of the objects that all ranks share, because they run in one process."""
     group = context.exchange_group
     if not isinstance(group, VirtualTransport):
         return set()
     given = _list_loss_objects(job.given_loss)
     names = {name for name, value in _list_loss_objects(job.loss).items() if value is given[name]}
-    return names | {"model"} if group.shares_process else names
+    if group.shares_process:
+        return names | {"model"}
+    return names
 
 
 class AttributeFollower:
@@ -108,7 +118,7 @@ class AttributeFollower:
 
 
 def _list_common_paths(roots: Mapping[str, Any], other_roots: Mapping[str, Any]) -> Iterator[str]:
-    """The paths that lead from both to the very same variable or list, as from hooks of two models with one closure."""
+    """The paths at which both sets of roots reach the same variable or list, as two hooks with one closure do."""
     other_values = _list_values(other_roots)
     for path, own in _list_values(roots).items():
         other = other_values.get(path)
@@ -182,7 +192,7 @@ def _refusal(path: str, reason: str) -> TrainingError:
 
 
 def _set_attributes(roots: Mapping[str, Any], changes: Mapping[str, str]) -> None:
-    """Give the values that an `AttributeWatcher` has found to these objects. Raises TrainingError."""
+    """Set the values that an `AttributeWatcher` has found, in the objects of `roots`. Raises TrainingError."""
     values = _list_values(roots) if changes else {}
     for path, text in changes.items():
         value = json.loads(text)
@@ -206,7 +216,8 @@ def _assign(owner: Any, key: Any, value: Any) -> None:
     if isinstance(owner, type):
         setattr(owner, key, value)
     elif not isinstance(owner, FunctionType):
-        (owner if isinstance(owner, (dict, list)) else vars(owner))[key] = value
+        namespace = owner if isinstance(owner, (dict, list)) else vars(owner)
+        namespace[key] = value
     elif key in owner.__code__.co_freevars and owner.__closure__:
         owner.__closure__[owner.__code__.co_freevars.index(key)].cell_contents = value
     else:
@@ -244,7 +255,7 @@ def _is_plain(value: Any) -> bool:
 
 
 def _summarize(value: Any) -> Any:
-    """What changes if a tensor or an array is changed in place."""
+    """A cheap value that changes when a tensor or an array is modified in place; None for other objects."""
     if isinstance(value, Tensor) and not value.is_inference():
         return value._version
     if isinstance(value, np.ndarray):

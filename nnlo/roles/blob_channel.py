@@ -59,7 +59,8 @@ class BlobChannel:
         nbytes = len(data) + math.ceil(len(data) / CHUNK_BYTES) * HEADER_BYTES
         free = (slot for slot in self._outbox if len(slot[0]) >= nbytes and all(send.ready for send in slot[1]))
         if (slot := next(free, None)) is None:
-            self._outbox.append(slot := (self._transport.alloc(nbytes + min(nbytes // 4, CHUNK_BYTES)), []))
+            slot = (self._transport.alloc(nbytes + min(nbytes // 4, CHUNK_BYTES)), [])
+            self._outbox.append(slot)
         memory, sends = slot
         sends.clear()
         for header, parts in _cut_into_chunks(data, Kind.BLOB):
@@ -95,7 +96,10 @@ class BlobChannel:
         memory = self._channel.incoming.numpy().data
         while header is not None:
             consume(memory[HEADER_BYTES : header.nbytes])
-            header = await self._receive_chunk() if header.count else None
+            if header.count:
+                header = await self._receive_chunk()
+            else:
+                header = None
 
     async def receive_all(self) -> bytes:
         """Receive the next message in one piece."""
@@ -104,7 +108,7 @@ class BlobChannel:
         return bytes(data)
 
     async def receive_tree(self, source: str) -> Tree:
-        """Receive the next message as a tree. Raises DataError, which names it as `source`, if it is none."""
+        """Receive the next message as a tree. Raises DataError if it is not one; `source` names the sender in that."""
         reader = TreeReader(source)
         await self.receive(reader.feed)
         return reader.result()
@@ -131,7 +135,8 @@ def _cut_into_chunks(data: bytes | SerializedTree, kind: Kind) -> Iterator[tuple
     left = len(data)
     parts: list[memoryview] = []
     filled = 0
-    for piece in data if isinstance(data, SerializedTree) else [memoryview(data)]:
+    pieces = data if isinstance(data, SerializedTree) else [memoryview(data)]
+    for piece in pieces:
         rest = piece
         while rest:
             if filled == CHUNK_BYTES:

@@ -48,10 +48,10 @@ class RankContext:
         team: The ranks of this worker, if it has several.
         local_state: The buffers and frozen parameters that are not exchanged.
         shared: The memory of the centre weights, if workers apply their updates themselves.
-        barrier: Where their updates come together, if they do so synchronously.
+        barrier: Collects the updates of a synchronous step in shared memory.
         checkpointing: Whether rank 0 and the workers exchange states, to save or to restore a checkpoint.
         resuming: Whether training resumes from a checkpoint.
-        restored: That checkpoint, on rank 0.
+        restored: On rank 0, the checkpoint that training resumes from.
         signals: The signals that preempt the job.
         message_order: The order in which rank 0 receives messages.
         watchdog: Ends this rank if it hangs.
@@ -60,8 +60,8 @@ class RankContext:
         torch_group: The workers' group in torch.distributed, if their collectives go that way.
         slices: The slice of each server, if there are several.
         announcer: With a user's own loop, rank 0's connection to the loops.
-        follower: A worker's end of that.
-        provenance: On rank 0, what the training is of.
+        follower: With a user's own loop, a worker's connection to rank 0.
+        provenance: On rank 0, a description of the model and the data, which is stored with the results.
         idle_wait: How a worker waits for what rank 0 has to decide; it may validate meanwhile.
     """
 

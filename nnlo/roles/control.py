@@ -54,7 +54,7 @@ class Control:
     attributes: Mapping[str, str] = field(default_factory=dict)
 
     def factor_at(self, job: Job, lr_samples: int, epoch_samples: int) -> float:
-        """The schedule's factor at that position. Times `lr_ratio`, it is the factor for `Algorithm.scale`."""
+        """The schedule's factor after `lr_samples` samples. Times `lr_ratio`, it is that for `Algorithm.scale`."""
         if self.schedule_factor is None:
             return job.schedule_factor(lr_samples, epoch_samples)
         return self.schedule_factor
@@ -83,7 +83,7 @@ class Control:
             weights[start:stop] = values
 
     def write(self, memory: Tensor) -> Header:
-        """Write this as a message to `memory`, uint8; returns its header. Raises TrainingError if it does not fit."""
+        """Serialise this control into `memory`, uint8; returns the header. Raises TrainingError if it is too big."""
         text = json.dumps(vars(self)).encode()
         header = Header(Kind.BLOB, nbytes=HEADER_BYTES + len(text))
         if header.nbytes > len(memory):
@@ -108,7 +108,7 @@ def control_bytes(layout: Layout) -> int:
 
 
 class ControlSender:
-    """Rank 0's end of the channels. A worker receives a `Control` before it asks for the next reply."""
+    """Sends each worker the `Control` that it lacks. The worker receives it before it asks for its next reply."""
 
     def __init__(self, transport: Transport, layout: Layout) -> None:
         self._transport = transport
@@ -129,7 +129,7 @@ class ControlSender:
 
 
 class ControlReceiver:
-    """A worker's end of its channel."""
+    """Receives a `Control` on a worker, from rank 0 or from the first worker."""
 
     def __init__(self, transport: Transport, layout: Layout) -> None:
         self._transport = transport
@@ -140,14 +140,14 @@ class ControlReceiver:
         return self._transport.channel(self._transport.peers[tags.MASTER], tags.CONTROL, self._nbytes)
 
     async def receive(self) -> Control:
-        """The `Control` that a reply has announced. Raises PeerLost."""
+        """Receive the `Control` that a reply has announced. Raises PeerLost."""
         self._channel.post_recv()
         await self._transport.wait([self._channel])
         self._channel.recv_header()
         return Control.read(self._channel.incoming)
 
     async def broadcast(self, workers: Transport, control: Control) -> Control:
-        """The `control` of the first of `workers`, on all of them. Raises PeerLost."""
+        """Send the `control` of the first of `workers` to all of them, and return it. Raises PeerLost."""
         memory = torch.zeros(self._nbytes, dtype=torch.uint8)
         control.write(memory)
         await workers.wait([workers.broadcast(memory, 0)])

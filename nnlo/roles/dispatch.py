@@ -39,8 +39,10 @@ def make_coordinator(job: Job, context: RankContext, observers: Observers) -> Co
     assert context.exchange_group is not None
     plan = context.plan
     role: type[Master | PeerCoordinator]
-    if plan.pattern is not Pattern.SERVER:
-        role = GossipCoordinator if plan.pattern is Pattern.GOSSIP else PeerCoordinator
+    if plan.pattern is Pattern.GOSSIP:
+        role = GossipCoordinator
+    elif plan.pattern is Pattern.COLLECTIVE:
+        role = PeerCoordinator
     elif context.slices:
         role = ShardedMaster
     elif plan.backend is Backend.MESSAGES:

@@ -65,7 +65,7 @@ class StepKind(Enum):
 
 @dataclass(frozen=True, kw_only=True)
 class ExchangePlan:
-    """All that the roles know of an algorithm's protocol. `ExchangePlan.of` builds and checks it.
+    """The protocol of an algorithm, as the roles follow it. `ExchangePlan.of` builds and checks it.
 
     Attributes:
         pattern: Who exchanges with whom.

@@ -18,7 +18,7 @@ from nnlo.training.replay import CHECKPOINT_CODE, LOST_WORKER_CODE, RecordedRun,
 
 
 class MessageOrder:
-    """Messages are received as they arrive, and nothing is recorded."""
+    """The default order of the master's messages: they are received as they arrive, and nothing is recorded."""
 
     def select(self, channels: Sequence[Channel], awaiting_reply: Collection[int]) -> Sequence[Channel]:
         """The channels to listen to next. Workers that are `awaiting_reply` send nothing."""
@@ -28,7 +28,7 @@ class MessageOrder:
         """Called when a message is received from a channel."""
 
     def on_peer_lost(self, channel: Channel) -> None:
-        """Called instead if its peer turns out to be lost."""
+        """Called when the peer of a channel turns out to be lost."""
 
     def decide_checkpoint(self, due: bool) -> bool:
         """Whether to begin a checkpoint now, given whether one is `due` in this run."""
@@ -84,12 +84,11 @@ class ReplayOrder(MessageOrder):
             return channels
         peer = self._codes[self._next]
         if peer == LOST_WORKER_CODE:
-            raise TrainingError(f"{self._source}: there a rank was lost, which a replay cannot repeat")
+            raise TrainingError(f"{self._source}: the recorded run lost a rank here, which a replay cannot repeat")
         selected = [channel for channel in channels if channel.peer == peer]
         if not selected or peer in awaiting_reply:
-            raise self._deviation(
-                f"rank {peer} sent a message there, and {'waits' if selected else 'is not there'} now"
-            )
+            state = "waits" if selected else "is not there"
+            raise self._deviation(f"rank {peer} sent a message there, and {state} now")
         return selected
 
     def on_message(self, channel: Channel) -> None:

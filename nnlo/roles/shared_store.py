@@ -131,15 +131,17 @@ class SharedStoreMemory:
         return MUTEX_BYTES + _CONTROL_BYTES + JOURNAL_CAPACITY * _entry_bytes(sums)
 
     def share_optimizer(self, state: State, accumulators: Iterable[str], copy_values: bool) -> None:
-        """Move the optimizer and these entries of a master's `state` into shared memory.
+        """Move the optimizer's state, and the entries of `state` that `accumulators` names, into shared memory.
 
-        One rank has to `copy_values` there.
+        Exactly one rank sets `copy_values`, and so gives that memory its initial values.
         """
         memory = self._optimizer_state
         for name in accumulators:
             value = state[name]
             view = memory[: value.nbytes].view(value.dtype)
-            state[name] = view.copy_(value) if copy_values else view
+            if copy_values:
+                view.copy_(value)
+            state[name] = view
             memory = memory[align_up(value.nbytes) :]
         if len(memory):
             state["optimizer"].outline_state()
@@ -224,7 +226,7 @@ class SharedStoreMemory:
     # For the master.
 
     def set_counters(self, version: int, samples: int, batches: int) -> None:
-        """Continue from these values; to be called while no worker can apply an update."""
+        """Set the version and the counts of samples and batches. Call it only while no worker can apply an update."""
         self._set_counters((version, samples, batches), self._fields[ENTRIES_WRITTEN])
 
     def read_journal(self) -> list[JournalEntry]:
@@ -375,7 +377,7 @@ class StepBarrier:
         return [peer for peer, offset in self._offsets.items() if self._fields[offset + _JOINED_VERSION] == stamp]
 
     def reset(self) -> None:
-        """Prepare for the next step, once this one has been taken."""
+        """Prepare the barrier for the next step, once the current one has been taken."""
         self._fields[_ARRIVED] = 0
 
     def remove_worker(self, peer: int) -> None:

@@ -16,7 +16,7 @@ class SyncPointSchedule:
     """Finds the sync points from the numbers of samples and batches done, so that all ranks agree on them.
 
     An epoch ends each time the samples pass a multiple of `epoch_samples`. The last one ends when training has
-    `finished`, which many methods are told.
+    finished, which the methods learn from their argument `finished`.
 
     Args:
         epoch_samples: The number of samples in an epoch.
@@ -43,7 +43,9 @@ class SyncPointSchedule:
         self.epochs_closed = 0
 
     def _count_samples(self, epochs: int) -> int:
-        return self._sampler.count_samples_before(epochs) if self._sampler else epochs * self._epoch_samples
+        if self._sampler:
+            return self._sampler.count_samples_before(epochs)
+        return epochs * self._epoch_samples
 
     def is_due(self, samples: int, batches: int, finished: bool) -> bool:
         if self._every is not None and batches // self._every > self._batches_at_last // self._every:
@@ -57,7 +59,7 @@ class SyncPointSchedule:
         return epoch < self.epochs and samples >= self._count_samples(epoch)
 
     def has_skipped_epoch(self, samples: int) -> bool:
-        """When training has finished: whether another epoch has to be closed before the last one.
+        """Once training has finished, whether another epoch has to be closed before the last one.
 
         The last one is never left empty, even if training ends early, after a failure, just where an epoch does.
         """
@@ -70,8 +72,11 @@ class SyncPointSchedule:
     def next_due(self) -> tuple[int, int]:
         """The samples and the batches at which the next sync point is due, unless training finishes before."""
         epoch = self.epochs_closed + 1
-        samples = self._count_samples(epoch) if epoch < self.epochs else NEVER
-        batches = (self._batches_at_last // self._every + 1) * self._every if self._every else NEVER
+        samples = batches = NEVER
+        if epoch < self.epochs:
+            samples = self._count_samples(epoch)
+        if self._every:
+            batches = (self._batches_at_last // self._every + 1) * self._every
         return samples, batches
 
     def advance(self, samples: int, batches: int, finished: bool) -> bool:
@@ -85,7 +90,10 @@ class SyncPointSchedule:
         return True
 
     def advance_all(self, samples: int, batches: int, finished: bool) -> bool:
-        """Like `advance`, but before the last sync point, close all epochs whose ends a single step has passed."""
+        """Pass a due sync point; returns whether an epoch ends there.
+
+        If training has finished, first close all earlier epochs whose ends a single step has passed.
+        """
         while finished and self.has_skipped_epoch(samples):
             self.advance(samples, batches, False)
         return self.advance(samples, batches, finished)
@@ -99,7 +107,7 @@ class SyncPointSchedule:
 
 
 class SnapshotSchedule(SyncPointSchedule):
-    """Has further sync points, which divide each epoch into the job's `snapshots_per_epoch` parts."""
+    """A schedule with further sync points for snapshots, which divide each epoch into `snapshots_per_epoch` parts."""
 
     def __init__(self, epoch_samples: int, job: Job) -> None:
         super().__init__(epoch_samples, job.epochs, job.validate_every, job.rounds is not None, job.sampler)
@@ -111,7 +119,9 @@ class SnapshotSchedule(SyncPointSchedule):
 
     def due_snapshot(self, samples: int) -> float | None:
         """The epoch of the snapshot that is due, with a fraction; None if none is."""
-        return self._part(samples) / self._parts if self._part(samples) > self._part(self._samples_at_last) else None
+        if self._part(samples) > self._part(self._samples_at_last):
+            return self._part(samples) / self._parts
+        return None
 
     def is_validation_due(self, samples: int, batches: int, finished: bool) -> bool:
         """Whether a sync point would be due without snapshots too."""

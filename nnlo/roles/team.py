@@ -78,13 +78,18 @@ async def form_team(transport: Transport, job: Job, node: Node, device: torch.de
     collectives: Collectives | None = group
     if job.config.ranks.team_backend != "mpi":
         collectives = await _form_torch_group(transport, group, job.config.ranks.team_backend, device)
-    return Team(group, collectives, job.data.batch_size) if group and collectives else None
+    if group and collectives:
+        return Team(group, collectives, job.data.batch_size)
+    return None
 
 
 async def _form_torch_group(
     transport: Transport, group: Transport | None, backend: str, device: torch.device
 ) -> TorchGroup | None:
-    """NCCL sums on the GPU that a rank was dealt; ranks that compute on the CPU take those of their host in turn."""
+    """Create a team's group in torch.distributed. Raises OptionsError on all ranks if that is not possible.
+
+    NCCL sums on the rank's own GPU. Ranks that compute on the CPU take the GPUs of their host in turn.
+    """
     host = socket.gethostname()
     hosts = await all_gather_object(transport, host if group else None)
     if backend == "gloo":
@@ -97,7 +102,7 @@ async def _form_torch_group(
             return await create_torch_group(transport, group, backend, device)
         except OptionsError as error:
             obstacle = str(error)
-    await raise_on_all(transport, OptionsError(f"--team-backend {backend}: {obstacle}: take mpi"))
+    await raise_on_all(transport, OptionsError(f"--team-backend {backend}: {obstacle}: use --team-backend mpi"))
     return None
 
 

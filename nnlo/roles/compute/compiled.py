@@ -42,11 +42,17 @@ class CompiledGradient(BatchGradient):
         else:
             self._compiled = (cast(nn.Module, torch.compile(module)), loss)
         full_size = min(job.data.batch_size, context.train_data.samples // job.topology.workers)
-        self._least_samples = 0 if job.data.makes_batches else full_size // job.topology.processes
+        if job.data.makes_batches:
+            self._least_samples = 0
+        else:
+            self._least_samples = full_size // job.topology.processes
 
     def __call__(self, x: Any, y: Any, sums: Tensor, samples: int | None = None) -> Tensor:
         is_short = samples is not None and samples < self._least_samples
-        self.step.module, self.step.loss = self._plain if is_short else self._compiled
+        if is_short:
+            self.step.module, self.step.loss = self._plain
+        else:
+            self.step.module, self.step.loss = self._compiled
         try:
             return super().__call__(x, y, sums, samples)
         except torch._dynamo.exc.TorchDynamoException as error:

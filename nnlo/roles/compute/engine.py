@@ -115,9 +115,9 @@ class GradientEngine:
         )
 
     def _make_step(self, job: Job, context: RankContext) -> BatchGradient | ManualStep:
-        loss, metrics = (
-            place_objective(job.loss, job.metrics, self._device) if self._staging else (job.loss, job.metrics)
-        )
+        loss, metrics = job.loss, job.metrics
+        if self._staging:
+            loss, metrics = place_objective(loss, metrics, self._device)
         if context.plan.step is StepKind.MANUAL:
             assert isinstance(context.groups, ModelGroups)
             return ManualStep(self.flat, context.groups.optimizers, loss, metrics)
@@ -140,7 +140,7 @@ class GradientEngine:
         self.prefetcher.add(span)
 
     async def reassign(self, spans: Sequence[BatchSpan]) -> None:
-        """Replace all spans that are still to be computed by these."""
+        """Replace all spans that are still to be computed by `spans`."""
         self.prefetcher.restart(spans)
 
     async def compute(
@@ -251,7 +251,7 @@ class GradientEngine:
             return self._step(x, y, sums, samples)
 
     def _compute_weighted(self, x: Any, y: Any, sums: Tensor, samples: int) -> float:
-        """Compute a gradient, with `sums` that are zero; returns its weight in means."""
+        """Compute a gradient and write its loss and metrics to the zeroed `sums`; returns its weight in means."""
         with self.flat.track_parameters():
             self._loss = self._run_step(x, y, sums, samples)
         if self._staging and isinstance(self._step, BatchGradient):
@@ -282,10 +282,12 @@ class GradientEngine:
 
     async def state_dict(self) -> dict[str, Any]:
         """The state of the random generators, here and on a GPU, the loss scale of fp16, and unsent buffers."""
-        device_state = generator.get_state() if (generator := device_generator(self._device)) else None
+        generator = device_generator(self._device)
+        device_state = generator.get_state() if generator else None
         state = {"random": get_random_state(), "step": self._step.state_dict(), "device": device_state}
-        local = self._local_state.state_dict()
-        return {**state, "local": local} if local else state
+        if local := self._local_state.state_dict():
+            state["local"] = local
+        return state
 
     async def load_state_dict(self, state: dict[str, Any]) -> None:
         set_random_state(state["random"])

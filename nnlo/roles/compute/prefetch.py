@@ -45,7 +45,7 @@ class Prefetcher:
         self._fill()
 
     def restart(self, spans: Iterable[BatchSpan]) -> None:
-        """Replace all spans by these."""
+        """Drop all spans and what has been read ahead, and start to read `spans`."""
         self._pending.clear()
         self.loader.cancel_read_ahead()
         self.spans = sorted(spans)
@@ -79,7 +79,7 @@ class Prefetcher:
         return self._assemble(span.epoch, span.first, pending)
 
     def prepare(self) -> Batch | None:
-        """Assemble the next batch, and return it, if its data have been read: a use for the time spent waiting."""
+        """Assemble and return the next batch if its data have been read, else return None. This never waits."""
         if self.spans:
             span = self.spans[0]
             pending = self._pending[span.epoch, span.first]
@@ -95,7 +95,9 @@ class Prefetcher:
         if pending is None or not all(source.ready for source in pending.sources):
             return None
         batch = self._assemble(epoch, index, pending)
-        return batch.samples if batch and batch.fault is None else None
+        if batch and batch.fault is None:
+            return batch.samples
+        return None
 
     def _fill(self) -> None:
         """Start to read the next batches in order, as far as there is room; for the very next, room is made."""
@@ -115,11 +117,13 @@ class Prefetcher:
 
     def _start_read(self, epoch: int, index: int) -> bool:
         """Start to read a batch; False if the loader has no room for it."""
-        following = [
-            BatchSpan(epoch, index + 1, span.stop - index - 1) if span.first <= index and span.epoch == epoch else span
-            for span in self.spans
-            if (span.epoch, span.stop) > (epoch, index + 1)
-        ]
+        following = []
+        for span in self.spans:
+            if (span.epoch, span.stop) <= (epoch, index + 1):
+                continue
+            if span.first <= index and span.epoch == epoch:
+                span = BatchSpan(epoch, index + 1, span.stop - index - 1)
+            following.append(span)
         pending = self.loader.read_ahead(epoch, index, following, self._offload)
         if pending is not None:
             self._pending[epoch, index] = pending
@@ -130,7 +134,9 @@ class Prefetcher:
         try:
             return pending.batch
         except (DataError, OSError) as error:
-            placeholder = self.loader.make_placeholder(epoch, index, str(error)) if self._skips_bad_batches else None
+            if not self._skips_bad_batches:
+                raise
+            placeholder = self.loader.make_placeholder(epoch, index, str(error))
             if placeholder is None:
                 raise
             self._skipped += 1

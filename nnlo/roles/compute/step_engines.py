@@ -59,7 +59,7 @@ class PausingEngine(GradientEngine):
         self._team_wait_seconds = 0.0
 
     def wait_for(self, operation: Callable[[], Awaitable[T]]) -> T:
-        """Called within the step: await `operation()`. That time is not this worker's own."""
+        """Await `operation()` from within the step, and return its result. The wait does not count as computing."""
         if self._staging:
             self._metric_sums.cpu()  # waits for the kernels that are queued, whose time is its own
         self._watchdog.end()
@@ -71,10 +71,10 @@ class PausingEngine(GradientEngine):
 
 
 class RepeatingEngine(GradientEngine):
-    """Can compute the gradients of an update's batches again, at other weights.
+    """An engine that can compute the gradients of an update's batches again, at other weights.
 
     Attributes:
-        loss_sum: Their losses as these were differentiated, each times the weight of its batch.
+        loss_sum: The sum of the batches' losses, each times the weight of its batch.
     """
 
     def __init__(self, transport: Transport, job: Job, *arguments: Any) -> None:
@@ -104,7 +104,7 @@ class RepeatingEngine(GradientEngine):
         super()._forward_backward(batch, before, add_loss)
 
     async def repeat(self, result: ComputeResult, before: BatchHook, after: BatchHook) -> None:
-        """Do again what `compute` has done for `result`, to which the time is added."""
+        """Compute the batches of `result` again, at the current weights, and add the time to `result.busy`."""
         self._metric_sums.zero_()
         self.loss_sum = 0.0
         if not result.samples:
@@ -116,7 +116,11 @@ class RepeatingEngine(GradientEngine):
             )
         for index in range(result.count):
             self._watchdog.begin()
-            batch = _clone(self._kept[index]) if index < kept else await self._next_batch()
+            batch: Batch | None
+            if index < kept:
+                batch = _clone(self._kept[index])
+            else:
+                batch = await self._next_batch()
             assert batch is not None
             began = self._transport.clock()
             await super()._compute_batch(batch, before, after)

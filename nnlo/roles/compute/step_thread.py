@@ -41,7 +41,8 @@ class StepThread:
         self._to_thread: SimpleQueue[Any] = SimpleQueue()
         self._to_role: SimpleQueue[Any] = SimpleQueue()
         threads = torch.get_num_threads()
-        arguments = (self._to_thread, self._to_role, 1 if is_serial else threads, device)
+        own_threads = 1 if is_serial else threads
+        arguments = (self._to_thread, self._to_role, own_threads, device)
         threading.Thread(target=_serve, args=arguments, name="nnlo step", daemon=True).start()
         self._to_role.get()
         torch.set_num_threads(threads)  # each thread has its own number, but new ones take the last that was set

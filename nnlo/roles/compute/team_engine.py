@@ -42,6 +42,13 @@ _DIFFERENT_BATCHES = (
 )
 
 
+def _pair_with_host(tensor: Tensor) -> tuple[Tensor, Tensor]:
+    """Memory for a tensor on the host, and the tensor. On the CPU, both are the same."""
+    if tensor.is_cpu:
+        return tensor, tensor
+    return torch.zeros(tensor.shape, dtype=tensor.dtype), tensor
+
+
 class TeamEngine(GradientEngine):
     """What the leader and the members of a team have in common."""
 
@@ -64,10 +71,9 @@ class TeamEngine(GradientEngine):
         self._command = torch.zeros(HEADER_BYTES + self._int_buffers.nbytes, dtype=torch.uint8)
         self._copies = Staging(context.device)
         # Each tensor that the team exchanges, after its place in the host's memory.
-        self._weights, self._host_buffers, self._host_gradient = (
-            (tensor if tensor.is_cpu else torch.zeros(tensor.shape, dtype=tensor.dtype), tensor)
-            for tensor in (x, self._buffers, gradient)
-        )
+        self._weights = _pair_with_host(x)
+        self._host_buffers = _pair_with_host(self._buffers)
+        self._host_gradient = _pair_with_host(gradient)
         self._counters = (self._command[HEADER_BYTES:], self._int_buffers.view(torch.uint8))
         broadcast = (self._command, self._weights[0], self._host_buffers[0])
         self._broadcast_tensors = [tensor for tensor in broadcast if tensor.numel()]
@@ -102,7 +108,7 @@ class TeamEngine(GradientEngine):
         self._buffers.mul_(weight / samples)
 
     async def _all_reduce(self) -> None:
-        """Replace the parts by their sums over the team."""
+        """Replace this rank's gradient, sums and buffers by their sums over the team."""
         self._copies.download(self._host_gradient, self._host_buffers, (self._totals[1:-1], self._sums))
         trace_start = self._transport.trace.now()
         began = self._transport.clock()
@@ -149,7 +155,7 @@ class TeamLeader(TeamEngine):
         after(weight)
 
     async def state_dict(self) -> dict[str, Any]:
-        """The state of `GradientEngine`, with those of the members."""
+        """The leader's state for a checkpoint, with the members' states under "team"."""
         await self._send_command(Kind.TEAM_SAVE)
         gathered = await self._team.transport.all_gather_bytes(b"")
         members = [deserialize(data, "a rank of the team") for data in gathered[1:]]
@@ -170,9 +176,8 @@ class TeamLeader(TeamEngine):
         """Broadcast a command. It carries one new span; further ones go ahead of it, each in a message of its own."""
         while len(self._unannounced) > 1:
             await self._broadcast(Kind.TEAM_ASSIGN, Flag.NONE, 0, self._unannounced.pop(0))
-        await self._broadcast(
-            kind, flags, samples, self._unannounced.pop() if self._unannounced else BatchSpan(0, 0, 0)
-        )
+        span = self._unannounced.pop() if self._unannounced else BatchSpan(0, 0, 0)
+        await self._broadcast(kind, flags, samples, span)
 
     async def _broadcast(self, kind: Kind, flags: int, samples: int, span: BatchSpan) -> None:
         header = Header(kind, flags, samples=samples, epoch=span.epoch, first=span.first, count=span.count)
@@ -183,7 +188,7 @@ class TeamLeader(TeamEngine):
 
 
 class TeamMember(TeamEngine):
-    """Carries out the commands of its leader."""
+    """A rank of a team other than the first: it computes its rows of each batch when the leader says so."""
 
     def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
         sums = len(job.sum_names)

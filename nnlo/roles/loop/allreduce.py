@@ -27,12 +27,15 @@ from nnlo.roles.peers.stats import NO_FULL_REPORT, RoundStats, row_size
 from nnlo.training.checkpoint.serialize import deserialize, serialize
 from nnlo.training.loop.handover import Loop
 
-#: A full_report waits for the step that ends an accumulation of gradients, but for no more rounds than these.
+#: A full report waits for the step that ends an accumulation of gradients, but at most this many rounds.
 _MOST_DEFERRED_ROUNDS = 256
 
 
 class LoopWorker(CollectiveWorker):
-    """A round is one batch. What is left for its end is to average the buffers, and to exchange statistics."""
+    """The worker of `allreduce` under a user's loop, in which a round is one batch.
+
+    The loop averages the gradients and steps. The end of the round only averages buffers and exchanges statistics.
+    """
 
     _engine: LoopEngine
     _report_reason = NO_FULL_REPORT
@@ -73,7 +76,10 @@ class LoopWorker(CollectiveWorker):
         return result
 
     async def _compute_from_stream(self) -> ComputeResult:
-        """Only reading tells whether a worker has a batch, and a stream that the loop has left is not read on."""
+        """Compute a round from a stream, where only reading tells whether a worker has a batch.
+
+        Once the loop has left an epoch, no more of its stream is read.
+        """
         prefetcher = self._engine.prefetcher
         progress = self.progress
         if self._loop.is_leaving:
@@ -82,9 +88,11 @@ class LoopWorker(CollectiveWorker):
             if self._workers.rank == 0:
                 result.unread = max(0, (progress.epoch + 1) * self._epoch_samples - progress.samples_done)
             return result
-        batch = await prefetcher.peek() if self._has_batches else None
-        if batch is None and self._has_batches:
-            await prefetcher.next()
+        batch = None
+        if self._has_batches:
+            batch = await prefetcher.peek()
+            if batch is None:
+                await prefetcher.next()
         self._last_batch = batch or self._last_batch
         rows = await self._collectives.meet(Call.PEEK, record=[batch is not None])
         if batch is not None or not any(row[2] for row in rows):
@@ -132,7 +140,7 @@ class LoopWorker(CollectiveWorker):
     # The end of a round.
 
     def _submit_update(self, result: ComputeResult) -> bool:
-        """The step has been taken, so a loss that is not finite only counts towards --max-bad-updates."""
+        """Return whether the loss was finite. The loop has stepped already, so that only counts bad updates."""
         self.model.gather_int_buffers()
         return result.samples > 0 and math.isfinite(self.model.metric_sums[0].item())
 
@@ -148,7 +156,8 @@ class LoopWorker(CollectiveWorker):
         self._engine.prefetcher.prepare()
         needs_alignment = False
         while True:
-            rows = await self._collectives.meet(Call.LEAVE if loop.is_leaving else Call.END, 0.0, own_stats.to_row())
+            call = Call.LEAVE if loop.is_leaving else Call.END
+            rows = await self._collectives.meet(call, 0.0, own_stats.to_row())
             self._collectives.check_calls(rows)
             loop.is_leaving |= any(row[1] == Call.LEAVE for row in rows)
             if all(row[1] >= Call.END for row in rows):
@@ -171,7 +180,8 @@ class LoopWorker(CollectiveWorker):
         weights = self.model.x.cpu()
         await wait_for(workers, workers.broadcast(weights, 0))
         self.model.x.copy_(weights)
-        state = (await workers.all_gather_bytes(serialize(objects.state_dict()) if workers.rank == 0 else b""))[0]
+        own = serialize(objects.state_dict()) if workers.rank == 0 else b""
+        state = (await workers.all_gather_bytes(own))[0]
         if workers.rank > 0:
             objects.load_state_dict(deserialize(state, "the first worker"))
         self._context.module.zero_grad()

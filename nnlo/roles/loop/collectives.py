@@ -46,7 +46,9 @@ _DESCRIPTIONS = {
 
 
 class TurnCollectives(Reducer):
-    """As a reducer, it only stands for that of the codec: the loops have changed the weights when a round ends.
+    """The collectives that a user's loop calls during a batch: averaging gradients, and exchanging values.
+
+    It also serves as the round's `Reducer`, which only keeps the codec's state: the loop has stepped by then.
 
     Args:
         transport: The group of workers.
@@ -85,13 +87,16 @@ class TurnCollectives(Reducer):
         self._padding = [0.0] * record_size
         self._row = torch.zeros(2 + record_size, dtype=torch.float64)
         self.table = torch.zeros(transport.size, 2 + record_size, dtype=torch.float64)
-        self._mean_bytes = codec.bytes_up if codec else round(2 * (1 - 1 / transport.size) * vector.nbytes)
+        if codec:
+            self._mean_bytes = codec.bytes_up
+        else:
+            self._mean_bytes = round(2 * (1 - 1 / transport.size) * vector.nbytes)
         self.changes_gradients = transport.size > 1 or codec is not None
         self.bytes_up = self.bytes_down = 0
         self.lost: PeerLost | None = None
 
     async def meet(self, call: Call, weight: float = 0.0, record: Sequence[float] = ()) -> list[list[float]]:
-        """Each worker's weight, call and record. A short gradient is averaged on the way, by these weights."""
+        """Gather every worker's weight, call and record, as a row each. A short gradient is averaged on the way."""
         transport = self.transport
         row = [weight, call, *record, *self._padding[len(record) :]]
         if transport.size == 1:
@@ -122,7 +127,7 @@ class TurnCollectives(Reducer):
     async def _call(
         self, call: Call, weight: float, record: Sequence[float], then: Callable[[list[list[float]]], Awaitable[T]]
     ) -> T | None:
-        """Meet the others, and go on with their rows; None if the turn is void."""
+        """Meet the other workers, then await `then` with their rows and return its result; None if the turn is void."""
         turn = self._loop.turn
         if turn.is_void:
             return None
@@ -139,7 +144,7 @@ class TurnCollectives(Reducer):
     # The requests of the loop.
 
     async def weigh(self, weight: float) -> float:
-        """The factor for this worker's gradient with which the plain mean of all is that by their `weight`."""
+        """The factor for this worker's gradient that makes the plain mean over all workers a mean by `weight`."""
 
         async def divide(rows: list[list[float]]) -> float:
             total = sum(row[2] for row in rows)
@@ -149,7 +154,7 @@ class TurnCollectives(Reducer):
         return 1.0 if factor is None else factor
 
     async def average(self, weight: float) -> None:
-        """Replace `.grad` by its mean over the workers, by their `weight`. What is not finite on one is so on all."""
+        """Replace `.grad` by its mean over the workers, by their `weight`. An inf or nan on one reaches all."""
         gradients = self._gradients
         missing = gradients.pack()
 
@@ -166,12 +171,13 @@ class TurnCollectives(Reducer):
                 divide_by_samples(gradients.vector, sum(weights))
             elif not self._is_fused:
                 await wait_for(self.transport, self._averaging.average(gradients.vector, weights))
-            gradients.unpack(gradients.find_marked(missing if weight else range(len(gradients.parameters))))
+            candidates = missing if weight else range(len(gradients.parameters))
+            gradients.unpack(gradients.find_marked(candidates))
 
         await self._call(Call.AVERAGE, weight, (), reduce)
 
     async def _average_encoded(self, codec: Reducer, weights: list[Any], missing: list[int] | None) -> None:
-        """A codec keeps neither the marks of missing gradients nor inf and nan, so the workers tell each other."""
+        """Average with a codec. That keeps neither missing gradients nor inf and nan, so workers gather flags too."""
         transport = self.transport
         vector = self._gradients.vector
         own = torch.zeros(1 + len(self._gradients.parameters), dtype=torch.uint8)
@@ -194,7 +200,7 @@ class TurnCollectives(Reducer):
         self._gradients.unpack({index for index, is_present in enumerate(are_present) if not is_present})
 
     async def exchange(self, data: bytes) -> list[bytes]:
-        """The `data` of all workers."""
+        """Gather the `data` of all workers; only this worker's own if the turn is void."""
         parts = await self._call(Call.EXCHANGE, 0.0, (), lambda rows: self.transport.all_gather_bytes(data))
         return parts or [data]
 

@@ -24,7 +24,7 @@ from nnlo.training.seeds import get_random_state
 
 
 class LoopEngine(GradientEngine):
-    """Pauses the worker for each batch. One that the loop does not use counts as skipped, like one that is unreadable.
+    """Pauses the worker for each batch, so that the user's loop computes it. Unused batches count as skipped.
 
     Attributes:
         gradients: Connects `.grad` with the worker's flat gradient.
@@ -80,7 +80,8 @@ class LoopEngine(GradientEngine):
                 refill()
                 await self._skip(result, 1)
         elif self._loop.is_leaving and not result.count:
-            await self._skip(result, span.count if span.epoch <= self._loop.epoch else 1)
+            count = span.count if span.epoch <= self._loop.epoch else 1
+            await self._skip(result, count)
         return result
 
     async def _ends_update(self) -> bool:
@@ -88,7 +89,7 @@ class LoopEngine(GradientEngine):
         return self._loop.is_leaving
 
     async def _skip(self, result: ComputeResult, count: int) -> None:
-        """Add so many batches of the first span to `result` as skipped; only those of a stream have to be read."""
+        """Skip `count` batches of the first span, and add them to `result`. Only those of a stream have to be read."""
         span, *later = self.prefetcher.spans
         if self.prefetcher.loader.count_samples(span.epoch, span.first) is None or span.count == UNBOUNDED:
             batch = await self.prefetcher.next()
@@ -118,7 +119,8 @@ class LoopEngine(GradientEngine):
         loop = self._loop
         before(batch.samples)
         x, y = self._inputs(batch)
-        loop.turn = turn = Turn(x if y is None else [x, y], batch.samples)
+        inputs = x if y is None else [x, y]
+        loop.turn = turn = Turn(inputs, batch.samples)
         loop.is_in_body = True
         self._state_at_epoch_begin = None
         if loop.stepping is Stepping.AVERAGED:
@@ -152,7 +154,7 @@ class LoopEngine(GradientEngine):
             self._totals[1] += weight
 
     def _follow_settings(self) -> None:
-        """Tell this worker the optimizer's settings and, with the update, whoever applies that."""
+        """Read the optimizer's settings, apply them to this worker, and add them to an update that a server applies."""
         loop = self._loop
         row = loop.settings.read()
         loop.follow_settings(loop.settings.decode(row))
@@ -175,8 +177,9 @@ class LoopEngine(GradientEngine):
         if self._loop.is_leaving:
             return
         flat = self.flat
-        weights = None if vector.data_ptr() == flat.vector.data_ptr() else flat.vector.clone()
-        if weights is not None:
+        weights = None
+        if vector.data_ptr() != flat.vector.data_ptr():
+            weights = flat.vector.clone()
             flat.vector.copy_(vector)
         flat.cast_parameters()
         parameters = self.gradients.parameters
@@ -226,10 +229,12 @@ class LoopEngine(GradientEngine):
         before = [part.sum().item() for part in parts.values()]
         self._loop.has_ended_epoch = True
         await self.hand_over(Stage.EPOCH_END)
-        return {} if before == [part.sum().item() for part in parts.values()] else parts
+        if before == [part.sum().item() for part in parts.values()]:
+            return {}
+        return parts
 
     def begin_epoch(self) -> None:
-        """A checkpoint before the next batch holds the loop as it is now: a resumed one begins the epoch again."""
+        """Record the loop's state for a checkpoint before the next batch: a resumed loop begins the epoch again."""
         self._state_at_epoch_begin = self._loop_state() | {"random": get_random_state()}
 
     # Checkpoints.
@@ -256,7 +261,7 @@ class LoopEngine(GradientEngine):
 
 
 class _NoStep:
-    """In the place of an engine's step, which the loop takes."""
+    """Stands in for an engine's step when the user's loop takes the step."""
 
     def state_dict(self) -> dict[str, Any]:
         return {}

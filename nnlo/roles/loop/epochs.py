@@ -36,7 +36,10 @@ def _message_bytes(loop: Loop, layout: Layout) -> int:
 
 
 class EpochAnnouncer:
-    """Rank 0's end. `transport` is the group of all ranks, of which `workers` are the peer ids of the workers."""
+    """Rank 0's connection to the users' loops: it announces the ends of epochs, and receives what they logged.
+
+    `transport` is the group of all ranks, and `workers` are the peer ids of the workers in it.
+    """
 
     #: How often `resume` has all ranks agree.
     AGREEMENTS = 3
@@ -50,7 +53,7 @@ class EpochAnnouncer:
         self._blobs = {peer: BlobChannel(transport, peer, tag=tags.EPOCH_REPORTS) for peer in workers}
 
     async def resume(self, restored: RestoredCheckpoint, finished: str | None) -> None:
-        """Give each loop its part of a checkpoint. One that has none, or only the small objects, gets the first's.
+        """Send each loop its part of a checkpoint. Whatever a worker has not saved is taken from the first worker.
 
         Raises:
             Finished: On every rank, if there is a reason why the run is `finished`.
@@ -61,7 +64,9 @@ class EpochAnnouncer:
         centre = restored.master.get("stepper", restored.master)
         common = {"weights": {name: centre[name] for name in ("vector", "buffers", "counters")}}
         for number, channel in enumerate(self._blobs.values(), 1):
-            own = first if number == 1 else _read_state(restored, number) or {**first, "logs": {}}
+            own = first
+            if number > 1:
+                own = _read_state(restored, number) or {**first, "logs": {}}
             own["objects"] = first["objects"] | own["objects"]
             await channel.send_tree({**own, **common, "epoch": restored.epochs_closed})
         await raise_on_all(self._transport, None)
@@ -79,12 +84,13 @@ class EpochAnnouncer:
         for peer in self._blobs:
             self._notices[peer].send(Header(Kind.WEIGHTS, nbytes=len(self._memory)), self._memory)
         reports = await self._receive_all()
-        for name, values in reports[0]["weights"].items() if reports else ():
-            getattr(arena, name).copy_(values)
+        if reports:
+            for name, values in reports[0]["weights"].items():
+                getattr(arena, name).copy_(values)
         return reports
 
     async def begin_epoch(self, stops: bool) -> bool:
-        """Tell the workers whether training `stops` here; returns whether it does after all."""
+        """Tell the workers whether training `stops` here; returns True if so, or if one of the loops then ends."""
         for channel in self._blobs.values():
             with suppress(PeerLost):
                 await channel.send_tree(stops)
@@ -125,7 +131,10 @@ class PausingWorker(Protocol):
 
 
 class EpochFollower:
-    """A worker's end. Its `engine` is set once there is one."""
+    """A worker's connection to the `EpochAnnouncer`: it pauses for the loop when an epoch ends.
+
+    The worker's engine sets `engine` when it is built.
+    """
 
     engine: PausingWorker
 
@@ -140,7 +149,7 @@ class EpochFollower:
         self._blobs = BlobChannel(transport, coordinator, tag=tags.EPOCH_REPORTS)
 
     async def resume(self, module: nn.Module) -> None:
-        """The counterpart of `EpochAnnouncer.resume`. The worker's role restores its own state later."""
+        """Receive and load the loop's part of a checkpoint. The worker's role restores its own state later."""
         await raise_on_all(self._transport, None)
         state = await self._blobs.receive_tree("the checkpoint")
         _, fault = try_call(partial(self._load, module, state))
@@ -190,7 +199,8 @@ class EpochFollower:
         follows_centre = loop.stepping is Stepping.SENT  # the reply with these weights comes only after the pause
         loop.use_centre = nullcontext if follows_centre else use_centre
         rate = read_rate(loop.objects.optimizers[0])
-        with use_centre() if follows_centre else nullcontext():
+        during_pause = use_centre if follows_centre else nullcontext
+        with during_pause():
             weights = await self.engine.end_epoch()
             report = {"logs": loop.read_logs(), "lr": rate, "stops": loop.wants_stop, "weights": weights}
             await self._blobs.send_tree(report)

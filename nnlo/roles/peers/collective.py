@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
 from functools import cached_property
 from typing import Any
 
@@ -68,8 +67,10 @@ class CollectiveWorker(PeerWorker):
     @property
     def _add_up(self) -> Sum:
         """Replaces a vector by its sum over all workers."""
+        if self._link:
+            return self._link.sum
         workers = self._workers
-        return self._link.sum if self._link else lambda vector: wait_for(workers, workers.all_reduce(vector))
+        return lambda vector: wait_for(workers, workers.all_reduce(vector))
 
     @property
     def _merge(self) -> Callable[[Sequence[Update]], Tensor]:
@@ -83,7 +84,9 @@ class CollectiveWorker(PeerWorker):
         layout = self._context.layout
         codec = self._job.collective.wire(layout)
         stream = self._init_context().stream
-        compressor = Compressor(codec, self._plan.error_feedback, stream, device=model.x.device) if codec else None
+        compressor = None
+        if codec:
+            compressor = Compressor(codec, self._plan.error_feedback, stream, device=model.x.device)
         if self._link:
             return self._make_device_reducer(self._link, compressor)
         if self._uses_buckets():
@@ -95,8 +98,9 @@ class CollectiveWorker(PeerWorker):
             return AllGatherReducer(workers, layout, compressor, self._merge)
         if (averaging := workers.averaging) is None:
             return AllReduceMean(workers, layout)
-        is_long = averaging.uses_slices(layout.numel * layout.dtype.itemsize)
-        return (SharedMemoryMean if is_long else FusedStatsMean)(workers, layout, averaging)
+        if averaging.uses_slices(layout.numel * layout.dtype.itemsize):
+            return SharedMemoryMean(workers, layout, averaging)
+        return FusedStatsMean(workers, layout, averaging)
 
     def _make_device_reducer(self, link: DeviceLink, compressor: Compressor | None) -> Reducer:
         layout = self._context.layout
@@ -163,7 +167,10 @@ class CollectiveWorker(PeerWorker):
 
     async def _run_round(self) -> None:
         self._job.collective.begin(self.progress.epoch, self.model.state)
-        with self._norms.synchronize(self._workers) if self._norms else nullcontext():
+        if not self._norms:
+            await super()._run_round()
+            return
+        with self._norms.synchronize(self._workers):
             await super()._run_round()
 
     async def _compute(self) -> ComputeResult:
@@ -233,7 +240,8 @@ class CollectiveWorker(PeerWorker):
             self._roll_back()
         elif merged is None or not self._reducer.is_finite(merged):
             self.progress.flags = Flag.NON_FINITE
-            self._count_bad_updates(0 if bad_updates else 1)
+            if not bad_updates:  # else the round has been counted already
+                self._count_bad_updates(1)
             self._reducer.on_dropped()
             self._roll_back()
         else:

@@ -31,9 +31,10 @@ from nnlo.training.job import Job
 
 
 class PeerCoordinator(Coordinator):
-    """Takes no part in the maths: the first worker reports every round, and sends a full report at each sync point.
+    """Rank 0 of a collective. It takes no part in the maths, and follows the reports of the first worker.
 
-    A round is counted once all workers are known to have completed it: with the next report, or with its full report.
+    That worker reports every round, and at each sync point it sends a full report, which also has the weights. A round
+    is counted once all workers are known to have completed it: with the next report, or with its full report.
     """
 
     def __init__(self, transport: Transport, job: Job, context: RankContext, observers: Observers) -> None:
@@ -146,7 +147,11 @@ class PeerCoordinator(Coordinator):
             self._reports.post_recv()
 
     async def _receive_status(self, peer: int) -> bool:
-        """Like `Membership.receive_status`, but also True if the worker is lost or has sent its notice before."""
+        """Receive a worker's notice that it has stopped or is done, or find that it is lost.
+
+        Returns:
+            False if its next message is its state for a checkpoint instead, which the caller has to receive.
+        """
         if peer not in self._membership.running:
             return True
         try:
@@ -207,9 +212,8 @@ class PeerCoordinator(Coordinator):
     async def _on_full_report(self, header: Header, worker_signalled: bool) -> None:
         """Pass a sync point if one is due, then tell the workers how to go on."""
         self._requester.on_full_report()
-        self._algorithm_report = json.loads(
-            self._arena.storage[self._full_report_bytes : header.nbytes].numpy().tobytes()
-        )
+        text = self._arena.storage[self._full_report_bytes : header.nbytes]
+        self._algorithm_report = json.loads(text.numpy().tobytes())
         stop_requested = await self._run_sync_point(finished=bool(header.count))
         training_over = stop_requested or self._finished
         signalled = worker_signalled or self._signals.caught is not None
@@ -218,7 +222,9 @@ class PeerCoordinator(Coordinator):
         self._done = training_over or preempting
         kind = Kind.STOP if stop_requested or preempting else Kind.CONTINUE
         flags = self._control_sender.send(self._reports.peer, self.controller.control)
-        self._reports.send_header(Header(kind, flags | (Flag.SAVE if save else Flag.NONE)))
+        if save:
+            flags |= Flag.SAVE
+        self._reports.send_header(Header(kind, flags))
         if save:
             await self._save_checkpoint(preempting)
         if preempting:
@@ -251,7 +257,10 @@ class PeerCoordinator(Coordinator):
         return {**super().state_dict(), **self._model_parts(), "workers": len(self._workers), "steps": self._steps}
 
     def _load_pattern_state(self, restored: RestoredCheckpoint) -> bool:
-        """The epoch starts over if the workers of a collective have data of their own, and their number has changed."""
+        """Restore the weights and the steps; returns False if the current epoch has to start over.
+
+        It does if the workers of a collective have data of their own, and their number has changed.
+        """
         state = restored.master
         for number in range(1, state["workers"] + 1):
             if worker_file(number) not in restored.checkpoint.manifest["files"]:
@@ -279,7 +288,7 @@ class PeerCoordinator(Coordinator):
             self._done = True
 
     async def _regroup(self) -> None:
-        """All workers have stopped: have them continue from where the furthest of them is."""
+        """Once all workers have stopped after a loss, have them continue from where the furthest of them is."""
         stopped = self._membership.stopped
         while not self._done:
             furthest = max(stopped.values(), key=lambda position: position.rounds)
@@ -301,18 +310,18 @@ class PeerCoordinator(Coordinator):
         self._set_workers(peers)
 
     def _has_round(self, rounds: int) -> bool:
-        """Whether at least this many rounds have been reported."""
+        """Whether at least `rounds` rounds have been reported."""
         return self._rounds + (self._held_round is not None) >= rounds
 
     async def _drain_reports(self, rounds: int) -> None:
-        """Process reports until this many rounds have been reported, or the first worker turns out to be lost."""
+        """Process reports until `rounds` rounds have been reported, or the first worker turns out to be lost."""
         while self._expects_reports and not self._has_round(rounds):
             if not await self.transport.wait([self._reports], self._failure_detector.deadline()):
                 self._failure_detector.evict([self._reports.peer])
             await self._receive_report()
 
     async def _fetch_state(self, rounds: int) -> ReplicaState | None:
-        """The state of a worker that has completed this many rounds; None if nobody needs it. Raises PeerLost."""
+        """Fetch the state of a worker that has completed `rounds`; None if nobody needs it. Raises PeerLost."""
         if rounds < self._rounds:  # no worker has its initial weights yet
             return {**self._model_parts(), "alike": None}
         stopped = self._membership.stopped

@@ -15,7 +15,9 @@ from nnlo.tensors.staging import Staging
 
 
 class DeviceLink(ABC):
-    """An exchange is any number of `all_reduce` and `all_gather`, then `start`, and `finish` once all is ready.
+    """Runs collectives on vectors that lie on a device.
+
+    An exchange is any number of `all_reduce` and `all_gather`, then `start`, and `finish` once all is ready.
 
     All ranks of `transport` make the same calls, and leave the tensors alone until `finish`.
     """
@@ -37,10 +39,10 @@ class DeviceLink(ABC):
         """Finish all downloads of `staging`, with the exchange's one blocking call; returns what to wait for."""
 
     def finish(self) -> None:  # noqa: B027
-        """Kernels that are queued after this see the results."""
+        """End the exchange: kernels that are queued after this call see its results."""
 
     async def sum(self, vector: Tensor) -> None:
-        """An exchange of nothing but the sum of `vector`."""
+        """Replace `vector` by its sum over all ranks, in a whole exchange of its own."""
         self.all_reduce(vector)
         sources = self.start()
         while sources := [source for source in sources if not source.ready]:
@@ -49,7 +51,7 @@ class DeviceLink(ABC):
 
 
 class DirectLink(DeviceLink):
-    """By torch.distributed. Each collective begins at once, beside the kernels that are queued after it."""
+    """A link through torch.distributed. Each collective begins at once, beside the kernels queued after it."""
 
     def __init__(self, transport: Transport, staging: Staging, group: TorchGroup) -> None:
         super().__init__(transport, staging)
@@ -70,7 +72,10 @@ class DirectLink(DeviceLink):
 
 
 class HostLink(DeviceLink):
-    """By the transport. Downloads begin at once, and the collectives follow at `start`. One rank copies nothing."""
+    """A link through the host and the transport. Downloads begin at once, and the collectives follow at `start`.
+
+    With a single rank, nothing is copied.
+    """
 
     def __init__(self, transport: Transport, staging: Staging) -> None:
         super().__init__(transport, staging)
@@ -97,7 +102,7 @@ class HostLink(DeviceLink):
         self._uploads += [(table[rank], memory[rank]) for rank in range(size) if rank != self.transport.rank]
 
     def _allocate(self, nbytes: int) -> Tensor:
-        """Host memory for the next collective, which the one at its place in later exchanges uses again."""
+        """Host memory for the next collective. Later exchanges reuse it for their collective at the same position."""
         key = (len(self._collectives), nbytes)
         if key not in self._memory:
             self._memory[key] = self.transport.alloc(nbytes)

@@ -42,12 +42,17 @@ class BufferSum:
         """Take part with this worker's buffers if `is_finite`; None if it has no update."""
         if not self.total.numel():
             return
-        multiply_by_samples(self.total.copy_(self.own), 0 if is_finite is None else self.samples)
-        self._link.all_reduce(self.total if is_finite is None else self.total.masked_fill_(~is_finite, -0.0))
+        self.total.copy_(self.own)
+        if is_finite is None:
+            multiply_by_samples(self.total, 0)
+        else:
+            multiply_by_samples(self.total, self.samples)
+            self.total.masked_fill_(~is_finite, -0.0)
+        self._link.all_reduce(self.total)
 
 
 class DeviceMean(AllReduceMean):
-    """The mean weighted by samples. As long as all parts of an update are finite, each is added to the sum."""
+    """The mean of updates on a device, weighted by samples. Parts of an update are added until one is not finite."""
 
     def __init__(self, link: DeviceLink, layout: Layout, buffers: BufferSum) -> None:
         super().__init__(link.transport, layout)
@@ -69,7 +74,7 @@ class DeviceMean(AllReduceMean):
         self._link.all_reduce(weighted.masked_fill_(~self._flags[-1], -0.0))
 
     def _start_sums(self) -> bool:
-        """Returns whether there is an update, and all of it is finite."""
+        """Add the buffers and start the exchange; returns whether there is an update, and all of it is finite."""
         flags = self._flags
         self._flags = []
         self._buffer_sum.add(flags[-1] if flags else None)
@@ -107,7 +112,10 @@ class BucketedDeviceMean(DeviceMean):
 
 
 class DeviceGather(AllGatherReducer):
-    """Every rank receives all updates. `is_mean`: whether `merge` is the mean, which need not be looked at."""
+    """Gathers all updates on every rank's device, and merges them there.
+
+    `is_mean` says that `merge` is the mean, whose result needs no check for inf and nan.
+    """
 
     def __init__(
         self,

@@ -97,7 +97,7 @@ class GossipWorker(PeerWorker):
     # Batches.
 
     def _assign_batches(self, epoch: int) -> None:
-        """Assign the node's own epochs, whatever that of the run."""
+        """Assign the next passes over the node's own data. They do not depend on `epoch`, which is the run's."""
         self._next_own_epoch = max([self._next_own_epoch, *(span.epoch + 1 for span in self._remaining_spans())])
         while len({span.epoch for span in self._remaining_spans()}) < _EPOCHS_AHEAD:
             self._engine.assign(self._own_span(self._next_own_epoch))
@@ -152,7 +152,7 @@ class GossipWorker(PeerWorker):
         return result
 
     def _after_batch(self, samples: int) -> None:
-        """A gradient that is not finite is left out. On a device, where the host does not look, it becomes zeros."""
+        """Use a batch's gradient unless it is not finite. On a device, such a gradient is replaced by zeros."""
         if self._is_on_device:
             self._gradient_flags.append(flag_finite(self.model.gradient))
             self.model.gradient.masked_fill_(~self._gradient_flags[-1], 0.0)
@@ -163,7 +163,7 @@ class GossipWorker(PeerWorker):
             self._has_bad_gradient = True
 
     def _submit_update(self, result: ComputeResult) -> bool:
-        """The node sends its update even if a gradient was left out, since its neighbours wait for it."""
+        """Submit the update; returns whether all was finite. It is sent in any case, since neighbours wait for it."""
         self.model.gather_int_buffers()
         buffers = self.model.arena.buffers
         has_good_gradients: HostFlag | bool = not self._has_bad_gradient
@@ -181,7 +181,10 @@ class GossipWorker(PeerWorker):
         return is_finite and bool(has_good_gradients)
 
     async def _exchange(self, own_stats: RoundStats) -> None:
-        """Of the other nodes' statistics, only the total load matters here; rank 0 counts the bad updates."""
+        """Send the update to the neighbours and commit the round.
+
+        Of the other nodes' statistics, only the total load is needed here; rank 0 counts the bad updates.
+        """
         self._own_stats = own_stats
         self._reducer.send()
         own = Load(own_stats.samples + own_stats.non_finite + own_stats.unread, own_stats.batches)
@@ -227,7 +230,9 @@ class GossipWorker(PeerWorker):
         self._mail.report(RoundReport(self._own_stats.to_row(), has_weights, has_state, waits, finished, summary))
         if self._context.signals.caught:
             self._mail.report_signal()
-        return await self._follow_decision() if waits else True
+        if waits:
+            return await self._follow_decision()
+        return True
 
     def _is_checkpoint_due(self, closed_before: int) -> bool:
         options = self._job.config.checkpoints

@@ -48,7 +48,7 @@ class NodeEvaluator:
         self.progress: dict[int, dict[str, float]] = {}
 
     def set_weights(self, arenas: dict[int, Arena], mean: Arena) -> None:
-        """Take these nodes' weights and float buffers, and write their mean to `mean` if there are any."""
+        """Keep the nodes' weights and float buffers in `arenas`, and write their mean to `mean` if there are any."""
         self.arenas = arenas
         nodes = list(arenas.values())
         if not nodes:
@@ -83,9 +83,10 @@ class NodeEvaluator:
 
 
 class GossipCoordinator(PeerCoordinator):
-    """Follows the rounds from the reports of all nodes, which may be further on (see `nnlo.roles.peers.node_mail`).
+    """Rank 0 of a graph. It follows the rounds from the reports of all nodes, which may be ahead of it.
 
-    The model that it validates, saves and returns is the mean of the nodes' weights.
+    The model that it validates, saves and returns is the mean of the nodes' weights. `nnlo.roles.peers.node_mail`
+    describes the protocol.
     """
 
     def __init__(self, transport: Transport, job: Job, context: RankContext, observers: Observers) -> None:
@@ -112,7 +113,9 @@ class GossipCoordinator(PeerCoordinator):
         self._numbers = {peer: number for number, peer in enumerate(self._workers)}
         self._node_callbacks = [callback for callback in callbacks.callbacks if isinstance(callback, NodeCallback)]
         val_data = context.val_data
-        make_val_loader = partial(val_data.make_loader, context.layout.input_dtype) if val_data else None
+        make_val_loader = None
+        if val_data:
+            make_val_loader = partial(val_data.make_loader, context.layout.input_dtype)
         for callback in self._node_callbacks:
             callback.nodes = NodeView(job, self._node_models, make_val_loader)
 
@@ -249,7 +252,8 @@ class GossipCoordinator(PeerCoordinator):
         control = self.controller.control
         changes = None if control.number == self._sent_control else vars(control)
         self._sent_control = control.number
-        self._mail.send_decision(NodeDecision(not self._done, save, changes, self._workers if regroups else None))
+        new_nodes = self._workers if regroups else None
+        self._mail.send_decision(NodeDecision(not self._done, save, changes, new_nodes))
         if save:
             await self._save_checkpoint(preempting)
         if preempting:

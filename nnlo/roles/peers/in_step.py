@@ -39,7 +39,9 @@ _TOLERANCE = 1e-6
 
 
 class InStepMean(Reducer):
-    """Means weighted by samples, any number of times in a round, whose result is the weights `x` themselves.
+    """Averages gradients within a step, weighted by samples, any number of times in a round.
+
+    As the round's `Reducer`, its result is the weights `x`, which the step has changed already.
 
     Before each mean, the workers tell each other what they are about to do, so that none waits for what never comes.
     """
@@ -95,7 +97,7 @@ class InStepMean(Reducer):
             )
 
     async def _gather(self, call: int, first: float, second: float, is_closure: bool = False) -> list[list[float]]:
-        """The two numbers of each worker. Raises TrainingError on all of them unless they make the same `call`."""
+        """Gather two numbers from each worker. Raises TrainingError on all of them unless they make the same `call`."""
         transport = self._transport
         if transport.size == 1:
             return [[first, second]]
@@ -112,7 +114,7 @@ class InStepMean(Reducer):
         return [row[2:] for row in rows]
 
     def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
-        """The step is that of all workers, so a value that is not finite drops it for all."""
+        """Note whether the result is finite. The workers took one step, so an inf or nan drops it for all."""
         self.poisoned_sum |= not super().submit(vector, buffers, samples)
         return True
 
@@ -123,7 +125,9 @@ class InStepMean(Reducer):
 def _describe_call(call: float, is_closure: float) -> str:
     if call < 0:
         return "ends its step"
-    return f"evaluates the closure of optimizer {call:.0f}" if is_closure else f"steps optimizer {call:.0f}"
+    if is_closure:
+        return f"evaluates the closure of optimizer {call:.0f}"
+    return f"steps optimizer {call:.0f}"
 
 
 class InStepWorker(CollectiveWorker):
@@ -164,7 +168,7 @@ class InStepWorker(CollectiveWorker):
 
 
 class ManualWorker(InStepWorker):
-    """Each `step` of an optimizer first averages the gradients of its parameters.
+    """A worker whose step calls its optimizers itself. Each `step` of an optimizer first averages its gradients.
 
     A worker without a batch runs the step on the samples of the checks before training, with the weight 0.
     """
@@ -175,8 +179,11 @@ class ManualWorker(InStepWorker):
             return await self._compute_batches()
         optimizers: OptimizerSet = self.model.state["optimizer"]
         engine.save_buffers()
-        batch = await engine.prefetcher.peek() if self._has_batches else None
-        samples = batch.samples if batch is not None and batch.fault is None else 0
+        samples = 0
+        if self._has_batches:
+            batch = await engine.prefetcher.peek()
+            if batch is not None and batch.fault is None:
+                samples = batch.samples
         optimizers.average_with(partial(self._average, engine, samples), self.model.gradient)
         has_samples = await self._mean.count_samples(samples)
         result = await self._compute_batches()
@@ -192,7 +199,9 @@ class ManualWorker(InStepWorker):
 
 
 class ClosureWorker(InStepWorker):
-    """Each call of the closure computes the round's batches anew, and gives the mean loss and gradient of all workers.
+    """A worker whose optimizer needs a closure, such as L-BFGS.
+
+    Each call of the closure computes the round's batches again, and gives the mean loss and gradient of all workers.
 
     The history gets the loss and the metrics of the first call, at the weights from before the step.
     """

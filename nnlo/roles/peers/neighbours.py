@@ -58,7 +58,7 @@ class NeighbourChannels:
         return [self._channels[peer] for peer in present]
 
     def expect(self, peers: Iterable[int], number: int) -> None:
-        """Begin round `number`: make room for a message from each of these."""
+        """Begin round `number`: post a receive from each of `peers`."""
         self._round = number
         self._awaited = self._open(peers)
         for channel in self._awaited:
@@ -109,7 +109,7 @@ class NeighbourExchange(Reducer):
 
     Attributes:
         values: What this node and its neighbours sent in the last round, in the order of nodes.
-        estimates: The same for their estimates, if this node has to `reweigh` them; otherwise empty.
+        estimates: The estimates of the same nodes, if this node has to `reweigh` them; otherwise empty.
         own_index: Where this node's own value is among them.
     """
 
@@ -147,14 +147,16 @@ class NeighbourExchange(Reducer):
 
     def reset_codec(self, init: InitContext) -> None:
         codec = self._algorithm.wire(init.layout)
-        self._compressor = (
-            Compressor(codec, False, init.stream, tells=True, device=self._staging.device) if codec else None
-        )
+        self._compressor = None
+        if codec:
+            self._compressor = Compressor(codec, False, init.stream, tells=True, device=self._staging.device)
 
     def begin_round(self, nodes: Sequence[int], number: int, mixing_of: Callable[[int], Mixing]) -> None:
-        """Take the graph of round `number` among these peers, and make room for the neighbours' updates."""
+        """Begin round `number` on its graph among `nodes`, and post the receives for the neighbours' updates."""
         node = nodes.index(self._id)
-        before = mixing_of(number - 1) if self._algorithm.keeps_estimates and number else None
+        before = None
+        if self._algorithm.keeps_estimates and number:
+            before = mixing_of(number - 1)
         mixing = mixing_of(number)
         sources = [nodes[other] for other in mixing.in_neighbours(node)]
         receivers = mixing.out_neighbours(node)
@@ -176,15 +178,23 @@ class NeighbourExchange(Reducer):
             self.bytes_down += len(channels.outgoing) * len(sources) * self._reweighs
 
     def unsent(self) -> list[Waitable]:
-        return self._channels.unsent() + (self._estimate_channels.unsent() if self._estimate_channels else [])
+        sends = self._channels.unsent()
+        if self._estimate_channels:
+            sends += self._estimate_channels.unsent()
+        return sends
 
     def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
-        """If the update is not finite, a codec encodes zeros instead, since neighbours wait for something."""
+        """Write the update to the message; returns whether it is finite.
+
+        If it is not, a codec encodes zeros instead, since the neighbours wait for a message.
+        """
         if not vector.is_cpu:
             return self._submit_from_device(vector, buffers)
         is_finite = super().submit(vector, buffers, samples)
         if self._compressor:
-            self._compressor.encode(vector if is_finite else vector.zero_(), self._channels.outgoing)
+            if not is_finite:
+                vector.zero_()
+            self._compressor.encode(vector, self._channels.outgoing)
         else:
             self._channels.outgoing.view(self._dtype).copy_(vector)
         return is_finite
@@ -194,9 +204,8 @@ class NeighbourExchange(Reducer):
         if self._compressor:
             self._compressor.encode_if(flag, vector.masked_fill_(~flag, 0), self._encoded)
         is_finite = HostFlag(self._staging, flag)
-        self._staging.download(
-            (self._channels.outgoing, (self._encoded if self._compressor else vector).view(torch.uint8))
-        )
+        payload = self._encoded if self._compressor else vector
+        self._staging.download((self._channels.outgoing, payload.view(torch.uint8)))
         return bool(is_finite)
 
     def attach_estimate(self, state: State) -> None:
@@ -213,7 +222,10 @@ class NeighbourExchange(Reducer):
             channels.send(self._reweighing)
 
     def pending(self) -> list[Waitable]:
-        return self._channels.pending() + (self._estimate_channels.pending() if self._estimate_channels else [])
+        sources = self._channels.pending()
+        if self._estimate_channels:
+            sources += self._estimate_channels.pending()
+        return sources
 
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
         """Fill `values` and `estimates`; `vector` stays as it is."""
@@ -247,7 +259,8 @@ class NeighbourExchange(Reducer):
         return self._decoded[index]
 
     def state_dict(self) -> tuple[dict[str, Any], dict[str, Any]]:
-        return dict(self._compressor.state) if self._compressor else {}, {}
+        own = dict(self._compressor.state) if self._compressor else {}
+        return own, {}
 
     def load_state_dict(self, own: dict[str, Any], replicated: dict[str, Any]) -> None:
         if self._compressor:

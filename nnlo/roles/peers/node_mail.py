@@ -34,7 +34,9 @@ from nnlo.training.job import Job
 def weights_bytes(job: Job, layout: Layout) -> int:
     """Room for an arena with a node's model and, behind it, the first node's own weights if --ema follows them."""
     nbytes = Arena.nbytes(layout, 0)
-    return nbytes if job.config.ema is None else align_up(nbytes) + layout.numel * layout.dtype.itemsize
+    if job.config.ema is None:
+        return nbytes
+    return align_up(nbytes) + layout.numel * layout.dtype.itemsize
 
 
 class Load(NamedTuple):
@@ -65,7 +67,14 @@ class RoundReport(NamedTuple):
 
 
 class NodeDecision(NamedTuple):
-    """How the nodes go on: `control` has the attributes of a new `Control`, `nodes` the peers left after a loss."""
+    """Rank 0's decision on how the nodes go on after a round.
+
+    Attributes:
+        keep_training: Whether further rounds follow.
+        send_state: Whether the nodes send their states for a checkpoint.
+        control: The attributes of a new `Control`; None if it has not changed.
+        nodes: The nodes that are left after a loss; None if none was lost.
+    """
 
     keep_training: bool
     send_state: bool
@@ -74,7 +83,9 @@ class NodeDecision(NamedTuple):
 
 
 class NodeMail:
-    """A node's end. It follows rank 0's orders whenever it waits; its coroutines raise `PeerLost` if rank 0 is lost.
+    """A node's connection to rank 0. It follows rank 0's orders whenever it waits.
+
+    Its coroutines raise `PeerLost` if rank 0 is lost.
 
     Attributes:
         announced: The number of rounds whose loads it has announced.
@@ -128,11 +139,11 @@ class NodeMail:
             self.flush(signalled=True)
 
     def leave(self) -> None:
-        """Send the last message."""
+        """Send rank 0 this node's last message."""
         self.flush(leaves=True)
 
     def flush(self, **more: int) -> None:
-        """Send what is buffered, with `more`."""
+        """Send the buffered loads and reports to rank 0, with the further fields in `more`."""
         self._channel.post(json.dumps({"loads": self._loads, "reports": self._reports, **more}).encode())
         if self._reports:
             self._flushed_at = self._transport.clock()
@@ -191,7 +202,7 @@ class NodeMail:
 
 
 class CoordinatorMail:
-    """Rank 0's end.
+    """Rank 0's connection to all nodes: it collects their loads and reports, and sends them orders.
 
     Args:
         transport: The group of rank 0 and the nodes.
@@ -215,7 +226,7 @@ class CoordinatorMail:
         self.is_signalled = False
 
     def listen(self, peer: int) -> Waitable:
-        """What is ready once that node has sent something or is lost."""
+        """Post a receive from a node; the result is ready once that has sent something or is lost."""
         return self._channels[peer].listen()
 
     async def receive(self, peer: int) -> bool:
@@ -229,7 +240,7 @@ class CoordinatorMail:
         return "leaves" in message
 
     def lose(self, peer: int) -> None:
-        """Go on without a node. Of its loads, only those count that it has computed or that are in totals already."""
+        """Go on without a node. Its loads count only if it has computed them, or if they are in totals already."""
         del self._channels[peer]
         while len(self._loads[peer]) > max(self._totalled, len(self._reports[peer])):
             self._loads[peer].pop()
@@ -247,12 +258,13 @@ class CoordinatorMail:
         return None
 
     def pop_round(self) -> list[RoundStats]:
-        """What each node of the graph did in that round. Samples that a lost one had announced count as unread."""
+        """Take the next round's statistics of each node. Samples that a lost node had announced count as unread."""
         sums = len(self._reports[next(iter(self._channels))][0].row) - row_size(0)
         stats = []
         for peer, reports in self._reports.items():
             load = self._loads[peer].popleft() if self._loads[peer] else Load(0, 0)
-            stats.append(RoundStats.from_row(reports.popleft().row if reports else [0.0] * row_size(sums)))
+            row = reports.popleft().row if reports else [0.0] * row_size(sums)
+            stats.append(RoundStats.from_row(row))
             if not stats[-1].batches:
                 stats[-1].unread, stats[-1].batches = load
         self._counted += 1
@@ -266,7 +278,7 @@ class CoordinatorMail:
             self._send("offer")
 
     def send_orders(self) -> None:
-        """Send the totals and the round of a halt, as far as all nodes have said what these need."""
+        """Send the total loads that are complete, and the round of a halt once all nodes have made their offers."""
         known = min((len(self._loads[peer]) for peer in self._channels), default=0)
         if known > self._totalled:
             rounds = range(self._totalled, known)

@@ -33,7 +33,7 @@ class StaticPartition:
         self.resize(index, workers)
 
     def resize(self, index: int, workers: int) -> None:
-        """Share among this many workers from now on, of which this is number `index`."""
+        """Divide the batches among `workers` workers from now on, of which this one is number `index`."""
         self._index = index
         self._workers = workers
         self.begin_epoch()
@@ -41,7 +41,9 @@ class StaticPartition:
     def own_share(self, epoch: int) -> tuple[int, int]:
         """This worker's batches [first, stop) of a whole epoch."""
         batches = self._count_batches(epoch)
-        return (0, batches) if self.has_private_data else even_share(batches, self._index, self._workers)
+        if self.has_private_data:
+            return (0, batches)
+        return even_share(batches, self._index, self._workers)
 
     def begin_epoch(self, assigned: Sequence[Spans] | None = None) -> None:
         """Start or resume an epoch with the spans of each worker; None for equal shares of the whole epoch."""
@@ -63,13 +65,13 @@ class StaticPartition:
 
 
 def split_evenly(spans: Sequence[Sequence[int]], workers: int) -> list[Spans]:
-    """Divide the batches in these spans into equal shares, one for each worker."""
+    """Divide the batches in `spans` into equal shares, one for each worker."""
     total = sum(count for _, _, count in spans)
     return [_slice_spans(spans, *even_share(total, index, workers)) for index in range(workers)]
 
 
 def _slice_spans(spans: Sequence[Sequence[int]], start: int, stop: int) -> Spans:
-    """The batches [start, stop) of these spans, numbered from 0 through all of them."""
+    """The batches [start, stop) of `spans`, numbered from 0 through all of them."""
     sliced = []
     before = 0
     for epoch, first, count in spans:

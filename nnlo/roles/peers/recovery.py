@@ -60,7 +60,7 @@ async def await_new_group(
     replica_state: Callable[[], ReplicaState],
     await_message: Callable[[], Awaitable[None]],
 ) -> NewGroup | None:
-    """A worker's end: tell rank 0 where this worker has stopped, and wait for its instructions.
+    """Tell rank 0 where this worker has stopped after a loss, and wait for its instructions.
 
     Args:
         channel: The channel to rank 0.
@@ -81,7 +81,7 @@ async def await_new_group(
 
 
 class Membership:
-    """Rank 0's end: which workers are present, and where they have stopped. Coroutines raise `PeerLost`.
+    """Rank 0's record of which workers are present, and where they have stopped. Its coroutines raise `PeerLost`.
 
     Attributes:
         channels: The channel to each worker, by peer id.
@@ -136,10 +136,12 @@ class Membership:
 
         The first worker is told last: it then blocks until the others have been, perhaps in this very process.
         """
-        for peer in reversed(group.peers if group else self.stopped):
+        receivers = group.peers if group else list(self.stopped)
+        for peer in reversed(receivers):
             message: dict[str, Any] = {"fetch": False, "peers": []}
             if group:
-                is_behind = self.stopped[peer].rounds < group.rounds
-                message |= group._replace(state=group.state if is_behind else None)._asdict()
+                message |= group._asdict()
+                if self.stopped[peer].rounds >= group.rounds:
+                    message["state"] = None
             await self.channels[peer].send_tree(message)
         self.stopped.clear()

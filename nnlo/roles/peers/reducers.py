@@ -29,7 +29,7 @@ class Reducer(ABC):
     bytes_down: int
     #: What `submit` or `submit_empty` has started, so that it overlaps with the exchange of statistics.
     started: Sequence[Waitable] = ()
-    #: Whether this rank has put values into that which are not finite, so that the round is lost for all.
+    #: Whether this rank has put inf or nan into a sum that is under way, so that the round is lost for all.
     poisoned_sum = False
 
     def before_batch(self, samples: int) -> None:  # noqa: B027
@@ -73,7 +73,7 @@ class Reducer(ABC):
         return is_all_finite(merged)
 
     def on_dropped(self) -> None:  # noqa: B027
-        """Called if the result is not finite, and is not applied."""
+        """Called if the result of `reduce` is not finite, and so is not applied."""
 
     def set_lr_factor(self, factor: float) -> None:  # noqa: B027
         """Set the factor of the learning rate that results are applied with."""
@@ -86,7 +86,7 @@ class Reducer(ABC):
         return {}, {}
 
     def load_state_dict(self, own: dict[str, Any], replicated: dict[str, Any]) -> None:  # noqa: B027
-        """Restore that state; `own` is empty on a rank that starts anew."""
+        """Restore the two parts of a `state_dict`; `own` is empty on a rank that starts anew."""
 
 
 class AllReduceMean(Reducer):
@@ -120,7 +120,7 @@ class SharedMemoryMean(AllReduceMean):
         self._averaging = averaging
 
     def _start(self, vector: Tensor, samples: int) -> None:
-        """The exchange of statistics tells the others that this rank is ready."""
+        """Start nothing: the exchange of statistics tells the others that this rank is ready."""
 
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
         await wait_for(self._transport, self._averaging.average(vector, samples))
@@ -192,10 +192,12 @@ class AllGatherReducer(Reducer):
         self._encoded = self._allocate(nbytes)
         self._gathered = self._allocate(nbytes * transport.size).view(transport.size, nbytes)
         device = self._encoded.device
-        self._decoded = [
-            codec.room(device) if codec else torch.empty(layout.numel, dtype=layout.dtype, device=device)
-            for _ in range(transport.size)
-        ]
+        if codec:
+            self._decoded = [codec.room(device) for _ in range(transport.size)]
+        else:
+            self._decoded = [
+                torch.empty(layout.numel, dtype=layout.dtype, device=device) for _ in range(transport.size)
+            ]
         self.bytes_up = self.bytes_down = (transport.size - 1) * nbytes
 
     def _allocate(self, nbytes: int) -> Tensor:
@@ -207,7 +209,7 @@ class AllGatherReducer(Reducer):
         return is_finite
 
     def submit_empty(self, vector: Tensor) -> None:
-        """Sends what was encoded last, which nobody reads."""
+        """Take part in the gather with what was encoded last, which nobody reads."""
         self.started = [self._transport.all_gather(self._encoded, self._gathered)]
 
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
@@ -237,7 +239,8 @@ class AllGatherReducer(Reducer):
             self._compressor.scale(factor)
 
     def state_dict(self) -> tuple[dict[str, Any], dict[str, Any]]:
-        return dict(self._compressor.state) if self._compressor else {}, {}
+        own = dict(self._compressor.state) if self._compressor else {}
+        return own, {}
 
     def load_state_dict(self, own: dict[str, Any], replicated: dict[str, Any]) -> None:
         if self._compressor:
@@ -269,7 +272,7 @@ class CompressedAllReduce(Reducer):
         self._compressor.scale(factor)
 
     def state_dict(self) -> tuple[dict[str, Any], dict[str, Any]]:
-        """The codec's own state is the same on all ranks; the residual is not."""
+        """This rank's residual, and the codec's state, which is the same on all ranks."""
         own = dict(self._compressor.state)
         return own, {"codec": own.pop("codec")}
 

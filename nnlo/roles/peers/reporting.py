@@ -32,7 +32,7 @@ class Decision(NamedTuple):
 
 
 class StatsReporter:
-    """The first worker's end of these channels.
+    """Sends the first worker's reports to rank 0, and receives rank 0's requests and decisions.
 
     Args:
         transport: The group of rank 0 and the workers.
@@ -127,7 +127,7 @@ class FullReportRequester:
         self._requested = False
 
     def redirect(self, first_worker: int) -> None:
-        """Ask this worker from now on."""
+        """Send further requests to `first_worker`, which may be new after a loss."""
         self._requested = False
         if self._channel.peer != first_worker:
             self._channel = self._transport.channel(first_worker, tags.FULL_REPORT_REQUESTS, HEADER_BYTES)

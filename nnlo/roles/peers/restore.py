@@ -33,7 +33,8 @@ async def send_states(
         has_own = number <= saved_workers
         await channel.send_tree({"own": has_own, "alike": replicated, "epoch": epoch, "spans": assigned})
         if has_own:
-            await channel.send_tree({**first, "alike": None} if number == 1 else restored.read_worker(number))
+            state = {**first, "alike": None} if number == 1 else restored.read_worker(number)
+            await channel.send_tree(state)
     restored.drop_tensors()
 
 

@@ -35,10 +35,15 @@ async def choose_route(world: World, transport: Transport, job: Job, context: Ra
         return routed("through the host and MPI")
     kind = min(kinds)
     backend = default_backend(kind)
-    obstacle = "their devices are of several types" if len(kinds) > 1 else _find_job_obstacle(world, transport, job)
+    obstacle: str | None
+    if len(kinds) > 1:
+        obstacle = "their devices are of several types"
+    else:
+        obstacle = _find_job_obstacle(world, transport, job)
     if obstacle is None and backend is None:
         obstacle = f"torch.distributed has no backend for {kind}"
-    obstacle = obstacle or await find_obstacle(transport, str(backend), context.device if is_worker else None)
+    if obstacle is None:
+        obstacle = await find_obstacle(transport, str(backend), context.device if is_worker else None)
     if obstacle is None:
         workers = await transport.split(0 if is_worker else None)
         try:
@@ -47,7 +52,7 @@ async def choose_route(world: World, transport: Transport, job: Job, context: Ra
         except OptionsError as error:
             obstacle = str(error)
     if wanted == "torch":
-        await raise_on_all(transport, OptionsError(f"{FLAG} torch: {obstacle}: give mpi"))
+        await raise_on_all(transport, OptionsError(f"{FLAG} torch: {obstacle}: use {FLAG} mpi"))
     if backend is not None and transport.rank == 0 and not isinstance(world, VirtualWorld):
         slower = f"the workers exchange through the host and MPI, which is slower than {backend}"
         warn_once(f"{obstacle}, so {slower}: if that is meant, give {FLAG} mpi")

@@ -46,7 +46,7 @@ class RoundState:
         version: The number of those whose updates were applied.
         epoch: The epoch of the next round.
         samples_done: The samples that all workers have processed.
-        batches_done: The same in batches.
+        batches_done: The batches that all workers have processed.
         lr_factor: The schedule's factor of the learning rate.
         bad_in_a_row: The number of non-finite updates since the last step, counted as rank 0 does.
         too_many_bad_updates: Whether rank 0 will end the run because of them.
@@ -99,8 +99,8 @@ class LocalModel:
         full_report: A message for rank 0 in the host's memory: the statistics of all workers, buffers and weights.
         arena: The buffers and the weights on the device; on the CPU, `full_report` itself.
         x: The weights, shape (n,).
-        host_sums: Where the host gets `metric_sums`; on the CPU, these themselves.
-        staging: Copies between the two.
+        host_sums: The copy of `metric_sums` on the host; on the CPU, the same tensor.
+        staging: Copies between the host and the device.
     """
 
     def __init__(self, transport: Transport, job: Job, context: RankContext, init: InitContext) -> None:
@@ -137,7 +137,9 @@ class LocalModel:
         """The algorithm's update, in the memory from which it is exchanged; integers are packed from their own."""
         update = self._algorithm.send(self.x, self.state)
         in_place = update.data_ptr() == self.update.data_ptr() or not update.is_floating_point()
-        return update if in_place else self.update.copy_(update)
+        if in_place:
+            return update
+        return self.update.copy_(update)
 
     def load_weights(self, parts: Mapping[str, Tensor]) -> None:
         """Copy some of `MODEL_PARTS` into the arena."""

@@ -119,12 +119,15 @@ class _SumOverWorkers(torch.autograd.Function):
 
 
 def _update_running_statistics(layer: nn.SyncBatchNorm, mean: Tensor, variance: Tensor, count: float) -> None:
-    """Update them as torch's BatchNorm does for a batch with `count` values in each channel."""
+    """Update a layer's running mean and variance as torch's BatchNorm does, for `count` values in each channel."""
     if not layer.track_running_stats:
         return
     assert layer.num_batches_tracked is not None
     layer.num_batches_tracked += 1
-    momentum = 1 / int(layer.num_batches_tracked) if layer.momentum is None else layer.momentum
+    if layer.momentum is None:
+        momentum = 1 / int(layer.num_batches_tracked)
+    else:
+        momentum = layer.momentum
     for running, value in ((layer.running_mean, mean), (layer.running_var, variance * count / max(1, count - 1))):
         assert running is not None
         running.lerp_(value.to(running.dtype).to(running.device), momentum)

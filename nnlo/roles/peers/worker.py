@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -89,7 +88,7 @@ class PeerWorker(ABC):
         )
 
     def _set_group(self, workers: Transport) -> None:
-        """Continue with these workers; the state of reductions and codecs is reset."""
+        """Continue with the group `workers`; the state of reductions and codecs is reset."""
         self._workers = workers
         self._stats_gather = StatsAllGather(workers, len(self._job.sum_names), self.model.full_report.sums)
         self._reducer = self._make_reducer()
@@ -104,7 +103,7 @@ class PeerWorker(ABC):
         return self.progress.epoch == self._job.epochs or self._job.is_last_step(self.progress.version)
 
     async def run(self) -> None:
-        """Train, after a loss with the workers that are left.
+        """Train until the run ends. If a worker is lost, go on with those that are left.
 
         Raises:
             PeerLost: If rank 0 is lost.
@@ -139,9 +138,8 @@ class PeerWorker(ABC):
         """Start from the weights and the settings of rank 0, which the first worker receives and broadcasts."""
         model = self.model
         # One byte behind the weights says whether settings follow.
-        message = model.full_report.storage[
-            Arena.sums_end(model.full_report.sums.numel()) : model.full_report_bytes + 1
-        ]
+        start = Arena.sums_end(model.full_report.sums.numel())
+        message = model.full_report.storage[start : model.full_report_bytes + 1]
         if self._workers.rank == 0:
             parts = await self._blobs.receive_tree("rank 0")
             self._control = Control(**parts.pop("control"))
@@ -224,10 +222,10 @@ class PeerWorker(ABC):
         samples = result.samples if is_finite else 0
         if self._context.signals.caught:
             report_reason = SIGNALLED
+        elif self._reporter and self._reporter.poll_full_report_request():
+            report_reason = REQUESTED
         else:
-            report_reason = (
-                REQUESTED if self._reporter and self._reporter.poll_full_report_request() else NO_FULL_REPORT
-            )
+            report_reason = NO_FULL_REPORT
         return RoundStats(
             samples=samples,
             non_finite=result.samples - samples,
@@ -252,7 +250,10 @@ class PeerWorker(ABC):
             bad_updates += worker.non_finite > 0
         progress.flags = Flag.NONE
         self._count_bad_updates(bad_updates)
-        with self._control.keep_frozen(self.model.x) if self._control.frozen else nullcontext():
+        if self._control.frozen:
+            with self._control.keep_frozen(self.model.x):
+                self._apply(stats, merged, bad_updates)
+        else:
             self._apply(stats, merged, bad_updates)
         self._advance_epoch(stats)
         progress.stats = stats
@@ -285,10 +286,11 @@ class PeerWorker(ABC):
         progress.report = self._job.algorithm.report(self.model.state) if epoch_ended else {}
         # A barrier: rank 0 counts the round of a full report at once, so all workers must have completed it.
         await wait_for(self._workers, self._workers.all_gather(torch.zeros(1), torch.zeros(self._workers.size, 1)))
+        received = None
         if self._reporter:
             self.model.fill_full_report()
             await self._reporter.send_full_report(progress, finished)
-        received = await self._reporter.receive_decision(self._context.idle_wait) if self._reporter else None
+            received = await self._reporter.receive_decision(self._context.idle_wait)
         if received and received.has_control:
             self._control = await self._control_receiver.receive()
         decision = await broadcast_decision(self._workers, received, self._context.idle_wait)
@@ -302,14 +304,17 @@ class PeerWorker(ABC):
     # Checkpoints.
 
     async def _let_coordinator_finish(self) -> None:
-        """A collective of torch.distributed may block the first worker, and with it a coordinator in its process."""
+        """Wait for all workers by the transport, so that a coordinator in the first worker's process can run.
+
+        The next collective of torch.distributed could block that worker, and the coordinator with it.
+        """
         if self._context.torch_group and self._job.config.ranks.master_trains:
             await wait_for(self._workers, self._workers.all_gather(torch.zeros(1), torch.zeros(self._workers.size, 1)))
 
     async def _state_dict(self) -> dict[str, Any]:
-        """All that the next round depends on, but for the weights that rank 0 has. The keys are part of the format.
+        """This worker's part of a checkpoint: all that the next round depends on, except rank 0's weights.
 
-        What is replicated on all workers is saved only by the first.
+        What is replicated on all workers is saved only by the first. The keys are part of the file format.
         """
         self.model.gather_int_buffers()
         algorithm_own, algorithm_replicated = self.model.split_state()

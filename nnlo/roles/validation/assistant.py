@@ -58,7 +58,7 @@ class PieceScorer:
         return (data.make_piece_loader or data.make_loader)(self._context.layout.input_dtype)
 
     def answer(self, request: Header, weights: Arena | None) -> bytes:
-        """The answer to a request, with new `weights` if it has no span. The worker must not train meanwhile."""
+        """Compute the answer to a request; `weights` come with one that has no span. Do not train meanwhile."""
         answer: dict[str, Any] = {}
         try:
             if has_random_draws(partial(self._compute, request, weights, answer)):
@@ -78,7 +78,9 @@ class PieceScorer:
             self._model = SecondValidationModel(on_host(self._context.module), self._context.layout, weights.vector)
         module = self._model.module
         evaluation = self._evaluation
-        span = (request.first, request.first + request.count) if request.count else (CHECK_BATCH, CHECK_BATCH + 1)
+        span = (CHECK_BATCH, CHECK_BATCH + 1)
+        if request.count:
+            span = (request.first, request.first + request.count)
         with self._model.turn.take(), eval_without_grad(module):
             if weights is not None:
                 self._model.copy_from(weights)
@@ -94,7 +96,9 @@ class PieceScorer:
 
 
 class ValidationAssistant:
-    """Answers rank 0's requests, on a thread like that on which rank 0 validates: bits depend on torch's threads.
+    """Computes pieces of a validation on a worker, when rank 0 asks for them.
+
+    It does so on a background thread, as rank 0 does, since the rounding depends on torch's threads.
 
     Args:
         transport: The group of rank 0 and the workers.
@@ -122,7 +126,7 @@ class ValidationAssistant:
         return self._transport.channel(self._requests.peer, tags.VALIDATION_WEIGHTS, Arena.nbytes(self._layout, 0))
 
     async def wait(self, transport: Transport, sources: Sequence[Waitable]) -> list[Waitable]:
-        """Like `transport.wait`, and compute pieces meanwhile. Raises PeerLost if rank 0 is lost."""
+        """Wait until one of `sources` is ready, and compute pieces meanwhile. Raises PeerLost if rank 0 is lost."""
         ready = await transport.wait(sources, transport.clock() + _PATIENCE_SECONDS)
         while not ready:
             listened = [] if self._is_dismissed else [self._requests]
@@ -145,7 +149,9 @@ class ValidationAssistant:
             self._is_dismissed = True
             return
         self._requests.post_recv()
-        weights = None if request.count else await self._receive_weights()
+        weights = None
+        if not request.count:
+            weights = await self._receive_weights()
         self._scorer.cancelled = False
         samples = round(max(1, request.count) * self._batch_samples)
         task = transport.offload(partial(self._scorer.answer, request, weights), "validation", samples)

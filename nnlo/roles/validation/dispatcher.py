@@ -44,7 +44,9 @@ class _Link:
 
 
 class PieceDispatcher:
-    """Never waits for a worker. One that is lost, fails or computes other bits than rank 0 is not asked again.
+    """Hands out pieces of a validation to the workers that wait for it.
+
+    It never waits for a worker. One that is lost, fails or computes other bits than rank 0 is not asked again.
 
     Args:
         transport: The group of rank 0 and the workers.
@@ -80,7 +82,7 @@ class PieceDispatcher:
         return self._pass
 
     async def wait(self, sources: Sequence[Waitable], deadline: float | None = None) -> list[Waitable]:
-        """Like `Transport.wait`, while training waits for the validation under way: keeps the workers busy."""
+        """Wait until one of `sources` is ready or until `deadline`, and hand out pieces meanwhile."""
         transport = self._transport
         if not self._is_sharing:
             return await transport.wait(sources, deadline)

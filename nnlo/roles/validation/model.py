@@ -12,7 +12,7 @@ from nnlo.tensors.placement import device_of
 
 
 class ValidationModel:
-    """Gives a model weights and buffers in memory that no transport touches meanwhile, on the model's device.
+    """The model that is validated. Its weights and buffers lie in memory that no transport touches meanwhile.
 
     Args:
         module: The model.
@@ -44,13 +44,15 @@ class ValidationModel:
 
     def update_average(self, weights: Tensor, decay: float) -> None:
         """Add the weights after a step to their exponential moving average, which starts with the first of them."""
-        self.average = (
-            weights.clone() if self.average is None else self.average.to(weights.device).lerp_(weights, 1 - decay)
-        )
+        if self.average is None:
+            self.average = weights.clone()
+        else:
+            self.average = self.average.to(weights.device).lerp_(weights, 1 - decay)
 
     def copy_from(self, arena: Arena) -> None:
         """Copy weights and buffers from an arena into the module."""
-        self._flat.load(arena.vector if self.average is None else self.average, arena.buffers, arena.counters)
+        weights = arena.vector if self.average is None else self.average
+        self._flat.load(weights, arena.buffers, arena.counters)
         if isinstance(self.module, KerasModule):
             self.module.enforce_constraints()
 
@@ -64,7 +66,7 @@ class ValidationModel:
 
 
 class SecondValidationModel(ValidationModel):
-    """Shares its module with a role that has other weights. Use it only within `turn.take()`."""
+    """A `ValidationModel` whose module another role uses too, with other weights. Use it within `turn.take()`."""
 
     def __init__(self, module: nn.Module, layout: Layout, weights: Tensor | None = None) -> None:
         self.turn = ModelTurn(module, layout)

@@ -50,24 +50,26 @@ def pack_score(score: BatchScore, metrics: Sequence[Metric]) -> Tree:
     """The score as a tree; with outputs and labels if one of `metrics` is computed over the whole data set.
 
     Raises:
-        TypeError: If these would not arrive as they are.
+        TypeError: If the outputs or labels cannot be sent unchanged.
     """
     result = score.result
     needs_output = any(isinstance(metric, DatasetMetric) for metric in metrics)
-    output, labels = _copy_plain([result.output, result.labels]) if needs_output else (None, None)
+    output = labels = None
+    if needs_output:
+        output, labels = _copy_plain([result.output, result.labels])
     sums = score.sums.tolist()
     return [output, labels, result.weight, dict(result.numbers), score.weight, sums, score.weighted_outputs]
 
 
 def unpack_score(tree: Tree) -> BatchScore:
-    """The inverse of `pack_score`."""
+    """Rebuild a score from the tree that `pack_score` has made."""
     output, labels, step_weight, numbers, weight, sums, weighted_outputs = tree
     result = StepResult(output, labels, None, step_weight, numbers)
     return BatchScore(result, weight, torch.tensor(sums, dtype=torch.float64), weighted_outputs)
 
 
 def _copy_plain(value: Any) -> Any:
-    """A copy, since a model may reuse the memory of its output."""
+    """Copy nested tensors, since a model may reuse the memory of its output. Raises TypeError for other objects."""
     if type(value) is Tensor and value.is_contiguous():  # the order of a metric's sums may depend on strides
         return value.clone()
     if type(value) in (list, tuple):

@@ -24,10 +24,12 @@ _MAX_KEPT_BYTES = 1 << 30
 
 
 class SharedPass:
-    """Adds all batches in their order, on the validation thread, while the main thread assigns pieces from the end.
+    """One pass over the validation data, in which workers may compute some of the batches.
 
-    It computes each batch whose score is missing when it comes to it. So it never waits for a worker, and errors in the
-    data or the model are raised here. The threads need no lock: at worst, a batch is computed twice.
+    The validation thread adds all batches in their order, while the main thread assigns pieces from the end.
+
+    The pass computes each batch whose score is missing when it comes to it. So it never waits for a worker, and errors
+    in the data or the model are raised here. The threads need no lock: at worst, a batch is computed twice.
 
     Args:
         version: Counts the passes of the run, from 1.
@@ -38,7 +40,7 @@ class SharedPass:
     Attributes:
         invited: The number of workers that have been sent the weights.
         scores: What workers have computed, by the number of the batch.
-        digest: That of `CHECK_BATCH`; None before it is computed, and if this pass cannot be shared.
+        digest: The digest of `CHECK_BATCH`; None before it is computed, and if this pass cannot be shared.
         score_bytes: About the size of a score in a message.
     """
 
@@ -62,7 +64,7 @@ class SharedPass:
 
     @property
     def seconds_left(self) -> float:
-        """The time that rank 0 would need for them; 0 until that is known."""
+        """The time that rank 0 would need for the batches that are left; 0 until that is known."""
         return self.batches_left * self._seconds_per_batch
 
     def assign(self, count: int) -> int:
@@ -77,7 +79,7 @@ class SharedPass:
         metrics: Sequence[Metric],
         is_cancelled: Callable[[], bool],
     ) -> Generator[int, None, dict[str, float]]:
-        """Like `nnlo.model.evaluate`, in steps: yields the samples that it has computed for each batch."""
+        """Evaluate the model. Yields the samples computed here for each batch, and returns the means."""
         module = self.model.module
         evaluation = Evaluation(loss, metrics)
         began = 0.0

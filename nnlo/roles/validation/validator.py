@@ -32,7 +32,7 @@ class ExtraModels(Protocol):
     """Further models that each validation evaluates."""
 
     def models(self) -> Iterator[ValidationModel]:
-        """Yield each of them; it is not needed after the next is asked for."""
+        """Yield the models one by one. Each may be overwritten once the next is asked for."""
 
     def summarize(self, metrics: Sequence[dict[str, float]]) -> dict[str, Any]:
         """What to add to the validation's results, given the loss and metrics of each."""
@@ -43,7 +43,7 @@ class Sharing(NamedTuple):
 
     Attributes:
         begin_pass: Begins a pass over the validation data.
-        model: That of the validator's module.
+        model: Holds the weights of the validator's module.
         train_samples: The size of the training set, whose pass stays with rank 0.
     """
 
@@ -53,7 +53,7 @@ class Sharing(NamedTuple):
 
 
 class Validator:
-    """Evaluates a module, which holds one model at a time.
+    """Evaluates a module with the weights that it currently has.
 
     It works with copies of the loss and the metrics. If it is exclusive, or a first batch shows that it draws random
     numbers, each pass gets the same ones, from a stream of its own.
@@ -140,7 +140,7 @@ class Validator:
     def evaluate_in_steps(
         self, epoch_end: bool, sharing: Sharing | None = None
     ) -> Generator[int, None, dict[str, Any]]:
-        """Like `evaluate`; with `sharing`, in steps that yield the samples that they have computed."""
+        """Evaluate, and return the results. With `sharing`, yield the samples computed here after each batch."""
         results: dict[str, Any] = {}
         if self._val_loader is not None:
             results |= yield from self._validate(self._module, sharing and sharing.begin_pass(sharing.model))
@@ -167,5 +167,6 @@ class Validator:
         self._passes += 1  # a new epoch, so that a user's generator starts over
         wanted = takewhile(lambda _: not self.cancelled, loader.iter_batches(self._passes))
         batches = ((batch.x, batch.y, batch.samples) for batch in wanted)
-        with isolated_rng(self._seed) if self._draws else nullcontext(), WorkerContext(self.locate):
+        randomness = isolated_rng(self._seed) if self._draws else nullcontext()
+        with randomness, WorkerContext(self.locate):
             return evaluate_on_device(module, batches, self._loss, self._metrics)

@@ -89,7 +89,7 @@ def test_the_record_of_a_run_that_ended_too_early_is_followed_as_far_as_it_goes(
 
 def test_a_loss_cannot_be_repeated(tmp_path: Path) -> None:
     learn(1, sgd(), record=tmp_path / "r", faults=[Fault(2, 2, FaultKind.DIE)])
-    with pytest.raises(TrainingError, match="there a rank was lost, which a replay cannot repeat"):
+    with pytest.raises(TrainingError, match="the recorded run lost a rank here, which a replay cannot repeat"):
         learn(2, sgd(), replay=tmp_path / "r")
 
 
