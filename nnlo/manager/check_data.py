@@ -131,17 +131,19 @@ async def _check_generators(
     data = copy_for_worker(data, max(0, node.worker - 1), topology.workers, files)
     data.reads_files = False
     is_worker = node.role is Role.WORKER
-    own_report = await run_on_all(
-        transport, partial(check_generator, data, checker, checker.dtype) if is_worker else lambda: None
-    )
+    check = partial(check_generator, data, checker, checker.dtype) if is_worker else lambda: None
+    own_report = await run_on_all(transport, check)
     in_turn = own_report is not None and not data.reads_files and not data.shards_itself
-    by_rank = await all_gather_object(transport, [dataclasses.asdict(own_report) if own_report else None, in_turn])
+    own_fields = dataclasses.asdict(own_report) if own_report else None
+    by_rank = await all_gather_object(transport, [own_fields, in_turn])
     by_worker = [by_rank[lead] for lead in topology.leads]
-    return [_report_from_dict(fields) for fields, _ in (by_worker[:1] if by_worker[0][1] else by_worker)]
+    if by_worker[0][1]:  # the workers take turns
+        by_worker = by_worker[:1]
+    return [_report_from_dict(fields) for fields, _ in by_worker]
 
 
 def _report_from_dict(fields: dict[str, Any]) -> CheckReport:
-    """A report that another rank has sent as a dictionary."""
+    """Rebuild a report that another rank has sent as a dictionary."""
     return CheckReport(**{**fields, "values": [ArrayStats(**values) for values in fields["values"]]})
 
 
@@ -153,13 +155,12 @@ class _ModelFitCheck:
         self._given_job = self._job = job
         self._module = module
         self._layout = Layout.of(module)
-        self._classes = (
-            None if job.config.data_loading.classes is None else parse_classes(job.config.data_loading.classes)
-        )
+        classes = job.config.data_loading.classes
+        self._classes = None if classes is None else parse_classes(classes)
 
     @property
     def dtype(self) -> torch.dtype:
-        """The model's type."""
+        """The floating-point type of the model's inputs."""
         return self._layout.input_dtype
 
     def __call__(
@@ -168,11 +169,11 @@ class _ModelFitCheck:
         """Pass samples through the model, the loss and the metrics, with the checks that a training begins with.
 
         Args:
-            x: Their features.
+            x: The features of the samples.
             y: Their labels. Samples of classes that are not trained on are left out.
-            first_row: The row of the first of them in its file.
-            schema: That of their files.
-            names: Those of the arrays in `x`, if they are the members of a group.
+            first_row: The row of the first sample in its file.
+            schema: The schema of the files.
+            names: The names of the arrays in `x`, if they are the members of a group.
 
         Returns:
             What is wrong with them; empty if nothing is.
@@ -188,7 +189,8 @@ class _ModelFitCheck:
         first_fault = ""
         if first_row == 0 and len(indices):
             first = self._batch(x, y, indices[:SAMPLE_ROWS])
-            first_fault = self._try_first(ProbeBatch(x, y, schema, first, names if isinstance(x, list) else ()))
+            feature_names = names if isinstance(x, list) else ()
+            first_fault = self._try_first(ProbeBatch(x, y, schema, first, feature_names))
         find_fault = partial(self._find_fault, x, y)
         size = max(SAMPLE_ROWS, self._job.data.batch_size)
         for start in range(0, len(indices), size):
@@ -207,7 +209,7 @@ class _ModelFitCheck:
         return first_fault
 
     def _try_first(self, sample: ProbeBatch) -> str:
-        """Adapt the step to these samples, and try the model on them as a training does; returns what is wrong."""
+        """Adapt the step to `sample`, and try the model on it as a training does; returns what is wrong."""
         try:
             self._job = adapt_to_keras(self._given_job, self._module, sample)
             facts = probe_training(self._job, self._module, sample).training
@@ -226,7 +228,7 @@ class _ModelFitCheck:
         return ""
 
     def _batch(self, x: Arrays, y: Arrays, indices: NDArray[np.int64]) -> Batch:
-        """The samples at these indices; a single one twice, since a model may squeeze its axis away."""
+        """A batch of the samples at `indices`. A single one is repeated, since a model may squeeze its axis away."""
         chosen = np.resize(indices, max(SAMPLE_ROWS, len(indices)))
         x, y = (map_arrays(arrays, lambda array: np.asarray(array)[chosen]) for arrays in (x, y))
         with np.errstate(over="ignore"):  # the report names values that are too large

@@ -26,7 +26,9 @@ def wrap_data(name: str, source: Any, files: FileList, batch_size: int | None = 
     data = as_data(source, batch_size, name)
     if data is not source and files is not None:
         raise OptionsError(f"{name} holds the samples, and there is a list of files too: give None for that list")
-    return data, source if names_files(source) else files
+    if names_files(source):
+        return data, source
+    return data, files
 
 
 def check_types(data: object, val_data: object, algo: object, model_builder: object) -> None:

@@ -43,7 +43,7 @@ class CachedFiles:
         return message
 
     async def copy_files(self, transport: Transport) -> Job:
-        """The job, reading from copies if it asks for them. Raises the same error on every rank if copying fails."""
+        """Copy the files if the job asks for that; returns the job that reads the copies. Errors are raised on all."""
         to_copy = self._files_to_copy()
         gathered: list[tuple[bool, str]] = await all_gather_object(transport, [bool(to_copy), uuid.uuid4().hex])
         if not any(has_files for has_files, _ in gathered):
@@ -71,7 +71,7 @@ class CachedFiles:
         return to_copy
 
     def _copy(self, to_copy: dict[CacheSettings, list[str]], runs: dict[CacheSettings, str]) -> None:
-        """`runs` names a folder for each way to copy: two of them may share a cache."""
+        """Copy the files. `runs` has a folder's name for each of the settings, since two may share a cache."""
         for settings, names in to_copy.items():
             folder = RunFolder.make(settings, runs[settings])
             if folder is None:

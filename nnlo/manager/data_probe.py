@@ -60,7 +60,7 @@ class FileSummary:
 async def count_files(
     transport: Transport, data: Data, files: Sequence[str], flag: str, warns: bool = True
 ) -> SampleIndex:
-    """Inspect the files of a list as `inspect_files` does; with `warns`, warn of rows that were never written.
+    """Inspect the files of a list, and count their samples. With `warns`, warn of rows that were never written.
 
     Returns:
         The index of their samples.
@@ -149,7 +149,8 @@ def read_first_rows(data: Data, index: SampleIndex) -> ProbeBatch:
         with user_code(f"reading a batch of {type(data.dataset).__name__}"):
             return _make_probe(data, *split_batch(data.read_batch(rows, 0)), len(rows))
     x, y = index.read(data, 0, min(SAMPLE_ROWS, index.samples))
-    return ProbeBatch(x, y, data.schema, feature_names=data.list_feature_members() if isinstance(x, list) else ())
+    names = data.list_feature_members() if isinstance(x, list) else ()
+    return ProbeBatch(x, y, data.schema, feature_names=names)
 
 
 def read_first_batch(data: Data) -> ProbeBatch | None:
@@ -160,7 +161,8 @@ def read_first_batch(data: Data) -> ProbeBatch | None:
 def _make_probe(data: Data, x: Any, y: Any, samples: int | None = None) -> ProbeBatch:
     if not data.keeps_types:
         return ProbeBatch(x, y)
-    batch = adopt_batch(x if y is None else (x, y), samples)
+    values = x if y is None else (x, y)
+    batch = adopt_batch(values, samples)
     return ProbeBatch(batch.x, batch.y, batch=batch)
 
 
@@ -190,8 +192,13 @@ async def count_dataset(transport: Transport, data: DatasetData, flag: str) -> S
             "all of them, and seed what makes or splits them, as with torch.manual_seed(0) before random_split"
         )
     await raise_on_all(transport, DataError(f"{flag}: {fault}") if fault else None)
-    order = "shuffled" if data.shuffles else "in order"
-    return SampleIndex.of([f"{name}, {data.sampler.name if data.sampler else order}"], [counts[0]])
+    if data.sampler:
+        order = data.sampler.name
+    elif data.shuffles:
+        order = "shuffled"
+    else:
+        order = "in order"
+    return SampleIndex.of([f"{name}, {order}"], [counts[0]])
 
 
 def _find_other(by_rank: Sequence[Any]) -> int:
@@ -227,7 +234,7 @@ def require_pairs_for_teams(job: Job, sample: ProbeBatch | None) -> None:
 
 @contextmanager
 def add_data_hint(schema: Schema | None) -> Iterator[None]:
-    """Add to an error of trying the model which other way of reading the files of `schema` may be meant."""
+    """A context that adds the files' hint to an OptionsError: another way of reading them that may be meant."""
     try:
         yield
     except OptionsError as error:

@@ -98,7 +98,7 @@ def _start_dataset(job: Job, data: DatasetData) -> None:
 
 
 def _scatter_split(job: Job, index: SampleIndex, held_out: SampleIndex) -> tuple[SampleIndex, SampleIndex]:
-    """A split of single samples in place of runs, for a dataset: it may be sorted, and reads any sample as fast."""
+    """Split a dataset by single samples, not by runs of them: it may be sorted, and any sample is as fast to read."""
     shuffled = np.random.default_rng(derive_seed(job.split_seed, SeedPurpose.SPLIT)).permutation(index.samples)
     is_held_out = np.isin(shuffled, rows_of(held_out.spans(0)))
     return SampleSubset.where(index, ~is_held_out), SampleSubset.where(index, is_held_out)
@@ -123,7 +123,9 @@ async def _plan_dataset(transport: Transport, job: Job, data: DatasetData) -> Tr
     make_loader = partial(DatasetLoader, data, DatasetOrder(data, own_index, seed), stride=stride, locator=locator)
     is_worker = job.topology.nodes[transport.rank].worker
     order = DatasetOrder(data, own_index if is_worker else index, seed, trains=False)
-    share = even_share(order.batches, data.worker, data.num_workers) if is_worker and not parts else (0, order.batches)
+    share = (0, order.batches)
+    if is_worker and not parts:
+        share = even_share(order.batches, data.worker, data.num_workers)
     return TrainingDataPlan(
         samples=min(sum(samples), index.samples),
         epoch_batches=pools,
@@ -210,14 +212,14 @@ async def _plan_files(transport: Transport, job: Job, data: Data) -> TrainingDat
     node = job.topology.nodes[transport.rank]
     parts = await run_on_all(transport, partial(_partition_samples, job, data, index))
     own_index = parts[data.worker] if parts else index
-    seed = (
-        derive_seed(job.seed, SeedPurpose.SHUFFLE, data.worker) if parts else derive_seed(job.seed, SeedPurpose.SHUFFLE)
-    )
+    if parts:
+        seed = derive_seed(job.seed, SeedPurpose.SHUFFLE, data.worker)
+    else:
+        seed = derive_seed(job.seed, SeedPurpose.SHUFFLE)
     shuffle = WindowShuffle(own_index.samples, data.batch_size, min(buffer, own_index.samples), seed)
     grain = max(1, min(buffer, index.samples) // data.batch_size)
-    measured = _measured_batches(
-        node, data, own_index if parts and node.worker else index, shuffle.buffer, whole=bool(parts)
-    )
+    measured_index = own_index if node.worker else index
+    measured = _measured_batches(node, data, measured_index, shuffle.buffer, whole=bool(parts))
     pools = tuple(count_training_batches(part.samples, data.batch_size) for part in parts or [index])
     make_loader = partial(IndexedLoader, data, own_index, shuffle)
     ahead = data.preloading * grain
@@ -272,7 +274,8 @@ def _partition_samples(job: Job, data: Data, index: SampleIndex) -> list[SampleI
     Nodes of a graph always have samples of their own; with `--data-split shared`, each of them has all.
     """
     on_graph = job.algorithm.pattern is Pattern.GOSSIP
-    split = job.data_split or DataSplit("even" if on_graph else "shared")
+    default_split = "even" if on_graph else "shared"
+    split = job.data_split or DataSplit(default_split)
     if split.name == "shared" and not on_graph:
         return []
     return split.parts(data, index, job.topology.workers, derive_seed(job.split_seed, SeedPurpose.PARTS))
@@ -320,7 +323,9 @@ def _round_to_batches(samples: int, batch: int) -> int:
 def _buffer_capacity(data: Data, index: SampleIndex, sample: ProbeBatch) -> int:
     """The number of samples to hold in memory at once: at least the largest file if files can only be loaded whole."""
     fitting = max(data.batch_size, BUFFER_BYTES // max(1, sample.bytes_per_sample))
-    return max(fitting, index.max_file_samples) if data.whole_files else fitting
+    if data.whole_files:
+        return max(fitting, index.max_file_samples)
+    return fitting
 
 
 def require_samples(index: SampleIndex, workers: int, flag: str) -> SampleIndex:
@@ -416,7 +421,9 @@ async def _plan_validation_files(
     transport: Transport, job: Job, held_out: SampleIndex | None, train_sample: ProbeBatch | None
 ) -> ValidationDataPlan:
     data = copy_for_worker(job.val_data, 0, 1, job.val_files)
-    data.schema = train_sample.schema if train_sample and type(job.val_data) is type(job.data) else None
+    data.schema = None
+    if train_sample and type(job.val_data) is type(job.data):
+        data.schema = train_sample.schema
     index = held_out or await count_files(transport, data, job.val_files, "--val-data")
     if job.config.data_loading.classes is not None and held_out is None and index.samples:
         index = await run_on_all(transport, partial(select_classes, data, index, job.config.data_loading.classes))

@@ -45,7 +45,7 @@ class DeviceAssignment(NamedTuple):
 
 
 def options_for_algorithm(options: DeviceArguments, algorithm: Algorithm, warns: bool) -> DeviceArguments:
-    """The options, but with the CPU for auto if workers compute in memory that the ranks share."""
+    """The device options for this algorithm: "auto" means the CPU if its workers compute in shared memory."""
     is_in_place = isinstance(algorithm, ServerAlgorithm) and algorithm.in_place
     if not is_in_place or options.device == CPU or options.requires_gpu:
         return options
@@ -134,9 +134,9 @@ def choose_devices(
         visible = visible_by_rank[rank]
         if fault := _find_fault(options, visible):
             raise OptionsError(fault)
-        number = (
-            assigned[visible] % (options.max_gpus or visible.gpus) if options.gpu_index is None else options.gpu_index
-        )
+        number = options.gpu_index
+        if number is None:
+            number = assigned[visible] % (options.max_gpus or visible.gpus)
         devices[rank] = f"{visible.kind}:{number}"
         assigned[visible] += 1
     return devices
@@ -154,10 +154,11 @@ def _check_all_have_gpus(
         return
     flag_text = next(flag for flag, is_set in _gpu_flags(options) if is_set)
     host = visible_by_rank[without_gpu[0]].host
-    problem = f"rank {without_gpu[0]} on {host} sees no GPU" + (
-        f", and rank {next(iter(with_gpu))} does" if with_gpu else ""
-    )
-    fix = "ask the launcher for GPUs on every host" if with_gpu else "start the job where there are GPUs"
+    problem = f"rank {without_gpu[0]} on {host} sees no GPU"
+    fix = "start the job where there are GPUs"
+    if with_gpu:
+        problem += f", and rank {next(iter(with_gpu))} does"
+        fix = "ask the launcher for GPUs on every host"
     raise OptionsError(f"{flag_text}: {problem}: {fix}, or give --device cpu alone")
 
 
@@ -178,7 +179,8 @@ def _find_fault(options: DeviceArguments, visible: VisibleDevices) -> str | None
         return f"--device {options.device}: no GPU is visible on {visible.host}"
     if options.gpu_type not in (None, kind):
         return f"--device {options.device}: the GPUs of {visible.host} are of type {kind}: give {kind} or auto"
-    count_text = f"{visible.gpus} GPU{'s are' if visible.gpus > 1 else ' is'} visible on {visible.host}"
+    noun = "GPUs are" if visible.gpus > 1 else "GPU is"
+    count_text = f"{visible.gpus} {noun} visible on {visible.host}"
     if options.max_gpus is not None and options.max_gpus > visible.gpus:
         return f"--max-gpus {options.max_gpus}: {count_text}: give at most {visible.gpus}"
     if options.gpu_index is not None and options.gpu_index >= visible.gpus:

@@ -97,7 +97,10 @@ def _rank_lines(job: Job, history: History) -> Iterator[_Line]:
         several = len(members) > 1
         most = format_size(max(peak[str(rank)] for rank in members))
         text = f"{names[several]} on {host}, {device}, {pluralize(threads, 'thread')}, {most} of memory"
-        yield (f"ranks {members[0]}-{members[-1]}" if several else f"rank {members[0]}"), text + " each" * several
+        if several:
+            yield f"ranks {members[0]}-{members[-1]}", f"{text} each"
+        else:
+            yield f"rank {members[0]}", text
 
 
 def _data_lines(job: Job, history: History, pools: Sequence[int]) -> Iterator[_Line]:
@@ -146,7 +149,10 @@ def _server_lines(job: Job, layout: Layout) -> Iterator[_Line]:
     ]
     for text, group in groupby(range(len(texts)), key=texts.__getitem__):
         first, *others = group
-        yield (f"servers {first}-{others[-1]}", f"each {text}") if others else (f"server {first}", text)
+        if others:
+            yield f"servers {first}-{others[-1]}", f"each {text}"
+        else:
+            yield f"server {first}", text
 
 
 def _advice_lines(job: Job, layout: Layout, worker_stats: _WorkerStats) -> Iterator[_Line]:
@@ -169,7 +175,10 @@ def _memory_lines(history: History, layout: Layout, one_process: bool) -> Iterat
     host_bytes: dict[str, int] = {}
     for rank, host in enumerate(history["hosts"]):
         peak = history["peak_memory_bytes"][str(rank)]
-        host_bytes[host] = peak if one_process else host_bytes.get(host, 0) + peak
+        if one_process:
+            host_bytes[host] = peak
+        else:
+            host_bytes[host] = host_bytes.get(host, 0) + peak
     hosts = ", ".join(f"{format_size(nbytes)} on {host}" for host, nbytes in host_bytes.items())
     if history["val_samples"] and not one_process:
         hosts += f"; {format_size(Arena.nbytes(layout, 0))} more for each rank if workers share a long validation"

@@ -61,8 +61,13 @@ async def run_evaluation(
             transport, OptionsError("there is nothing to evaluate on: name a list of files (--val-data)")
         )
         return None
-    is_needed = module is None and (transport.rank == 0 or has_balanced_weights(job))
-    own = await run_on_all(transport, lambda: build_model(job) if is_needed else module or nn.Module())
+
+    def get_model() -> nn.Module:
+        if module is None and (transport.rank == 0 or has_balanced_weights(job)):
+            return build_model(job)
+        return module or nn.Module()
+
+    own = await run_on_all(transport, get_model)
     with ExitStack() as loan:
         if transport.rank == 0:
             loan.callback(BorrowedModel(own).give_back)

@@ -21,13 +21,13 @@ from nnlo.training.job import Job
 
 
 def describe_world(world: World) -> Facts:
-    """Where the ranks run."""
+    """The facts about where the ranks run: in one process, or on the virtual clock."""
     is_alone = isinstance(world, LocalWorld)
     return {terms.ONE_PROCESS: is_alone, terms.VIRTUAL: isinstance(world, VirtualWorld) and not is_alone}
 
 
 def describe_data(data: Data) -> Facts:
-    """The kind of the training data."""
+    """The facts about the kind of the training data."""
     sampler = data.sampler if isinstance(data, DatasetData) else None
     return {
         terms.DATASET: isinstance(data, DatasetData),
@@ -41,7 +41,7 @@ def describe_data(data: Data) -> Facts:
 
 
 def describe_steps(job: Job, module: nn.Module, groups: ModelGroups) -> Facts:
-    """What the trials of the model and of its optimizer have shown."""
+    """The facts that trying the model and its optimizer has shown."""
     is_manual = isinstance(job.loss.step.training, TrialStep)
     is_alone = job.topology.workers == 1 and job.topology.masters == 1
     return {
@@ -57,12 +57,12 @@ def describe_steps(job: Job, module: nn.Module, groups: ModelGroups) -> Facts:
 
 
 def check_facts(job: Job, facts: Facts) -> None:
-    """Raises OptionsError if the job's options do not go with these further facts."""
+    """Raise OptionsError if the job's options are not compatible with `facts`."""
     check_rules(job.config.facts | facts)
 
 
 def warn_of_unread_options(job: Job, validates: bool) -> None:
-    """Log the options that the user has given in vain; the defaults of a model or a data set do not count."""
+    """Warn of options that the user has given and that have no effect; defaults of a model or data set do not count."""
     given = {term: value for term, value in job.config.facts.items() if term not in job.config.default_flags}
     if job.validate_every is None:  # 0 has turned validation off
         given.pop("--validate-every", None)

@@ -51,7 +51,7 @@ class JobGuard:
         signals: Catches the signals, if there is a checkpoint folder.
 
     Attributes:
-        watchdog: That of this process.
+        watchdog: Ends this process if its work hangs.
     """
 
     def __init__(self, checkpoints: CheckpointArguments, stall_timeout: float, signals: SignalCatcher) -> None:
@@ -173,7 +173,7 @@ class JobGuard:
 
     @contextmanager
     def follow(self, coordinator: Coordinator) -> Iterator[None]:
-        """Follow a training. The heartbeat tells how far it has come, from which a supervisor knows the lost work."""
+        """A context in which the reservations' heartbeats report the progress, so a supervisor knows the lost work."""
         for reservation in self._reservations:
             reservation.progress = coordinator.describe_progress
         self.watchdog.on_check = partial(self._leave_stuck_validation, coordinator)

@@ -94,7 +94,7 @@ class MPIManager:
         seed: The seed for all random numbers.
         schedule: The learning rate schedule: a name, a `nnlo.optim.Schedule`, or a function from epoch to factor.
         scheduler: A function from the optimizer to one of torch's learning rate schedulers.
-        scheduler_interval: Steps that after each "epoch", or after each "step" of the centre weights.
+        scheduler_interval: When the scheduler steps: after each "epoch", or after each "step" of the centre weights.
         ema: Validates and saves an exponential moving average of the weights, with this decay per step.
         output: The folder for the run's files; None writes none.
         trial_name: A part of the names of these files; None for a time stamp.
@@ -103,7 +103,7 @@ class MPIManager:
         save_trainable_only: Leaves frozen parameters and buffers that did not change out of the saved weights.
         report: Writes an HTML report.
         export: Other formats to write the model in: "onnx", "torchscript" or "torch-export".
-        val_data: The same for validation; None for `data`, if that reads the files of `val_list`.
+        val_data: The validation data, in the same forms as `data`; None if `data` reads the files of `val_list`.
         shuffle_buffer: The number of samples that are shuffled together; None for all up to 256 MiB, else 32 MiB.
         train_split: Validates on a part of the training samples instead of `val_list`. A number is the share to train
             on; a `nnlo.data.fold.Fold` is the fold to validate on.
@@ -342,7 +342,7 @@ class MPIManager:
         return self.history
 
     def train_in_place(self, model: nn.Module) -> History:
-        """Like `train`, for a builder that returns `model` itself; returns the history on every rank.
+        """Train `model`, which the builder returns itself; returns the history on every rank.
 
         On every rank, `model` gets the state that it has on rank 0 before the training, and the trained one after it.
         If the checkpoint to resume from is that of a finished training, the model and the history are that one's.
@@ -357,7 +357,8 @@ class MPIManager:
                 result = await session.train(transport)
             await broadcast_model(transport, model, model)
             history = result.history if result else self.history
-            histories.append((await all_gather_tensors(transport, history if transport.rank == 0 else None))[0])
+            own_history = history if transport.rank == 0 else None
+            histories.append((await all_gather_tensors(transport, own_history))[0])
             return result
 
         self.keeps_result = True
@@ -476,7 +477,7 @@ class MPIManager:
         Rank 0 prints a line about each file. `train()` may be called afterwards.
 
         Returns:
-            These lines on rank 0.
+            The printed lines on rank 0, None elsewhere.
 
         Raises:
             DataError: On every rank, if something is wrong.

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from logging import ERROR, INFO
 from pathlib import Path
 
 from torch import nn
@@ -52,9 +51,11 @@ class ResultWriter:
         """Write all other files, even if one of them cannot be written; returns the errors."""
         files = self._files
         exports = self._exports
-        writers: list[Callable[[], object]] = (
-            [partial(_write_partial_history, files, history)] if failed else files.writers(history)
-        )
+        writers: list[Callable[[], object]]
+        if failed:
+            writers = [partial(_write_partial_history, files, history)]
+        else:
+            writers = files.writers(history)
         if exports and not failed:
             writers.append(lambda: files.mark_written(*exports.write(self._model)))
         if files.selection.samples and not failed:
@@ -122,11 +123,14 @@ def record_failure(
 
 
 def _write_partial_history(files: OutputFiles, history: History) -> None:
-    """Write the history and log where. If that fails, only log it: it is not what ended the training."""
+    """Write the history of a failed training. If that fails too, only log it, so that the first error is raised."""
     try:
         paths = files.write_failed_run(history)
     except Exception as error:
         LOG.error("the history of the training that failed is lost: %s", error)
     else:
-        level, prefix = (INFO, "") if history["outcome"] == PREEMPTED else (ERROR, "the training failed: ")
-        LOG.log(level, "%swrote %s", prefix, ", ".join(map(str, paths)))
+        names = ", ".join(map(str, paths))
+        if history["outcome"] == PREEMPTED:
+            LOG.info("wrote %s", names)
+        else:
+            LOG.error("the training failed: wrote %s", names)

@@ -31,7 +31,7 @@ _PLACE_BYTES = 16 << 10
 
 
 def with_provenance(job: Job, context: RankContext) -> RankContext:
-    """Rank 0's context with the provenance, which files of its model's weights get too.
+    """Describe the model, the loss and the data, for checkpoints and weight files; returns the context with that.
 
     Samples are read only in a run that writes files.
     """

@@ -88,7 +88,11 @@ async def run_rank_zero(
     files = reporting.files
     log = RunLogger(job, history)
     progress = [ProgressLogger(job.epochs, context.train_data.samples)] if job.config.verbose else []
-    check = LearningCheck(job, lambda: state.recorder.first_loss if state.recorder else math.nan)
+
+    def get_first_loss() -> float:
+        return state.recorder.first_loss if state.recorder else math.nan
+
+    check = LearningCheck(job, get_first_loss)
     callbacks = CallbackList([*reporting.callbacks, log, check, *progress])
     coordinator = make_coordinator(job, context, Observers(callbacks, state, history))
     model = coordinator.validation.model.module
@@ -102,7 +106,8 @@ async def run_rank_zero(
             _restore_callbacks(context.restored, reporting.callbacks, state)
         coordinator.restore_control(after_epoch_begin=False)
         coordinator.checkpointer.check()
-        callbacks.on_epoch_begin(context.restored.num_epochs if context.restored else 0, {})
+        first_epoch = context.restored.num_epochs if context.restored else 0
+        callbacks.on_epoch_begin(first_epoch, {})
         coordinator.restore_control(after_epoch_begin=True)
     if files is not None:
         files.written = ()
@@ -159,7 +164,9 @@ def _record_outcome(coordinator: Coordinator, state: RunState, history: History)
     history["outcome"] = describe_outcome(coordinator.failure, stopped)
     if "attempts" in history:
         history["attempts"][-1]["cause"] = history["outcome"].partition(":")[0]
-    history["stop_reason"] = (state.stop_reason or "a callback") if stopped else None
+    history["stop_reason"] = None
+    if stopped:
+        history["stop_reason"] = state.stop_reason or "a callback"
     if stopped and not (state.stop_at_once or coordinator.failure):
         coordinator.validation.close_partial_epoch(coordinator)
 
@@ -179,7 +186,9 @@ async def _write_results(
     """
     files = reporting.files
     failed = coordinator.failure is not None
-    weights_error = writer.write_weights() if writer and not failed else None
+    weights_error = None
+    if writer and not failed:
+        weights_error = writer.write_weights()
     if await collect_local_state(transport, local_state) and writer and not failed:
         weights_error = writer.write_weights()
     if coordinator.job.config.training.worker_accuracy:
@@ -190,7 +199,9 @@ async def _write_results(
     try:
         callbacks.on_train_end(history["epochs"][-1] if history["epochs"] else {})
     finally:
-        other_errors = writer.write_other_files(history, spans, failed) if writer else []
+        other_errors = []
+        if writer:
+            other_errors = writer.write_other_files(history, spans, failed)
         write_error: DataError | None = merge_write_errors([weights_error, *other_errors])
         if files and not failed and not files.selection.weights:  # so that only the last checkpoint holds them
             write_error = write_error or coordinator.checkpointer.fault

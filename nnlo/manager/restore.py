@@ -48,12 +48,16 @@ def earlier_fingerprint(job: Job) -> dict[str, Any] | None:
     folders = []
     if source is not None:
         is_single = SavedCheckpoint.is_checkpoint(source)
-        folders = [source] if is_single else [source / name for name in CheckpointStore(source).list_names()]
+        if is_single:
+            folders = [source]
+        else:
+            folders = [source / name for name in CheckpointStore(source).list_names()]
     for folder in reversed(folders):
         with suppress(DataError, KeyError, TypeError, ValueError):
             return dict(SavedCheckpoint(folder).manifest["job"])
-    with suppress(DataError):
-        return read_recorded_run(job.config.replay.replay).job_info if job.config.replay.replay else None
+    if job.config.replay.replay:
+        with suppress(DataError):
+            return read_recorded_run(job.config.replay.replay).job_info
     return None
 
 
@@ -85,11 +89,11 @@ def load_checkpoint(
     Args:
         source: The checkpoint, or the folder whose last one to read.
         job: The job that resumes.
-        context: That of rank 0.
+        context: Rank 0's model and data.
         rules: The job's stopping rules, as flags.
         files: The job's output files.
         overwrite: Whether the user allows it to replace the files of another run.
-        state: If it keeps the result of a finished training, it gets the history, and the model the weights.
+        state: The manager. With `keeps_result`, it gets a finished training's history, and the model its weights.
 
     Returns:
         The checkpoint; None if `--restore auto` finds none.

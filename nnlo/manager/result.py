@@ -27,7 +27,7 @@ RESULT_FILE = "result.safetensors"
 
 
 def watch_all_tensors(module: nn.Module, layout: Layout, watches: bool = True) -> LocalState:
-    """What finds the changes of any tensor of the module from now on, or without `watches` only applies such."""
+    """Track changes to every tensor of the module from now on. Without `watches`, the result only loads changes."""
     return LocalState(module, replace(layout, parameters=(), buffers=(), counters=()), watches=watches)
 
 

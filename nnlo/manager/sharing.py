@@ -63,14 +63,14 @@ def _outline_state(state: dict[str, Any]) -> tuple[dict[str, str], dict[str, Any
 
 
 def _is_dense(value: object) -> TypeGuard[Tensor]:
-    """Whether this is a tensor that its type, shape and bytes describe fully."""
+    """Whether `value` is a tensor that its type, shape and bytes describe fully."""
     if type(value) is not Tensor or value.layout is not torch.strided:
         return False
     return not (value.is_quantized or value.is_nested or value.is_meta or value.is_conj() or value.is_neg())
 
 
 def _find_room(wanted: Tensor, own: object) -> Tensor:
-    """Contiguous memory with the type and shape of `wanted`: `own`, if that is such."""
+    """Contiguous memory with the type and shape of `wanted`: `own` if that fits, or else new memory."""
     if _is_dense(own) and own.is_contiguous() and (own.dtype, own.shape) == (wanted.dtype, wanted.shape):
         return own
     return torch.empty(wanted.shape, dtype=wanted.dtype)
@@ -134,7 +134,9 @@ def set_model_state(model: nn.Module, state: dict[str, Any]) -> None:
                 if buffer is not None and buffer.shape == value.shape and _is_writable(buffer):
                     buffer.copy_(value)
                 else:
-                    setattr(owner, name, value if buffer is None else value.to(buffer.device))
+                    if buffer is not None:
+                        value = value.to(buffer.device)
+                    setattr(owner, name, value)
         own = model.state_dict()
         result = model.load_state_dict(state, strict=False)
         if missing := [name for name in result.missing_keys if not is_lazy(own[name])]:
@@ -142,5 +144,5 @@ def set_model_state(model: nn.Module, state: dict[str, Any]) -> None:
 
 
 def _is_writable(buffer: Tensor) -> bool:
-    """Whether values can be copied into it, unlike into a sparse tensor or what `expand` returns."""
+    """Whether values can be copied into `buffer`, unlike into a sparse tensor or what `expand` returns."""
     return buffer.layout is torch.strided and buffer.is_contiguous()

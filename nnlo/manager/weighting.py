@@ -129,8 +129,11 @@ async def resolve_weights(transport: Transport, job: Job, module: nn.Module, tra
 def _inspect_labels(
     job: Job, module: nn.Module, loss: LabelWeightedLoss, data: Data, index: SampleIndex | None, warns: bool
 ) -> tuple[list[LabelForm], int]:
-    """The form of each output's labels, which a few samples and a model show, and their elements in one sample."""
-    sample = read_first_batch(data) if index is None else read_first_rows(data, index)
+    """Try the model on a few samples; returns the form of each output's labels, and the labels in one sample."""
+    if index is None:
+        sample = read_first_batch(data)
+    else:
+        sample = read_first_rows(data, index)
     if sample is None:
         raise DataError(f"generate_data() of {type(data).__name__} yields no sample: it must yield (x, y) batches")
     dtype = parameter_dtype(module)
@@ -179,7 +182,10 @@ def _own_batch_labels(transport: Transport, data: Data, index: SampleIndex | Non
         batches = data.checked_batches()
     for x, y in batches:
         if count_batch(x, y):
-            yield split_labels(module, x)[1] if y is None else y
+            if y is None:
+                yield split_labels(module, x)[1]
+            else:
+                yield y
 
 
 def _own_file_labels(
@@ -216,11 +222,11 @@ def _output_scales(weighting: Weighting, rank_counts: Sequence[_Counts]) -> list
     scales = []
     for number, by_rank in enumerate(by_output, 1):
         counts, weights = torch.tensor(by_rank, dtype=torch.float64).sum(0)
-        table = (
-            balanced_class_weights(counts)
-            if weighting.class_weights == BALANCED
-            else weighting.explicit_class_weights(len(counts))
-        )
+        table: torch.Tensor | None
+        if weighting.class_weights == BALANCED:
+            table = balanced_class_weights(counts)
+        else:
+            table = weighting.explicit_class_weights(len(counts))
         total = float(weights.sum() if table is None else weights @ table)
         if not total > 0:
             output = f" of output {number}" if len(by_output) > 1 else ""

@@ -146,7 +146,9 @@ def _replacement_rate(option_set: OptionSet, source: ModelSource, user_options: 
     rate = option_set.checked({"lr": source.defaults["lr"]})
     if user_options.get("worker_optimizer", MODEL_OPTIMIZER) != MODEL_OPTIMIZER:
         return {"worker_optimizer_params": rate}
-    return rate if user_options.get("optimizer", MODEL_OPTIMIZER) != MODEL_OPTIMIZER else {}
+    if user_options.get("optimizer", MODEL_OPTIMIZER) != MODEL_OPTIMIZER:
+        return rate
+    return {}
 
 
 def mode_defaults(mode: str, user_options: Values) -> Values:
@@ -178,23 +180,30 @@ def _find_data_lists(
     """
     if data.data is None:
         train = data.train_data or source.train_list
-        val = data.val_data or (None if splits else source.val_list)
+        val: Any = data.val_data or None
+        if not (val or splits):
+            val = source.val_list
         if train is not None or (evaluates and val is not None):
             return train, val, {}
         if val is not None:
             raise OptionsError("--val-data needs --train-data beside it")
-    name = ready([data.data] if data.data is not None else source.data_sets)
+    candidates = source.data_sets if data.data is None else [data.data]
+    name = ready(candidates)
     if name is None:
         if data.data is None:
             raise _no_data_error(source)
         raise OptionsError(_describe_missing(f"--data {data.data}", [data.data]))
     lists = prepare(name)
-    held_out = f"a part of {lists.train_list}" if splits else lists.test_list
-    verb, path = ("evaluating", held_out) if evaluates else ("training", lists.train_list)
     if launched_rank() == 0:
         why = "no --train-data: " if data.data is None else ""
-        LOG.info("%s%s on %s (%s)", why, verb, name, path)
-    return lists.train_list, None if splits else lists.test_list, preparers[name].suits
+        if not evaluates:
+            LOG.info("%straining on %s (%s)", why, name, lists.train_list)
+        elif splits:
+            LOG.info("%sevaluating on %s (a part of %s)", why, name, lists.train_list)
+        else:
+            LOG.info("%sevaluating on %s (%s)", why, name, lists.test_list)
+    val_list = None if splits else lists.test_list
+    return lists.train_list, val_list, preparers[name].suits
 
 
 def _find_datasets(data: DataArguments, source: ModelSource, seed: int) -> tuple[Any, Any] | None:
@@ -230,7 +239,7 @@ class ResolvedConfig:
     Attributes:
         dataset_defaults: The default options of the data set.
         train_set: The training data, if they are not a list of files.
-        val_set: The same for validation.
+        val_set: The validation data, if they are not a list of files.
         algo_objects: Arguments of `Algo` that take the place of options.
         sample_weights: The weights of the training samples, if they are in no file.
     """
@@ -280,10 +289,15 @@ class ResolvedConfig:
             has_own_batch = isinstance(dataset, (Data, DataLoader)) and not is_batch_chosen
             return as_data(dataset, None if has_own_batch else default_batch, name)
 
-        data = files if self.train_set is None else reader(self.train_set, files.requested_batch, "train_data")
+        data: Data
+        if self.train_set is None:
+            data = files
+        else:
+            data = reader(self.train_set, files.requested_batch, "train_data")
         val_data: Data | None = None if data is files or self.val_list is None else files
         if self.val_set is not None:
-            val_data = reader(self.val_set, None if has_own_batches(self.val_set) else data.batch_size, "val_data")
+            val_batch = None if has_own_batches(self.val_set) else data.batch_size
+            val_data = reader(self.val_set, val_batch, "val_data")
         if self.sample_weights:
             data = add_sample_weights(data, self.sample_weights)
             if val_data is not None and not val_data.has_sample_weights:
@@ -330,7 +344,8 @@ def build_manager(
     params = found | build_options(ModelArguments, *layers).model_params
     arguments["model_params"] = found | arguments["model_params"]
     callbacks = changes.pop("callbacks", ())
-    callbacks = [callbacks] if isinstance(callbacks, Callback) or is_keras(callbacks, "Callback") else callbacks
+    if isinstance(callbacks, Callback) or is_keras(callbacks, "Callback"):
+        callbacks = [callbacks]
     keywords = {
         "callbacks": [*build_options(CallbackArguments, user_options).build(), *callbacks],
         "verbose": True,

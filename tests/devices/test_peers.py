@@ -109,7 +109,7 @@ def test_only_packed_votes_cross(setup, device, count):
 
 
 def test_torch_distributed_is_refused_where_it_cannot_work(device):
-    with pytest.raises(OptionsError, match="--collective-backend torch: all ranks are in one process: use .* mpi"):
+    with pytest.raises(OptionsError, match="--collective-backend torch: all ranks are in one process: use --coll"):
         run(three_ranks(), device, SETUPS["allreduce"], collective_backend="torch")
     with pytest.raises(OptionsError, match="--collective-backend mpi has no effect unless"):
         run(three_ranks(), device, SETUPS["dsgd"], collective_backend="mpi")

@@ -28,7 +28,7 @@ from nnlo.training.replay import read_recorded_run
 
 @dataclass(frozen=True)
 class Agreement:
-    """What is the same on all ranks.
+    """The result of `agree`: the job, the plan and the layout, which are the same on all ranks.
 
     Attributes:
         job: The job, with its adapted step.

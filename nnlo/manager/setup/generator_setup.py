@@ -71,7 +71,8 @@ async def plan_generator(
     if hasattr(data, "set_epoch"):
         await run_on_all(transport, partial(data.set_epoch, 0))
     is_worker = job.topology.nodes[transport.rank].worker
-    probe = await run_on_all(transport, partial(_probe_generator, job, data) if is_worker else _GeneratorProbe)
+    run_probe = partial(_probe_generator, job, data) if is_worker else _GeneratorProbe
+    probe = await run_on_all(transport, run_probe)
     size = count_batch(probe.sample.x, probe.sample.y) if probe.sample else 1
     by_rank = await all_gather_object(transport, [probe.in_turn, probe.samples, probe.order, probe.needs_stream, size])
     in_turn, counts, orders, need_streams, sizes = zip(*(by_rank[lead] for lead in job.topology.leads), strict=True)
@@ -82,14 +83,21 @@ async def plan_generator(
     await _warn_of_rank_shards(transport, job, data)
     if len(set(orders) - {None}) > 1:
         await _refuse_different_orders(transport, job, data)
-    turn = (data.worker, data.num_workers) if probe.in_turn else (0, 1)
-    seed = derive_seed(job.seed, SeedPurpose.SHUFFLE, 0 if probe.in_turn else data.worker)
-    loader = partial(GeneratorLoader, turn=turn, epoch_seed=partial(mix_seed, seed) if any(need_streams) else None)
-    step_samples = max(sizes) * (data.num_workers if in_turn[0] else 1)
+    turn = (0, 1)
+    seed = derive_seed(job.seed, SeedPurpose.SHUFFLE, data.worker)
+    if probe.in_turn:
+        turn = (data.worker, data.num_workers)
+        seed = derive_seed(job.seed, SeedPurpose.SHUFFLE, 0)
+    epoch_seed = partial(mix_seed, seed) if any(need_streams) else None
+    loader = partial(GeneratorLoader, turn=turn, epoch_seed=epoch_seed)
+    step_samples = max(sizes)
+    if in_turn[0]:
+        step_samples *= data.num_workers
     locator = BatchLocator(data.worker, data.num_workers, -(-max(counts) // step_samples))
-    measured = BatchRange(
-        partial(loader, copy.copy(data), locator=locator) if is_worker else partial(loader, unsharded)
-    )
+    if is_worker:
+        measured = BatchRange(partial(loader, copy.copy(data), locator=locator))
+    else:
+        measured = BatchRange(partial(loader, unsharded))
     is_monitored = checks_balance and transport.rank == job.topology.leads[0]
     monitor = BalanceMonitor(type(data).__name__) if is_monitored else None
     make_loader = partial(loader, data, monitor=monitor, locator=locator)
@@ -111,21 +119,22 @@ def _fingerprint_first_batch(data: Data, worker: int) -> list[float]:
 
 
 def _shards_by_worker_info(data: Data) -> bool:
-    """Whether what a generator yields depends on the `id` of `get_worker_info()`, and on no chance of its own."""
+    """Whether what a generator yields depends on the `id` of `get_worker_info()`, and is otherwise repeatable."""
     first, again, other = (_fingerprint_first_batch(data, worker) for worker in (0, 0, 1))
     return first == again != other
 
 
 async def _warn_of_rank_shards(transport: Transport, job: Job, data: Data) -> None:
-    """Warn if rank 0, in the place of the first worker, gets another first batch than that: nobody trains on it."""
+    """Warn if the data seem to be sharded by MPI rank: rank 0 does not train, so its share would be lost."""
     lead = job.topology.leads[0]
     processes = await all_gather_object(transport, [socket.gethostname(), os.getpid()])
     if processes[0] == processes[lead]:
         return
 
     def read_on(rank: int) -> list[float] | None:
-        with suppress(Exception):  # the host of rank 0 may lack the data
-            return _fingerprint_first_batch(copy.copy(data), 0) if transport.rank == rank else None
+        if transport.rank == rank:
+            with suppress(Exception):  # the host of rank 0 may lack the data
+                return _fingerprint_first_batch(copy.copy(data), 0)
         return None
 
     first, again = (await all_gather_object(transport, [read_on(0), read_on(0)]))[0]
@@ -141,11 +150,13 @@ async def _warn_of_rank_shards(transport: Transport, job: Job, data: Data) -> No
 
 
 async def _refuse_different_orders(transport: Transport, job: Job, data: Data) -> None:
-    """For workers whose batches differ: raises DataError if the samples are the same, unlike those of a simulation."""
+    """Raise DataError if the workers get the same samples in different orders; only warn if the samples differ."""
 
     def summarize() -> list[list[int]] | None:
+        if transport.rank not in job.topology.leads:
+            return None
         with _as_worker(data):
-            return summarize_samples(data.checked_batches()) if transport.rank in job.topology.leads else None
+            return summarize_samples(data.checked_batches())
 
     summary = await run_on_all(transport, summarize)
     summaries = [found for found in await all_gather_object(transport, summary) if found is not None]
@@ -224,4 +235,5 @@ async def plan_generator_validation(transport: Transport, job: Job, data: Data) 
 
     draws = await run_on_all(transport, lambda: transport.rank == 0 and has_random_draws(require_batch))
     seed = derive_seed(job.split_seed, SeedPurpose.SPLIT)
-    return ValidationDataPlan(None, partial(GeneratorLoader, data, epoch_seed=(lambda _: seed) if draws else None))
+    epoch_seed = (lambda _: seed) if draws else None
+    return ValidationDataPlan(None, partial(GeneratorLoader, data, epoch_seed=epoch_seed))

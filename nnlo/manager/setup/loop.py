@@ -20,7 +20,10 @@ from nnlo.training.loop.handover import Loop
 
 
 def assume_facts(module: nn.Module) -> ModelFacts:
-    """Training changes what the model declares, and the buffers of its `state_dict` but for masks with inf or bools."""
+    """The facts of a model whose step cannot be tried.
+
+    Training is assumed to change what the model declares, and the buffers of its `state_dict`, except masks.
+    """
     changing = list_declared(module)
     for name, buffer in module.named_buffers():
         owner, leaf = find_owner(module, name)

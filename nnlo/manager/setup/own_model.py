@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import UninitializedBuffer, is_lazy
 from torch.overrides import TorchFunctionMode
 
-from nnlo.comm.agreement import all_gather_object, run_on_all
+from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.plan import ProbeBatch
 from nnlo.errors import OptionsError
@@ -63,11 +63,13 @@ async def borrow_model(transport: Transport, job: Job, loan: ExitStack) -> nn.Mo
         module = built[rank] = build_model(job)
         return module
 
-    module = await run_on_all(transport, (lambda: None) if is_guest else build)
-    module = await run_on_all(transport, partial(_copy_if_taken, job, rank) if module is not None else lambda: built[0])
-    if not is_guest:
-        loan.callback(BorrowedModel(module).give_back)
-        enter_training_mode(module, warns=rank == 0)
+    if is_guest:  # it takes part in both agreements, and has its model once rank 0 has built that
+        await raise_on_all(transport, None)
+        return await run_on_all(transport, lambda: built[0])
+    await run_on_all(transport, build)
+    module = await run_on_all(transport, partial(_copy_if_taken, job, rank))
+    loan.callback(BorrowedModel(module).give_back)
+    enter_training_mode(module, warns=rank == 0)
     return module
 
 
@@ -113,7 +115,7 @@ class _UseDetector(TorchFunctionMode):
 
 
 def _list_tensors(values: Sequence[Any]) -> list[Tensor]:
-    """The tensors among these values, and in those that are lists."""
+    """The tensors in `values`, and in the lists and tuples among them."""
     lists = (value if isinstance(value, list | tuple) else [value] for value in values)
     return [item for items in lists for item in items if isinstance(item, Tensor)]
 
@@ -202,7 +204,8 @@ async def collect_local_state(transport: Transport, state: LocalState) -> bool:
     if transport.id == senders[0] and not state.warns:
         state.warns = True
         state.find_changes()
-    message = b"".join(await transport.all_gather_bytes(serialize(own) if transport.id == senders[0] else b""))
+    payload = serialize(own) if transport.id == senders[0] else b""
+    message = b"".join(await transport.all_gather_bytes(payload))
     if message and transport.rank == 0:
         state.load_state_dict(deserialize(message, f"rank {senders[0]}"))
     return bool(message)

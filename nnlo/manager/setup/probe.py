@@ -55,8 +55,8 @@ class ModelFacts:
     """What a rank knows of its model. The defaults are for a step that cannot be tried, and reports only its loss.
 
     Attributes:
-        training: Of the training step; None on a rank that has not run it.
-        validation: The same for validation.
+        training: The facts of the training step; None on a rank that has not run it.
+        validation: The facts of the validation step; None on a rank that has not run it.
         changes: What training changes apart from the optimizer's steps; None for all buffers.
     """
 
@@ -110,7 +110,9 @@ def _probe_training(job: Job, module: nn.Module, sample: ProbeBatch, finds_unuse
         else:
             found.append(_try_training(job, module, batch, loss, finds_unused))
 
-    for batch in batches[-1:] if finds_unused else batches:
+    if finds_unused:
+        batches = batches[-1:]
+    for batch in batches:
         changes = find_state_changes(module, partial(run_pass, batch))
         if found:
             break
@@ -132,7 +134,9 @@ def _try_training(
         raise OptionsError("the step calls backward(): just return the loss, since nnlo differentiates it and steps")
     facts = _read_result(job, module, loss, result, batch)
     metrics = adapt_job(job, facts).metrics
-    check_result(result, loss, batch_metrics(metrics) if loss.step.validation else metrics)
+    if loss.step.validation:
+        metrics = batch_metrics(metrics)
+    check_result(result, loss, metrics)
     if isinstance(loss.step.training, TrialStep):
         return facts
     value = require_gradient(result, loss) if needs_gradient else loss.of(result)
@@ -145,7 +149,7 @@ def _try_training(
 
 
 def probe_validation(job: Job, module: nn.Module, sample: ProbeBatch) -> StepFacts:
-    """Try the step of validation, the loss and the metrics, in eval mode; otherwise as `probe_training`."""
+    """Try the validation step, the loss and the metrics on `sample`, in eval mode. Raises OptionsError."""
     loss = _unadapted_loss(job, module, sample)
 
     def try_batch(batch: Batch) -> StepFacts:
@@ -170,7 +174,8 @@ def adapt_job(job: Job, facts: StepFacts) -> Job:
     step = replace(job.loss.step, input_names=tuple(facts.input_names), names=tuple(facts.names))
     step = replace(step, label_name=facts.label_name, weight=BatchWeight(facts.weight))
     if job.has_default_metrics:
-        job = replace(job, metrics=tuple(map(make_lenient, job.metrics)) if facts.fits_default_metrics else ())
+        metrics = tuple(map(make_lenient, job.metrics)) if facts.fits_default_metrics else ()
+        job = replace(job, metrics=metrics)
     return replace(job, loss=job.loss.with_step(step))
 
 
@@ -210,7 +215,7 @@ def _read_result(
 
 
 def _list_batches(sample: ProbeBatch, module: nn.Module) -> list[Batch]:
-    """A few samples of a batch that has them along axis 0, and then all, since a step may count on their number."""
+    """The batches to try: the first few samples if they can be cut off, then all, since a step may need that many."""
     batch = sample.to_batch(parameter_dtype(module))
     arrays = list_arrays([batch.x, batch.y])
     if batch.samples <= SAMPLE_ROWS or any(array.shape[:1] != (batch.samples,) for array in arrays):

@@ -10,7 +10,7 @@ from functools import partial
 import numpy as np
 import torch
 
-from nnlo.comm.agreement import all_gather_object, run_on_all
+from nnlo.comm.agreement import all_gather_object, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
 from nnlo.data.balance import HARMFUL_SKEW, has_simple_labels, label_skew, read_label_groups
 from nnlo.data.buffer import KEPT_WINDOWS, can_keep_all, storage_dtype
@@ -48,7 +48,7 @@ async def choose_order(transport: Transport, job: Job, context: RankContext) -> 
         return context
     stored = []
     if context.resuming or job.config.replay.replay is not None:
-        stored_on_rank = await run_on_all(transport, lambda: [] if transport.rank else _stored_order(job, context))
+        stored_on_rank = await run_on_rank_zero(transport, partial(_stored_order, job, context))
         stored = (await all_gather_object(transport, stored_on_rank))[0]
     if source is None:
         return _keep_stride(context, stored[0] if stored else None)
@@ -63,7 +63,7 @@ async def choose_order(transport: Transport, job: Job, context: RankContext) -> 
 
 
 def _keep_stride(context: RankContext, stored: str | None) -> RankContext:
-    """A dataset's batches keep the numbers that they had when the run began, however many workers there are."""
+    """The context in which a dataset's batches are numbered as in the run that is resumed, whatever the workers."""
     if stored is None or not stored.startswith(DATASET_ORDER):
         return context
     make_loader = partial(context.train_data.make_loader, stride=int(stored.removeprefix(DATASET_ORDER)))  # type: ignore[call-arg]
@@ -74,7 +74,9 @@ def _stored_order(job: Job, context: RankContext) -> list[str | None]:
     """The order that the checkpoint, or else the record, names; empty if there is neither."""
     if context.restored:
         return [context.restored.checkpoint.manifest["job"].get("order")]
-    return [read_recorded_run(job.config.replay.replay).job_info.get("order")] if job.config.replay.replay else []
+    if job.config.replay.replay:
+        return [read_recorded_run(job.config.replay.replay).job_info.get("order")]
+    return []
 
 
 async def _mix(transport: Transport, job: Job, context: RankContext, source: FileSource) -> TrainingDataPlan:
@@ -139,11 +141,12 @@ async def _measure_skew(transport: Transport, job: Job, context: RankContext, or
     """The `label_skew` of the shuffle buffers of `order`, or of the consecutive ones; the worst of all data splits."""
     source = context.train_data.source
     assert source is not None
-    probes = transport.rank in job.topology.leads if len(context.train_data.epoch_batches) > 1 else transport.rank == 0
+    probes = transport.rank == 0
+    if len(context.train_data.epoch_batches) > 1:
+        probes = transport.rank in job.topology.leads
     probe = partial(_probe, source, order or source.order, is_classification(job))
-    skews: list[float] = await all_gather_object(
-        transport, await run_on_all(transport, probe if probes else lambda: 0.0)
-    )
+    own_skew = await run_on_all(transport, probe if probes else lambda: 0.0)
+    skews: list[float] = await all_gather_object(transport, own_skew)
     return max(skews)
 
 

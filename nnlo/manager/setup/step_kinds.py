@@ -26,7 +26,7 @@ from nnlo.training.job import Job
 def plan_steps(
     job: Job, plan: ExchangePlan, groups: ModelGroups, module: nn.Module, data: TrainingDataPlan, node: Node
 ) -> tuple[Job, ExchangePlan]:
-    """The job and its plan, which for ordinary steps stay as they are.
+    """Fit the job and its plan to the kind of step, and return both; for ordinary steps they stay as they are.
 
     Args:
         job: The job.
@@ -111,5 +111,5 @@ def _prepare_full_batch(job: Job, module: nn.Module, data: TrainingDataPlan, war
 
 
 def _with_allreduce(job: Job, sync_every: int) -> Job:
-    """The job with plain allreduce, which a single worker of Downpour takes the same steps as."""
+    """The job with plain allreduce as its algorithm. With one worker, that takes the same steps as Downpour."""
     return replace(job, algorithm=Allreduce(AllreduceOptions(sync_every=sync_every)))
