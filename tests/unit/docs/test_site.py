@@ -78,11 +78,8 @@ def test_every_block_is_one_that_is_run_or_says_why_not(page: str) -> None:
     blocks = blocks_of(PAGES[page])
     assert len(blocks) * 2 == len(re.findall(r"^ *```", PAGES[page], re.MULTILINE))
     for block in blocks:
-        assert block.language in ("sh", "python", "text", "diff")
+        assert block.language in ("sh", "python", "text")
         assert block.mark is None or re.fullmatch(r"says|not run|exits [12]", block.mark)
-        if block.language == "diff":
-            example = (DOCS.parent / "examples" / block.title).with_suffix(".py").read_text().splitlines()
-            assert {line[1:] for line in block.text.splitlines() if not line.startswith("-")} <= set(example)
 
 
 @pytest.mark.parametrize("page", PAGES)
