@@ -129,7 +129,7 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              message="--error-feedback: --mode easgd sends what workers and centre differ by, where the next exchange "
              "finds again what compression left out: drop it"),
         Rule(_FEEDBACK, beside="--mode choco",
-             message="--error-feedback is not for --mode choco, which keeps what is left out: drop it"),
+             message="--error-feedback does not apply to --mode choco, which keeps what is left out: drop it"),
         Rule("--bucket-mib", beside="--sync-every",
              message="--bucket-mib has no effect with --sync-every {sync_every}: drop one of them"),
         Rule("--bucket-mib", beside="--compress",
@@ -187,7 +187,7 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
     "Data": (
         Rule(_SPLIT, "{subject} validates on a part of the training data: drop it or --val-data", beside="--val-data"),
         Rule(f"{_SPLIT} | --preload-data | --data-split | --classes | --on-bad-file skip", beside=GENERATOR,
-             message="{subject} is not for it: generate_data() of {data_class} makes its own batches: drop it, or "
+             message="{subject} does not apply: generate_data() of {data_class} makes its own batches: drop it, or "
              "override load_data() instead"),
         Rule("--shuffle-buffer | --on-bad-file skip", beside=DATASET,
              message="{subject} is for files, and the training data are a dataset: drop it"),
@@ -214,10 +214,10 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              message="the model has param_groups(), and this --mode has no optimizer of torch's to heed them"),
         Rule(MUTATION, _LOST % "{other}", beside="--n-processes | --local-lr"),
         Rule(MUTATION, _LOST % "this --mode", beside=LOSES_MUTATION),
-        Rule("--compile", "--compile is not for Keras models: drop it", beside=KERAS),
+        Rule("--compile", "--compile does not work with Keras models: drop it", beside=KERAS),
         Rule("--compile", beside=MANUAL,
-             message="--compile is not for a step that calls the optimizers: drop it, and torch.compile() the model's "
-             "parts"),
+             message="--compile does not work with a step that calls the optimizers: drop it, and torch.compile() "
+             "the model's parts"),
         Rule(MANUAL, _MANUAL + " with --n-processes: drop it", beside="--n-processes"),
         Rule(MANUAL, _MANUAL + " with --amp: drop it, and use torch.autocast in the step", beside="--amp"),
         Rule(MANUAL, beside="--batch all",
@@ -249,7 +249,7 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule("--record", "--record and --replay are for two runs: drop one of them", beside="--replay"),
         Rule("--record | --replay", "{subject} knows one master: drop --n-masters", beside="--n-masters"),
         Rule("--record | --replay", beside="--hogwild",
-             message="{subject} is not for --hogwild, where no order is kept: drop one of them"),
+             message="{subject} does not work with --hogwild, which keeps no order: drop one of them"),
         Rule("--report | --timeline | --export", without=FOLDER,
              message="{subject} needs a folder to write to: give --output"),
         _unread("--save-trainable-only", "without --output", without=FOLDER),

@@ -2,8 +2,7 @@
 
 An algorithm knows nothing of MPI, files or clocks. Its class attributes declare how it exchanges updates (`pattern`,
 `synchronous`, `sync_every`, ...) and which memory its vectors may share. `nnlo.roles.plan.ExchangePlan` checks these
-before training, and is all that roles read of them. State is a dictionary of tensors, numbers and optimizers, so that
-it can be saved.
+before training. State is a dictionary of tensors, numbers and optimizers, so that it can be saved.
 """
 
 from __future__ import annotations
@@ -107,9 +106,14 @@ class ServerOptions(SyncEveryOptions):
 
 
 class Algorithm(ABC):
-    """The worker's side of an algorithm, common to all exchange patterns. x: a worker's weights, shape (n,).
+    """The base of all training algorithms: what a worker does with its gradients, and what it sends.
 
-    Subclass `ServerAlgorithm`, `CollectiveAlgorithm` or `GossipAlgorithm`, and register the class as a mode.
+    To write your own, subclass `ServerAlgorithm`, `CollectiveAlgorithm` or `GossipAlgorithm`, and register it in
+    `MODES`. A worker calls `init` once, `local` with the gradient of each batch, and `send` after `sync_every`
+    batches. The subclass defines how the updates change the weights, as `apply` does in the example.
+
+    In all methods, `x` is the worker's weights as one flat tensor of shape (n,), which is changed in place. Keep all
+    else that changes in the `state` dict that `init` returns, since that is what checkpoints save.
 
     Example:
         >>> from nnlo.algos import MODES, CollectiveAlgorithm, Mode

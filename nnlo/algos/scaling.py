@@ -82,7 +82,9 @@ class Adaptation:
 
 def _growth(updates: int, options: SyncEveryOptions, situation: Situation, law: _Law = _ADAPTIVE) -> float:
     """The factor of the rate for steps with the mean of so many gradients; `law` is for optimizers other than SGD."""
-    return (_LINEAR if situation.is_sgd else law).growth(updates, options, situation)
+    if situation.is_sgd:
+        return _LINEAR.growth(updates, options, situation)
+    return law.growth(updates, options, situation)
 
 
 def scale_gradients(options: SyncEveryOptions, situation: Situation) -> Adaptation:

@@ -69,7 +69,7 @@ class TrainingRunFactory(RunFactory):
 
     def check_option(self, name: str, value: Any) -> Any:
         if name in EXCLUDED_OPTIONS:
-            raise OptionsError(f"'{name}' is not for an experiment, whose runs leave all in its folder: drop it")
+            raise OptionsError(f"'{name}' does not apply to an experiment, whose runs all write to its folder: drop it")
         if name in EXPERIMENT_OPTIONS and self._option_set.field(name) is None:
             raise OptionsError(f"{name} is the same for all runs: move it to 'experiment'")
         checked = self._option_set.checked({name: value})
@@ -135,9 +135,11 @@ def run_experiment(arguments: ExperimentArguments) -> None:
     if arguments.virtual:
         check_single_process()
     configure_logging("warning", None, launched_rank())
-    on_all_ranks: Callable[[Any], Any] = (
-        _call_directly if arguments.virtual else partial(run_on_all_sync, undo=lambda _: None)
-    )
+    on_all_ranks: Callable[[Any], Any]
+    if arguments.virtual:
+        on_all_ranks = _call_directly
+    else:
+        on_all_ranks = partial(run_on_all_sync, undo=lambda _: None)
     planner = on_all_ranks(lambda: load_planner(arguments))
     train_all_runs(
         planner,

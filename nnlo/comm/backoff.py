@@ -70,7 +70,8 @@ class Backoff:
     def seconds(self) -> float:
         """The length of the next pause; each call makes the following one longer."""
         waited = 0.0 if self.spin else time.perf_counter() - self._began
-        if waited < (ALERT_SPIN if self.alert else SPIN):
+        spin_seconds = ALERT_SPIN if self.alert else SPIN
+        if waited < spin_seconds:
             return 0.0
         longest = min(max(FIRST_SLEEP if self.alert else MAX_SHORT_SLEEP, SLEEP_FRACTION * waited), MAX_LONG_SLEEP)
         seconds = self._sleep

@@ -62,8 +62,9 @@ class LivenessMonitor:
     def poll_failures(self) -> bool:
         """Ask MPI which ranks have died; returns whether there are new ones."""
         before = len(self.lost)
-        for peer in self.failures.dead_ranks() if self.failures else ():
-            self.lose(peer)
+        if self.failures:
+            for peer in self.failures.dead_ranks():
+                self.lose(peer)
         return len(self.lost) > before
 
     def on_disconnect(self, peer: int) -> None:

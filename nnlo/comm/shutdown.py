@@ -66,7 +66,12 @@ def _flush_files() -> None:
 def _exit_now() -> None:
     if _skips_finalize:
         _flush_files()
-        code = 1 if hasattr(sys, "last_value") else _codes[0] if _codes else 0
+        if hasattr(sys, "last_value"):
+            code = 1
+        elif _codes:
+            code = _codes[0]
+        else:
+            code = 0
         for before_exit in _before_exit:
             before_exit(code)
         os._exit(code)

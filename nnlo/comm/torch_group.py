@@ -135,7 +135,8 @@ async def create_torch_group(
     device = device or torch.device("cpu")
     use_device(device)
     try:
-        with _on_loopback() if is_local else nullcontext():
+        interface = _on_loopback() if is_local else nullcontext()
+        with interface:
             await _await_joining(world, backend, _start_joining(backend, group, store, device))
     except OptionsError:
         if dist.is_initialized():

@@ -147,9 +147,10 @@ class IndexedLoader(BatchLoader):
 
     def _assemble(self, pieces: Sequence[WindowSlice]) -> Batch:
         parts = [self._gather(piece) for piece in pieces]
-        x, y = (
-            parts[0] if len(parts) == 1 else (_concatenate([x for x, _ in parts]), _concatenate([y for _, y in parts]))
-        )
+        if len(parts) == 1:
+            x, y = parts[0]
+        else:
+            x, y = (_concatenate([x for x, _ in parts]), _concatenate([y for _, y in parts]))
         return Batch(x, y, sum(piece.stop - piece.start for piece in pieces))
 
     def read_ahead(self, epoch: int, k: int, upcoming: Sequence[BatchSpan], submit: Submit) -> PendingBatch | None:
@@ -240,7 +241,12 @@ class GeneratorLoader(BatchLoader):
                 self._batches = iterate_isolated(self._batches, self._epoch_seed(epoch))
             deque(islice(self._batches, k), maxlen=0)  # when training resumes within an epoch
         for x, y in self._batches:
-            batch = adopt_batch(x if y is None else (x, y)) if self._data.keeps_types else as_batch(x, y, self._dtype)
+            if not self._data.keeps_types:
+                batch = as_batch(x, y, self._dtype)
+            elif y is None:
+                batch = adopt_batch(x)
+            else:
+                batch = adopt_batch((x, y))
             if self._data.marks_numpy_floats:
                 batch = cast_numpy_floats(batch, self._dtype)
             if self._monitor and batch.y is not None:

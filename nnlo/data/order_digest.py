@@ -78,7 +78,9 @@ def has_same_samples(summaries: Sequence[list[list[int]]]) -> bool:
 def _to_numpy(array: Any) -> np.ndarray[Any, Any]:
     if isinstance(array, torch.Tensor):
         array = array.detach().cpu().to_dense()
-        array = (array.float() if array.dtype is torch.bfloat16 else array).numpy(force=True)
+        if array.dtype is torch.bfloat16:
+            array = array.float()
+        array = array.numpy(force=True)
     return np.asarray(array)
 
 

@@ -91,7 +91,8 @@ def labels_to_classes(labels: object, file: str, flag: str, ignore_label: int | 
 def parse_classes(text: str) -> list[int]:
     """The sorted classes that a text such as "0-4,7" names. Raises OptionsError."""
     classes: set[int] = set()
-    for word in text.split(",") if isinstance(text, str) else [repr(text)]:
+    words = text.split(",") if isinstance(text, str) else [repr(text)]
+    for word in words:
         low, dash, high = (part.strip() for part in word.partition("-"))
         if not low.isdecimal() or (dash and not high.isdecimal()) or (dash and int(high) < int(low)):
             raise OptionsError(f"--classes must be numbers of classes, such as 0-4 or 0,3,7, not {text!r}")

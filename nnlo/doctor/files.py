@@ -104,11 +104,10 @@ def check_filters(data: Path) -> Verdict:
         opened = f"{min(len(names), MAX_FILES)} of {len(names)} files"
         return Verdict("HDF5 filters", OK, f"all that {opened} need: {', '.join(sorted(needed)) or 'none'}")
     available = [name for name, number in BUILT_IN_FILTERS.items() if h5py.h5z.filter_avail(number)]
-    more = (
-        " and those of hdf5plugin"
-        if importlib.util.find_spec("hdf5plugin")
-        else "; more come with pip install hdf5plugin"
-    )
+    if importlib.util.find_spec("hdf5plugin"):
+        more = " and those of hdf5plugin"
+    else:
+        more = "; more come with pip install hdf5plugin"
     return Verdict("HDF5 filters", OK, ", ".join(available) + more)
 
 

@@ -29,7 +29,8 @@ def disk_graph(nodes: int, fiedler: float, seed: int) -> NDArray[np.bool_]:
         OptionsError: If no draw comes within TOLERANCE of it.
     """
     rng = np.random.default_rng([seed, nodes])
-    for _ in range(_DRAWS if nodes > 1 and fiedler <= nodes else 0):
+    draws = _DRAWS if nodes > 1 and fiedler <= nodes else 0
+    for _ in range(draws):
         links = _link_nearest(pdist(rng.random((nodes, 2))), max(fiedler - TOLERANCE, 1e-6))
         if abs(fiedler_value(links) - fiedler) <= TOLERANCE:
             return links

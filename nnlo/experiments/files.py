@@ -143,11 +143,9 @@ class ExperimentFiles:
         """The file of the run's result: the one without a hash in its name, if the folder has that for this run."""
         unhashed = self.path / "runs" / run.file_name
         path = unhashed.with_name(f"{self._stems[run.name]}.json")
-        return (
-            unhashed
-            if path != unhashed and os.path.exists(unhashed) and read_result(unhashed).name == run.name
-            else path
-        )
+        if path != unhashed and os.path.exists(unhashed) and read_result(unhashed).name == run.name:
+            return unhashed
+        return path
 
     def load_result(self, run: Run) -> RunResult | None:
         """The result of the run; None if it is not complete."""

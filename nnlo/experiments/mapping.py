@@ -38,10 +38,14 @@ def parse_lidar(document: YamlDocument, settings: Any, workers: Any) -> LidarOpt
 def check_runs(document: YamlDocument, runs: Sequence[Run], has_lidar: bool) -> None:
     """Raises OptionsError, with the line, for runs that name other data than the scans, or need robots without any."""
     for run in runs:
-        for name in _DATA_OPTIONS if has_lidar else ("radio_range",):
+        refused: tuple[str, ...] = ("radio_range",)
+        why = "applies only to lidar's robots"
+        if has_lidar:
+            refused = _DATA_OPTIONS
+            why = "does not apply to lidar, whose robots have scans of their own"
+        for name in refused:
             if run.options.get(name) is not None:
                 place = next(filter(document.has, [(*run.place, name), ("experiment", name)]), run.place)
-                why = "is not for lidar, whose robots have scans of their own" if has_lidar else "is for lidar's robots"
                 document.fail(place, f"{name} {why}: drop it")
 
 

@@ -103,7 +103,8 @@ class MinimumProbe:
             return await analysis.run(transport)
 
         try:
-            landscape = (VirtualWorld(1) if is_virtual else self._trainer.world).run(measure)
+            world = VirtualWorld(1) if is_virtual else self._trainer.world
+            landscape = world.run(measure)
         except (OptionsError, DataError) as error:
             return result and replace(result, outcome=f"failed: {without_flags('landscape', error)}")
         return result and replace(result, landscape=landscape or {})
@@ -118,4 +119,5 @@ def draw_minima(folder: Path, title: str, results: Sequence[RunResult]) -> list[
         groups.setdefault(re.sub(r" seed=\d+", "", result.name), []).append(result.landscape)
         grids = {key: value for key, value in result.landscape.items() if key not in ("density", "slice")}
         own_pictures += draw(grids, folder / "landscape", stems[result.name])
-    return [*(draw_comparison(folder, title, groups) if groups else []), *{path.parent for path in own_pictures}]
+    comparisons = draw_comparison(folder, title, groups) if groups else []
+    return [*comparisons, *{path.parent for path in own_pictures}]

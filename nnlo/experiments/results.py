@@ -94,7 +94,12 @@ class RunResult:
         if metric in NODE_COUNTERS:
             return metric_value(self.last, metric)
         values = [value for point in self.points if math.isfinite(value := metric_value(point, metric))]
-        mode_by_name = None if ":" in metric else "max" if is_higher_better(metric) else "min"
+        if ":" in metric:
+            mode_by_name = None
+        elif is_higher_better(metric):
+            mode_by_name = "max"
+        else:
+            mode_by_name = "min"
         mode = self.metric_modes.get(metric.removeprefix("val_"), mode_by_name)
         if not values or mode is None:
             return math.nan
@@ -109,7 +114,9 @@ class RunResult:
 
 def default_axes(results: Sequence[RunResult]) -> list[str]:
     """The horizontal axes for these runs: evaluations only if they differ from the steps in any."""
-    return [*(ALL_AXES if any("evaluations" in result.last for result in results) else AXES)]
+    if any("evaluations" in result.last for result in results):
+        return list(ALL_AXES)
+    return list(AXES)
 
 
 def read_result(path: Path) -> RunResult:

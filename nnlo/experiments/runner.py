@@ -51,7 +51,8 @@ class _ResultRecorder:
         """Check models and data, then create the folder; returns the names of the runs that are already complete."""
         self._planner.check_data()
         options = self._experiment.options
-        self.files = (ExperimentFiles if options.writeout else NullExperimentFiles)(self._experiment)
+        files_class = ExperimentFiles if options.writeout else NullExperimentFiles
+        self.files = files_class(self._experiment)
         self.files.create(package_versions(), self._planner.graphs)
         complete = [run.name for run in self._experiment.all_runs if self.files.load_result(run)]
         selected = self._planner.runs
@@ -137,7 +138,12 @@ def train_run(planner: ExperimentPlanner, run: Run) -> RunOutput | None:
     if result is not None:
         files = {MAPS_FILE: maps.contents()} if maps else {}
         if options and recorder:
-            stem = "solo" if run.name == ALONE and is_solo else slug(options.file) if options.file else "{}"
+            if run.name == ALONE and is_solo:
+                stem = "solo"
+            elif options.file:
+                stem = slug(options.file)
+            else:
+                stem = "{}"
             files |= {stem + ending: contents for ending, contents in recorder.contents().items()}
         result = replace(result, files={name: _saved_bytes(contents) for name, contents in files.items()})
     if probe and landscape:

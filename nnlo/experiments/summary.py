@@ -27,11 +27,9 @@ def _build_table(results: Sequence[RunResult], show: Sequence[str] = ()) -> tupl
     for name in metrics:
         header += [name, f"best {name}", *(column.format(name) for column in NODE_COLUMNS if name in node_metrics)]
         for row, result in zip(body, results, strict=True):
-            row += [
-                metric_value(result.last, name),
-                result.best(name),
-                *(_node_cells(result, name) if name in node_metrics else []),
-            ]
+            row += [metric_value(result.last, name), result.best(name)]
+            if name in node_metrics:
+                row += _node_cells(result, name)
     for name in _landscape_columns(results):
         header.append(name)
         for row, result in zip(body, results, strict=True):

@@ -25,7 +25,8 @@ def predict_density(model: nn.Module, points: Points, loss: Loss) -> Tensor:
     """The probability of a wall at the points, shape (...); `loss` tells whether the model returns logits."""
     with eval_without_grad(model):
         output: Tensor = model(torch.tensor(points, dtype=torch.float32).reshape(-1, 2))
-    return (output if loss.threshold else output.sigmoid()).reshape(points.shape[:-1])
+    density = output if loss.threshold else output.sigmoid()
+    return density.reshape(points.shape[:-1])
 
 
 def constant_loss(labels: Tensor, loss: Loss) -> float:

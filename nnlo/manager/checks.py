@@ -58,12 +58,12 @@ def make_topology(world: World, algo: Algo, ranks: RanksArguments) -> Topology:
         least = Topology.least(ranks.n_masters, ranks.n_processes)
         flags = f"--n-masters {ranks.n_masters} --n-processes {ranks.n_processes}"
         raise OptionsError(
-            f"{flags}: this is one process, and that takes {least} or more: start mpirun -np {least} ..."
+            f"{flags}: needs {least} or more ranks, but this is one process: start mpirun -np {least} ..."
         )
     if isinstance(world, LocalWorld) and ranks.n_servers > 1:
         least = Topology.least(1, ranks.n_processes, ranks.n_servers)
         raise OptionsError(
-            f"--n-servers {ranks.n_servers}: this is one process, and that takes {least} or more: start mpirun -np "
+            f"--n-servers {ranks.n_servers}: needs {least} or more ranks, but this is one process: start mpirun -np "
             f"{least} ..."
         )
     topology = Topology.of(world.size, ranks.n_masters, ranks.n_processes, ranks.n_servers)
@@ -80,7 +80,7 @@ def _check_aggregators(topology: Topology, algo: Algo) -> None:
     if 0 < algorithm.backup_workers < topology.behind:
         raise OptionsError(
             f"{flag} with --backup-workers {algorithm.backup_workers}: a master waits for its {topology.behind} "
-            "workers: give at least so many, or drop one"
+            "workers: allow at least as many backup workers, or drop one of the flags"
         )
 
 

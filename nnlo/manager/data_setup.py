@@ -405,7 +405,8 @@ async def _plan_on_rank_zero(
         raise error
 
     plan = None
-    if alone := await transport.split(None if transport.rank else 0):
+    colour = None if transport.rank else 0
+    if alone := await transport.split(colour):
         with suppress(DataError):
             plan = await _plan_validation_files(alone, job, None, train_sample)
     samples = (await all_gather_object(transport, plan and plan.samples))[0]

@@ -185,7 +185,7 @@ def _read_result(returned: Any, is_validation_step: bool) -> StepResult:
 
 def _as_loss(value: Any, subject: str) -> Tensor:
     if not isinstance(value, Tensor) or value.numel() != 1:
-        raise OptionsError(f"{subject} gives {_describe(value)} as the loss: a scalar tensor, a mean, is wanted")
+        raise OptionsError(f"{subject} gives {_describe(value)} as the loss: expected a scalar tensor with the mean")
     return value.reshape(()) if value.dim() else value
 
 

@@ -15,7 +15,7 @@ from nnlo.model.weight_files import load_weights
 
 
 class ModelBuilder:
-    """Base of all builders: subclass it and override `build_model`.
+    """Builds the model for `MPIManager`, once on each rank. Subclass it and override `build_model`.
 
     The names of a run's files begin with `name`: the name of the class, unless the class or an instance sets another.
 
@@ -24,7 +24,7 @@ class ModelBuilder:
     Attributes:
         training_step: `(model, batch)` returns the loss, or a dict with "loss", further numbers to record and
             optionally "samples", the weight of the batch in means. `(model, batch, optimizers)` steps by itself.
-        validation_step: the same for validation.
+        validation_step: `(model, batch)` does the same for validation; `training_step` by default.
         get_optimizer: `(model)` returns a torch optimizer or, for such a step, a list of them.
         get_scheduler: `(optimizer)` returns a torch learning rate scheduler.
         model_metrics: metrics that belong to the model. They replace the default ones, and those of `Algo` add to them.

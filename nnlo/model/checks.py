@@ -104,7 +104,7 @@ def _require_tensors(subject: str, output: Any, y: Any) -> None:
         is_list = isinstance(value, (list, tuple)) and value and all(isinstance(item, Tensor) for item in value)
         if not isinstance(value, Tensor) and not is_list:
             raise OptionsError(
-                f"{what} {type(value).__name__}: a tensor or a list of tensors is wanted by {subject}; give a function "
+                f"{what} {type(value).__name__}: {subject} needs a tensor or a list of tensors; give a function "
                 "of (output, labels) in its place, or a step(model, batch)"
             )
 
@@ -202,7 +202,7 @@ def _check_call(subject: str, function: Loss | Metric, output: Tensors, y: Tenso
         raise OptionsError(f"{where} fails ({describe_with_location(error)}): {fix}") from error
     if not isinstance(value, Tensor) or value.dim() != 0:
         description = format_shapes(value) if isinstance(value, Tensor) else type(value).__name__
-        raise OptionsError(f"{where} gives {description}: a scalar tensor, the mean over the samples, is wanted")
+        raise OptionsError(f"{where} gives {description}: expected a scalar tensor with the mean over the samples")
 
 
 def check_gradient(module: nn.Module, x: Any, y: Any, loss: Loss) -> None:

@@ -64,9 +64,9 @@ class Weighting:
 
     def recorded(self) -> dict[str, Any]:
         """The class weights and the label to ignore as plain values, for the history; only those that are given."""
-        weights = (
-            spell_class_weights(self.class_weights) if isinstance(self.class_weights, dict) else self.class_weights
-        )
+        weights: Any = self.class_weights
+        if isinstance(weights, dict):
+            weights = spell_class_weights(weights)
         values = {"class_weights": to_plain_value(weights), "ignore_label": self.ignore_label}
         return {name: value for name, value in values.items() if value is not None}
 

@@ -105,7 +105,7 @@ class ClassLabels:
     def prepare(self, output: Tensor, target: Tensor) -> Tensor:
         if is_single_logit(output):
             raise _shape_error(
-                output, target, "several outputs, one a class, are wanted (for one, binary_crossentropy)"
+                output, target, "expected one output for each class (for a single output, use binary_crossentropy)"
             )
         if target.shape == output.shape:
             if self.as_indices and target.is_cpu and int(target.count_nonzero()) != target.numel() // target.shape[1]:
@@ -117,7 +117,7 @@ class ClassLabels:
             target = target.squeeze(-1)
         if target.shape != index_shape:
             raise _shape_error(
-                output, target, f"one-hot labels {tuple(output.shape)} or class numbers {index_shape} are wanted"
+                output, target, f"expected one-hot labels {tuple(output.shape)} or class numbers {index_shape}"
             )
         indices = target.long()
         if target.is_floating_point() and target.is_cpu and not torch.equal(indices.to(target.dtype), target):
@@ -132,7 +132,7 @@ class ClassLabels:
             ):
                 several = "for several, binary_crossentropy and binary_acc"
                 raise LabelsError(
-                    f"labels {format_shapes(target)} are not one-hot: one class a sample is wanted ({several})"
+                    f"labels {format_shapes(target)} are not one-hot: expected one class per sample ({several})"
                 )
             return
         indices = target if target.is_floating_point() else target.long()  # uint8 cannot be compared with 256
@@ -157,10 +157,10 @@ class ElementLabels:
 
     def prepare(self, output: Tensor, target: Tensor) -> Tensor:
         if self.rows and (output.dim() < 2 or output.shape[-1] == 1):
-            raise _shape_error(output, target, "an output of several numbers a sample is wanted")
+            raise _shape_error(output, target, "expected an output with several numbers per sample")
         if target.shape != output.shape:
             if squeezed_shape(target) != squeezed_shape(output):
-                raise _shape_error(output, target, f"labels {tuple(output.shape)} are wanted")
+                raise _shape_error(output, target, f"expected labels {tuple(output.shape)}")
             target = target.reshape(output.shape)
         return target.to(self.dtype or output.dtype)
 
@@ -207,7 +207,8 @@ class AccuracyLabels:
     _binary = ElementLabels()
 
     def prepare(self, output: Tensor, target: Tensor) -> Tensor:
-        return (self._binary if is_single_logit(output) else self._multiclass).prepare(output, target)
+        rule = self._binary if is_single_logit(output) else self._multiclass
+        return rule.prepare(output, target)
 
     def check_values(self, output: Tensor, target: Tensor) -> None:
         if not is_single_logit(output):

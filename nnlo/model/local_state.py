@@ -44,9 +44,10 @@ class LocalState:
     def find_changes(self) -> dict[str, Tensor]:
         """The tensors that have changed without being sent; warns once of each, unless it is a cache."""
         changed = {name: tensor for name, tensor in named_tensors(self._module).items() if self._is_new(name, tensor)}
-        for name in changed.keys() - self._reported if self.warns else ():
-            self._reported.add(name)
-            self._warn(name, changed[name])
+        if self.warns:
+            for name in changed.keys() - self._reported:
+                self._reported.add(name)
+                self._warn(name, changed[name])
         return changed
 
     def _is_new(self, name: str, tensor: Tensor) -> bool:

@@ -329,7 +329,12 @@ def _from_function(name: str, function: Callable[..., Tensor]) -> Loss:
     if is_keras(function, "Loss") or str(getattr(function, "__module__", "")).startswith("keras."):
         return Loss(name, _KerasLoss(function), None)
     kind = next((kind for kind, cls in torch_losses().items() if isinstance(function, cls)), None)
-    threshold = _from_torch(kind).threshold if kind else 0.5 if function is F.binary_cross_entropy else 0.0
+    if kind:
+        threshold = _from_torch(kind).threshold
+    elif function is F.binary_cross_entropy:
+        threshold = 0.5
+    else:
+        threshold = 0.0
     step = Step(takes_logits=str(getattr(function, "__module__", "")).startswith("torch.nn."))
     return Loss(name, _require_no_parameters(name, function), None, threshold=threshold, step=step)
 

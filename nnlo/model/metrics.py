@@ -192,7 +192,8 @@ def get_metrics(names: Iterable[Any] | Mapping[str, Any], loss: Loss) -> tuple[M
     if not isinstance(names, Iterable):
         raise OptionsError(f"metrics must be a list or a dict, not {names!r}")
     metrics: dict[str, Metric] = {}
-    for position, (name, spec) in enumerate(names.items() if isinstance(names, Mapping) else zip(repeat(None), names)):
+    entries = names.items() if isinstance(names, Mapping) else zip(repeat(None), names)
+    for position, (name, spec) in enumerate(entries):
         for metric in _expand(name, spec, position + 1, loss):
             _check_metric_name(metric.name)
             is_loaded_again = ":" in metric.name and spec == metric.name

@@ -68,9 +68,10 @@ def find_loss_weight(result: StepResult, samples: int, run_again: Callable[[], o
         return weight, True
     with _TargetRecorder() as recorder:
         run_again()
-    for target in recorder.targets if has_classes else ():
-        if weight := _match_target(target, labels):
-            return weight, True
+    if has_classes:
+        for target in recorder.targets:
+            if weight := _match_target(target, labels):
+                return weight, True
     is_known = all(len(_counted(target)) == samples for target in recorder.targets)
     if has_classes and getattr(logits, "shape", None) != labels.shape:
         is_known &= labels.shape == (samples,) and len(_counted(labels)) == samples

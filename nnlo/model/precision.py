@@ -80,7 +80,8 @@ def check_amp(step: GradientStep, x: Any, y: Any) -> None:
     if any(parameter.dtype != torch.float32 for parameter in step.module.parameters()):
         raise OptionsError("--amp needs a model of float32: drop --amp, or build the model in torch.float32")
     try:
-        with (training_mode if step.loss.step.training else eval_mode)(step.module):
+        in_mode = training_mode if step.loss.step.training else eval_mode
+        with in_mode(step.module):
             for layer in step.module.modules():
                 if isinstance(layer, nn.RNNBase) and not next(layer.parameters()).is_cpu:
                     layer.training = True  # cuDNN has no backward pass in eval mode

@@ -89,7 +89,9 @@ def place_objective(
     """
     if device == HOST and not torch.accelerator.is_available():
         return loss, tuple(metrics)
-    shared = [loss.step, *(list_parts(module) if module is not None else ())]
+    shared: list[object] = [loss.step]
+    if module is not None:
+        shared.extend(list_parts(module))
     placed = (placed_on(metric, HOST if isinstance(metric, DatasetMetric) else device, shared) for metric in metrics)
     return placed_on(loss, device, shared), tuple(placed)
 

@@ -92,12 +92,16 @@ def preserve_state(module: nn.Module, records_writes: bool = False) -> Iterator[
     gradients = [(parameter, parameter.grad) for parameter in module.parameters()]
     watched = [tensor for tensor in saved.values() if records_writes or tensor.values is tensor.memory]
     try:
-        with _eager_mode(), _WriteRecorder(watched) if watched else nullcontext():
+        recording = _WriteRecorder(watched) if watched else nullcontext()
+        with _eager_mode(), recording:
             yield saved
     finally:
         for container, content in zip(containers, contents, strict=True):
             container.clear()
-            (container.extend if isinstance(container, list) else container.update)(content)
+            if isinstance(container, list):
+                container.extend(content)
+            else:
+                container.update(content)
         for tensor in [*saved.values(), *unregistered]:
             tensor.restore()
         for parameter, gradient in gradients:
@@ -240,7 +244,8 @@ def list_declared(module: nn.Module) -> set[str]:
     names: set[str] = set()
     for prefix, owner in module.named_modules():
         declared = () if hasattr(owner, "_orig_mod") else getattr(owner, DECLARATION, ())
-        for entry in [declared] if isinstance(declared, str) else declared:
+        entries = [declared] if isinstance(declared, str) else declared
+        for entry in entries:
             path = f"{prefix}.{entry}".removeprefix(".")
             if not (matches := [name for name in tensors if f"{name}.".startswith(f"{path}.")]):
                 raise OptionsError(f"{DECLARATION} of the model lists '{path}': list only its tensors and submodules")

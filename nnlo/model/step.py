@@ -343,10 +343,11 @@ def _check_labels_on_host(result: StepResult, loss: Loss, metrics: Sequence[Metr
     labels = map_tensors(result.labels, read_on_host)
     if result.loss is None and isinstance(loss, WeightedLoss):
         labels = loss.plain_labels(output, labels)
-    for logits, target in pair_outputs(output, labels) if has_rule else ():
-        assert loss.labels is not None
-        prepared = loss.labels.prepare(logits, target)
-        if isinstance(loss.labels, ClassLabels) and not prepared.is_floating_point() and prepared.numel():
-            loss.function(torch.zeros(2, logits.shape[1]), torch.stack(prepared.aminmax()))
+    if has_rule:
+        for logits, target in pair_outputs(output, labels):
+            assert loss.labels is not None
+            prepared = loss.labels.prepare(logits, target)
+            if isinstance(loss.labels, ClassLabels) and not prepared.is_floating_point() and prepared.numel():
+                loss.function(torch.zeros(2, logits.shape[1]), torch.stack(prepared.aminmax()))
     for metric in ruled:
         metric.prepare_labels(first_tensor(output), first_tensor(labels))

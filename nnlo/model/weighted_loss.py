@@ -200,8 +200,12 @@ class ModuleWeightedLoss(WeightedLoss):
         if not target.is_floating_point():
             counts = (target.long() != self.function.ignore_index).unsqueeze(1).to(dtype)
             class_weights = self.function.weight
-            weight = (counts if class_weights is None else counts * class_weights[labels.long()].unsqueeze(1)).sum()
-            if (weight if target.is_cpu else self.weigh_on_host(target)) == 0:  # torch gives 0 / 0
+            if class_weights is None:
+                weight = counts.sum()
+            else:
+                weight = (counts * class_weights[labels.long()].unsqueeze(1)).sum()
+            host_weight = weight if target.is_cpu else self.weigh_on_host(target)
+            if host_weight == 0:  # torch gives 0 / 0
                 value = output.clamp(0, 0).sum() * 0
                 summing = copy.copy(self.function)  # with label smoothing, labels without weight add to the total
                 summing.reduction = "sum"

@@ -388,7 +388,8 @@ class FlatOptimizer:
             saved = state["state"].get(index, {})
             for name in current.keys() & saved.keys():
                 if isinstance(value := current[name], Tensor) and isinstance(saved[name], Tensor):
-                    (value[start - part.start : stop - part.start] if value.dim() else value).copy_(saved[name])
+                    target = value[start - part.start : stop - part.start] if value.dim() else value
+                    target.copy_(saved[name])
         self._counts["skipped"][:] = state.get("skipped", 0)
         self._set_rates(state["factor"])
 

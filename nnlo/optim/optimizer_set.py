@@ -32,12 +32,13 @@ def as_list(optimizers: Any) -> list[Any]:
 
 def describe_unfrozen(optimizer: Optimizer, frozen: Mapping[nn.Parameter, str]) -> str:
     """The fault if a step of `optimizer` would train one of `frozen`, which are not exchanged; else an empty string."""
-    for parameter in _list_parameters(optimizer) if frozen else ():
-        if parameter in frozen and parameter.grad is not None:
-            return (
-                f"the step trains '{frozen[parameter]}', which was frozen when the model was built: build it "
-                "trainable, and freeze it in the step"
-            )
+    if frozen:
+        for parameter in _list_parameters(optimizer):
+            if parameter in frozen and parameter.grad is not None:
+                return (
+                    f"the step trains '{frozen[parameter]}', which was frozen when the model was built: build it "
+                    "trainable, and freeze it in the step"
+                )
     return ""
 
 
@@ -134,9 +135,10 @@ class OptimizerSet(FlatOptimizer):
         if fault := describe_unfrozen(optimizer, self._untrained):
             raise TrainingError(fault)
         parameters = [parameter for parameter in _list_parameters(optimizer) if parameter in self._slots]
-        for parameter in parameters if self.frozen else ():
-            if any(start <= self._slots[parameter].offset < stop for start, stop in self.frozen):
-                parameter.grad = None
+        if self.frozen:
+            for parameter in parameters:
+                if any(start <= self._slots[parameter].offset < stop for start, stop in self.frozen):
+                    parameter.grad = None
         mean = self._average_gradients(index, parameters, loss) if self._average else None
         if self._clip.value is not None and any(parameter.grad is not None for parameter in parameters):
             nn.utils.clip_grad_value_(parameters, self._clip.value)

@@ -254,7 +254,8 @@ class _PredictionWriter(ExitStack):
                 self._shapes = _row_shapes(outputs)
             _check_shapes(outputs, self._shapes)
             for name, tensor in (outputs or {PREDICTIONS: torch.empty(0)}).items():
-                values = (tensor.float() if tensor.dtype is torch.bfloat16 else tensor).numpy()
+                widened = tensor.float() if tensor.dtype is torch.bfloat16 else tensor
+                values = widened.numpy()
                 dataset = self._file.require_dataset(name, (length, *values.shape[1:]), values.dtype)
                 dataset[chunk.start : chunk.stop] = values
             if chunk.stop == length:

@@ -10,7 +10,8 @@ from torch import nn
 def list_hook_tables(module: nn.Module, recurse: bool = True) -> list[dict[int, Any]]:
     """The dicts with the forward and backward hooks of a module and its parameters, by the ids of the hooks."""
     tables = []
-    for part in module.modules() if recurse else [module]:
+    parts = module.modules() if recurse else [module]
+    for part in parts:
         tables += [part._forward_pre_hooks, part._forward_hooks, part._backward_pre_hooks, part._backward_hooks]
     for parameter in module.parameters(recurse):
         tables += [parameter._backward_hooks or {}, parameter._post_accumulate_grad_hooks or {}]

@@ -158,7 +158,8 @@ def _replace_tensors(value: Any, function: Callable[[Tensor], Tensor]) -> Any:
     if isinstance(value, Tensor):
         return function(value)
     if type(value) in (list, dict):
-        for key in range(len(value)) if isinstance(value, list) else list(value):
+        keys = range(len(value)) if isinstance(value, list) else list(value)
+        for key in keys:
             if isinstance(value[key], Tensor):
                 value[key] = function(value[key])
     elif type(value) is tuple and any(isinstance(item, Tensor) for item in value):

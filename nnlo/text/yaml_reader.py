@@ -184,7 +184,8 @@ class _TreeBuilder:
             if key != "<<" or not isinstance(key, Unquoted):
                 content[key] = value
                 continue
-            for defaults in reversed(value if isinstance(value, list) else [value]):
+            sources = value if isinstance(value, list) else [value]
+            for defaults in reversed(sources):
                 if not isinstance(defaults, dict):
                     _fail(event.start_mark, "<< merges only mappings", "give it the alias of one")
                 merged |= defaults

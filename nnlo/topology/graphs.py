@@ -95,7 +95,9 @@ class GraphOptions(Options):
         """Its name, with the settings that make it another graph."""
         settings = {"p": self.graph_p, "seed": self.graph_seed, "count": self.graph_count}
         words = [f"{name}={value:g}" for name, value in settings.items() if value is not None]
-        return " ".join([self.graph_name, *([self.graph_file.stem] if self.graph_file else []), *words])
+        if self.graph_file:
+            return " ".join([self.graph_name, self.graph_file.stem, *words])
+        return " ".join([self.graph_name, *words])
 
     def mixings(self, nodes: int) -> tuple[Mixing, ...]:
         """The mixing weights of successive rounds; after the last, they start again from the first.

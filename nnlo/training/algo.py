@@ -34,7 +34,7 @@ DEFAULT_OPTIMIZER: str = _DefaultName("sgd")
 
 
 class Algo:
-    """A training algorithm and its settings.
+    """How `MPIManager` trains a model: the mode, the optimizer, the loss and the metrics, with their settings.
 
     Args:
         optimizer: The name or class of a torch optimizer, or a function from the model to one; by default the model's
@@ -50,10 +50,10 @@ class Algo:
         ignore_label: The value of labels that count in neither the loss nor the metrics.
         step: A function of (model, batch) in place of `loss(model(x), y)`. It returns the loss, or a dict with "loss",
             further numbers to record and, optionally, "samples", the batch's weight in means.
-        validation_step: The same for validation; by default, that of training is used.
+        validation_step: A function like `step` for validation; by default, `step` itself.
         validate_every: Also validates after every so many batches, not only at the ends of epochs; 0 for never.
         clip_norm: Limits the norm of the gradient that the optimizer gets.
-        clip_value: Limits each of its elements.
+        clip_value: Limits each element of that gradient.
         amp: The workers' mixed precision, "bf16" or "fp16".
         fused: Uses torch's fused optimizer step, which is faster and differs from the plain one in the last bits.
         scale: "auto" fits the learning rate, its warm-up and how updates are combined to the number of workers; "off"
@@ -170,7 +170,8 @@ class Algo:
         if metrics is None:
             return self
         algo = copy.copy(self)
-        both = (*get_metrics(metrics, self.loss), *(() if self.has_default_metrics else self.metrics))
+        own_metrics = () if self.has_default_metrics else self.metrics
+        both = (*get_metrics(metrics, self.loss), *own_metrics)
         algo.metrics = tuple({metric.name: metric for metric in both}.values())
         algo.has_default_metrics = False
         return algo

@@ -45,9 +45,19 @@ def format_rate(value: float) -> str:
 
 def format_rate_short(rate: float) -> str:
     """A number per second, with a fixed width: 21.4k/s."""
-    factor, prefix = (1e6, "M") if rate >= 1e6 else (1e3, "k") if rate >= 1e3 else (1.0, "")
+    if rate >= 1e6:
+        factor, prefix = (1e6, "M")
+    elif rate >= 1e3:
+        factor, prefix = (1e3, "k")
+    else:
+        factor, prefix = (1.0, "")
     scaled = rate / factor
-    text = "?" if math.isnan(rate) else f"{scaled:.0f}{prefix}" if scaled >= 100 else f"{scaled:.1f}{prefix}"
+    if math.isnan(rate):
+        text = "?"
+    elif scaled >= 100:
+        text = f"{scaled:.0f}{prefix}"
+    else:
+        text = f"{scaled:.1f}{prefix}"
     return f"{text:>5}/s"
 
 

@@ -235,11 +235,9 @@ class Job:
 
         With `rounds`, every step counts the same, also if others were refused or combined fewer updates.
         """
-        return (
-            clock
-            if self.rounds is None or self.rounds_in_epochs is None
-            else round(steps * self.rounds_in_epochs * samples / self.rounds)
-        )
+        if self.rounds is None or self.rounds_in_epochs is None:
+            return clock
+        return round(steps * self.rounds_in_epochs * samples / self.rounds)
 
     def is_last_step(self, steps: int) -> bool:
         """Whether training ends after this number of centre steps."""

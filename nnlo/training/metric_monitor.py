@@ -97,7 +97,11 @@ def known_mode(name: str, measured: Collection[str] = ()) -> str | None:
     kind = name.removeprefix("val_")
     if isinstance(measured, MeasuredNames) and measured.modes.get(kind):
         return measured.modes[kind]
-    return METRICS[kind].mode if kind in METRICS else "min" if kind == "loss" else None
+    if kind in METRICS:
+        return METRICS[kind].mode
+    if kind == "loss":
+        return "min"
+    return None
 
 
 def custom_modes(metrics: Sequence[Metric]) -> dict[str, str | None]:

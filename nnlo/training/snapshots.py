@@ -57,9 +57,10 @@ class SnapshotKeeper(OutputCallback):
         state = copy_state_dict(self.manager.model)
         try:
             with catch_write_errors(self.folder):
-                for stale_epoch, stale in [] if self._has_kept else _find_snapshots(self.folder):
-                    if stale_epoch >= epoch:
-                        stale.unlink()
+                if not self._has_kept:
+                    for stale_epoch, stale in _find_snapshots(self.folder):
+                        if stale_epoch >= epoch:
+                            stale.unlink()
             self._has_kept = True
             with atomic_write(path) as scratch:
                 save_safetensors(state, scratch)

@@ -57,9 +57,8 @@ class MpiChannel(Channel):
         self._received = self.incoming.numpy().data
         self.request = call_mpi(comm.Recv_init, self._received, self._rank, tag)
         self._persistent: _PersistentSend | None = None
-        self._max_persistent = (
-            0 if transport.is_fault_tolerant else MAX_PERSISTENT_BYTES
-        )  # a request that has failed is never started again
+        # A request that has failed is never started again.
+        self._max_persistent = 0 if transport.is_fault_tolerant else MAX_PERSISTENT_BYTES
 
     @property
     def ready(self) -> bool:

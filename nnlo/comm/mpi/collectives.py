@@ -36,7 +36,9 @@ HALF_SUMS = {dtype: MPI.Op.Create(partial(_add_as, dtype), commute=True) for dty
 
 
 def _as_array(memory: Tensor) -> Any:
-    return (memory.view(torch.int16) if memory.dtype in HALF_SUMS else memory).numpy()
+    if memory.dtype in HALF_SUMS:
+        memory = memory.view(torch.int16)
+    return memory.numpy()
 
 
 class CollectiveLog:

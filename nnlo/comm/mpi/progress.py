@@ -155,11 +155,10 @@ class ProgressEngine:
         requests = [item.request for item in active]
         test = requests[0].Testsome
         try:
-            done = (
-                test(requests)
-                if backoff is None
-                else backoff.poll(partial(test, requests), max(item.nbytes for item in active))
-            )
+            if backoff is None:
+                done = test(requests)
+            else:
+                done = backoff.poll(partial(test, requests), max(item.nbytes for item in active))
         except self.liveness.errors as error:
             self._handle_error(active, error)
         else:

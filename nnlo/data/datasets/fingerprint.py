@@ -38,7 +38,9 @@ def _summarize(part: Any) -> float:
         return zlib.crc32(text.encode(errors="replace")) % 1000
     if isinstance(part, torch.Tensor):
         part = part.detach().cpu().to_dense()
-        part = (part.float() if part.dtype is torch.bfloat16 else part).numpy(force=True)
+        if part.dtype is torch.bfloat16:
+            part = part.float()
+        part = part.numpy(force=True)
     array = np.asarray(part)
     if not is_array(array):
         return 0.0

@@ -116,7 +116,8 @@ class _MapReader(_Reader):
         if self.indexes_arrays:
             rows = np.asarray(rows if self.subset_rows is None else self.subset_rows[rows], dtype=np.int64)
             return map_leaves(self.arrays, is_array, partial(_select_rows, rows=rows))
-        with nullcontext() if seed is None else isolated_rng(seed):
+        randomness = nullcontext() if seed is None else isolated_rng(seed)
+        with randomness:
             self.set_epoch(epoch)
             return self.collate_fn(self._get_samples(rows))
 

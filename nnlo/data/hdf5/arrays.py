@@ -147,7 +147,12 @@ def _read_dataset(arrays: Sequence[StoredArray], spans: Sequence[Span]) -> list[
         else:
             slab = source[begin : group[-1][1]]
         for array, array_parts in zip(arrays, parts, strict=True):
-            picked = slab if array.key is None else slab[array.key if slab.dtype.names else np.s_[:, array.key]]
+            if array.key is None:
+                picked = slab
+            elif slab.dtype.names:
+                picked = slab[array.key]
+            else:
+                picked = slab[:, array.key]
             for low, high in group:
                 rows = picked[low - begin : high - begin]
                 is_all = array is first and not first.axis and rows.nbytes == slab.nbytes
@@ -158,7 +163,9 @@ def _read_dataset(arrays: Sequence[StoredArray], spans: Sequence[Span]) -> list[
 def _axis_order(dataset: h5py.Dataset, axis: int) -> list[int]:
     """The dataset's axes with that of the samples first. MATLAB stores all axes in reverse, which is undone."""
     others = [i for i in range(dataset.ndim) if i != axis]
-    return [axis, *(reversed(others) if axis and "MATLAB_class" in dataset.attrs else others)]
+    if axis and "MATLAB_class" in dataset.attrs:
+        return [axis, *reversed(others)]
+    return [axis, *others]
 
 
 def _group_by_chunk(spans: Sequence[Span], rows: int) -> list[list[Span]]:

@@ -76,9 +76,10 @@ def _check_source(file: str, name: str, modified: int, is_unpacked: bool) -> Pac
 
 def find_sources(dataset: h5py.Dataset) -> Iterator[tuple[Any, str | None, str]]:
     """Each source of a virtual dataset, the path at which HDF5 finds its file (else None), and its dataset's name."""
-    for source in dataset.virtual_sources() if dataset.is_virtual else ():
-        paths = () if _is_pattern(source) else _source_paths(dataset, source.file_name.replace("%%", "%"))
-        yield source, next(filter(os.path.isfile, paths), None), source.dset_name.replace("%%", "%").lstrip("/")
+    if dataset.is_virtual:
+        for source in dataset.virtual_sources():
+            paths = () if _is_pattern(source) else _source_paths(dataset, source.file_name.replace("%%", "%"))
+            yield source, next(filter(os.path.isfile, paths), None), source.dset_name.replace("%%", "%").lstrip("/")
 
 
 def _is_pattern(source: Any) -> bool:

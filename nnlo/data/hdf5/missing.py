@@ -38,7 +38,15 @@ def common_missing_error(files: Sequence[str], absent: Sequence[Sequence[str]], 
         return None
     name, contents, name_flag = absent[0]
     rest = len(files) - 1
-    more = f" and {rest} more file{'s' if rest > 1 else ''}" if rest else ""
+    more = ""
+    if rest:
+        noun = "files" if rest > 1 else "file"
+        more = f" and {rest} more {noun}"
     are_alike = len({other for _, other, _ in absent}) == 1
-    subject = "it has" if not rest else "they have" if are_alike else "the first has"
+    if not rest:
+        subject = "it has"
+    elif are_alike:
+        subject = "they have"
+    else:
+        subject = "the first has"
     return DataError(f"no {name} in {files[0]}{more}: {subject} {contents}: correct {name_flag}, or the list ({flag})")

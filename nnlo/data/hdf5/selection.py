@@ -54,7 +54,13 @@ class ArraySpec:
     @classmethod
     def of(cls, name: DatasetName, flag: str, columns: str | Sequence[str] | None = None) -> ArraySpec:
         """From a name or ("name", function), and columns as a list or "a,b". Raises OptionsError for anything else."""
-        picked = split_words(columns) if isinstance(columns, str) else [] if columns is None else columns
+        picked: Sequence[str]
+        if isinstance(columns, str):
+            picked = split_words(columns)
+        elif columns is None:
+            picked = []
+        else:
+            picked = columns
         if not np.iterable(picked) or not all(isinstance(column, str) for column in picked):
             raise OptionsError(f"{_COLUMNS_FLAGS[flag]} must be a list of names, not {columns!r}")
         if isinstance(name, str):

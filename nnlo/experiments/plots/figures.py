@@ -71,7 +71,9 @@ def common_label(names: Sequence[str]) -> str:
     words = [word for word in names[0].split() if all(word in other for other in others)]
     if not words:
         return textwrap.shorten(", ".join(names), 80, placeholder=" ...")
-    return " ".join([*words, *([f"({len(names)} runs)"] if len(names) > 1 else [])])
+    if len(names) > 1:
+        return " ".join([*words, f"({len(names)} runs)"])
+    return " ".join(words)
 
 
 def _staleness_histogram(result: RunResult) -> list[int]:
@@ -149,6 +151,7 @@ def _list_plots(
     for metric, stem in stems.items():
         if any(has_metric(point, metric) for result in results for point in result.points):
             plots[stem] = partial(draw_metric, metric=metric, axes=default_axes(results))
-            for axis in default_axes(results) if separate else ():
-                plots[f"{stem}_{ALL_AXES[axis]}"] = partial(draw_metric, metric=metric, axes=[axis])
+            if separate:
+                for axis in default_axes(results):
+                    plots[f"{stem}_{ALL_AXES[axis]}"] = partial(draw_metric, metric=metric, axes=[axis])
     return plots | {"staleness": _draw_staleness, "levels": _draw_levels}

@@ -208,7 +208,8 @@ def _read_result(
         weight, is_known = find_loss_weight(result, batch.samples, run_again)
         facts = replace(facts, weight=weight, is_weight_known=is_known)
     taken = {*NON_METRIC_KEYS, "training_set", *(metric.name for metric in adapt_job(job, facts).metrics)}
-    for name in (*step.names, *(step.tracker.validation_names if step.tracker else ())):
+    tracked = step.tracker.validation_names if step.tracker else ()
+    for name in (*step.names, *tracked):
         if name in taken or name.startswith(("val_", "weight of ", "loss of ")):
             raise OptionsError(f"the step returns '{name}', which has another meaning in the history: rename it")
     return facts

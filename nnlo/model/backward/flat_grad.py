@@ -163,13 +163,14 @@ class FlatGradients:
         If that saves less than the search has cost, later graphs are not searched.
         """
         direct = set()
-        for index, weight in self._direct_candidates.items() if graph.has_known_leaves else ():
-            # No hook but `_store_gradient` may expect torch's gradient.
-            has_no_other_hook = len(getattr(weight, "_post_accumulate_grad_hooks", ())) == 1
-            if has_no_other_hook and (product := graph.find_product(weight)):
-                node, x = product
-                node.register_prehook(partial(self._compute_directly, index, [x]))
-                direct.add(weight)
+        if graph.has_known_leaves:
+            for index, weight in self._direct_candidates.items():
+                # No hook but `_store_gradient` may expect torch's gradient.
+                has_no_other_hook = len(getattr(weight, "_post_accumulate_grad_hooks", ())) == 1
+                if has_no_other_hook and (product := graph.find_product(weight)):
+                    node, x = product
+                    node.register_prehook(partial(self._compute_directly, index, [x]))
+                    direct.add(weight)
         if sum(weight.numel() for weight in direct) < NODE_COST * len(graph):
             self._direct_candidates.clear()
         return [leaf for leaf in graph.leaves if leaf not in direct] if direct else None

@@ -85,8 +85,9 @@ def _refuse_code(value: Any, layer: str = "") -> None:
             raise code_error(layer)
         layer = value.get("name", layer)
         value = list(value.values())
-    for item in value if isinstance(value, list) else ():
-        _refuse_code(item, layer)
+    if isinstance(value, list):
+        for item in value:
+            _refuse_code(item, layer)
 
 
 def load_keras_weights(module: KerasModule, path: Path) -> None:

@@ -90,7 +90,8 @@ def _read_results(metrics: Mapping[str, Any]) -> dict[str, float]:
     results = {}
     for name, metric in metrics.items():
         result = metric.result()
-        for key, value in (result if isinstance(result, dict) else {name: result}).items():
+        by_key = result if isinstance(result, dict) else {name: result}
+        for key, value in by_key.items():
             numbers = import_keras().ops.convert_to_tensor(value).flatten().tolist()
             results[key] = sum(numbers) / len(numbers)
             if len(numbers) > 1:

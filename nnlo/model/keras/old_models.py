@@ -178,8 +178,9 @@ def _find_references(value: Any) -> Iterator[list[Any]]:
         value = value[3:]
     if isinstance(value, dict):  # but not those within a nested model
         value = [item for key, item in value.items() if key != "config"]
-    for item in value if isinstance(value, list) else ():
-        yield from _find_references(item)
+    if isinstance(value, list):
+        for item in value:
+            yield from _find_references(item)
 
 
 def _has_inputs(call: Any, outputs: Mapping[tuple[str, int], list[Any]]) -> bool:

@@ -62,7 +62,8 @@ class KerasStep(Step):
         if self.link and module not in _probability_outputs:
             _probability_outputs[module] = _find_probabilities(module, x)
         recording: Any = self.tracker.record_batch() if self.tracker and not validates else nullcontext([])
-        with module.bound(_constrained_weights(module) if self.constrains else None) as model, recording as state:
+        constrained = _constrained_weights(module) if self.constrains else None
+        with module.bound(constrained) as model, recording as state:
             output = call_model(model, x, module.training)
             result = self._score(model, x, y, output, weights, validates, module.training)
         if state:
@@ -211,9 +212,10 @@ def _find_probabilities(module: KerasModule, x: Any) -> list[bool]:
         for _ in range(_TRIALS):
             weights = {}
             for name, value in module.named_parameters():
-                scale = (
-                    3.0 if name.endswith(("bias", "beta")) else 2 / (value.numel() / value.shape[-1:].numel()) ** 0.5
-                )
+                if name.endswith(("bias", "beta")):
+                    scale = 3.0
+                else:
+                    scale = 2 / (value.numel() / value.shape[-1:].numel()) ** 0.5
                 weights[name] = scale * torch.randn(value.shape, generator=generator).to(value)
             with module.bound(weights) as model:
                 outputs = _flatten(call_model(model, x, training=False))

@@ -56,7 +56,8 @@ class TrialStep:
     def __call__(self, module: nn.Module, batch: Any) -> dict[str, Any]:
         before = [(parameter, parameter.requires_grad, parameter.grad) for parameter in module.parameters()]
         frozen = {parameter: name for name, parameter in module.named_parameters() if not parameter.requires_grad}
-        with nullcontext() if torch.is_grad_enabled() else preserve_state(module), torch.enable_grad():
+        preservation = nullcontext() if torch.is_grad_enabled() else preserve_state(module)
+        with preservation, torch.enable_grad():
             try:
                 module.zero_grad()
                 optimizers = self.create_optimizers(module)

@@ -37,7 +37,8 @@ class ClassScore(ABC):
         labels = self._labels.prepare(output, target)
         self._labels.check_values(output, target)
         scores = output.double()
-        weights = (scores.new_ones(()) if weights is None else weights.double()).expand_as(scores)
+        weights = scores.new_ones(()) if weights is None else weights.double()
+        weights = weights.expand_as(scores)
         first_class = 0
         if self._is_multilabel or is_single_logit(output):
             truth = labels > 0.5
@@ -96,7 +97,9 @@ class F1(ClassScore):
 
 def _as_columns(tensor: Tensor) -> Tensor:
     """A tensor (N, K, *) as (M, K), or (N,) as (N, 1), on the CPU."""
-    return (tensor.unsqueeze(1) if tensor.dim() == 1 else tensor.movedim(1, -1).flatten(0, -2)).cpu()
+    if tensor.dim() == 1:
+        return tensor.unsqueeze(1).cpu()
+    return tensor.movedim(1, -1).flatten(0, -2).cpu()
 
 
 def _area(scores: Tensor, truth: Tensor, weights: Tensor) -> Tensor:

@@ -125,6 +125,4 @@ def _as_number(name: str, value: Any) -> float:
     if is_array and len(value.reshape(-1)) == 1:
         return float(value.item())
     description = f"the shape {tuple(value.shape)}" if is_array else f"a {type(value).__name__}"
-    raise OptionsError(
-        f"metric '{name}': compute() gives {description}, and one number is wanted: give a metric for each number"
-    )
+    raise OptionsError(f"metric '{name}': compute() gives {description}, not one number: give a metric for each number")

@@ -141,6 +141,6 @@ class Prefetcher:
                 raise
             self._skipped += 1
             if self._skipped.bit_count() == 1:  # only the 1st, 2nd, 4th, 8th, ..., not to flood the log
-                LOG.warning("%s: batches skipped here until now: %d", error, self._skipped)
+                LOG.warning("%s: batches skipped on this rank so far: %d", error, self._skipped)
             self._pending[epoch, index] = PendingBatch([], lambda: placeholder)
             return placeholder

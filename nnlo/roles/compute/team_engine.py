@@ -203,7 +203,7 @@ class TeamMember(TeamEngine):
             while (header := await self._receive_command()).kind is not Kind.STOP:
                 await self._execute(header)
         except PeerLost as lost:
-            LOG.warning("%s: rank %d has nobody to compute for", lost, self._transport.id)
+            LOG.warning("%s: rank %d stops, since its team is incomplete", lost, self._transport.id)
         await self.close()
 
     async def _receive_command(self) -> Header:

@@ -40,7 +40,7 @@ def plan_slices(job: Job, context: RankContext) -> tuple[LayoutSlice, ...]:
         unit = "weights"
         if _keeps_tensors(job, context.layout):
             unit = "tensors, which this optimizer or codec needs whole"
-        raise OptionsError(f"{flag}: the model has only {len(slices)} {unit}: give at most so many servers")
+        raise OptionsError(f"{flag}: the model has only {len(slices)} {unit}: use at most that many servers")
     return slices
 
 

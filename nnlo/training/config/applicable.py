@@ -84,7 +84,8 @@ def find_unused_options(
     """Yield (option, message) for each of the user's values, or settings in it, that none of the `runs` has."""
     for name, value in user_options.items():
         used = [part for run in runs if name in run for part in _split_settings(run[name])]
-        for item in value if isinstance(value, list) else [value]:
+        items = value if isinstance(value, list) else [value]
+        for item in items:
             for part in _split_settings(item):
                 if part not in used:
                     yield name, _describe_unused(name, part)

@@ -85,7 +85,8 @@ class OutputFiles:
 
     def _own_paths(self) -> list[Path]:
         """The files that the run itself writes, without those of callbacks."""
-        paths = [self.history, *(self.weights if self.selection.weights else ()), self.curves, *self.exports.values()]
+        weight_files = self.weights if self.selection.weights else ()
+        paths = [self.history, *weight_files, self.curves, *self.exports.values()]
         paths += [self.report] if self.selection.report else []
         paths += [self.samples] if self.selection.samples else []
         return paths + ([self.timeline] if self.selection.timeline else [])

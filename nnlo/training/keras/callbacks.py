@@ -147,7 +147,8 @@ class KerasCallbacks(Callback):
         module = manager.model
         optimizer = self._optimizer
         group = manager.optimizer.param_groups[0]
-        with module.bound() if isinstance(module, KerasModule) else nullcontext():
+        binding = module.bound() if isinstance(module, KerasModule) else nullcontext()
+        with binding:
             write_settings(optimizer, group)
             before = read_settings(optimizer)
             state = self._read_optimizer_state()
@@ -230,4 +231,5 @@ def wrap_keras_callbacks(callbacks: Iterable[Any]) -> list[Any]:
         for callback in of_keras
         for hook in ("on_train_batch_end", "on_batch_end")
     )
-    return [*own, (KerasBatchCallbacks if sees_batches else KerasCallbacks)(of_keras)]
+    adapter = KerasBatchCallbacks if sees_batches else KerasCallbacks
+    return [*own, adapter(of_keras)]

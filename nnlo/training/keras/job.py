@@ -168,7 +168,12 @@ def _describe_compiled_loss(job: Job, model: Any) -> tuple[Loss, Any]:
     first = keras.tree.flatten(first)[0]
     name = str(first if isinstance(first, str) else getattr(first, "name", None) or getattr(first, "__name__", ""))
     known = [key for key in _LINKS if key.replace("_", "") == name.replace("_", "").replace("focal", "").lower()]
-    loss = LOSSES[known[0] if known else name if name in LOSSES else "mse"]
+    if known:
+        loss = LOSSES[known[0]]
+    elif name in LOSSES:
+        loss = LOSSES[name]
+    else:
+        loss = LOSSES["mse"]
     if not known or find_ignored_class(first) is not None:
         return loss, None
     return loss, keras.metrics.MeanMetricWrapper(_accuracy, threshold=0.0 if getattr(first, "from_logits", 0) else 0.5)
@@ -179,15 +184,17 @@ def _accuracy(labels: Tensor, output: Tensor, threshold: float) -> Any:
     if output.shape[-1] == 1:
         return metrics.binary_accuracy(labels, output, threshold)
     is_one_hot = labels.shape == output.shape
-    return (metrics.categorical_accuracy if is_one_hot else metrics.sparse_categorical_accuracy)(labels, output)
+    accuracy = metrics.categorical_accuracy if is_one_hot else metrics.sparse_categorical_accuracy
+    return accuracy(labels, output)
 
 
 def _order_labels(model: Any, sample: ProbeBatch) -> tuple[int, ...]:
     """Where each output finds its labels, if they are a group whose members have the outputs' names."""
     names = name_outputs(model)
-    for members in sample.schema.layout.members.values() if sample.schema else ():
-        if set(members) == set(names) and members != names:
-            return tuple(members.index(name) for name in names)
+    if sample.schema:
+        for members in sample.schema.layout.members.values():
+            if set(members) == set(names) and members != names:
+                return tuple(members.index(name) for name in names)
     return ()
 
 

@@ -37,7 +37,9 @@ def draw_curves(
         return False
     axis = choose_x_axis([history], quantity)
     has_votes = bool(vote_shares(history, axis).levels)
-    rows = ["LM", "DS", *(["VV"] if has_votes else [])]
+    rows = ["LM", "DS"]
+    if has_votes:
+        rows.append("VV")
     with open_figure(path, (_INCHES[0], _INCHES[1] + has_votes * _ROW_INCHES)) as figure:
         panels = figure.subplot_mosaic(";".join(rows), sharex=True)
         draw_single_metric(panels["L"], history, "loss", axis)
@@ -69,7 +71,9 @@ def _run_title(history: History) -> str:
     """Model and trial, and the outcome if it is not "done"."""
     outcome = str(history.get("outcome") or "done")
     parts = [str(history[key]) for key in ("model", "trial") if history.get(key)]
-    return "  ".join([*parts, *([f"({outcome})"] if outcome != "done" else [])])
+    if outcome != "done":
+        return "  ".join([*parts, f"({outcome})"])
+    return "  ".join(parts)
 
 
 def _run_details(history: History) -> str:

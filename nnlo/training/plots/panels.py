@@ -151,8 +151,9 @@ def draw_speed(panel: Axes, history: History, axis: XAxis) -> None:
     from matplotlib.ticker import EngFormatter
 
     workers = worker_rates(history, axis)
-    for line in workers if 1 < len(workers) <= _MAX_WORKER_CURVES else ():
-        draw_thin_curve(panel, line, "each worker" if line is workers[0] else None)
+    if 1 < len(workers) <= _MAX_WORKER_CURVES:
+        for line in workers:
+            draw_thin_curve(panel, line, "each worker" if line is workers[0] else None)
     total = epoch_curve(history, "all", lambda entry: entry["samples_per_second"], axis)
     prefix = f"all {len(workers)} workers: " if len(workers) > 1 else ""
     draw_curve(panel, total, COLORS[2], label=f"{prefix}mean {overall_rate(history):,.0f}")

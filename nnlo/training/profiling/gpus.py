@@ -59,7 +59,8 @@ def visible_handles(library: Any) -> dict[str, Any]:
     visible = os.environ.get("CUDA_VISIBLE_DEVICES")
     numbers = range(library.nvmlDeviceGetCount())
     by_name = {}
-    for name in map(str, numbers) if visible is None else (word.strip() for word in visible.split(",")):
+    device_names = map(str, numbers) if visible is None else (word.strip() for word in visible.split(","))
+    for name in device_names:
         with suppress(library.NVMLError):
             if name.isdigit():
                 by_name[name] = library.nvmlDeviceGetHandleByIndex(int(name))

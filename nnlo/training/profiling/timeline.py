@@ -98,11 +98,10 @@ def _metadata_event(kind: str, rank: int, row: int, **values: Any) -> Event:
 def _span_event(span: Span, rank: int, row: int, zero: int) -> Event:
     """A span as an event of the kind "complete", in microseconds."""
     name, start, end, *values = span
-    keys, shown = (
-        (SPAN_FIELDS[name], values)
-        if name in SPAN_FIELDS
-        else (BACKGROUND_FIELDS, [value for value in values if value])
-    )
+    if name in SPAN_FIELDS:
+        keys, shown = (SPAN_FIELDS[name], values)
+    else:
+        keys, shown = (BACKGROUND_FIELDS, [value for value in values if value])
     args = {"args": dict(zip(keys, shown, strict=False))} if shown else {}
     timing = {"ts": (start - zero) / 1e3, "dur": (end - start) / 1e3}
     return {"ph": "X", "name": name, "pid": rank, "tid": row, **timing, **args}

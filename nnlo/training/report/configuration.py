@@ -94,7 +94,8 @@ def option_lists(history: History) -> tuple[Pairs, Pairs]:
 def default_options(mode: str | None) -> dict[str, Any]:
     """The default options of a training in this mode, in the form in which its history records them."""
     registered = MODES[mode] if mode is not None and mode in MODES else None
-    sections = [*_SECTIONS, *([registered.options] if registered else [])]
+    of_mode = [registered.options] if registered else []
+    sections = [*_SECTIONS, *of_mode]
     records = [
         *(section().recorded() for section in sections),
         {field.name: field.default for field in fields_of(RanksArguments)},  # some are recorded only if they are given

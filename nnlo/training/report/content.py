@@ -129,19 +129,15 @@ def _describe_best(curve: Curve) -> str:
     best_point = find_best_point(curve)
     if len(curve.finite_values) < 2 or best_point is None:
         return ""
-    return (
-        "its best value"
-        if best_point[1] == curve.finite_values[-1]
-        else f"best {format_metric(best_point[1])} at epoch {best_point[0]:.3g}"
-    )
+    if best_point[1] == curve.finite_values[-1]:
+        return "its best value"
+    return f"best {format_metric(best_point[1])} at epoch {best_point[0]:.3g}"
 
 
 def _describe_training_set(train_set_curve: Curve) -> str:
-    return (
-        f"{format_metric(train_set_curve.finite_values[-1])} on the training set at the end"
-        if train_set_curve.finite_values
-        else ""
-    )
+    if train_set_curve.finite_values:
+        return f"{format_metric(train_set_curve.finite_values[-1])} on the training set at the end"
+    return ""
 
 
 def _speed_tile(history: History) -> Tile:

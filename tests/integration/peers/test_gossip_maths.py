@@ -306,7 +306,7 @@ def test_choco_is_its_equation(codec: str) -> None:
         ("dinno", {"graph": "one-peer-exponential"}, "leads one way"),
         ("choco", {"graph": "one-peer-exponential"}, "leads one way"),
         ("choco", {"compress": "powersgd"}, "summed on their way"),
-        ("choco", {"compress": "sign", "error_feedback": True}, "--error-feedback is not for --mode choco"),
+        ("choco", {"compress": "sign", "error_feedback": True}, "--error-feedback does not apply to --mode choco"),
         ("dsgd", {"graph": "ring"}, "--graph: unknown value 'ring': choose one of"),
     ],
 )

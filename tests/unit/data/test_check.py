@@ -206,7 +206,12 @@ def test_a_metric_has_its_own_rule(files, capsys):
     [
         (3, 3, "categorical_crossentropy", r"the model cannot take input \(2, 2\) float32 "),
         (2, 3, "mse", r"model output \(2, 3\) does not fit labels \(2,\): "),
-        (2, 3, "tests.unit.data.test_check:vector", r"loss '.*' with model .* gives \(2, 3\): a scalar tensor"),
+        (
+            2,
+            3,
+            "tests.unit.data.test_check:vector",
+            r"loss '.*' with model .* gives \(2, 3\): expected a scalar tensor",
+        ),
     ],
 )
 def test_what_the_model_cannot_take_is_reported_as_in_training(three_classes, inputs, outputs, loss, told, capsys):

@@ -104,5 +104,5 @@ def test_a_generator_has_no_folds_of_samples() -> None:
         def generate_data(self):
             yield self.load_data("0:4")
 
-    with pytest.raises(OptionsError, match=r"--n-fold is not for it: generate_data\(\) of Own makes its own batches"):
+    with pytest.raises(OptionsError, match=r"--n-fold does not apply: generate_data\(\) of Own makes its own batches"):
         trained(VirtualWorld(3), Own(4), [], train_split=Fold(0, 2))

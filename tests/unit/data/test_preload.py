@@ -222,5 +222,5 @@ def test_a_generator_preloads_itself():
         def generate_data(self):
             yield labelled(3)
 
-    with pytest.raises(OptionsError, match="--preload-data is not for it"):
+    with pytest.raises(OptionsError, match="--preload-data does not apply"):
         train_here(VirtualWorld(2), Own(3, preloading=1), Algo("sgd"), lambda: nn.Linear(8, 4))

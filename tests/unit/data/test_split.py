@@ -185,7 +185,7 @@ def test_a_generator_is_not_split():
             yield self.load_data("0:4")
 
     with pytest.raises(
-        OptionsError, match=r"--train-split is not for it: generate_data\(\) of Own makes its own batche"
+        OptionsError, match=r"--train-split does not apply: generate_data\(\) of Own makes its own batche"
     ):
         trained(VirtualWorld(3), Own(4), [], train_split=0.5)
 

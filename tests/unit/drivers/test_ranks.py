@@ -72,7 +72,7 @@ def test_what_cannot_work_is_refused(
 
 
 def test_one_process_has_no_teams(refused: Said) -> None:
-    assert "this is one process, and that takes 3 or more: start mpirun -np 3" in refused("--n-processes", "2")
+    assert "needs 3 or more ranks, but this is one process: start mpirun -np 3" in refused("--n-processes", "2")
 
 
 # What is to be computed on what.

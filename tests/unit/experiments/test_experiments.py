@@ -220,7 +220,7 @@ def test_numbers_as_people_write_them(tmp_path: Path) -> None:
         ),
         ("runs:\n  - name: a\n    data-split: even\n    data_split: label\n", 4, "'data_split' comes twice"),
         ("runs:\n  - name: a\n    workers: [2, 0]\n", 3, "workers must be a whole number, at least 1, not 0"),
-        ("runs:\n  - name: a\n    output: here\n", 3, "'output' is not for an experiment"),
+        ("runs:\n  - name: a\n    output: here\n", 3, "'output' does not apply to an experiment"),
         (
             "experiment:\n  workers: none\nruns: [{name: a}]",
             2,

@@ -83,7 +83,7 @@ def test_the_range_gives_graphs_from_none_to_complete(tmp_path: Path, mode: str)
         ("- {name: a, mode: dsgd, radio_range: 9, graph: star}", "graph and radio_range each choose the graph"),
         ("- {name: a, mode: allreduce, radio_range: 9}", "radio_range is read by no run"),
         ("- {name: a, mode: dsgd, radio_range: -1}", "radio_range must be at least 0"),
-        ("- {name: a, data: digits}", "line 9: data is not for lidar"),
+        ("- {name: a, data: digits}", "line 9: data does not apply to lidar"),
         ("- {name: a, mode: dsgd, results: {metrics: [validation_as_vector]}}", "have no validation_as_vector"),
     ],
 )
@@ -95,7 +95,7 @@ def test_refusals(tmp_path: Path, runs: str, complaint: str) -> None:
 def test_what_is_missing(tmp_path: Path) -> None:
     with pytest.raises(OptionsError, match="drop plan for a generated one"):
         planner_of(tmp_path, "- {name: a}", SMALL.replace("robots: 3", "plan: absent.png"))
-    with pytest.raises(OptionsError, match="radio_range is for lidar's robots"):
+    with pytest.raises(OptionsError, match="radio_range applies only to lidar's robots"):
         planner_of(tmp_path, "- {name: a, mode: dsgd, workers: 2, radio_range: 3}", "runs:\n")
 
 

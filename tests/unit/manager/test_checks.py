@@ -79,7 +79,7 @@ def test_ranks_that_divide_train(size: int, masters: int, processes: int) -> Non
          "themselves: drop it"),
         (5, Algo("sgd", mode="sign", exchange="collective"), 3, 1, "--n-masters 3: the workers of --mode sign"),
         (7, Algo("sgd", synchronous=True, backup_workers=1), 3, 1, "--n-masters 3 with --backup-workers 1: a master "
-         "waits for its 2 workers: give at least so many, or drop one"),
+         "waits for its 2 workers: allow at least as many backup workers, or drop one of the flags"),
     ],
 )  # fmt: skip
 def test_ranks_that_do_not_divide_are_refused(
@@ -105,11 +105,11 @@ def test_backends_that_cannot_work_are_refused(processes: int, backend: str, mes
 @pytest.mark.parametrize(
     ("more", "given", "message"),
     [
-        ((2,), {}, "--n-masters 2 --n-processes 1: this is one process, and that takes 3 or more: start mpirun -np 3"),
+        ((2,), {}, "--n-masters 2 --n-processes 1: needs 3 or more ranks, but this is one process: start mpirun -np 3"),
         (
             (1, 4),
             {},
-            "--n-masters 1 --n-processes 4: this is one process, and that takes 5 or more: start mpirun -np 5",
+            "--n-masters 1 --n-processes 4: needs 5 or more ranks, but this is one process: start mpirun -np 5",
         ),
         ((), {"num_masters": 0}, "--n-masters must be at least 1, not 0"),
         ((), {"num_processes": "2"}, "--n-processes must be a whole number, not '2'"),

@@ -170,7 +170,7 @@ def calls_backward(model, x):
         ({"step": mean_output, "loss": "mse"}, "--loss mean_squared_error is not used"),
         ({"step": mean_output, "metrics": ["mae"]}, "return 'output' and 'labels' from the step"),
         ({"step": calls_backward}, r"the step calls backward\(\)"),
-        ({"step": lambda model, x: model(x)}, "a scalar tensor, a mean, is wanted"),
+        ({"step": lambda model, x: model(x)}, "expected a scalar tensor with the mean"),
         ({"step": lambda model, x: mean_output(model, x).detach()}, "the step's loss has no gradient"),
         ({"step": lambda model, x: model(x.missing)}, "the step fails on a first batch"),
         ({"step": lambda model, x: {"cost": mean_output(model, x)}}, "add the entry 'loss'"),

@@ -137,7 +137,7 @@ def test_validation_is_exact_and_training_has_no_figure(ranks, mode):
 @pytest.mark.parametrize(
     ("metrics", "options", "message"),
     [
-        ([MulticlassF1Score(3, average=None)], {}, r"compute\(\) gives the shape \(3,\), and one number is wanted"),
+        ([MulticlassF1Score(3, average=None)], {}, r"compute\(\) gives the shape \(3,\), not one number"),
         ([MulticlassF1Score(5)], {}, "^metric 'multiclass_f1_score': "),
         (["auc"], {"early_stopping": "auc,>,2"}, "val_auc; only validation measures auc$"),
         ([MulticlassAUROC(3)], {"early_stopping": "val_multiclass_auroc,<,2"}, "is better when it is larger"),

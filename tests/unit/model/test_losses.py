@@ -228,19 +228,19 @@ def test_several_outputs_add_up(logits):
 @pytest.mark.parametrize(
     ("name", "output", "labels", "wanted"),
     [
-        ("categorical_crossentropy", (2, 10), (2, 7), "one-hot labels (2, 10) or class numbers (2,) are wanted"),
+        ("categorical_crossentropy", (2, 10), (2, 7), "expected one-hot labels (2, 10) or class numbers (2,)"),
         ("categorical_crossentropy", (2, 10), (3,), "class numbers (2,)"),
         ("categorical_crossentropy", (2, 1), (2,), "binary_crossentropy"),
         ("categorical_crossentropy", (2,), (2,), "binary_crossentropy"),
         ("MultiMargin", (2, 3), (2, 2), "one-hot labels (2, 3)"),
-        ("mse", (2, 1), (2, 3), "labels (2, 1) are wanted"),
-        ("mse", (2,), (2, 2), "labels (2,) are wanted"),
-        ("mse", (1, 2), (2, 1), "labels (1, 2) are wanted"),
-        ("mse", (2, 6), (6, 2), "labels (2, 6) are wanted"),
-        ("mse", (), (1,), "labels () are wanted"),
-        ("mae", (1,), (3,), "labels (1,) are wanted"),
-        ("binary_crossentropy", (2, 2), (2,), "labels (2, 2) are wanted"),
-        ("kl_divergence", (2, 1), (2, 1), "several numbers a sample"),
+        ("mse", (2, 1), (2, 3), "expected labels (2, 1)"),
+        ("mse", (2,), (2, 2), "expected labels (2,)"),
+        ("mse", (1, 2), (2, 1), "expected labels (1, 2)"),
+        ("mse", (2, 6), (6, 2), "expected labels (2, 6)"),
+        ("mse", (), (1,), "expected labels ()"),
+        ("mae", (1,), (3,), "expected labels (1,)"),
+        ("binary_crossentropy", (2, 2), (2,), "expected labels (2, 2)"),
+        ("kl_divergence", (2, 1), (2, 1), "several numbers per sample"),
     ],
 )
 def test_shapes_that_would_broadcast_are_refused(name, output, labels, wanted):

@@ -183,7 +183,7 @@ def test_a_function_that_cannot_be_loaded_is_a_one_line_error(metrics, message):
 def test_a_function_without_a_mean_is_refused_before_training():
     algo = Algo(loss="mse", metrics=[f"{__name__}:rowwise"])
     x = torch.zeros(4, 6).numpy()
-    with pytest.raises(OptionsError, match=r"^metric '\S+:rowwise' with .* gives \(2,\): a scalar tensor, the mean "):
+    with pytest.raises(OptionsError, match=r"^metric '\S+:rowwise' with .* gives \(2,\): expected a scalar tensor "):
         MPIManager(None, Rows(x, x[:, 0], 2), algo, Built(lambda: Flat(6, 1)), 1, ["all"], None, output=None).train()
 
 
