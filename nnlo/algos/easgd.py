@@ -172,7 +172,7 @@ class LookAheadSGD:
         self._factor = factor
 
     def state_dict(self) -> dict[str, Any]:
-        """Without the learning rate, which may be another one when training resumes."""
+        """The optimizer's state without the learning rate, which may be another one when training resumes."""
         return {"velocity": self.velocity, "factor": self._factor}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -215,7 +215,7 @@ class Easgd(ServerAlgorithm):
         return spec.build(x, place.groups)
 
     def start(self, x: Tensor, weights: Tensor, state: State) -> None:
-        """Also reset the optimizer: the refused update may have left inf or nan in its state."""
+        """Continue from `weights` and reset the optimizer: a refused update may have left inf or nan in its state."""
         super().start(x, weights, state)
         state["optimizer"].reset()
 

@@ -79,7 +79,7 @@ class Gem(ServerAlgorithm):
         return {"update": update, "stale": stale, "momentum": momentum, "batches": 0, "factor": 1.0}
 
     def start(self, x: Tensor, weights: Tensor, state: State) -> None:
-        """Also reset the momentum: the refused update may have left inf or nan in it."""
+        """Continue from `weights` and reset the momentum: a refused update may have left inf or nan in it."""
         super().start(x, weights, state)
         state["stale"].copy_(weights)
         state["momentum"].zero_()

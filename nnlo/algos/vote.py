@@ -40,7 +40,7 @@ def linear_share(size: Tensor, bound: Tensor) -> Tensor:
 
 
 def logarithmic_share(size: Tensor, bound: Tensor) -> Tensor:
-    """The same quotient of logarithms, ln(size + OFFSET) / ln(bound + OFFSET); overwrites both."""
+    """The quotient ln(size + OFFSET) / ln(bound + OFFSET), at most 1; overwrites both arguments."""
     share = size.add_(OFFSET).log_().div_(bound.add_(OFFSET).log_())
     return share.clamp_(max=1.0)  # rounding of the logarithms may exceed 1
 

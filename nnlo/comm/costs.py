@@ -50,7 +50,7 @@ class Costs:
     spread: float = 0.0
 
     def compute_seconds(self, peer: int, samples: int, stream: np.random.Generator) -> float:
-        """The core time that `peer` needs for so many samples; the jitter is drawn from `stream`."""
+        """The core time that `peer` needs for `samples` samples; the jitter is drawn from `stream`."""
         seconds = self.compute(peer, samples) if callable(self.compute) else self.compute * samples
         return max(0.0, seconds * (1.0 + self.jitter * stream.standard_normal())) if self.jitter else seconds
 

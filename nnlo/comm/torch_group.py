@@ -83,7 +83,7 @@ class TorchGroup:
         return _TorchRequest(dist.broadcast(staged, root, async_op=True), memory, staged)
 
     def all_gather(self, local: Tensor, table: Tensor) -> Waitable:
-        """As `Transport.all_gather`, for memory on the group's device."""
+        """Start to gather every rank's `local` into the rows of `table`, both on the group's device."""
         return _TorchRequest(dist.all_gather(list(table), local, async_op=True), table, table)
 
     def close(self) -> None:

@@ -102,7 +102,7 @@ class PackedLevels(SliceableCodec[LevelSettings]):
 
 
 class IntegerLevels(Codec[LevelSettings]):
-    """The same levels, not packed: one integer each, for shared memory, where other ranks read them in place."""
+    """Stores each level as one integer, not packed, for shared memory, where other ranks read them in place."""
 
     Settings = LevelSettings
     needs_feedback = False

@@ -139,7 +139,7 @@ def _select_largest(magnitudes: Values, k: int) -> Indices:
 
 
 def _select_on_device(magnitudes: Tensor, k: int) -> Tensor:
-    """The same without a result whose shape depends on the values, for which the host would wait."""
+    """The indices of the `k` largest on a device. No shape depends on the values, since the host would wait for it."""
     least = magnitudes.topk(k, sorted=False).values.min()
     above = magnitudes > least
     ties = magnitudes == least

@@ -103,7 +103,7 @@ class BatchLoader(ABC):
         return None
 
     def count_samples(self, epoch: int, k: int) -> int | None:
-        """The same for one epoch."""
+        """The number of samples in batch k of `epoch`; None if only reading it tells."""
         return self.batch_size(k)
 
     def make_placeholder(self, epoch: int, k: int, fault: str) -> Batch | None:

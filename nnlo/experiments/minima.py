@@ -56,7 +56,7 @@ class _SnapshotsInMemory(SnapshotKeeper):
         self.states: dict[float, dict[str, Any]] = {}
 
     def check(self, measured: Collection[str]) -> None:
-        """It needs no folder."""
+        """Check nothing: snapshots in memory need no folder."""
 
     def keep(self, epoch: float) -> None:
         self.states[epoch] = get_model_state(self.manager.model)

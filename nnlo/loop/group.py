@@ -35,7 +35,7 @@ class WorkerGroup:
 
     @property
     def index(self) -> int:
-        """This worker's place among them."""
+        """This worker's position in `peers`."""
         return self.peers.index(self.transport.id)
 
     async def exchange(self, call: str, value: Tree = None) -> list[tuple[str, Tree]]:

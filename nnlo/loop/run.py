@@ -494,7 +494,7 @@ class Run:
 
 
 def _disconnect_at_exit() -> None:
-    """The other ranks must not wait for one whose script has ended. After an uncaught error, the job is aborted."""
+    """Disconnect when the script ends, so that no rank waits for this one. An uncaught error aborts the job."""
     for run in list(_open_runs):
         if error := getattr(sys, "last_value", None):
             run._driver.abort(error)

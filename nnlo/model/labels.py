@@ -218,7 +218,7 @@ class AccuracyLabels:
 
 
 class LenientAccuracyLabels(AccuracyLabels):
-    """The same for an accuracy that nobody asked for: once training has begun, any row stands for its largest class."""
+    """Labels for the default accuracy, which nobody asked for: during training, a row stands for its largest class."""
 
     def prepare(self, output: Tensor, target: Tensor) -> Tensor:
         if target.shape == output.shape and not is_single_logit(output):

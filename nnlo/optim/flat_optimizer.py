@@ -204,7 +204,7 @@ class FlatOptimizer:
         return bool(x == 1)
 
     def descend(self, vector: Tensor, gradient: Tensor) -> bool:
-        """The same step for a gradient of small integers, in one pass; False if that is not possible.
+        """Take a step with a gradient of small integers, in one pass; returns False if that is not possible.
 
         It is for plain SGD: x <- x - lr g.
         """

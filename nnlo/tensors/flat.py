@@ -250,7 +250,7 @@ class Arena:
 
     @cached_property
     def batch_counts(self) -> Tensor:
-        """That mask of the layout, on the device of `counters`."""
+        """The mask of BatchNorm's batch counters among `counters`, on their device."""
         return self.layout.batch_counts.to(self.counters.device)
 
     @cached_property

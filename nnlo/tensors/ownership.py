@@ -148,7 +148,7 @@ class ModelTurn:
 
     @contextmanager
     def take(self) -> Iterator[None]:
-        """One turn."""
+        """A context in which the model has this role's weights, buffers, gradients and modes."""
         self.swap()
         try:
             yield

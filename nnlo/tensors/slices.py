@@ -44,7 +44,7 @@ class LayoutSlice:
         return cls(start, stop, members, replace(layout, buffers=(), counters=()) if start else layout)
 
     def view(self, vector: Tensor) -> Tensor:
-        """Its elements of a whole vector."""
+        """This slice's elements of a whole vector."""
         return vector[self.start : self.stop]
 
     def clip(self, ranges: Iterable[Sequence[int]]) -> tuple[tuple[int, int], ...]:
@@ -64,7 +64,7 @@ def cut_parameters(whole: Layout, slices: Iterable[LayoutSlice]) -> dict[TensorS
 
 
 def first_share(count: int) -> float:
-    """The share of the weights in the first of so many slices.
+    """The share of the weights in the first of `count` slices.
 
     Among many it is short, since rank 0 also sends orders to all servers. The others grow by about 3 % at most.
     """

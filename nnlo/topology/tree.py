@@ -84,7 +84,7 @@ class Topology:
 
     @staticmethod
     def taken(workers: int, masters: int, processes: int, servers: int = 1) -> int:
-        """How many ranks so many workers take, with their masters or servers."""
+        """The number of ranks that `workers` workers need, with their masters or servers."""
         return masters + servers - 1 + workers * processes
 
     def __str__(self) -> str:
@@ -145,7 +145,7 @@ def _assign_roles(size: int, masters: int, processes: int) -> list[Node]:
 
 
 def _assign_sharded_roles(size: int, masters: int, processes: int, servers: int) -> list[Node]:
-    """The same with several servers. Raises OptionsError."""
+    """The node of each rank in a job with several servers, in the order of ranks. Raises OptionsError."""
     flag = f"--n-servers {servers}"
     if masters > 1:
         raise OptionsError(f"{flag} does not go with --n-masters {masters}: drop one")

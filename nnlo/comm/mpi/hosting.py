@@ -317,7 +317,7 @@ class CoordinatorTransport(JointTransport):
         self.id = COORDINATOR
 
     def enable_busy_poll(self) -> None:
-        """That is the first worker's choice."""
+        """Do nothing: the first worker chooses how its process waits."""
 
     async def wait(self, sources: Sequence[Waitable], deadline: float | None = None) -> list[Waitable]:
         waiting = Wait(sources, deadline)

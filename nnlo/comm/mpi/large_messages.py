@@ -15,7 +15,7 @@ MAX_BYTES = 2**31 - 1
 
 
 def is_large(nbytes: int) -> bool:
-    """Whether a count of so many bytes is too large for MPI."""
+    """Whether `nbytes` is too large for a count of MPI's."""
     return nbytes > MAX_BYTES
 
 

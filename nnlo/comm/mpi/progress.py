@@ -70,7 +70,7 @@ class MpiCollective(MpiRequest):
 
     @property
     def lost(self) -> frozenset[int]:
-        """Those of its ranks that are lost."""
+        """The ranks of this collective that are lost."""
         return self._peers & self._liveness.lost
 
     @property

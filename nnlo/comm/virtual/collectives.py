@@ -126,12 +126,12 @@ def ring_allreduce(size: int, nbytes: int) -> tuple[int, float]:
 
 
 def ring_gather(size: int, nbytes: int) -> tuple[int, float]:
-    """The same for a ring allgather of `nbytes` from each rank."""
+    """The number of steps and the bytes per link of a ring allgather of `nbytes` from each rank."""
     return size - 1, (size - 1) * nbytes
 
 
 def tree_broadcast(size: int, nbytes: int) -> tuple[int, float]:
-    """The same for a broadcast down a binary tree."""
+    """The number of steps and the bytes per link of a broadcast down a binary tree."""
     depth = math.ceil(math.log2(size))
     return depth, depth * nbytes
 

@@ -30,7 +30,7 @@ IMAGE_BYTES = 3 * SIDE * SIDE
 
 @dataclass(frozen=True, kw_only=True)
 class Cifar:
-    """One of the two data sets.
+    """CIFAR-10 or CIFAR-100.
 
     Attributes:
         classes: 10 or 100.
@@ -95,7 +95,7 @@ class Cifar:
                     raise DataError(f"{path}: cannot be read ({error.strerror})") from None
 
     def _read_archive(self, path: Path) -> Iterator[tuple[str, Images]]:
-        """The same for an archive, which is read without unpacking it to disk. Raises DataError."""
+        """The files in an archive, by their names in the binary version; nothing is unpacked. Raises DataError."""
         names = {f"{self.folders[0]}/{name}": name for name in self.files}
         names |= {f"{self.folders[1]}/{Path(name).stem}": name for name in self.files}
         try:

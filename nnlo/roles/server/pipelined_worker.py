@@ -12,7 +12,9 @@ from nnlo.training.job import Job
 
 
 class PipelinedWorker(Worker):
-    """One message is in flight at a time; its reply is applied once the next update has been sent.
+    """A worker that computes its next update while the last one is in flight (--pipeline).
+
+    One message is in flight at a time; its reply is applied once the next update has been sent.
 
     Since the exchange goes on during the computation, the update is copied before it is sent, and the model computes
     with a copy of the weights.

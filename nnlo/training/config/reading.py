@@ -82,5 +82,5 @@ class DataLoadingArguments(Options):
             object.__setattr__(self, "train_split", None)
 
     def recorded(self) -> dict[str, Any]:
-        """Without `check_data`: a run with that option trains nothing, so it has no history."""
+        """The options for the history, without `check_data`: a run with that trains nothing."""
         return {name: value for name, value in super().recorded().items() if name != "check_data"}

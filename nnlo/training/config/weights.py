@@ -52,7 +52,7 @@ class WeightsArguments(Options):
             raise OptionsError("--export keeps a model that was trained: drop it or --evaluate")
 
     def recorded(self) -> dict[str, Any]:
-        """Without `predict`: a run with that option trains nothing, so it has no history."""
+        """The options for the history, without `predict`: a run with that trains nothing."""
         return {name: value for name, value in super().recorded().items() if name != "predict"}
 
     @property

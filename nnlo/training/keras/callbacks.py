@@ -202,7 +202,7 @@ class KerasCallbacks(Callback):
 
 
 class KerasBatchCallbacks(KerasCallbacks):
-    """The same with `on_train_batch_end`, for which each update waits. Batches are counted within their epoch."""
+    """Runs Keras' callbacks with `on_train_batch_end` too, for which each update waits. Batches count per epoch."""
 
     def on_train_batch_end(self, batch: int, logs: Logs) -> None:
         if self._first_batch is None:

@@ -68,7 +68,7 @@ class LoopObjects:
         return trained[0] if len(trained) == 1 else nn.ModuleList(trained)
 
     def state_dict(self, with_large: bool = True) -> Tree:
-        """Without the trained weights, which the roles save. The keys are part of the file format.
+        """The state of the loop's objects, without the trained weights, which the roles save. Its keys are stored.
 
         Args:
             with_large: Whether to include the optimizers and the models that are not trained.
