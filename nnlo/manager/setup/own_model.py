@@ -66,7 +66,7 @@ async def borrow_model(transport: Transport, job: Job, loan: ExitStack) -> nn.Mo
     if is_guest:  # it takes part in both agreements, and has its model once rank 0 has built that
         await raise_on_all(transport, None)
         return await run_on_all(transport, lambda: built[0])
-    await run_on_all(transport, build)
+    module = await run_on_all(transport, build)  # `built` refers to it only weakly
     module = await run_on_all(transport, partial(_copy_if_taken, job, rank))
     loan.callback(BorrowedModel(module).give_back)
     enter_training_mode(module, warns=rank == 0)
