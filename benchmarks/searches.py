@@ -86,6 +86,7 @@ class TimedSearcher(Searcher):
     def __init__(self, inner: Searcher) -> None:
         super().__init__(inner.space, inner.seed, inner.iterations)
         self._inner, self.asks = inner, list[float]()
+        self.asks_ahead = inner.asks_ahead
 
     @property
     def trials(self) -> int:

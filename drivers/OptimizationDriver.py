@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import nnlo
 import nnlo.runtime.fast_import  # before anything imports torch
@@ -19,6 +19,7 @@ from nnlo.logs import LOG
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments
 from nnlo.optimize.config import SINGLE_TRAINING_OPTIONS, SearchConfig
 from nnlo.optimize.launch import assign_device, launch_search
+from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import space_from_json
 from nnlo.resolve.foreign_flags import ForeignArguments
 from nnlo.runtime.reservation import LOCK_FILE, Reservation
@@ -63,8 +64,7 @@ def search(argv: Sequence[str] | None = None) -> None:
     if supervised_status() and not user_options.get("opt_restore"):
         raise OptionsError("nnlo supervise starts the same command again after a failure: give it --opt-restore")
     config = run_on_all_sync(lambda: SearchConfig(parser, user_options, comm), undo=lambda _: None)
-    # Only one rank loads the space, since scikit-optimize takes seconds to import.
-    space = space_from_json(broadcast_result(lambda: config.load_space().recorded()))
+    space = config.space = _load_space(config)
     plan = run_on_all_sync(lambda: config.build_plan(space), undo=lambda _: None)
     servers = user_options.get("n_servers", RanksArguments.n_servers)
     config.device_options = assign_device(comm, config.blocks, config.devices, servers)
@@ -83,6 +83,18 @@ def search(argv: Sequence[str] | None = None) -> None:
         result = launch_search(comm, config.blocks, plan, config.build_manager, checkpoints)
     if result is not None and plan.files is not None:
         print_summary(result, plan.files)
+
+
+def _load_space(config: SearchConfig) -> Space:
+    """Only one rank loads the space, since scikit-optimize takes seconds to import, unless its choices are objects."""
+
+    def record() -> list[dict[str, Any]] | None:
+        space = config.load_space()
+        return space.recorded() if space.is_plain else None
+
+    if recorded := broadcast_result(record):
+        return space_from_json(recorded)
+    return run_on_all_sync(config.load_space, undo=lambda _: None)
 
 
 def main(argv: Sequence[str] | None = None) -> NoReturn:

@@ -106,14 +106,15 @@ class ModelSource:
         return tuple(names)
 
     @property
-    def parameter_range(self) -> list[Any]:
-        """The skopt dimensions of get_model's parameters; empty if it has none.
+    def parameter_range(self) -> list[Any] | dict[str, Any]:
+        """The search space, as a dict or a list of skopt dimensions; empty if it has none.
 
         The attribute may be a function that returns them, so that skopt is imported only when asked for.
         """
         value = getattr(self._get_model, "parameter_range", None)
         with self._user_code():
-            return list((value() if callable(value) else value) or [])
+            space = value() if callable(value) else value
+            return space if isinstance(space, dict) else list(space or [])
 
     @property
     def metrics(self) -> Any:

@@ -316,6 +316,24 @@ class OptimizerSpec:
                 group[key] = value
 
 
+def takes_setting(optimizer: str, setting: str) -> bool:
+    """Whether an optimizer has a setting of this name; True for a function, which tells only when it is called."""
+    source = optimizer.source if isinstance(optimizer, OptimizerName) else None
+    if isinstance(source, partial):
+        source = source.func
+    kind = OptimizerSpec(optimizer, {}, source=source).kind
+    try:
+        _normalize_settings(optimizer, kind, {setting: 0.0})
+    except OptionsError:
+        return False
+    return True
+
+
+def is_torch_setting(name: str) -> bool:
+    """Whether any optimizer of torch has a setting of this name."""
+    return any(takes_setting(optimizer, name) for optimizer in _TORCH_CLASSES)
+
+
 def _is_optimizer_class(value: object) -> TypeGuard[type[torch.optim.Optimizer]]:
     return isinstance(value, type) and issubclass(value, torch.optim.Optimizer)
 

@@ -8,14 +8,15 @@ from typing import Any
 
 from nnlo.manager import MPIManager
 from nnlo.optimize.files import SearchFiles
+from nnlo.optimize.first_points import read_points
 from nnlo.optimize.objective import DEFAULT_OBJECTIVE, FigureOfMerit
 from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.pruners import check_folds, pruner_of
 from nnlo.optimize.search import Limits, Search
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Space
-from nnlo.optimize.space_file import parse_space
-from nnlo.optimize.space_skopt import space_from_skopt
+from nnlo.optimize.space_file import as_space
+from nnlo.optimize.trial import Parameters
 from nnlo.options import to_python_number
 from nnlo.topology import Blocks
 
@@ -39,6 +40,7 @@ def optimize(
     restore: bool = False,
     overwrite: bool = False,
     verbose: bool = False,
+    points_to_evaluate: Sequence[Mapping[str, Any]] | None = None,
     **settings: Any,
 ) -> Search | None:
     """Search hyperparameters on the ranks of `comm`, all of which must call this.
@@ -62,6 +64,7 @@ def optimize(
         restore: Resume the search in `folder`.
         overwrite: Replace the search in `folder`.
         verbose: Show the progress.
+        points_to_evaluate: The points to try first; they may leave out parameters.
         **settings: The searcher's own options, such as `population=20`.
 
     Returns:
@@ -77,7 +80,8 @@ def optimize(
     objective = FigureOfMerit.of(figure)
     check_folds(pruner, folds)
     seed = to_python_number(seed)
-    method = SEARCHERS[searcher](_as_space(space), seed, iterations, **settings)
+    method = SEARCHERS[searcher](as_space(space), seed, iterations, **settings)
+    method.try_first(read_points(points_to_evaluate, method.space))
     path = None if folder is None else Path(folder)
     plan = SearchPlan(
         method,
@@ -92,11 +96,8 @@ def optimize(
         verbose=verbose,
         folds=folds,
     )
-    return launch_search(comm, blocks, plan, build, plan.checkpoint_folder(checkpoints))
 
+    def build_trial(block: Any, parameters: Parameters, **options: Any) -> MPIManager:
+        return build(block, method.space.decode(parameters), **options)
 
-def _as_space(space: Space | Mapping[str, Any] | Sequence[Any]) -> Space:
-    """Convert any of the accepted descriptions to a search space. Raises OptionsError."""
-    if isinstance(space, Space):
-        return space
-    return parse_space(space) if isinstance(space, Mapping) else space_from_skopt(space, "the space")
+    return launch_search(comm, blocks, plan, build_trial, plan.checkpoint_folder(checkpoints))

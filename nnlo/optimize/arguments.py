@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from nnlo.errors import OptionsError
+from nnlo.optimize.first_points import read_points
 from nnlo.optimize.objective import DEFAULT_OBJECTIVE
 from nnlo.optimize.pruners import PRUNERS, check_folds
 from nnlo.optimize.search import MAX_FAILURES
@@ -38,6 +39,12 @@ class SearchArguments(Options):
         help="YAML or JSON file with the range of each hyperparameter, by name: parameters of get_model() and options "
         "of training such as lr (default the model's get_model.parameter_range)",
         metavar="FILE.yaml",
+    )
+    points_to_evaluate: object = option(
+        None,
+        help="points to try first, which may leave out parameters: 'lr=0.01,width=64;lr=0.1', or a list of them in "
+        "JSON or in a YAML file",
+        metavar="POINTS",
     )
     figure_of_merit: str = option(
         DEFAULT_OBJECTIVE,
@@ -96,7 +103,9 @@ class SearchArguments(Options):
         """The searcher that these options describe. Raises OptionsError."""
         searcher_class = SEARCHERS[self.hyper_opt]
         settings = {keyword: getattr(self, name) for name, keyword in searcher_class.settings.items()}
-        return searcher_class(space, self.random_state, self.num_iterations, **settings)
+        searcher = searcher_class(space, self.random_state, self.num_iterations, **settings)
+        searcher.try_first(read_points(self.points_to_evaluate, space))
+        return searcher
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 import random
 from collections.abc import Mapping, Sequence, Sized
@@ -22,20 +23,21 @@ from nnlo.manager.checks import check_split
 from nnlo.manager.provenance import fingerprint_data
 from nnlo.model import ModelSource
 from nnlo.model.manual.trial import takes_optimizers
+from nnlo.optim.spec import is_torch_setting, takes_setting
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments, check_searcher_options
 from nnlo.optimize.command import build_command
 from nnlo.optimize.cross_validation import FileFold, file_folds, fold_groups, pool_files
 from nnlo.optimize.files import SearchFiles
+from nnlo.optimize.journal import read_trial_journal
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.search import Limits
 from nnlo.optimize.searchers import SEARCHERS
-from nnlo.optimize.space import Space
-from nnlo.optimize.space_file import read_space
-from nnlo.optimize.space_skopt import space_from_skopt
+from nnlo.optimize.space import Condition, Dimension, Space
+from nnlo.optimize.space_file import as_space, read_space
 from nnlo.optimize.trial import Parameters, Trial
-from nnlo.options import build_options, flag_of, to_plain_value
+from nnlo.options import build_options, flag_of, to_plain_value, unwrap_optional
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import ResolvedConfig, build_manager
 from nnlo.runtime.launcher import launched_rank
@@ -82,11 +84,14 @@ class SearchConfig:
 
     Attributes:
         resolved: The model, the data and the training options that all trials share.
+        space: The search space, once it is loaded or assigned.
         device_options: This rank's device, as arguments of its trials' managers; empty until it is assigned.
 
     Raises:
         OptionsError: If the search cannot work.
     """
+
+    space: Space
 
     def __init__(
         self, option_set: OptionSet, user_options: Mapping[str, Any], comm: Any, source: ModelSource | None = None
@@ -138,7 +143,8 @@ class SearchConfig:
         if any(map(self.source.get_hook, ("training_step", "validation_step"))):
             return True
         with suppress(OptionsError):  # which a trial, or the check of the space, reports
-            first = {dimension.name: dimension.grid(2)[0] for dimension in self.load_space().dimensions}
+            space = self.load_space()
+            first = space.drop_unused({dimension.name: dimension.grid(2)[0] for dimension in space.dimensions})
             return hasattr(self.source.get_model(**self.trial_options(first)["model_params"]), "compute_metrics")
         return False
 
@@ -146,27 +152,55 @@ class SearchConfig:
 
     def load_space(self) -> Space:
         """Read the search space from --search-space, or else from the model, and check it. Raises OptionsError."""
-        space = self._read_space()
         aliases = {alias: name for alias, name in option_aliases().items() if alias not in self.source.parameters}
-        space = Space(
-            replace(dimension, name=aliases.get(dimension.name, dimension.name)) for dimension in space.dimensions
+        self.space = Space(
+            replace(
+                dimension,
+                name=aliases.get(dimension.name, dimension.name),
+                when={aliases.get(name, name): values for name, values in dimension.when.items()},
+            )
+            for dimension in self._read_space().dimensions
         )
-        self._check_names(space.names)
-        self._check_values(space)
-        return space
+        self._check_names(self.space.names)
+        self._check_values(self.space)
+        stored = read_trial_journal(self.folder) if self.search.opt_restore else None
+        if stored is None or self.space.differences(stored.settings.get("space", [])):  # else it keeps its points
+            self.space = Space(replace(one, when=self._infer_condition(one)) for one in self.space.dimensions)
+        return self.space
 
     def _read_space(self) -> Space:
         if self.search.search_space is not None:
             return read_space(self.search.search_space)
-        return space_from_skopt(self.source.parameter_range, f"model '{self.source.name}'")
+        return as_space(self.source.parameter_range, f"model '{self.source.name}'")
+
+    def _searchable_options(self) -> set[str]:
+        """The options that a search space may set."""
+        return model_option_names()
+
+    def _find_setting(self, name: str) -> tuple[str, str] | None:
+        """The option and its key that a searched name sets, as ("optimizer_params", "eps"); None for an option."""
+        if name in self.source.parameters:
+            return "model_params", name
+        if name in self._searchable_options():
+            return None
+        option, _, key = name.rpartition(".")
+        return option or "optimizer_params", key
 
     def _check_names(self, names: Sequence[str]) -> None:
-        searchable = {*self.source.parameters, *model_option_names()} - {"model_params", "optimizer_params"}
-        if unknown := [name for name in names if name not in searchable]:
+        known = {*self.source.parameters, *self._searchable_options()}
+        groups = [name for name in model_option_names() if unwrap_optional(self._option_set.hint(name))[0] is dict]
+        for name in names:
+            option, dot, _ = name.partition(".")
+            if dot and option not in groups:
+                raise OptionsError(
+                    f"the search space has {name}: before a dot, write one of {', '.join(sorted(groups))}"
+                )
+        if unknown := [name for name in names if not (name in known or "." in name or is_torch_setting(name))]:
             parameters = ", ".join(self.source.parameters) or "none"
             raise OptionsError(
                 f"the search space has {', '.join(unknown)}, which is neither a parameter of model "
-                f"'{self.source.name}' ({parameters}) nor an option of training: rename or drop it"
+                f"'{self.source.name}' ({parameters}) nor an option of training or of torch's optimizers: "
+                "rename or drop it"
             )
 
     def _check_values(self, space: Space) -> None:
@@ -178,7 +212,31 @@ class SearchConfig:
         }
         for name, values in grids.items():
             for value in values:
-                self._check_option_is_used(name, _combinations({**grids, name: [value]}))
+                points = _combinations({**grids, **space.conditions[name], name: [value]})
+                self._check_option_is_used(name, [space.drop_unused(point) for point in points])
+
+    def _infer_condition(self, dimension: Dimension) -> Condition:
+        """A dimension's condition, narrowed to the searched optimizers, modes, graphs and schedules that read it."""
+        condition = dict(self.space.conditions[dimension.name])
+        axes = {
+            name: self.space.by_name[name].grid(2)
+            for name in SELECTOR_OPTIONS
+            if name in self.space.names and name not in self.source.parameters and not self.space.conditions[name]
+        }
+        axes[dimension.name] = dimension.grid(2)
+        points = (dict(zip(axes, values, strict=True)) for values in product(*axes.values()))
+        reading = [point for point in points if self._is_read(dimension.name, self.trial_options(point))]
+        for name, values in axes.items():
+            read = [value for value in values if any(point[name] == value for point in reading)]
+            if name != dimension.name and len(read) < len(values):
+                condition[name] = [value for value in read if value in condition.get(name, read)]
+        return condition
+
+    def _is_read(self, name: str, options: Mapping[str, Any]) -> bool:
+        """Whether the options of a trial have what the search space calls `name`."""
+        if setting := self._find_setting(name):
+            return setting[1] in options.get(setting[0], {})
+        return name in options
 
     def _check_option_is_used(self, name: str, points: Sequence[Parameters]) -> None:
         """Raises OptionsError unless one of these points gives a valid trial that reads the option `name`."""
@@ -190,7 +248,7 @@ class SearchConfig:
             except OptionsError as error:
                 problems.append(str(error))
             else:
-                if name in options:
+                if self._is_read(name, options):
                     return
                 problems.append("no trial would read it: drop it")
         raise OptionsError(f"the search space has {name} {format_value(points[0][name])}: {problems[0]}")
@@ -236,15 +294,24 @@ class SearchConfig:
 
         By default a trial has a checkpoint after every epoch, so that a killed search loses only the running epochs.
         """
-        searched_options = {name: value for name, value in parameters.items() if name not in self.source.parameters}
-        model_params = {name: value for name, value in parameters.items() if name in self.source.parameters}
-        options = {
-            "checkpoint_interval": 1,
-            **self._options,
-            **self._check_searched(searched_options),
-            "model_params": {**self._options.get("model_params", {}), **model_params},
-        }
-        return self._drop_unread(options, [name for name in SELECTOR_OPTIONS if name in searched_options])
+        values = self.space.decode(parameters)
+        settings = {name: setting for name in values if (setting := self._find_setting(name))}
+        searched = self._check_searched({name: value for name, value in values.items() if name not in settings})
+        options = {"checkpoint_interval": 1, "model_params": {}, **self._options, **searched}
+        for option in searched.keys() & {"model_params", "optimizer_params"}:
+            options[option] = {**self._options.get(option, {}), **searched[option]}
+        for name, (option, key) in settings.items():
+            if (
+                option == "optimizer_params"
+                and "optimizer" in searched
+                and not takes_setting(options["optimizer"], key)
+            ):
+                continue
+            if option not in options:  # the other settings remain those that the model suggests
+                layers = self.resolved.with_options(self._option_set, options).layers
+                options[option] = next((layer[option] for layer in layers if option in layer), {})
+            options[option] = {**options[option], key: values[name]}
+        return self._drop_unread(options, [name for name in SELECTOR_OPTIONS if name in searched])
 
     def _check_searched(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """Convert and check the options that a point of the space sets. Raises OptionsError."""
@@ -282,11 +349,19 @@ class SearchConfig:
 
     def trial_command(self, trial: Trial) -> str:
         """The shell command that trains a trial again, on as many ranks as trained it or one of its folds."""
+        try:
+            json.dumps(self.space.decode(trial.parameters))
+        except TypeError:
+            return f"echo 'trial {trial.number} has a Python object as a choice, which no command can give' >&2; false"
         used = self.trial_options(trial.parameters)
-        parameters = {
-            name: value for name, value in trial.parameters.items() if name in used or name in self.source.parameters
-        }
         options = {name: value for name, value in self._stored_options().items() if name in used}
+        parameters = {}
+        for name in trial.parameters:
+            option, _ = self._find_setting(name) or (name, "")
+            if name in self.source.parameters:
+                parameters[name] = trial.parameters[name]
+            elif option in used:
+                parameters[option] = to_plain_value(used[option])
         if "output" in self._options:
             options["output"] = to_plain_value(self._options["output"])
         ranks = len(fold_groups(range(self.blocks.size), self.search.n_fold, self.topology)[0].ranks)

@@ -92,7 +92,8 @@ class TrialDispatcher:
         any_assigned = False
         while self._idle_blocks and self.halt_decision is None:
             assignment = self.search.next_work(self._idle_blocks[0])
-            self._request_proposal()
+            if assignment is None or self.search.searcher.asks_ahead:
+                self._request_proposal()
             if assignment is None:
                 break
             block = self._idle_blocks.pop(0)
@@ -105,7 +106,7 @@ class TrialDispatcher:
         if self._proposal_task is None and self.search.wanted is not None:
             number, ended, running = self.search.question()
             self._proposal_for = (number, len(ended))
-            ask = partial(self.search.searcher.ask, number, ended, running)
+            ask = partial(self.search.searcher.choose, number, ended, running)
             self._proposal_task = self._transport.offload(ask, "ask")
 
     def _collect_proposal(self) -> None:

@@ -124,6 +124,8 @@ class SearchPlan:
         self._overwrite = overwrite
         self.files = files
         self._settings = {"space": searcher.space.recorded(), "figure_of_merit": str(objective), **(settings or {})}
+        if searcher.first_points:
+            self._settings["points_to_evaluate"] = list(searcher.first_points)
         self._verbose = verbose
 
     @property

@@ -39,7 +39,7 @@ def rank_trials(trials: Iterable[Trial], objective: FigureOfMerit) -> list[Trial
 
 
 def write_results(folder: Path, trials: Iterable[Trial], names: Sequence[str], objective: FigureOfMerit) -> Path:
-    """Write results.csv: COLUMNS, and a column for each of the parameters `names`; unknown values are empty.
+    """Write results.csv: COLUMNS, and a column for each of the parameters `names`; unknown or unused ones are empty.
 
     Parameters are written as by Python's str: 1, 1.0, True, None. Returns the path. Raises DataError if the file cannot
     be written.
@@ -58,5 +58,5 @@ def _column_name(name: str) -> str:
 
 def _table_row(trial: Trial, names: Sequence[str]) -> list[Any]:
     fixed = (trial.number, trial.status, trial.figure, trial.spread, trial.epochs, trial.seconds)
-    values = (trial.parameters[name] for name in names)
+    values = (trial.parameters.get(name, "") for name in names)
     return [*fixed, *(value if isinstance(value, (int, float)) else str(value) for value in values)]

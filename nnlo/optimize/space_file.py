@@ -1,8 +1,11 @@
-"""Reads a search space from a YAML or JSON file.
+"""Reads a search space from a YAML or JSON file, or from a dict.
 
 kernel_size: {type: integer, low: 2, high: 7}
 lr: {low: 1e-4, high: 0.1, log: true}         # real, since its bounds are not integers
 optimizer: [sgd, adam]                        # short for {type: categorical, choices: [sgd, adam]}
+momentum: {low: 0, high: 0.9, step: 0.1, when: {optimizer: sgd}}
+
+In a dict, a range may also be a tuple: (2, 7), (1e-4, 0.1, "log"), or (0, 0.9, 0.1) with a step.
 """
 
 from __future__ import annotations
@@ -13,12 +16,33 @@ from dataclasses import MISSING, fields
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from nnlo.errors import OptionsError
 from nnlo.optimize.space import Categorical, Dimension, Integer, Real, Space
+from nnlo.optimize.space_skopt import space_from_skopt
+from nnlo.options import to_python_number
 from nnlo.text.decoding import TextError
 from nnlo.text.yaml_reader import Unquoted, convert_untyped, read_yaml
 
 KINDS: dict[str, type[Dimension]] = {kind.kind: kind for kind in (Real, Integer, Categorical)}
+#: The words of Optuna and Ray Tune for a type, and what they stand for.
+OTHER_TYPES: dict[str, dict[str, Any]] = {
+    "float": {"type": "real"},
+    "uniform": {"type": "real"},
+    "loguniform": {"type": "real", "log": True},
+    "int": {"type": "integer"},
+    "choice": {"type": "categorical"},
+}
+
+
+def as_space(space: Space | Mapping[str, Any] | Sequence[Any], owner: str = "the space") -> Space:
+    """Convert a dict of ranges and choices, or a list of scikit-optimize dimensions. Raises OptionsError."""
+    if isinstance(space, Space):
+        return space
+    if not isinstance(space, Mapping):
+        return space_from_skopt(space, owner)
+    return parse_space(space)
 
 
 def read_space(path: Path) -> Space:
@@ -45,19 +69,54 @@ def space_from_json(recorded: Sequence[Mapping[str, Any]]) -> Space:
 
 
 def parse_dimension(name: str, description: Any) -> Dimension:
-    """A dimension from its description in a file: a mapping of settings, or a list of choices. Raises OptionsError."""
-    if isinstance(description, list):
-        return Categorical(name, tuple(description))
-    if not isinstance(description, Mapping):
-        raise OptionsError(f"{name}: expected {{low: ..., high: ...}} or a list of choices, not {description!r}")
+    """A dimension from a mapping of settings, a list of choices, or a range in Python's forms. Raises OptionsError."""
+    description = _as_settings(name, description)
+    description |= OTHER_TYPES.get(str(description.get("type")).lower(), {})
     settings = {str(key): value for key, value in description.items() if key != "type"}
     kind = _dimension_class(name, description)
-    is_required = {field.name: field.default is MISSING for field in fields(kind) if field.name != "name"}
+    own_fields = [field for field in fields(kind) if field.init and field.name not in ("name", "when")]
+    is_required = {field.name: field.default is MISSING for field in own_fields} | {"when": False}
     if unknown := [key for key in settings if key not in is_required]:
         raise OptionsError(f"{name}: unknown key '{unknown[0]}': type {kind.kind} has {', '.join(is_required)}")
     if missing := [key for key, needed in is_required.items() if needed and key not in settings]:
         raise OptionsError(f"{name}: '{missing[0]}' is missing: type {kind.kind} needs it")
     return kind(name, **settings)
+
+
+def _as_settings(name: str, description: Any) -> dict[Any, Any]:
+    """Any description of a dimension as a mapping of settings."""
+    if isinstance(description, Mapping):
+        return dict(description)
+    if isinstance(description, (list, np.ndarray)):
+        return {"choices": list(description)}
+    if isinstance(description, tuple):
+        return _parse_tuple(name, description)
+    if isinstance(description, range):
+        if len(description) < 2 or description.step < 0:
+            return {"choices": list(description)}
+        return {"low": description[0], "high": description[-1], "step": description.step}
+    if type(description).__module__ == "optuna.distributions":
+        return dict(vars(description))
+    raise OptionsError(
+        f"{name}: expected {{low: ..., high: ...}} or a list of choices, not {description!r}: "
+        "a fixed value is a list of one"
+    )
+
+
+def _parse_tuple(name: str, description: tuple[Any, ...]) -> dict[str, Any]:
+    """The settings of (low, high), (low, high, "log") or (low, high, step): whole numbers if all of these are."""
+    numbers = [to_python_number(item) for item in description]
+    log = len(numbers) == 3 and numbers[2] in ("log", "log-uniform")
+    if log:
+        numbers.pop()
+    is_range = len(numbers) in (2, 3) and all(type(number) in (int, float) for number in numbers)
+    if not is_range or (len(numbers) == 3 and numbers[2] > numbers[1] > numbers[0]):
+        raise OptionsError(
+            f'{name}: a tuple is (low, high), (low, high, "log") or (low, high, step), not {description!r}: '
+            "write choices as a list"
+        )
+    kind = Integer if all(isinstance(number, int) for number in numbers) else Real
+    return {"type": kind.kind, "log": log, **dict(zip(("low", "high", "step"), numbers, strict=False))}
 
 
 def _dimension_class(name: str, description: Mapping[Any, Any]) -> type[Dimension]:
@@ -68,9 +127,11 @@ def _dimension_class(name: str, description: Mapping[Any, Any]) -> type[Dimensio
         raise OptionsError(f"{name}: unknown type {description['type']!r}: choose one of {', '.join(KINDS)}")
     if "choices" in description:
         return Categorical
-    if isinstance(description.get("low"), int) and isinstance(description.get("high"), int):
+    if not all(isinstance(description.get(end), int) for end in ("low", "high")):
+        return Real
+    if "step" not in description:
         raise OptionsError(f"{name}: say whether it is a whole number: add 'type: integer' or 'type: real'")
-    return Real
+    return Integer if isinstance(description["step"], int) else Real
 
 
 def _read_descriptions(path: Path) -> dict[str, Any]:
@@ -79,7 +140,7 @@ def _read_descriptions(path: Path) -> dict[str, Any]:
     if not isinstance(content, dict):
         raise OptionsError("expected lines of the form 'parameter: {low: ..., high: ...}' or 'parameter: [...]'")
     for settings in (entry for entry in content.values() if isinstance(entry, dict)):
-        for bound in ("low", "high"):
+        for bound in ("low", "high", "step"):
             if isinstance(settings.get(bound), str):  # a bound is a number, also if it is written 064 or in quotes
                 with suppress(ValueError):
                     settings[bound] = Unquoted(int(settings[bound]))

@@ -70,7 +70,7 @@ def search(searcher: Searcher, cost: Cost, trials: int, blocks: int = 3) -> list
         if len(running) == blocks:
             finished = running.pop((number * 7) % blocks)
             ended.append(Observation(finished.number, finished.parameters, finished.after, cost(finished.parameters)))
-        answer = searcher.ask(number, ended, running)
+        answer = searcher.choose(number, ended, running)
         calls.append(AskCall(number, tuple(ended), tuple(running), answer))
         running.append(Candidate(number, answer, len(ended)))
     return calls

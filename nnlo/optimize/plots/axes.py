@@ -48,12 +48,16 @@ def trial_position(dimension: Dimension, value: Any, number: int) -> float:
 def ticks_of(dimension: Dimension, most: int) -> Ticks:
     """The positions and short labels of `most` ticks, or a few more."""
     if isinstance(dimension, NumericRange):
-        values = choose_ticks(dimension.low, dimension.high, most, dimension.log, isinstance(dimension, Integer))
+        values: Sequence[Any]
+        if dimension.step and dimension.step != 1:
+            values = dimension.grid(most)
+        else:
+            values = choose_ticks(dimension.low, dimension.high, most, dimension.log, isinstance(dimension, Integer))
         ticks = [(dimension.to_unit(value), format_tick(value, dimension.low, dimension.high)) for value in values]
         return ticks if dimension.log else _align_decimals(ticks)
     assert isinstance(dimension, Categorical)
     return [
-        (dimension.to_unit(value), shorten(str(value), MAX_LABEL_LENGTH)) for value in thin_out(dimension.choices, most)
+        (dimension.to_unit(value), shorten(str(value), MAX_LABEL_LENGTH)) for value in thin_out(dimension.values, most)
     ]
 
 

@@ -8,7 +8,7 @@ even if the axis is logarithmic.
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -36,27 +36,32 @@ class PartialDependence(NamedTuple):
     figures: list[float]
 
 
-def partial_dependences(view: View) -> list[PartialDependence]:
-    """The partial dependence on each dimension; an empty list if there are too few trials or all values are equal.
+def partial_dependences(view: View) -> dict[str, PartialDependence]:
+    """The partial dependence on each dimension by name, except where there are too few trials or all values are equal.
 
-    The model predicts positions on the metric's axis, so values beyond the axis count as if they were at its end.
+    It is that of a model of the trials that use the dimension, and of the dimensions that all of these use. The model
+    predicts positions on the metric's axis, so values beyond the axis count as if they were at its end.
     """
     from sklearn.ensemble import RandomForestRegressor
     from sklearn.inspection import partial_dependence
 
-    trials = [trial for trial in view.tried if trial.number in view.scored]
-    targets = [view.scale.place(view.scored[trial.number]) for trial in trials]
-    if len(trials) < MIN_TRIALS or len(set(targets)) == 1:
-        return []
-    points = np.array(
-        [[dimension.to_unit(trial.parameters[dimension.name]) for dimension in view.dimensions] for trial in trials]
-    )
-    model = RandomForestRegressor(n_estimators=100, min_samples_leaf=2, random_state=0).fit(points, targets)
-    curves = []
-    for index in range(len(view.dimensions)):
-        prediction = partial_dependence(model, points, [index], percentiles=(0, 1), grid_resolution=POINTS)
+    models: dict[tuple[int, ...], Any] = {}  # by the numbers of their trials
+    curves = {}
+    for name in view.space:
+        trials = [trial for trial in view.tried if trial.number in view.scored and name in trial.parameters]
+        targets = [view.scale.place(view.scored[trial.number]) for trial in trials]
+        if len(trials) < MIN_TRIALS or len(set(targets)) == 1:
+            continue
+        shared = [one for one in view.dimensions if all(one.name in trial.parameters for trial in trials)]
+        points = np.array([[one.to_unit(trial.parameters[one.name]) for one in shared] for trial in trials])
+        numbers = tuple(trial.number for trial in trials)
+        if numbers not in models:
+            forest = RandomForestRegressor(n_estimators=100, min_samples_leaf=2, random_state=0)
+            models[numbers] = forest.fit(points, targets)
+        index = [one.name for one in shared].index(name)
+        prediction = partial_dependence(models[numbers], points, [index], percentiles=(0, 1), grid_resolution=POINTS)
         values = [view.scale.at(float(place)) for place in prediction["average"][0]]
-        curves.append(PartialDependence(prediction["grid_values"][0].tolist(), values))
+        curves[name] = PartialDependence(prediction["grid_values"][0].tolist(), values)
     return curves
 
 
@@ -96,8 +101,8 @@ def draw(figure: Figure, view: View) -> None:
     curves = partial_dependences(view)
     for index, dimension in enumerate(view.dimensions):
         _draw_panel(panels[index], view, dimension)
-        if curves:
-            _draw_dependence(panels[index], dimension, curves[index])
+        if dimension.name in curves:
+            _draw_dependence(panels[index], dimension, curves[dimension.name])
     for panel in panels[len(view.dimensions) :]:
         panel.set_visible(False)
     for panel in panels[:: _grid_shape(view)[1]]:
@@ -109,10 +114,11 @@ def draw(figure: Figure, view: View) -> None:
 
 def _draw_panel(panel: Axes, view: View, dimension: Dimension) -> None:
     name = dimension.name
-    places = {trial.number: trial_position(dimension, trial.parameters[name], trial.number) for trial in view.tried}
+    trials = [trial for trial in view.tried if name in trial.parameters]
+    places = {trial.number: trial_position(dimension, trial.parameters[name], trial.number) for trial in trials}
     draw_dots(panel, view, places)
-    if view.scored:
-        best = next(iter(view.scored))
+    best = next(iter(view.scored), -1)
+    if best in places:
         draw_ring(panel, places[best], view.scored[best], view.best_label)
     ticks = ticks_of(dimension, MAX_CHOICES if isinstance(dimension, Categorical) else MAX_TICKS)
     panel.set_xticks([place for place, _ in ticks], [text for _, text in ticks])
@@ -120,6 +126,8 @@ def _draw_panel(panel: Axes, view: View, dimension: Dimension) -> None:
     panel.tick_params(axis="x", labelsize=8.5, rotation=0 if not crowded else 90 if len(ticks) > 6 else 30)
     panel.set_xlim(-0.04, 1.04)
     panel.set_title(shorten(name, MAX_NAME_LENGTH))
+    if len(trials) < len(view.tried):
+        panel.set_xlabel(f"used by {len(trials)} of {len(view.tried)} trials")
 
 
 def _draw_dependence(panel: Axes, dimension: Dimension, curve: PartialDependence) -> None:

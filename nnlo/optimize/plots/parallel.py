@@ -25,6 +25,9 @@ GAP_INCHES = 0.05  # between an axis and its tick labels
 MAX_NAME_LENGTH = 32
 """The most characters of a name; longer ones are shortened in the middle."""
 
+UNUSED = -0.08
+"""Where the line of a trial passes below the axis of a hyperparameter that it does not use."""
+
 MAX_TICKS = 9
 MANY_TRIALS = 50
 SHADES = 256
@@ -56,8 +59,13 @@ def draw(figure: Figure, view: View) -> None:
     inch = len(names) / figure.get_figwidth()
     _draw_failed(panel, view)
     _draw_scored(panel, view)
+    bottom = 0.0
     for x, dimension in enumerate(view.dimensions):
-        _draw_axis(panel, x, ticks_with_ends(dimension, MAX_TICKS), x - GAP_INCHES * inch, "right")
+        ticks = ticks_with_ends(dimension, MAX_TICKS)
+        if any(dimension.name not in trial.parameters for trial in view.tried):
+            ticks.append((UNUSED, "not used"))
+            bottom = UNUSED
+        _draw_axis(panel, x, ticks, x - GAP_INCHES * inch, "right")
     if view.scored:
         _draw_color_scale(panel, view, STRIP_INCHES * inch)
         x = len(view.dimensions)
@@ -65,7 +73,7 @@ def draw(figure: Figure, view: View) -> None:
     slant: dict[str, Any] = {"rotation": 20, "ha": "left"} if _has_slanted_names(view) else {}
     panel.xaxis.tick_top()
     panel.set_xticks(range(len(names)), names, fontweight="bold", **slant)
-    panel.set(xlim=(-0.1, len(names) - 0.9), ylim=(-0.03, 1.03), yticks=[])
+    panel.set(xlim=(-0.1, len(names) - 0.9), ylim=(bottom - 0.03, 1.03), yticks=[])
     panel.grid(False)
     panel.tick_params(length=0)
     panel.spines[:].set_visible(False)
@@ -74,9 +82,10 @@ def draw(figure: Figure, view: View) -> None:
 
 def _trial_line(view: View, trial: Trial) -> Line:
     """The line of a trial through its hyperparameters, and on to its metric value if that is finite."""
-    places = [
-        trial_position(dimension, trial.parameters[dimension.name], trial.number) for dimension in view.dimensions
-    ]
+    places = [UNUSED] * len(view.dimensions)
+    for x, dimension in enumerate(view.dimensions):
+        if dimension.name in trial.parameters:
+            places[x] = trial_position(dimension, trial.parameters[dimension.name], trial.number)
     if trial.number in view.scored:
         places.append(view.scale.place(view.scored[trial.number]))
     return list(enumerate(places))

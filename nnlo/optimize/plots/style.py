@@ -49,8 +49,8 @@ def _legend_label(status: Status, trials: Sequence[Trial]) -> str:
 def draw_dots(panel: Axes, view: View, places: Mapping[int, float]) -> None:
     """Draw a dot for each trial at its metric value, and set up the vertical axis.
 
-    `places` holds the horizontal positions by trial number. Outliers are shown as arrows, in a band at the worse end of
-    the axis that also holds the trials without a value.
+    `places` holds the horizontal positions by trial number; other trials are left out. Outliers are shown as arrows, in
+    a band at the worse end of the axis that also holds the trials without a value.
     """
     scale = view.scale
     outliers = {number for number, value in view.scored.items() if scale.is_outlier(value)}
@@ -58,7 +58,9 @@ def draw_dots(panel: Axes, view: View, places: Mapping[int, float]) -> None:
     for status, trials in _group_by_status(view).items():
         marker, color = STATUS_STYLES[status]
         points = {
-            trial.number: (places[trial.number], scale.plotted_value(view.scored.get(trial.number))) for trial in trials
+            trial.number: (places[trial.number], scale.plotted_value(view.scored.get(trial.number)))
+            for trial in trials
+            if trial.number in places
         }
         within = [point for number, point in points.items() if number not in outliers]
         draw_marks(panel, within, marker, color, _legend_label(status, trials))

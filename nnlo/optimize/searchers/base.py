@@ -10,6 +10,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import ClassVar
 
+import numpy as np
+
+from nnlo.errors import OptionsError
 from nnlo.optimize.space import Space
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.registry import Registry
@@ -54,9 +57,13 @@ class Searcher(ABC):
 
     Attributes:
         settings: For each of the searcher's own options, the keyword of the constructor that takes it.
+        asks_ahead: Whether the next point is chosen while all blocks still train, so that none waits for it.
+        first_points: The points of the first trials, as `try_first` has set them.
     """
 
     settings: ClassVar[Mapping[str, str]] = {}
+    asks_ahead = True
+    first_points: Sequence[Parameters] = ()
 
     def __init__(self, space: Space, seed: int, iterations: int) -> None:
         self.space = space
@@ -72,6 +79,24 @@ class Searcher(ABC):
     def warning(self) -> str | None:
         """What the user should know before the search begins."""
         return None
+
+    def try_first(self, points: Sequence[Parameters]) -> None:
+        """Give these points to the first trials. Raises OptionsError if the search has fewer trials than that."""
+        self.first_points = [self._complete(number, point) for number, point in enumerate(points)]
+        if len(points) > self.trials:
+            raise OptionsError(f"--points-to-evaluate has {len(points)} points: raise --num-iterations, or drop some")
+
+    def _complete(self, number: int, point: Parameters) -> Parameters:
+        """The point of trial `number`, with random values for the parameters that the user has left out."""
+        rng = np.random.default_rng([self.seed, number])
+        drawn = {dimension.name: dimension.from_unit(rng.random()) for dimension in self.space.dimensions}
+        return self.space.drop_unused({**drawn, **point})
+
+    def choose(self, number: int, ended: Sequence[Observation], running: Sequence[Candidate]) -> Parameters:
+        """The point of a trial: one of the first points, else what `ask` returns for these arguments."""
+        if number < len(self.first_points):
+            return self.first_points[number]
+        return self.ask(number, ended, running)
 
     def journal(self, folder: Path, less_is_better: bool) -> Callable[[Trial], None] | None:
         """A function that records each ended trial in `folder` for another program; None if there is none."""

@@ -3,6 +3,8 @@
 The process and its acquisition function, expected improvement, are those of scikit-optimize. Running trials are treated
 as if they had ended with the predicted cost (the kriging believer of Ginsbourger et al. 2010), so that other blocks try
 different regions. With many blocks, scikit-optimize's default, the best cost so far, needs more trials.
+
+For the process, a point lies in the middle of each dimension that it does not use.
 """
 
 from __future__ import annotations
@@ -34,6 +36,11 @@ FENCE = 3.0
 #: singular.
 MIN_NOISE = 1e-10
 
+#: In a space with conditions, the expected improvement is computed at so many random points, and then near the best
+#: of them, at each of these distances in the unit cube.
+CANDIDATES = 2000
+SPREADS = (0.1, 0.03, 0.01)
+
 
 class BayesianSearcher(Searcher):
     """Fills the space evenly at first, then fits the process to all results before it chooses each point.
@@ -53,11 +60,11 @@ class BayesianSearcher(Searcher):
     def ask(self, number: int, ended: Sequence[Observation], running: Sequence[Candidate]) -> Parameters:
         rng = trial_rng(self.seed, RandomStream.BAYESIAN, number)
         if number < self.initial_points or not successful_trials(ended):
-            point: Parameters = self.space.from_unit(self.initial_point(number))
+            points: Sequence[Parameters] = [self.space.from_unit(self.initial_point(number))]
         else:
             with _limit_blas_threads():
-                point = self._maximize_improvement(rng, ended, running)
-        return first_untried(self.space, rng, [*ended, *running], [point])
+                points = self._maximize_improvement(rng, ended, running)
+        return first_untried(self.space, rng, [*ended, *running], points)
 
     def initial_point(self, number: int) -> UnitPoint:
         """Point `number` of a Sobol sequence, randomly shifted modulo 1 (Cranley and Patterson 1976)."""
@@ -70,8 +77,8 @@ class BayesianSearcher(Searcher):
 
     def _maximize_improvement(
         self, rng: np.random.Generator, ended: Sequence[Observation], running: Sequence[Candidate]
-    ) -> Parameters:
-        """The point with the greatest expected improvement."""
+    ) -> Sequence[Parameters]:
+        """The point with the greatest expected improvement, and perhaps the next best ones."""
         from skopt import Optimizer
 
         dimensions = [_skopt_dimension(dimension) for dimension in self.space.dimensions]
@@ -80,6 +87,10 @@ class BayesianSearcher(Searcher):
         pending = [_to_coordinates(self.space, trial.parameters) for trial in running]
         observed_costs = clipped_costs(ended)
         process, predicted_costs = _fit_process(dimensions, observed, observed_costs, pending, seed)
+        if self.space.is_conditional:
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")  # about noise and variances of 0; scikit-optimize ignores them too
+                return self._rank_candidates(rng, process, observed + pending, observed_costs + predicted_costs)
         optimizer = Optimizer(dimensions, base_estimator=process, n_initial_points=0, acq_func="EI", random_state=seed)
         optimizer.tell(observed + pending, observed_costs + predicted_costs)
         with warnings.catch_warnings():
@@ -88,7 +99,29 @@ class BayesianSearcher(Searcher):
             )  # `first_untried` replaces it
             point = optimizer.ask()
         pairs = zip(self.space.dimensions, point, strict=True)
-        return {dimension.name: _from_coordinate(dimension, coordinate) for dimension, coordinate in pairs}
+        return [{dimension.name: _from_coordinate(dimension, coordinate) for dimension, coordinate in pairs}]
+
+    def _rank_candidates(
+        self, rng: np.random.Generator, process: Any, known: list[list[Any]], costs: list[float]
+    ) -> list[Parameters]:
+        """Points by falling expected improvement.
+
+        scikit-optimize's own optimizer would find improvement where it varies a parameter that the point does not use.
+        """
+        from skopt.acquisition import gaussian_ei
+        from skopt.utils import normalize_dimensions
+
+        scaled = normalize_dimensions([_skopt_dimension(dimension) for dimension in self.space.dimensions])
+        process.fit(scaled.transform(known), costs)
+        units = rng.random((CANDIDATES, len(self.space.names)))
+        found: list[tuple[float, UnitPoint, Parameters]] = []
+        for spread in (*SPREADS, 0.0):
+            points = [self.space.from_unit(unit) for unit in units]
+            coordinates = scaled.transform([_to_coordinates(self.space, point) for point in points])
+            found += zip(gaussian_ei(coordinates, process, min(costs)), units, points, strict=True)
+            found.sort(key=lambda candidate: -candidate[0])
+            units = rng.normal([unit for _, unit, _ in found[:10]] * 20, spread)
+        return [point for _, _, point in found]
 
 
 def _limit_blas_threads() -> AbstractContextManager[Any]:
@@ -134,26 +167,41 @@ def clipped_costs(ended: Sequence[Observation]) -> list[float]:
 
 
 def _skopt_dimension(dimension: Dimension) -> Any:
-    """The scikit-optimize dimension; a choice is its index there, since mixed types would be converted to strings."""
+    """The scikit-optimize dimension; a choice is its index there, since mixed types would be converted to strings.
+
+    So is the value of a range with a step.
+    """
     from skopt.space import space as skopt
 
     if isinstance(dimension, Categorical):
         return skopt.Categorical(range(dimension.size))
     assert isinstance(dimension, NumericRange)
+    if size := _count_indices(dimension):
+        return skopt.Integer(0, size - 1)
     kind = skopt.Integer if isinstance(dimension, Integer) else skopt.Real
     return kind(dimension.low, dimension.high, prior="log-uniform" if dimension.log else "uniform")
 
 
+def _count_indices(dimension: Dimension) -> int | None:
+    """The number of values of a dimension whose coordinate is an index; None if it is the value itself."""
+    if isinstance(dimension, NumericRange) and not dimension.step:
+        return None
+    return dimension.size
+
+
 def _to_coordinates(space: Space, point: Parameters) -> list[Any]:
     """A point in scikit-optimize's dimensions."""
-    return [
-        dimension.choices.index(point[dimension.name]) if isinstance(dimension, Categorical) else point[dimension.name]
-        for dimension in space.dimensions
-    ]
+    coordinates = []
+    for dimension in space.dimensions:
+        value = point[dimension.name] if dimension.name in point else dimension.from_unit(0.5)
+        if size := _count_indices(dimension):
+            value = int(dimension.to_unit(value) * size)
+        coordinates.append(value)
+    return coordinates
 
 
 def _from_coordinate(dimension: Dimension, coordinate: Any) -> Value:
     """The value of one of scikit-optimize's coordinates, as a plain Python object."""
-    if isinstance(dimension, Categorical):
-        return dimension.choices[int(coordinate)]
+    if size := _count_indices(dimension):
+        return dimension.from_unit((int(coordinate) + 0.5) / size)
     return int(coordinate) if isinstance(dimension, Integer) else float(coordinate)

@@ -22,7 +22,6 @@ class RandomStream(IntEnum):
     BAYESIAN = 18
     DESIGN = 19
     OPTUNA = 20
-    SAMPLER = 21
 
 
 def trial_rng(seed: int, purpose: RandomStream, number: int) -> np.random.Generator:

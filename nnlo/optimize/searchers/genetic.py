@@ -69,7 +69,13 @@ class GeneticSearcher(Searcher):
 
     def child(self, rng: np.random.Generator, members: Sequence[Member], progress: float) -> UnitPoint:
         """A child of two members; `progress` is the fraction of all generations that are complete."""
-        better, worse = (self.space.to_unit(parent.parameters) for _, parent in select_parents(rng, members))
+        parents = [parent.parameters for _, parent in select_parents(rng, members)]
+        # A gene that one parent does not use is the other's; one that neither uses is random.
+        shared = {**parents[1], **parents[0]}
+        for dimension in self.space.dimensions:
+            if dimension.name not in shared:
+                shared[dimension.name] = dimension.from_unit(rng.random())
+        better, worse = (self.space.to_unit({**shared, **parent}) for parent in parents)
         return self.mutate(rng, self.crossover(rng, better, worse), progress)
 
     def crossover(self, rng: np.random.Generator, better: UnitPoint, worse: UnitPoint) -> UnitPoint:

@@ -8,6 +8,7 @@ new ones. Ended trials are also exported to an Optuna journal, for its dashboard
 from __future__ import annotations
 
 import importlib
+import json
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar
@@ -15,7 +16,7 @@ from typing import Any, ClassVar
 from nnlo.errors import OptionsError
 from nnlo.optimize.searchers.base import Candidate, Observation, Searcher
 from nnlo.optimize.searchers.draws import RandomStream, first_untried, successful_trials, trial_rng
-from nnlo.optimize.space import Categorical, Dimension, Integer, NumericRange, Space
+from nnlo.optimize.space import Categorical, Dimension, Integer, NumericRange, Space, Value
 from nnlo.optimize.trial import Parameters, Status, Trial
 
 #: The file that Optuna's dashboard reads.
@@ -33,9 +34,13 @@ class OptunaSearcher(Searcher):
 
     All have Optuna's default settings: NSGA-II has generations of 50, and TPE begins with 10 random trials. Failed
     trials are reported as such, and all samplers ignore them.
+
+    As long as trials run one at a time, the points are those of Optuna's own `study.optimize` with this seed, even if
+    it repeats one. Otherwise a random point takes the place of one that was tried.
     """
 
     settings: ClassVar[Mapping[str, str]] = {"optuna_sampler": "sampler"}
+    asks_ahead = False
 
     def __init__(self, space: Space, seed: int, iterations: int, *, sampler: str = "tpe") -> None:
         super().__init__(space, seed, iterations)
@@ -48,13 +53,23 @@ class OptunaSearcher(Searcher):
         self._optuna.logging.set_verbosity(self._optuna.logging.WARNING)
         self._study = self._new_study()
 
+    def _complete(self, number: int, point: Parameters) -> Parameters:
+        """The sampler chooses what the user has left out, when the trial begins."""
+        return point
+
+    def choose(self, number: int, ended: Sequence[Observation], running: Sequence[Candidate]) -> Parameters:
+        return self.ask(number, ended, running)
+
     def ask(self, number: int, ended: Sequence[Observation], running: Sequence[Candidate]) -> Parameters:
         events = search_events(ended, running)
         if self._study.seen != events[: len(self._study.seen)]:
             self._study = self._new_study()
-        self._study.replay(events)
-        rng = trial_rng(self.seed, RandomStream.OPTUNA, number)
-        point = first_untried(self.space, rng, [*ended, *running], [self._study.draw()])
+        self._study.replay(events, self.first_points)
+        point = self._study.draw(number, self.first_points)
+        is_parallel = bool(running) or any(trial.after < trial.number for trial in ended)
+        if is_parallel and number >= len(self.first_points):
+            rng = trial_rng(self.seed, RandomStream.OPTUNA, number)
+            point = first_untried(self.space, rng, [*ended, *running], [point])
         self._study.register(Candidate(number, point, len(ended)))
         return point
 
@@ -64,8 +79,8 @@ class OptunaSearcher(Searcher):
 
     def _new_study(self) -> _ReplayedStudy:
         """A study that has seen no events."""
-        seed = int(trial_rng(self.seed, RandomStream.SAMPLER, 0).integers(2**32))
-        return _ReplayedStudy(self._optuna, self.space, SAMPLERS[self.sampler](self._optuna.samplers, seed))
+        sampler = SAMPLERS[self.sampler](self._optuna.samplers, self.seed % 2**32)
+        return _ReplayedStudy(self._optuna, self.space, sampler)
 
 
 class _ReplayedStudy:
@@ -74,32 +89,40 @@ class _ReplayedStudy:
     def __init__(self, optuna: Any, space: Space, sampler: Any) -> None:
         self._fail_state = optuna.trial.TrialState.FAIL
         self._study = optuna.create_study(sampler=sampler)
-        self._distributions = {
-            dimension.name: _optuna_distribution(optuna, dimension) for dimension in space.dimensions
-        }
+        self._space = space
         self._trials: dict[int, Any] = {}
         self.seen: list[Candidate] = []
 
-    def replay(self, events: Sequence[Candidate]) -> None:
+    def replay(self, events: Sequence[Candidate], first_points: Sequence[Parameters]) -> None:
         """Process the events that are new since the last call."""
         for event in events[len(self.seen) :]:
             if isinstance(event, Observation):
                 self._tell(event)
             else:
-                self.draw()
+                self.draw(event.number, first_points)
                 self.register(event)
 
-    def draw(self) -> Parameters:
-        """The point that the sampler proposes next."""
-        self._drawn = self._study.ask(self._distributions)
-        return dict(self._drawn.params)
+    def draw(self, number: int, first_points: Sequence[Parameters]) -> Parameters:
+        """The point that the sampler proposes for trial `number`, with the values that the user has given for it."""
+        if number < len(first_points):
+            self._study.enqueue_trial(_to_optuna_params(first_points[number]))
+        return self._ask()
+
+    def _ask(self) -> Parameters:
+        self._drawn = self._study.ask()
+        point: dict[str, Value] = {}
+        for name in self._space.conditions:
+            if self._space.uses(name, point):
+                point[name] = _suggest(self._drawn, self._space.by_name[name])
+        return self._space.drop_unused(point)
 
     def register(self, candidate: Candidate) -> None:
         """Register the trial that follows a draw; if it has another point, the draw is reported as failed."""
-        if self._drawn.params != candidate.parameters:
+        params = _to_optuna_params(candidate.parameters)
+        if self._drawn.params != params:
             self._study.tell(self._drawn, state=self._fail_state)
-            self._study.enqueue_trial(dict(candidate.parameters))
-            self.draw()
+            self._study.enqueue_trial(params)
+            self._ask()
         self._trials[candidate.number] = self._drawn
         self.seen.append(candidate)
 
@@ -125,14 +148,39 @@ def search_events(ended: Sequence[Observation], running: Sequence[Candidate]) ->
     return [event for _, event in sorted(events, key=lambda event: event[0])]
 
 
+def _to_optuna_value(value: Value) -> Value:
+    """A value as Optuna takes it: a list or a dict is its JSON text."""
+    return json.dumps(value) if isinstance(value, (list, dict)) else value
+
+
+def _to_optuna_params(point: Parameters) -> dict[str, Value]:
+    return {name: _to_optuna_value(value) for name, value in point.items()}
+
+
+def _suggest(trial: Any, dimension: Dimension) -> Value:
+    """The value that an Optuna trial suggests for a dimension."""
+    if isinstance(dimension, Categorical):
+        choices = [_to_optuna_value(value) for value in dimension.values]
+        return dimension.values[choices.index(trial.suggest_categorical(dimension.name, choices))]
+    assert isinstance(dimension, NumericRange)
+    suggest = trial.suggest_int if isinstance(dimension, Integer) else trial.suggest_float
+    value: Value = suggest(dimension.name, **_range_settings(dimension))
+    return value
+
+
 def _optuna_distribution(optuna: Any, dimension: Dimension) -> Any:
     """The Optuna distribution of a dimension."""
     if isinstance(dimension, Categorical):
-        return optuna.distributions.CategoricalDistribution(dimension.choices)
+        return optuna.distributions.CategoricalDistribution([_to_optuna_value(value) for value in dimension.values])
     assert isinstance(dimension, NumericRange)
     integer = isinstance(dimension, Integer)
     kind = optuna.distributions.IntDistribution if integer else optuna.distributions.FloatDistribution
-    return kind(dimension.low, dimension.high, log=dimension.log)
+    return kind(**_range_settings(dimension))
+
+
+def _range_settings(dimension: NumericRange) -> dict[str, Any]:
+    """low, high, log and perhaps step, which Optuna calls the same."""
+    return {key: value for key, value in dimension.recorded().items() if key not in ("name", "type")}
 
 
 def _import_optional(package: str) -> Any:
@@ -174,8 +222,8 @@ class OptunaJournal:
             self._optuna.trial.create_trial(
                 state=self._optuna.trial.TrialState[STATES[trial.status]],
                 value=trial.figure,
-                params=dict(trial.parameters),
-                distributions=self._distributions,
+                params=_to_optuna_params(trial.parameters),
+                distributions={name: self._distributions[name] for name in trial.parameters},
                 intermediate_values=dict(enumerate(trial.figures, start=1)),
                 user_attrs={name: value for name, value in attributes.items() if value is not None},
             )

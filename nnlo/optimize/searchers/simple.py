@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property
+from itertools import islice
 from typing import ClassVar
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.searchers.base import Candidate, Observation, Searcher
+from nnlo.optimize.searchers.base import Candidate, Observation, Searcher, point_key
 from nnlo.optimize.searchers.draws import RandomStream, first_untried, trial_rng
 from nnlo.optimize.space import Space
 from nnlo.optimize.trial import Parameters
@@ -17,7 +18,8 @@ class GridSearcher(Searcher):
     """Tries the points in order, the last dimension varying fastest, but no more than `iterations` of them.
 
     `points` is the number of values of a real dimension, evenly spaced from end to end, on a log scale if it has one.
-    Integer dimensions have at most that many distinct values, categorical ones all their choices.
+    Integer dimensions have at most that many distinct values, categorical ones all their choices. The grid
+    follows the first points, and leaves out those that are on it.
     """
 
     settings: ClassVar[Mapping[str, str]] = {"grid_points": "points"}
@@ -26,12 +28,18 @@ class GridSearcher(Searcher):
         super().__init__(space, seed, iterations)
         if points < 2:
             raise OptionsError(f"--grid-points must be at least 2, the two ends of a range, not {points}")
-        self.axes = [dimension.grid(points) for dimension in space.dimensions]
+        self.axes = {name: space.by_name[name].grid(points) for name in space.conditions}
+        self._grid_size = space.count(self.axes)
 
     @property
     def size(self) -> int:
-        """The number of points of the whole grid."""
-        return math.prod(map(len, self.axes))
+        """The number of points of the whole grid, and of the first points beside it."""
+        on_grid = {
+            point_key(point)
+            for point in self.first_points
+            if all(value in self.axes[name] for name, value in point.items())
+        }
+        return self._grid_size + len(self.first_points) - len(on_grid)
 
     @property
     def trials(self) -> int:
@@ -44,11 +52,23 @@ class GridSearcher(Searcher):
         return f"only the first {self.iterations} points of a grid of {self.size}: --num-iterations {self.size} for all"
 
     def ask(self, number: int, ended: Sequence[Observation], running: Sequence[Candidate]) -> Parameters:
-        values = []
-        for axis in reversed(self.axes):
-            number, index = divmod(number, len(axis))
-            values.append(axis[index])
-        return dict(zip(self.space.names, reversed(values), strict=True))
+        return self._points[number % self.size]
+
+    @cached_property
+    def _points(self) -> list[Parameters]:
+        first = set(map(point_key, self.first_points))
+        others = (point for point in self._extend({}, list(self.axes)) if point_key(point) not in first)
+        return [*self.first_points, *islice(others, self.trials)]
+
+    def _extend(self, point: Parameters, names: Sequence[str]) -> Iterator[Parameters]:
+        """All points of the grid that have the values of `point`, which lacks the dimensions `names`."""
+        if not names:
+            yield self.space.drop_unused(point)
+        elif not self.space.uses(names[0], point):
+            yield from self._extend(point, names[1:])
+        else:
+            for value in self.axes[names[0]]:
+                yield from self._extend({**point, names[0]: value}, names[1:])
 
 
 class RandomSearcher(Searcher):

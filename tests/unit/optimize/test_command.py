@@ -19,6 +19,7 @@ from nnlo.drivers import OptimizationDriver
 from nnlo.errors import OptionsError
 from nnlo.optimize.command import build_command
 from nnlo.optimize.config import SearchConfig
+from nnlo.optimize.space_file import as_space
 from nnlo.optimize.trial import Status, Trial
 
 LINE = command()
@@ -157,7 +158,9 @@ def make_config(*words: str, block_size: int = 2) -> SearchConfig:
     """The configuration that rank 0 of a search with one block would have."""
     parser = OptimizationDriver.command()
     options = parser.parse(["--model", "mlp", "--block-size", str(block_size), *words])
-    return SearchConfig(parser, options, SimpleNamespace(size=1 + block_size, rank=0))
+    config = SearchConfig(parser, options, SimpleNamespace(size=1 + block_size, rank=0))
+    config.space = as_space({"lr": (0.1, 1.0)})
+    return config
 
 
 @pytest.fixture

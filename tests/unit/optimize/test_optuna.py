@@ -12,10 +12,19 @@ from typing import Any
 import numpy as np
 import pytest
 
+from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
+from nnlo.optimize.block import TrialTrainer
+from nnlo.optimize.objective import FigureOfMerit
+from nnlo.optimize.plan import SearchPlan, run_search
+from nnlo.optimize.protocol import TrialOutcome
+from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.searchers import SEARCHERS, Candidate, Observation
 from nnlo.optimize.searchers.optuna import OptunaJournal, OptunaSearcher, search_events
+from nnlo.optimize.space_file import as_space
 from nnlo.optimize.trial import Status, Trial
+from nnlo.topology import Blocks
+from nnlo.training.signals import SignalCatcher
 from tests.support.searching import MIXED, SQUARE, cmaes, observations_at, optuna, points, quadratic, search
 
 SAMPLERS = ("tpe", pytest.param("cmaes", marks=cmaes), "nsga2")
@@ -48,8 +57,7 @@ def by_optuna_itself(sampler: str, trials: int, blocks: int = 3) -> list[dict[st
         "cmaes": lambda seed: package.samplers.CmaEsSampler(seed=seed, warn_independent_sampling=False),
         "nsga2": lambda seed: package.samplers.NSGAIISampler(seed=seed),
     }
-    seed = np.random.default_rng(np.random.SeedSequence([SEED, 21, 0])).integers(2**32)
-    study = package.create_study(sampler=kinds[sampler](int(seed)))
+    study = package.create_study(sampler=kinds[sampler](SEED))
     running: list[Any] = []
     for number in range(trials):
         if len(running) == blocks:
@@ -69,7 +77,7 @@ def test_the_points_are_those_of_optuna(sampler: str) -> None:
     wanted = by_optuna_itself(sampler, 70 if sampler == "nsga2" else 30)
     new = next((place for place, point in enumerate(wanted) if point in wanted[:place]), len(wanted))
     assert points(search(OptunaSearcher(SQUARE, SEED, new, sampler=sampler), quadratic, new)) == wanted[:new]
-    assert new == {"nsga2": 64}.get(sampler, 30)
+    assert new == {"nsga2": 66}.get(sampler, 30)
 
 
 @optuna
@@ -94,6 +102,85 @@ def test_a_study_goes_by_the_journal_where_it_would_have_asked_otherwise(sampler
     assert [trial.value for trial in known] == [3.0, None, -1.0, None, 0.0, None]
     failed, done = states.FAIL, states.COMPLETE
     assert [trial.state for trial in known] == [done, failed, done, failed, done, states.RUNNING]
+
+
+class Evaluator(TrialTrainer):
+    """Trials of one epoch, whose result is `score`."""
+
+    async def train(self, group, assignment, link):
+        if link is None:
+            return None, None
+        await link.report_epoch(1, score(assignment.parameters))
+        return TrialOutcome(Status.DONE), None
+
+
+def score(point):
+    numbers = [value for value in point.values() if not isinstance(value, (str, list))]
+    return math.sin(sum(numbers)) + (point["optimizer"] == "sgd")
+
+
+def suggest_every_kind(trial):
+    trial.suggest_float("x", -2, 2)
+    trial.suggest_float("lr", 1e-4, 0.1, log=True)
+    trial.suggest_int("depth", 1, 4)
+    trial.suggest_int("batch", 8, 512, log=True)
+    trial.suggest_int("width", 16, 64, step=16)
+    if trial.suggest_categorical("optimizer", ["adam", "sgd"]) == "sgd":
+        trial.suggest_float("momentum", 0.1, 0.9, step=0.1)
+    return score(trial.params)
+
+
+def suggest_few(trial):
+    trial.suggest_categorical("optimizer", ["adam", "sgd"])
+    trial.suggest_int("depth", 1, 9)
+    return score(trial.params)
+
+
+EVERY_KIND = {
+    "x": (-2.0, 2.0),
+    "lr": (1e-4, 0.1, "log"),
+    "depth": (1, 4),
+    "batch": (8, 512, "log"),
+    "width": (16, 64, 16),
+    "optimizer": ["adam", "sgd"],
+    "momentum": {"low": 0.1, "high": 0.9, "step": 0.1, "when": {"optimizer": "sgd"}},
+}
+FEW = {"optimizer": ["adam", "sgd"], "depth": (1, 9)}
+
+
+def search_on_blocks(space, blocks, trials, direction="min", first=(), folder=None):
+    searcher = OptunaSearcher(as_space(space), SEED, trials)
+    searcher.try_first(first)
+    objective = FigureOfMerit.of(f"score,{direction}")
+    plan = SearchPlan(searcher, pruner_of("none", 1, trials), objective, folder=folder, restore=folder is not None)
+    world = VirtualWorld(1 + 2 * blocks)
+    ranks = Blocks.of(world.size, 2)
+    found = world.run(lambda transport: run_search(transport, ranks, plan.create_search, Evaluator(), SignalCatcher()))
+    return [found.trials[number].parameters for number in range(trials)]
+
+
+@optuna
+@pytest.mark.parametrize(
+    ("space", "objective", "direction", "first"),
+    [
+        (EVERY_KIND, suggest_every_kind, "min", []),
+        (EVERY_KIND, suggest_every_kind, "max", [{"optimizer": "sgd", "depth": 2}]),
+        (FEW, suggest_few, "max", []),
+    ],
+)
+def test_one_block_has_the_points_of_study_optimize_also_after_resuming(space, objective, direction, first, tmp_path):
+    package = importlib.import_module("optuna")
+    study = package.create_study(sampler=package.samplers.TPESampler(seed=SEED), direction=f"{direction}imize")
+    for point in first:
+        study.enqueue_trial(point)
+    study.optimize(objective, n_trials=24)
+    search_on_blocks(space, 1, 14, direction, first, tmp_path)
+    assert search_on_blocks(space, 1, 24, direction, first, tmp_path) == [trial.params for trial in study.trials]
+
+
+@optuna
+def test_several_blocks_get_no_point_twice():
+    assert len({json.dumps(point) for point in search_on_blocks(FEW, 2, 18)}) == 18
 
 
 def test_events_are_in_order() -> None:

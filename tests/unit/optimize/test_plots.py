@@ -441,7 +441,7 @@ def stepped(count: int) -> View:
 
 
 def test_what_the_metric_depends_on_is_seen_and_what_it_does_not_is_flat() -> None:
-    lr, *others = partial_dependences(stepped(200))
+    lr, *others = partial_dependences(stepped(200)).values()
     left = [figure for place, figure in zip(*lr, strict=True) if place < 0.45]
     right = [figure for place, figure in zip(*lr, strict=True) if place > 0.55]
     assert max(left) < 1.05 and min(right) > 2.95 and len(left) > 10 < len(right)
@@ -452,10 +452,10 @@ def test_what_the_metric_depends_on_is_seen_and_what_it_does_not_is_flat() -> No
 
 def test_a_model_takes_ten_trials_that_differ() -> None:
     label, view = "partial dependence, by a model of all trials", stepped(10)
-    for panel, one in zip(figure_of("dependence.png", view).axes, partial_dependences(view), strict=True):
+    for panel, one in zip(figure_of("dependence.png", view).axes, partial_dependences(view).values(), strict=True):
         assert lines_of(panel)[label] == list(zip(*one, strict=True))
     assert label not in lines_of(figure_of("dependence.png", stepped(9)).axes[0])
-    assert partial_dependences(view_of(*((DONE, 0.5) for _ in range(20)))) == []
+    assert partial_dependences(view_of(*((DONE, 0.5) for _ in range(20)))) == {}
 
 
 # All of them.

@@ -68,8 +68,8 @@ def test_those_that_were_cut_short_come_after_those_done_and_the_failed_last(tmp
 
 def test_a_table_is_replaced_whole_or_stays(tmp_path: Path) -> None:
     before = rows(tmp_path, trial(0, 0.5))
-    with pytest.raises(KeyError):
-        write_results(tmp_path, [trial(0, 0.25)], (*NAMES, "other"), LOSS)
+    with pytest.raises(AttributeError):
+        write_results(tmp_path, [Trial(0, None, Status.DONE)], NAMES, LOSS)
     with (tmp_path / "results.csv").open(newline="") as file:
         assert list(csv.reader(file)) == before
     assert os.listdir(tmp_path) == ["results.csv"]

@@ -173,7 +173,7 @@ def test_what_is_no_point_of_the_space(changes: dict[str, Any], said: str) -> No
         (lambda: Categorical("kind", "sgd"), "kind: choices must be a list of at least one, not 'sgd'"),
         (lambda: Categorical("kind", (1, "1", 1.0)), "kind: the choices 1 and 1.0 are the same: drop one"),
         (lambda: Categorical("kind", (1, True)), "kind: the choices 1 and True are the same"),
-        (lambda: Categorical("kind", ((3, 3),)), "kind: a choice must be a finite number, a text, true, false or null"),
+        (lambda: Categorical("kind", ((3, 3), [3, 3])), "kind: the choices (3, 3) and [3, 3] are the same"),
         (lambda: Categorical("kind", (math.nan,)), "kind: a choice must be a finite number"),
         (lambda: Real("learning rate", 0, 1), "'learning rate' is no name of a parameter"),
         (lambda: Real(3, 0, 1), "3 is no name of a parameter"),

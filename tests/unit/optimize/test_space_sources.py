@@ -66,7 +66,7 @@ def test_a_json_file(tmp_path: Path) -> None:
         ("lr: {low: 0.0, high: 0.1, log: true}", "lr: log needs a low above 0"),
         ("lr: {low: 0.1}", "lr: 'high' is missing: type real needs it"),
         ("lr: {low: 0.1, high: 1, prior: log}", "lr: unknown key 'prior': type real has low, high, log"),
-        ("lr: {type: float, low: 0.1, high: 1}", "lr: unknown type 'float': choose one of real, integer, categorical"),
+        ("lr: {type: gauss, low: 0.1, high: 1}", "lr: unknown type 'gauss': choose one of real, integer, categorical"),
         ("lr: {type: [real], low: 0.1, high: 1}", "lr: unknown type ['real']"),
         ("lr: {low: small, high: 1}", "lr: low must be a finite number, not 'small'"),
         ("k: {low: 2, high: 7}", "k: say whether it is a whole number: add 'type: integer' or 'type: real'"),
@@ -75,7 +75,7 @@ def test_a_json_file(tmp_path: Path) -> None:
         ("k: {choices: [1, 2], low: 1}", "k: unknown key 'low': type categorical has choices"),
         ("k: []", "k: choices must be a list of at least one"),
         ("k: [1, 2, 1]", "k: the choices 1 and 1 are the same: drop one"),
-        ("k: [[1, 2]]", "k: a choice must be a finite number, a text"),
+        ("k: [[1, .inf]]", "k: a choice must be a finite number"),
         ("k: 3", "k: expected {low: ..., high: ...} or a list of choices, not 3"),
         ("1st: [1, 2]", "'1st' is no name of a parameter"),
         ("k: [1]\nk: [2]", "'k' comes twice"),
@@ -147,7 +147,6 @@ def test_ready_made_models_have_a_space(name: str) -> None:
         ([skopt.Real(0, 1)], "Real(low=0, high=1, prior='uniform', transform='identity') has no name: add name="),
         ([skopt.Integer(0, 3, name="k"), skopt.Real(0, 1, name="k")], "k is there twice"),
         ([skopt.Categorical([1, 2], prior=[0.1, 0.9], name="k")], "k: all choices are equally likely here: drop prior"),
-        ([skopt.Categorical([(3, 3)], name="k")], "k: a choice must be a finite number, a text"),
     ],
 )
 def test_refused_dimensions_name_the_model(given: list[Any], said: str) -> None:
