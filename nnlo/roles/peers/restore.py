@@ -32,9 +32,10 @@ async def send_states(
     for number, channel in enumerate(channels, 1):
         has_own = number <= saved_workers
         await channel.send_tree({"own": has_own, "alike": replicated, "epoch": epoch, "spans": assigned})
-        if has_own:
-            state = {**first, "alike": None} if number == 1 else restored.read_worker(number)
-            await channel.send_tree(state)
+        if has_own and number == 1:
+            await channel.send_tree({**first, "alike": None})
+        elif has_own:
+            await channel.send_tree(restored.read_worker(number))
     restored.drop_tensors()
 
 
