@@ -104,8 +104,9 @@ class FileInputs:
 
 
 class DatasetInputs:
-    """The inputs in an array, a dict of arrays, a DataFrame, a pair (x, y), a torch `Dataset` or a `DataLoader`.
+    """The inputs in an array, a dict or tuple of arrays, a DataFrame, a torch `Dataset` or a `DataLoader`.
 
+    The arrays of a tuple stay together, so that labels are told from inputs as in training.
     Nothing is shuffled. The `columns` of a DataFrame, by default all, are stacked as floats.
     Samples that can only be iterated over count as a single row, so that one rank reads them all.
 
@@ -124,11 +125,11 @@ class DatasetInputs:
             self._collate = data.collate_fn
             self._is_batched = data.batch_size is None
             data = data.dataset
-        elif isinstance(data, tuple) and len(data) == 2:
+        elif isinstance(data, tuple) and len(data) == 2 and not _is_tuple_of_columns(data):
             data = data[0]
             if isinstance(data, (list, tuple)):
                 data = [(inputs, 0) for inputs in zip(*data, strict=True)]
-        self._are_arrays = isinstance(data, (Tensor, np.ndarray))
+        self._are_arrays = isinstance(data, (Tensor, np.ndarray)) or _is_tuple_of_columns(data)
         if hasattr(data, "columns") and hasattr(data, "to_numpy"):
             data = _stack_columns(data, columns)
             self._are_arrays = True
@@ -168,6 +169,13 @@ class DatasetInputs:
                 yield whole, count_samples(whole)
             else:
                 yield whole, len(samples)
+
+
+def _is_tuple_of_columns(data: Any) -> bool:
+    """Whether it is a tuple of arrays that all have the same number of rows."""
+    if not isinstance(data, tuple) or not all(is_array(part) and part.ndim for part in data):
+        return False
+    return len({len(part) for part in data}) == 1
 
 
 def _stack_columns(frame: Any, columns: Sequence[str]) -> Any:

@@ -116,6 +116,12 @@ def test_features_that_do_not_fit_leave_no_file(model):
     assert not list(Path().glob("out/*"))
 
 
+@pytest.mark.parametrize("data", [(X, 2 * X), (X, 2 * X.numpy(), Y), ((X, 2 * X), Y), ((X, 2 * X), None)])
+def test_a_tuple_has_labels_only_where_training_finds_them(data):
+    model = nn.Bilinear(5, 5, 2)
+    torch.testing.assert_close(nnlo.predict(model, data, batch=10), model(X, 2 * X))
+
+
 def test_a_dict_of_arrays_gives_keywords():
     model = nn.Bilinear(5, 5, 2)
     data = {"input2": X.double().numpy(), "input1": 2 * X, "labels": Y.tolist()}
