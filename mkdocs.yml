@@ -95,7 +95,9 @@ plugins:
           paths: [.]
           options:
             extensions: [docs/docstrings.py]
-            docstring_style: null
+            docstring_style: google
+            docstring_section_style: list
+            docstring_options: {returns_multiple_items: false, returns_named_value: false}
             merge_init_into_class: true
             members_order: source
             show_root_heading: true

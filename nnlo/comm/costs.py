@@ -12,7 +12,12 @@ from torch import Tensor
 
 @dataclass(frozen=True)
 class Host:
-    """A simulated machine. ranks: the peer ids of its ranks. cores: how many cores they share; may be a fraction."""
+    """A simulated machine.
+
+    Attributes:
+        ranks: The peer ids of its ranks.
+        cores: How many cores they share; may be a fraction.
+    """
 
     ranks: tuple[int, ...]
     cores: float = 1
@@ -63,9 +68,10 @@ class Costs:
 class FaultKind(Enum):
     """What a `Fault` does.
 
-    DIE: the rank dies `seconds` after the computation begins, and the others notice that `Costs.notice` seconds later.
-    RAISE: the computation raises FaultInjected.
-    STALL: the computation takes `seconds` longer.
+    Attributes:
+        DIE: The rank dies `seconds` after the computation begins. The others notice it `Costs.notice` seconds later.
+        RAISE: The computation raises FaultInjected.
+        STALL: The computation takes `seconds` longer.
     """
 
     DIE = "die"
@@ -77,7 +83,7 @@ class FaultKind(Enum):
 class Fault:
     """A fault that strikes the rank with peer id `peer` at its computation number `step`, counted from 0.
 
-    seconds: a time whose meaning depends on `kind`.
+    The meaning of `seconds` depends on `kind`.
     """
 
     peer: int
