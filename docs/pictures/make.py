@@ -17,7 +17,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         Reader(Path(folder), {"MPLBACKEND": "Agg"}).follow(PAGE)
         for name in re.findall(r"\(pictures/(\S+\.png)\)", PAGE.read_text()):
-            shutil.copy(Path(folder) / name, PICTURES / name)
+            shutil.copy(next(Path(folder).rglob(name)), PICTURES / name)
 
 
 if __name__ == "__main__":
