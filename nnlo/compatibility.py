@@ -253,7 +253,7 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule("--report | --timeline | --export", without=FOLDER,
              message="{subject} needs a folder to write to: give --output"),
         _unread("--save-trainable-only", "without --output", without=FOLDER),
-        _unread("--trial-name", "without --output", without=f"{FOLDER} | --tensorboard"),
+        _unread("--trial-name", "without --output", without=f"{FOLDER} | --tensorboard | --track"),
     ),
 }
 # fmt: on

@@ -17,6 +17,7 @@ from PIL import Image
 from nnlo.runtime.threads import allowed_cores
 from tests.mpi.launch import IMPLEMENTATIONS, available
 from tests.support.scheduling import Scheduling
+from tests.support.trackers import keep_trackers_offline
 
 # On a busy machine, any example may take long.
 settings.register_profile("patient", settings(), deadline=None)
@@ -34,6 +35,7 @@ def pytest_configure(config: pytest.Config) -> None:
     # Tests run side by side, and a library's idle threads spin on the core of another test.
     os.environ["OMP_NUM_THREADS"] = "1"
     os.fsync = _skip_fsync
+    keep_trackers_offline()
     if config.getoption("--device") == "standin":
         importlib.import_module("tests.support.standin")
     elif config.getoption("--device"):

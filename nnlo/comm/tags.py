@@ -29,6 +29,8 @@ VALIDATION_WEIGHTS = 41
 EPOCH_ENDS = 50
 #: What these loops have logged, and whether training goes on.
 EPOCH_REPORTS = 51
+#: With --log-every, the names of what they log.
+LOGGED_NAMES = 52
 #: Added to the tag of a channel to a coordinator that runs in the first worker's process.
 COORDINATOR_OFFSET = 1 << 10
 #: The messages of the fault-tolerant all-gather; channels use lower tags.

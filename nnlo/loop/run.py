@@ -269,6 +269,7 @@ class Run:
         module = objects.join_trained()
         loop.optimizer = LoopOptimizer(objects.optimizers)
         loop.settings = GroupSettings(objects.optimizers[0])
+        loop.logs_steps = "log_every" in self._options
         options = self._options | describe_optimizer(self._options["mode"], objects.optimizers[0], module)
         options |= {"epochs": epochs, "scale": "off"}
         hooks = ModuleType(type(objects.split_modules()[0][0]).__name__)
@@ -348,7 +349,7 @@ class Run:
                 raise OptionsError("run.log(): training has ended, and its history is complete: log within the epochs")
             is_on_device = isinstance(value, Tensor) and not value.is_cpu
             number = value.detach().float().reshape(()) if isinstance(value, Tensor) else value
-            self._loop.add_log(name, number if is_on_device else float(number), weight)
+            self._loop.add_log(name, number if is_on_device else float(number), weight, self._passes.has_batch)
 
     # The workers together.
 

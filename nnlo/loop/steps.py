@@ -17,6 +17,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.loop.driver import RoleDriver
+from nnlo.optim.loop import read_rate
 from nnlo.tensors.named import as_real
 from nnlo.training.loop.handover import Loop, Stage, Stepping
 
@@ -176,6 +177,8 @@ class Steps:
         if closure is not None and loop.stepping is Stepping.AVERAGED:
             args = ()
             kwargs["closure"] = lambda: self._mean(closure(), loop.turn.weight)
+        if loop.logs_steps and optimizer is loop.objects.optimizers[0]:
+            loop.rate = read_rate(optimizer)
         result = None
         self._is_in_step = True
         try:

@@ -109,7 +109,7 @@ class MPIManager:
             on; a `nnlo.data.fold.Fold` is the fold to validate on.
         data_split: How training samples are assigned to workers: "even", "shared", "label" or "dirichlet:alpha=0.5".
         classes: Trains and validates on these classes only, for example "0-4".
-        model_accuracy: Measures the centre weights on all training samples at the end of each epoch.
+        model_accuracy: Measures the centre weights on all training samples, after each epoch and at each validation.
         worker_accuracy: Measures each worker's last weights on its share of the training samples, after training.
         max_bad_updates: The job fails after this many updates in a row that contain inf or NaN.
         on_worker_loss: "continue" without a lost worker, or "stop".
@@ -129,6 +129,8 @@ class MPIManager:
         verbose: Shows progress.
         timeline: Writes a timeline of all ranks.
         monitor: The seconds between two samples of each process's CPU, memory and GPU load; True for 1.
+        log_every: Also records the loss, the metrics and the learning rate for every so many updates.
+        track: Records the run in "mlflow", in "wandb", or in both.
         thread_validation: Accepted for NNLO's scripts; validation always runs beside the training.
         team_backend: How the ranks of one worker sum their gradients: "mpi", or "gloo" or "nccl" of torch.distributed.
         collective_backend: How workers combine their updates: "mpi", "torch" (torch.distributed) or "auto".
@@ -227,6 +229,8 @@ class MPIManager:
         verbose: bool = False,
         timeline: bool = False,
         monitor: float | bool | None = None,
+        log_every: int | None = None,
+        track: str | Sequence[str] = (),
         thread_validation: bool = True,
         team_backend: str = RanksArguments.team_backend,
         collective_backend: str = RanksArguments.collective_backend,
@@ -412,6 +416,7 @@ class MPIManager:
             training=training,
             checkpoints=CheckpointArguments(),
             replay=ReplayArguments(),
+            observation=replace(self.job.config.observation, track=()),
             verbose=False,
         )
         self.job = replace(self.job, config=config)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Protocol
 
@@ -36,6 +37,7 @@ from nnlo.training.loggers.progress import ProgressLogger
 from nnlo.training.loggers.run_log import RunLogger
 from nnlo.training.profiling.session import ProfilingSession
 from nnlo.training.recorder import EpochRecorder
+from nnlo.training.tracking.callback import TrackingCallback
 
 
 class RunState(Protocol):
@@ -85,6 +87,22 @@ async def run_rank_zero(
     Raises:
         NnloError: On every rank, if training fails or a file cannot be written.
     """
+    with ExitStack() as stack:
+        if job.config.observation.track:
+            tracking = stack.enter_context(closing(TrackingCallback(job, history, reporting.files)))
+            reporting = replace(reporting, callbacks=[*reporting.callbacks, tracking])
+        await _train(transport, job, context, state, reporting, exports, history)
+
+
+async def _train(
+    transport: Transport,
+    job: Job,
+    context: RankContext,
+    state: RunState,
+    reporting: Reporting,
+    exports: ModelExporter | None,
+    history: History,
+) -> None:
     files = reporting.files
     log = RunLogger(job, history)
     progress = [ProgressLogger(job.epochs, context.train_data.samples)] if job.config.verbose else []

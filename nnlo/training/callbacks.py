@@ -48,8 +48,8 @@ class Callback:
     """
 
     manager: Any = None
-    #: Whether on_test_end and on_epoch_end are called again for all earlier entries when training resumes from a
-    #: checkpoint: for callbacks that write a whole run to one file.
+    #: Whether on_steps_logged, on_test_end and on_epoch_end are called again for all earlier entries when training
+    #: resumes from a checkpoint: for callbacks that write a whole run to one file.
     retells = False
     #: Whether training waits for the hooks, since they may change it. None means yes for a class of your own.
     #: Set it to False in one that only watches, above all if it has on_train_batch_end: each update waits for that.
@@ -95,6 +95,9 @@ class Callback:
         metrics of the update.
         """
 
+    def on_steps_logged(self, logs: Logs) -> None:
+        """Called after every `log_every` updates, which do not wait for it; `logs` is the history's entry in steps."""
+
     def on_test_begin(self, logs: Logs) -> None:
         """Called when a validation begins; `logs` is empty."""
 
@@ -119,6 +122,7 @@ class CallbackList:
         self._epoch_begin = self._find_overrides("on_epoch_begin")
         self._epoch_end = self._find_overrides("on_epoch_end")
         self._train_batch_end = self._find_overrides("on_train_batch_end")
+        self._steps_logged = self._find_overrides("on_steps_logged")
         self._test_begin = self._find_overrides("on_test_begin")
         self._test_end = self._find_overrides("on_test_end")
 
@@ -167,14 +171,15 @@ class CallbackList:
                 stack.callback(_wrap_hook(callback, "close"))
 
     def replay_history(self, history: Mapping[str, Any]) -> None:
-        """Call on_test_end and on_epoch_end again for all entries of a history, in their original order."""
-        events = [(entry["samples"], 0, entry) for entry in history["validations"]]
-        events += [(entry["samples"], 1, entry) for entry in history["epochs"]]
-        for _, is_epoch, entry in sorted(events, key=lambda event: event[:2]):
-            if is_epoch:
-                self.on_epoch_end(entry["epoch"] - 1, entry)
-            else:
+        """Call the hooks of all steps, validations and epochs of a history again, in the order of their samples."""
+        events = [(kind, entry) for kind in ("steps", "validations", "epochs") for entry in history.get(kind, ())]
+        for kind, entry in sorted(events, key=lambda event: event[1]["samples"]):
+            if kind == "steps":
+                self.on_steps_logged(entry)
+            elif kind == "validations":
                 self.on_test_end(entry)
+            else:
+                self.on_epoch_end(entry["epoch"] - 1, entry)
 
     def on_train_begin(self, logs: Logs) -> None:
         for hook in self._train_begin:
@@ -195,6 +200,10 @@ class CallbackList:
     def on_train_batch_end(self, batch: int, logs: Logs) -> None:
         for hook in self._train_batch_end:
             hook(batch, logs)
+
+    def on_steps_logged(self, logs: Logs) -> None:
+        for hook in self._steps_logged:
+            hook(logs)
 
     def on_test_begin(self, logs: Logs) -> None:
         for hook in self._test_begin:

@@ -111,6 +111,7 @@ NEUTRAL = {
     "cache_data": ["@/cache"],
     "validate_every": [2, 5],
     "model_accuracy": [True],
+    "log_every": [1, 2],
     "worker_accuracy": [True],
     "max_bad_updates": [3],
     "transport": ["mpi", "shm"],

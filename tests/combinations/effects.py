@@ -22,7 +22,7 @@ from tests.combinations.problems import Problem
 
 #: Neutral options that show in the history or in the files of a run.
 OBSERVED = (
-    *("metrics", "validate_every", "model_accuracy", "worker_accuracy", "pairwise", "count_usages"),
+    *("metrics", "validate_every", "model_accuracy", "worker_accuracy", "pairwise", "count_usages", "log_every"),
     *("checkpoint", "keep_best", "record", "timeline", "csv", "jsonl", "save_best", "snapshots_per_epoch"),
 )
 #: What a training needs for an option to matter, besides its companions.

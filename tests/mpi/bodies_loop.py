@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from nnlo.logs import LOG
 from tests.integration.models import workloads
 from tests.mpi.bodies_master_trains import shared_folder
-from tests.support import loops
+from tests.support import loops, step_logs
 from tests.support.loops import Alone, batches, network, running, train
 
 
@@ -60,6 +60,18 @@ def body_language_models(comm):
         expected = train(Alone(), copy.deepcopy(one.model), loaders[0], loss=loss)
         with running(comm) as run:
             assert_close(train(run, one.model, loaders[1], loss=loss), expected, name)
+
+
+def body_log_every(comm):
+    for mode, options in (("allreduce", {}), ("dsgd", {}), ("downpour", {}), ("downpour", {"transport": "mpi"})):
+        history = step_logs.run_loop(comm, mode, log_every=step_logs.EVERY, **options)
+        if history is not None:
+            step_logs.assert_numbers_of_loop(history, is_synchronous=mode != "downpour")
+    for options in ({}, {"hogwild": True}, {"mode": "allreduce", "master_trains": True}):
+        updates = step_logs.Updates()
+        history, _ = step_logs.fit(comm, log_every=step_logs.EVERY, callbacks=[updates], **options)
+        if comm.rank == 0:
+            step_logs.assert_means_of_updates(history, updates.seen)
 
 
 def body_every_sample_counts_once(comm):

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from nnlo.algos import UpdateInfo
 from nnlo.comm.messages import Flag, Header
 from nnlo.logs import LOG
+from nnlo.roles.coordinator.step_log import StepLog
 from nnlo.tensors.flat import Arena
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.recorder import EpochRecorder
@@ -35,10 +36,12 @@ class StepRecorder:
 
     Attributes:
         around_hooks: Makes the context in which the callbacks are called.
+        step_log: That of --log-every; None without it.
     """
 
     def __init__(self, recorder: EpochRecorder, callbacks: CallbackList, epoch_samples: int) -> None:
         self.around_hooks: Callable[[], AbstractContextManager[None]] = nullcontext
+        self.step_log: StepLog | None = None
         self._recorder = recorder
         self._callbacks = callbacks
         self._epoch_samples = epoch_samples
@@ -48,7 +51,11 @@ class StepRecorder:
         for update in updates:
             peer, _, staleness, samples = update.info
             self._recorder.record_update(peer, samples, update.sums, staleness, update.header.busy_us * 1e-6)
+            if self.step_log:
+                self.step_log.record_update(peer, samples, update.sums)
         self._recorder.record_step()
+        if self.step_log:
+            self.step_log.end_step(step + 1)
         if not step:
             self._recorder.first_loss = self._logs(updates, samples_done)["loss"]
         if self._callbacks.has_batch_hooks:

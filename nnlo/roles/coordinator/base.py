@@ -13,7 +13,9 @@ from nnlo.roles.coordinator.accounting import StepRecorder, UpdateFilter
 from nnlo.roles.coordinator.checkpointer import Checkpointer, preemption_error
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.coordinator.failures import FailureDetector
+from nnlo.roles.coordinator.step_log import StepLog
 from nnlo.roles.coordinator.validation import StopRequest, ValidationScheduler
+from nnlo.roles.loop.step_log import LoopStepLog
 from nnlo.roles.loop.validation import LoopValidation
 from nnlo.tensors.flat import Arena
 from nnlo.training.callbacks import CallbackList
@@ -21,6 +23,7 @@ from nnlo.training.checkpoint.contents import RestoredCheckpoint, catch_malforme
 from nnlo.training.checkpoint.serialize import Tree
 from nnlo.training.history import History
 from nnlo.training.job import Job
+from nnlo.training.loop.handover import LOOP_SUMS
 from nnlo.training.recorder import EpochRecorder
 from nnlo.training.seeds import get_random_state, set_random_state
 
@@ -76,12 +79,13 @@ class Coordinator(ABC):
         self._stop_request = stop_request
         self._signals = context.signals
         self._restored = context.restored
+        self._history = history
         self._message_order = context.message_order
         self._epoch_samples = context.train_data.samples
 
         self._stopwatch = Stopwatch(transport)
         seconds = self._stopwatch.seconds
-        self.recorder = EpochRecorder(job.sum_names, seconds, job.loss.step.tracker)
+        self.recorder = EpochRecorder(LOOP_SUMS if job.loop else job.sum_names, seconds, job.loss.step.tracker)
         self._step_recorder = StepRecorder(self.recorder, callbacks, self._epoch_samples)
         self._failure_detector = FailureDetector(
             transport, job.config.fault_tolerance, self.plan.sync_every, history, seconds
@@ -91,6 +95,13 @@ class Coordinator(ABC):
         self.controller = TrainingController(job, context, callbacks, lambda: this._lr_samples())
         if callbacks.may_change_steps:
             self._step_recorder.around_hooks = self.controller.attributes.watch
+        if every := job.config.observation.log_every:
+            arguments = (every, this, self._epoch_samples, history, callbacks)
+            if job.loop:
+                workers = [transport.peers[rank] for rank in job.topology.leads]
+                self._step_recorder.step_log = LoopStepLog(transport, workers, *arguments)
+            else:
+                self._step_recorder.step_log = StepLog(*arguments)
         validation_class = LoopValidation if job.loop else ValidationScheduler
         self.validation = validation_class(
             transport, job, context, self.recorder, callbacks, stop_request, history, self.controller
@@ -174,7 +185,9 @@ class Coordinator(ABC):
 
     def state_dict(self) -> Tree:
         """Rank 0's part of a checkpoint. The keys are part of the file format."""
+        step_log = self._step_recorder.step_log
         return {
+            **({"step_log": step_log.state_dict()} if step_log else {}),
             "clock": self.samples_done,
             "batches": self.batches_done,
             "marks": self._sync_points.state_dict(),
@@ -205,6 +218,11 @@ class Coordinator(ABC):
                 self.validation.model.average = state.get("ema")
             if self._load_pattern_state(self._restored):
                 self.recorder.load_state_dict(state["recorder"])
+                if self._step_recorder.step_log and "step_log" in state:
+                    self._step_recorder.step_log.load_state_dict(state["step_log"])
+            steps = self._history.get("steps", [])
+            while steps and steps[-1]["samples"] > self.samples_done:  # trained while the checkpoint was completed
+                steps.pop()
             self._update_filter.load_state_dict(state["judge"])
             self.validation.model.copy_from(self.arena)
             set_random_state(state["random"])

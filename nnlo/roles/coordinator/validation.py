@@ -141,6 +141,7 @@ class ValidationScheduler:
             self.validator.is_exclusive = True
             self._needs_main_thread = True  # where the master's optimizer steps, with the same parameters
         self._has_val_data = val_loader is not None
+        self._validates_within_epochs = self._has_val_data and job.validate_every is not None
         self._val_samples = 0
         if context.val_data:
             self._val_samples = context.val_data.samples or 0
@@ -243,13 +244,13 @@ class ValidationScheduler:
 
     def _start(self, entry: Entry | None, samples: int) -> None:
         """Start to validate `model`; `entry` is that of the epoch that ends here, if one does."""
-        epoch_end = entry is not None
+        with_training_set = entry is not None or self._validates_within_epochs
         validated_at, results = self._latest
         if entry is not None and samples == validated_at and not self._evaluates_training_set:
             entry.update(results)  # the end of a user's generator is known only after its last batch
             self._publish(entry)
             return
-        if not self.validator.has_data(epoch_end):
+        if not self.validator.has_data(with_training_set):
             self._publish(entry)
             return
         if self._has_val_data:
@@ -258,20 +259,22 @@ class ValidationScheduler:
         seconds = entry["seconds"] if entry else self._recorder.seconds()
         self.validator.locate = partial(self._locator.at, self._job.schedule_epoch(samples, self.epoch_samples))
         self.is_awaited = True  # it may run on this thread
-        self._pending = PendingValidation(self._offload(epoch_end), entry, samples, seconds)
+        self._pending = PendingValidation(self._offload(with_training_set), entry, samples, seconds)
         self.is_awaited = False
 
-    def _offload(self, epoch_end: bool) -> Task[dict[str, Any]]:
+    def _offload(self, with_training_set: bool) -> Task[dict[str, Any]]:
         validator = self.validator
         cost = self._val_samples
-        if epoch_end and self._evaluates_training_set:
+        if with_training_set and self._evaluates_training_set:
             cost += self.epoch_samples
         validator.copy_objects()
         has_new_attributes = bool(self._controller.control.attributes)  # which waiting workers may not have yet
         if self.dispatcher.begin(validator.can_share and not has_new_attributes):
             sharing = Sharing(self.dispatcher.begin_pass, self.model, self.epoch_samples)
-            return self._transport.offload_steps(validator.evaluate_in_steps(epoch_end, sharing), "validation", cost)
-        work = partial(validator.evaluate, epoch_end)
+            return self._transport.offload_steps(
+                validator.evaluate_in_steps(with_training_set, sharing), "validation", cost
+            )
+        work = partial(validator.evaluate, with_training_set)
         if self._needs_main_thread:
             return run_now(self._transport.trace.wrap(work, "validation", cost))
         if validator.is_exclusive:
@@ -321,7 +324,9 @@ class ValidationScheduler:
             ended.entry.update(results)
         with self._controller.follow_callbacks():
             if self._has_val_data:
-                validation = {name: value for name, value in results.items() if name != "training_set"}
+                validation = dict(results)
+                if not self._validates_within_epochs:  # the epochs have all these results
+                    validation.pop("training_set", None)
                 self._publish_validation(validation, ended)
             self._publish_epoch(ended.entry)
         if on_finished := self.on_finished:

@@ -15,11 +15,12 @@ from nnlo.data.scheduler import UNBOUNDED, BatchSpan
 from nnlo.model.metric_sums import update_weight
 from nnlo.roles.compute.engine import BatchHook, ComputeResult, GradientEngine
 from nnlo.roles.context import RankContext
+from nnlo.roles.loop.step_log import StepLogWriter
 from nnlo.runtime.worker_info import WorkerContext
 from nnlo.tensors.flat import Arena, count_elements
 from nnlo.tensors.gradients import GradientVector
 from nnlo.training.job import Job
-from nnlo.training.loop.handover import Stage, Stepping, Turn
+from nnlo.training.loop.handover import Stage, Stepping, Turn, read_logs
 from nnlo.training.seeds import get_random_state
 
 
@@ -39,6 +40,7 @@ class LoopEngine(GradientEngine):
         self._accumulated_weight = 0.0
         self._state_at_epoch_begin: dict[str, Any] | None = None
         self._totals = self._metric_sums.numpy() if self._metric_sums.is_cpu else None
+        self._step_log = StepLogWriter(transport, loop, self._metric_sums) if loop.logs_steps else None
         context.follower.engine = self
         if loop.stepping is Stepping.GUIDED:
             loop.optimizer.take_step = self._take_guided_step
@@ -136,6 +138,8 @@ class LoopEngine(GradientEngine):
         weight = self._accumulated_weight if loop.stepping is Stepping.SENT else turn.weight
         self._accumulated_weight = 0.0
         self._add_to_sums(turn.loss, weight)
+        if self._step_log:
+            self._step_log.write()
         if loop.stepping in (Stepping.OWN, Stepping.SENT):
             self._follow_settings()
         if loop.stepping.resumes_role and turn.has_stepped:
@@ -160,10 +164,11 @@ class LoopEngine(GradientEngine):
         loop.follow_settings(loop.settings.decode(row))
         if loop.stepping is not Stepping.SENT:
             return
+        start = len(self._metric_sums) - len(row)
         if self._totals is None:
-            self._metric_sums[2:].copy_(torch.tensor(row, dtype=self._metric_sums.dtype), non_blocking=True)
+            self._metric_sums[start:].copy_(torch.tensor(row, dtype=self._metric_sums.dtype), non_blocking=True)
         else:
-            self._totals[2:] = row
+            self._totals[start:] = row
 
     def _pack_gradients(self) -> None:
         self.gradients.pack()
@@ -243,7 +248,9 @@ class LoopEngine(GradientEngine):
         """What `nnlo.roles.loop.epochs` gives back to a resumed loop. The keys are part of the file format."""
         loop = self._loop
         saves_all = loop.stepping is not Stepping.AVERAGED or loop.collectives.transport.rank == 0
-        state = {"objects": loop.objects.state_dict(with_large=saves_all), "logs": loop.read_logs()}
+        state = {"objects": loop.objects.state_dict(with_large=saves_all), "logs": read_logs(loop.logs)}
+        if loop.recent_logs:
+            state["recent_logs"] = read_logs(loop.recent_logs)
         if loop.has_pending_gradients:
             gradients = [parameter.grad for parameter in self.flat.module.parameters()]
             state["gradients"] = [None if gradient is None else gradient.to_dense() for gradient in gradients]

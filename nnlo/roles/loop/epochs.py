@@ -27,7 +27,7 @@ from nnlo.roles.validation.model import ValidationModel
 from nnlo.tensors.flat import HEADER_BYTES, Arena, Layout
 from nnlo.training.checkpoint.contents import RestoredCheckpoint, worker_file
 from nnlo.training.checkpoint.serialize import Tree
-from nnlo.training.loop.handover import Loop, Stage, Stepping
+from nnlo.training.loop.handover import Loop, Stage, Stepping, read_logs
 from nnlo.training.seeds import set_random_state
 
 
@@ -66,7 +66,7 @@ class EpochAnnouncer:
         for number, channel in enumerate(self._blobs.values(), 1):
             own = first
             if number > 1:
-                own = _read_state(restored, number) or {**first, "logs": {}}
+                own = _read_state(restored, number) or {**first, "logs": {}, "recent_logs": {}}
             own["objects"] = first["objects"] | own["objects"]
             await channel.send_tree({**own, **common, "epoch": restored.epochs_closed})
         await raise_on_all(self._transport, None)
@@ -163,6 +163,7 @@ class EpochFollower:
         loop.epoch = state["epoch"]
         loop.is_resumed = True
         loop.logs = copy.deepcopy(state["logs"])
+        loop.recent_logs = copy.deepcopy(state.get("recent_logs", {}))
         loop.has_pending_gradients = "gradients" in state
         for parameter, gradient in zip(module.parameters(), state.get("gradients", ()), strict=False):
             parameter.grad = None if gradient is None else gradient.to(parameter.device, copy=True)
@@ -202,7 +203,7 @@ class EpochFollower:
         during_pause = use_centre if follows_centre else nullcontext
         with during_pause():
             weights = await self.engine.end_epoch()
-            report = {"logs": loop.read_logs(), "lr": rate, "stops": loop.wants_stop, "weights": weights}
+            report = {"logs": read_logs(loop.logs), "lr": rate, "stops": loop.wants_stop, "weights": weights}
             await self._blobs.send_tree(report)
             loop.logs = {}
             loop.epoch += 1

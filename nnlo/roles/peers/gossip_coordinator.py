@@ -92,7 +92,6 @@ class GossipCoordinator(PeerCoordinator):
     def __init__(self, transport: Transport, job: Job, context: RankContext, observers: Observers) -> None:
         super().__init__(transport, job, context, observers)
         callbacks = observers.callbacks
-        self._history = observers.history
         self._totals: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self._totalled_epochs = 0
         nbytes = weights_bytes(job, context.layout)

@@ -63,7 +63,7 @@ class Validator:
         loss: Its loss.
         metrics: Its metrics.
         val_loader: The validation data, if there are any.
-        train_loader: The training data, if they are to be evaluated at the ends of epochs.
+        train_loader: The training data, if they are to be evaluated too.
         is_exclusive: Whether this process trains the same module.
         seed: The job's seed.
         sample: A batch to probe with in place of the first validation batch, which would start a user's generator.
@@ -124,21 +124,21 @@ class Validator:
             with preserve_state(self._module):
                 evaluate_on_device(self._module, first, self._loss, self._metrics)
 
-    def has_data(self, epoch_end: bool) -> bool:
+    def has_data(self, with_training_set: bool) -> bool:
         """Whether there is anything to evaluate at a sync point."""
-        return self._val_loader is not None or (epoch_end and self._train_loader is not None)
+        return self._val_loader is not None or (with_training_set and self._train_loader is not None)
 
     @property
     def can_share(self) -> bool:
         """Whether workers can compute batches: not if each takes its random numbers after those of the one before."""
         return device_of(self._module) == HOST and not (self.is_exclusive or self._asks_for_progress)
 
-    def evaluate(self, epoch_end: bool = False) -> dict[str, Any]:
+    def evaluate(self, with_training_set: bool = False) -> dict[str, Any]:
         """The mean loss and metrics, with the prefix val_; those on the training samples are in "training_set"."""
-        return run_steps(self.evaluate_in_steps(epoch_end))
+        return run_steps(self.evaluate_in_steps(with_training_set))
 
     def evaluate_in_steps(
-        self, epoch_end: bool, sharing: Sharing | None = None
+        self, with_training_set: bool, sharing: Sharing | None = None
     ) -> Generator[int, None, dict[str, Any]]:
         """Evaluate, and return the results. With `sharing`, yield the samples computed here after each batch."""
         results: dict[str, Any] = {}
@@ -150,7 +150,7 @@ class Validator:
                     shared = sharing and sharing.begin_pass(model)
                     metrics.append((yield from self._validate(model.module, shared)))
                 results |= self.extra_models.summarize(metrics)
-        if epoch_end and self._train_loader is not None:
+        if with_training_set and self._train_loader is not None:
             results["training_set"] = self._run_pass(self._module, self._train_loader)
             yield sharing.train_samples if sharing else 0
         return results

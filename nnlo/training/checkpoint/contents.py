@@ -140,6 +140,8 @@ class RestoredCheckpoint:
             "seconds": self.master["seconds"],
         }
         entries = {name: earlier[name] for name in ("epochs", "validations", "lost")}
+        if "steps" in earlier:
+            entries["steps"] = earlier["steps"]
         return {**entries, "restored": [*earlier.get("restored", []), {**restart, "ranks": earlier["ranks"]}]}
 
     @property

@@ -19,8 +19,8 @@ from typing import Any
 from nnlo.training.checkpoint.store import HISTORY_FILE, CheckpointDraft
 from nnlo.training.io.strict_json import to_json_value
 
-#: The lists of a history that grow with every epoch.
-_GROWING_LISTS = ("epochs", "validations")
+#: The lists of a history that grow with every epoch. Only runs with --log-every have steps.
+_GROWING_LISTS = ("epochs", "validations", "steps")
 
 #: The inode, size and modification time of a file; None if it is missing.
 _FileStamp = tuple[int, int, int] | None
@@ -59,7 +59,7 @@ class HistoryLog:
         if not append_only and self._has_changed(history):
             self._reset()
         for name, logged in self._logged.items():
-            for entry in history[name][len(logged) :]:
+            for entry in history.get(name, ())[len(logged) :]:
                 logged.append(to_json_value(entry, keep_non_finite=True))
                 line = json.dumps({name: logged[-1]}).encode() + b"\n"
                 self._lines += line
@@ -72,10 +72,11 @@ class HistoryLog:
         return dict(to_json_value(rest, keep_non_finite=True))
 
     def _has_changed(self, history: Mapping[str, Any]) -> bool:
-        return any(
-            len(history[name]) < len(logged) or not all(map(_is_unchanged, history[name], logged))
-            for name, logged in self._logged.items()
-        )
+        for name, logged in self._logged.items():
+            entries = history.get(name, ())
+            if len(entries) < len(logged) or not all(map(_is_unchanged, entries, logged)):
+                return True
+        return False
 
     def _link_earlier(self, draft: CheckpointDraft) -> int:
         """Give `draft` the file of an earlier checkpoint; returns its size, or 0 if there is none to take over."""

@@ -120,7 +120,7 @@ class TrainingArguments(Options):
         None, help="use mixed precision: workers compute in this type", choices=lambda: AMP, metavar="TYPE"
     )
     model_accuracy: bool = option(
-        False, help="at the end of each epoch, also evaluate the weights on all training samples"
+        False, help="after each epoch and at each validation, also evaluate the weights on all training samples"
     )
     worker_accuracy: bool = option(
         False, help="at the end of the run, evaluate each worker's last weights on its share of the training samples"

@@ -37,7 +37,8 @@ _HISTORY_SCHEMA: dict[str, Any] = {
             "ranks": {"*": _RANK_SCHEMA},
         }
     ],
-    "validations": [_POSITION_SCHEMA],
+    "validations": [{**_POSITION_SCHEMA, "training_set": {"*": NUMBER}}],
+    "steps": [_POSITION_SCHEMA],
     "restored": [{"checkpoint": str, "samples": NUMBER, "seconds": NUMBER, "ranks": NUMBER}],
     "lost": [{"rank": NUMBER, "host": str, "seconds": NUMBER, "samples": NUMBER}],
 }
@@ -69,7 +70,7 @@ def _is_history(document: Any) -> bool:
         or not matches_schema(document, _HISTORY_SCHEMA)
     ):
         return False
-    points = [*document["epochs"], *(document.get("validations") or ())]
+    points = [*document["epochs"], *(document.get("validations") or ()), *(document.get("steps") or ())]
     return all(point and point.get("epoch") is not None for point in points)
 
 

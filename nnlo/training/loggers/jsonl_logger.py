@@ -10,16 +10,20 @@ from nnlo.training.loggers.base import LineLogger
 class JSONLinesLogger(LineLogger):
     """Writes a line of JSON for each validation and each epoch as it ends: its history entry, with its kind as `event`.
 
+        {"event": "steps", "updates": 50, "samples": ..., "epoch": 0.1, "seconds": ..., "lr": ..., "loss": ...}
         {"event": "validation", "samples": ..., "epoch": 0.5, "seconds": ..., "val_loss": ...}
         {"event": "epoch", "epoch": 1, "seconds": ..., "loss": ..., "ranks": {...}, "val_loss": ...}
 
-    The JSON is strict: NaN and infinities are null.
+    Lines of steps come with `--log-every`. The JSON is strict: NaN and infinities are null.
 
     Args:
         filename: By default `<output>/<model>_<trial>_metrics.jsonl`.
     """
 
     ending = "metrics.jsonl"
+
+    def on_steps_logged(self, logs: Logs) -> None:
+        self._write("steps", logs)
 
     def on_test_end(self, logs: Logs) -> None:
         self._write("validation", logs)

@@ -22,8 +22,9 @@ class TensorBoard(OutputCallback):
 
     `tensorboard --logdir LOG_DIR` then compares runs. The scalars are loss/train, loss/val, acc/train and so on, lr,
     samples_per_second, staleness/mean and /max, bytes/up and /down; those of validation are also written within epochs.
-    Steps are counted in samples, so that runs with different batch sizes and numbers of workers can be compared. Needs
-    the package tensorboard.
+    `--log-every` adds loss/steps, lr/steps and so on, and `--model-accuracy` loss/training_set. Steps are counted in
+    samples, so that runs with different batch sizes and numbers of workers can be compared. Needs the package
+    tensorboard.
     """
 
     retells = True
@@ -44,11 +45,17 @@ class TensorBoard(OutputCallback):
             for old in self.path.glob("events.out.tfevents.*"):
                 old.unlink()
         self._log = LogFile(self.path / f"events.out.tfevents.{time.time():.0f}.{socket.gethostname()}.{os.getpid()}")
+        self._training_set_samples = -1
         self._add_event(file_version="brain.Event:2")
+
+    def on_steps_logged(self, logs: Logs) -> None:
+        values = split_metrics(logs)[0] | {"lr": logs["lr"]}
+        self._add({f"{name}/steps": value for name, value in values.items()}, logs["samples"])
 
     def on_test_end(self, logs: Logs) -> None:
         _, val_metrics = split_metrics(logs)
         self._add({f"{name.removeprefix('val_')}/val": value for name, value in val_metrics.items()}, logs["samples"])
+        self._add_training_set(logs)
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
         train_metrics, _ = split_metrics(logs)
@@ -58,6 +65,13 @@ class TensorBoard(OutputCallback):
         scalars |= {f"bytes/{direction}": logs[f"bytes_{direction}"] for direction in ("up", "down")}
         scalars |= {} if logs["lr"] is None else {"lr": logs["lr"]}
         self._add(scalars, logs["samples"])
+        self._add_training_set(logs)
+
+    def _add_training_set(self, logs: Logs) -> None:
+        """The results on the training set, once if both an epoch and its validation have them."""
+        if "training_set" in logs and logs["samples"] != self._training_set_samples:
+            self._training_set_samples = logs["samples"]
+            self._add({f"{name}/training_set": value for name, value in logs["training_set"].items()}, logs["samples"])
 
     def _add(self, scalars: Mapping[str, float], step: int) -> None:
         values = [{"tag": tag, "simple_value": value} for tag, value in scalars.items()]

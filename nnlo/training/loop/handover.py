@@ -26,6 +26,10 @@ from nnlo.training.loop.objects import LoopObjects
 Request: TypeAlias = Callable[[], Awaitable[Any]]
 #: The epochs of a loop that does not say how many it has.
 OPEN_END = 10**9
+#: The first sums of each update.
+LOOP_SUMS = ("loss", "weight of loss")
+#: With --log-every, the sums have room for so many names that the loop logs.
+MAX_STEP_NAMES = 16
 
 
 class Stage(Enum):
@@ -111,6 +115,9 @@ class Loop:
         is_leaving: Whether the loop has left this epoch, so that its remaining batches are skipped.
         wants_stop: Whether the loop of any worker has ended.
         logs: The weighted sum and the total weight of what was logged in this epoch, by name.
+        logs_steps: Whether the run has --log-every.
+        recent_logs: If so, like `logs`, for what was logged with a batch and has not gone with an update yet.
+        rate: If so, the learning rate of the first optimizer's last step.
         monitored: The names that callbacks and options follow.
         answer: The result of the last request.
         step_optimizer: With `Stepping.GUIDED`, the real step of the user's optimizer.
@@ -139,6 +146,9 @@ class Loop:
         self.is_leaving = False
         self.wants_stop = False
         self.logs: dict[str, list[Any]] = {}
+        self.logs_steps = False
+        self.recent_logs: dict[str, list[Any]] = {}
+        self.rate = math.nan
         self.monitored = LoggedNames()
         self.answer: Any = None
         self.follow_settings: Callable[[Groups], None] = lambda groups: None
@@ -148,7 +158,8 @@ class Loop:
     def sum_names(self) -> tuple[str, ...]:
         """What comes with each update: the loss, its weight and, for whoever applies it, the optimizer's settings."""
         settings = self.settings.size if self.stepping is Stepping.SENT else 0
-        return ("loss", "weight of loss", *(f"setting {number}" for number in range(settings)))
+        logged = 1 + 2 * MAX_STEP_NAMES if self.logs_steps else 0  # see `nnlo.roles.loop.step_log`
+        return (*LOOP_SUMS, *(f"number {index}" for index in range(logged + settings)))
 
     async def hand_over(self, stage: Stage) -> None:
         """Pause the role until the loop resumes it, and await its requests meanwhile."""
@@ -156,15 +167,24 @@ class Loop:
         while (request := await Pause()) is not None:
             self.answer = await request()
 
-    def add_log(self, name: str, value: Tensor | float, weight: float) -> None:
-        """Add to the epoch's mean of `name`; a tensor stays on its device."""
-        if weight:
-            totals = self.logs.setdefault(name, [0.0, 0.0])
-            totals[0] = totals[0] + value * weight
-            totals[1] += weight
+    def add_log(self, name: str, value: Tensor | float, weight: float, has_batch: bool) -> None:
+        """Add to the means of `name`, over the epoch and over the recent steps; a tensor stays on its device."""
+        if not weight:
+            return
+        _add_to_mean(self.logs, name, value, weight)
+        if self.logs_steps and has_batch and not name.startswith("val_"):
+            _add_to_mean(self.recent_logs, name, value, weight)
 
-    def read_logs(self) -> dict[str, list[float]]:
-        return {name: [float(total), weight] for name, (total, weight) in self.logs.items()}
+
+def _add_to_mean(logs: dict[str, list[Any]], name: str, value: Tensor | float, weight: float) -> None:
+    totals = logs.setdefault(name, [0.0, 0.0])
+    totals[0] = totals[0] + value * weight
+    totals[1] += weight
+
+
+def read_logs(logs: dict[str, list[Any]]) -> dict[str, list[float]]:
+    """A copy of a loop's logs, in plain numbers."""
+    return {name: [float(total), weight] for name, (total, weight) in logs.items()}
 
 
 def merge_logs(logs: list[dict[str, list[float]]]) -> dict[str, float]:

@@ -6,8 +6,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nnlo.training.plots.marks import set_up_x_axis
-from nnlo.training.plots.panels import draw_metrics, draw_single_metric, draw_speed, draw_staleness, draw_votes
-from nnlo.training.plots.series import History, choose_x_axis, train_val_curves, vote_shares
+from nnlo.training.plots.panels import (
+    draw_learning_rate,
+    draw_metrics,
+    draw_single_metric,
+    draw_speed,
+    draw_staleness,
+    draw_votes,
+)
+from nnlo.training.plots.series import History, choose_x_axis, metric_names, step_curve, train_val_curves, vote_shares
 from nnlo.training.plots.style import has_matplotlib, measure_width, open_figure
 
 if TYPE_CHECKING:
@@ -38,18 +45,24 @@ def draw_curves(
     axis = choose_x_axis([history], quantity)
     has_votes = bool(vote_shares(history, axis).levels)
     rows = ["LM", "DS"]
+    has_rate_row = bool(metric_names(history) and step_curve(history, "lr", axis).finite_values)
+    if has_rate_row:  # without metrics, the rate has their place
+        rows.insert(1, "RR")
     if has_votes:
         rows.append("VV")
-    with open_figure(path, (_INCHES[0], _INCHES[1] + has_votes * _ROW_INCHES)) as figure:
+    with open_figure(path, (_INCHES[0], _INCHES[1] + (len(rows) - 2) * _ROW_INCHES)) as figure:
         panels = figure.subplot_mosaic(";".join(rows), sharex=True)
         draw_single_metric(panels["L"], history, "loss", axis)
         draw_metrics(panels["M"], history, axis, metric)
         draw_staleness(panels["D"], history, axis)
         draw_speed(panels["S"], history, axis)
+        if has_rate_row:
+            draw_learning_rate(panels["R"], history, axis)
         if has_votes:
             draw_votes(panels["V"], history, axis)
         lowest = [panels[name] for name in rows[-1]]
-        set_up_x_axis(list(panels.values()), lowest, train_val_curves(history, "loss", axis), axis)
+        losses = [*train_val_curves(history, "loss", axis), step_curve(history, "loss", axis)]
+        set_up_x_axis(list(panels.values()), lowest, losses, axis)
         for panel in panels.values():
             panel.tick_params(labelbottom=panel in lowest)
         add_heading(figure, name or _run_title(history), _run_details(history))

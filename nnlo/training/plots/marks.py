@@ -7,7 +7,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from nnlo.training.plots.series import EPOCHS, Curve, XAxis
+from nnlo.training.plots.series import Curve, XAxis, has_whole_ticks
 from nnlo.training.plots.style import COLORS
 
 if TYPE_CHECKING:
@@ -27,6 +27,15 @@ def draw_curve(panel: Axes, curve: Curve, color: str, style: str = "-", label: s
         fill = color if style == "-" else "white"
         name = curve.name if label is None else label
         panel.plot(curve.positions, curve.values, style, color=color, marker=_marker_for(curve), mfc=fill, label=name)
+
+
+def draw_step_curve(panel: Axes, curve: Curve, color: str, label: str | None = None) -> None:
+    """Draw the curve of --log-every, if there is one, thin and behind the others."""
+    if curve.finite_values:
+        marker = "." if len(curve.positions) <= FEW_POINTS else None
+        panel.plot(
+            curve.positions, curve.values, color=color, marker=marker, lw=0.9, alpha=0.55, zorder=1.8, label=label
+        )
 
 
 def draw_thin_curve(panel: Axes, curve: Curve, label: str | None) -> None:
@@ -136,10 +145,10 @@ def set_up_x_axis(panels: Sequence[Axes], lowest: Sequence[Axes], curves: Sequen
     """Set up the horizontal axis: the same range for all `panels`, with the title below the `lowest` ones."""
     from matplotlib.ticker import EngFormatter, MaxNLocator
 
-    is_epochs = axis == EPOCHS
     positions = [position for curve in curves for position in curve.positions if math.isfinite(position)] or [1.0]
-    first = min(positions) if is_epochs else 0.0
     last = max(positions)
+    is_epochs = has_whole_ticks(axis, min(positions), last)
+    first = min(positions) if is_epochs else 0.0
     margin = max(0.3 if is_epochs else 0.0, 0.03 * (last - first))
     for panel in panels:
         panel.set_xlim(first - margin, last + margin)

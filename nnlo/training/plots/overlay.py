@@ -9,7 +9,15 @@ from typing import TYPE_CHECKING, Any
 
 from nnlo.training.plots.curves import add_heading
 from nnlo.training.plots.marks import add_note, choose_scale, draw_curve, set_up_x_axis
-from nnlo.training.plots.series import Curve, History, choose_x_axis, metric_names, metric_title, train_val_curves
+from nnlo.training.plots.series import (
+    Curve,
+    History,
+    choose_x_axis,
+    finest_curve,
+    metric_names,
+    metric_title,
+    train_val_curves,
+)
 from nnlo.training.plots.style import COLORS, LABEL_CHARACTERS, open_figure, wrap_label
 
 if TYPE_CHECKING:
@@ -34,7 +42,7 @@ def draw_overlay(runs: Mapping[str, History], path: Path, quantity: str = "epoch
     histories = list(runs.values())
     axis = choose_x_axis(histories, quantity)
     rows = {
-        name: [train_val_curves(history, name, axis) for history in histories]
+        name: [(finest_curve(history, name, axis), train_val_curves(history, name, axis)[1]) for history in histories]
         for name in metrics_to_compare(histories, metric)
     }
     columns = 2 if any(val_curve.finite_values for row in rows.values() for _, val_curve in row) else 1

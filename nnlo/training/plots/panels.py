@@ -13,6 +13,7 @@ from nnlo.training.plots.marks import (
     draw_curve,
     draw_heat_map,
     draw_stacked_bands,
+    draw_step_curve,
     draw_thin_curve,
     integer_locator,
     start_at_zero,
@@ -23,11 +24,13 @@ from nnlo.training.plots.series import (
     XAxis,
     epoch_curve,
     find_best_point,
+    finest_curve,
     mean_staleness,
     metric_names,
     metric_title,
     overall_rate,
     staleness_heat_map,
+    step_curve,
     total_staleness_histogram,
     train_val_curves,
     training_set_curve,
@@ -47,9 +50,12 @@ _MAX_LEGEND_ENTRIES = 9
 
 
 def draw_single_metric(panel: Axes, history: History, name: str, axis: XAxis) -> None:
-    """Draw a loss or metric: training solid, validation dashed, the training set at the ends of epochs dotted."""
+    """Draw a loss or metric: training solid, its steps thin, validation dashed, the training set dotted."""
     train_curve, val_curve = train_val_curves(history, name, axis)
     train_set_curve = training_set_curve(history, name, axis)
+    steps = step_curve(history, name, axis)
+    draw_step_curve(panel, steps, COLORS[0], f"training, by step  {_format_last_value(steps)}")
+    when = " at epoch's end" if len(train_set_curve.positions) == len(history["epochs"]) else ""
     draw_curve(
         panel,
         train_curve,
@@ -61,7 +67,7 @@ def draw_single_metric(panel: Axes, history: History, name: str, axis: XAxis) ->
         train_set_curve,
         COLORS[3],
         ":",
-        label=f"training set at epoch's end  {_format_last_value(train_set_curve)}",
+        label=f"training set{when}  {_format_last_value(train_set_curve)}",
     )
     draw_curve(
         panel,
@@ -70,9 +76,9 @@ def draw_single_metric(panel: Axes, history: History, name: str, axis: XAxis) ->
         "--",
         label=f"validation  {_format_last_value(val_curve)}{_format_best_value(val_curve)}",
     )
-    if not any(line.finite_values for line in (train_curve, val_curve, train_set_curve)):
+    if not any(line.finite_values for line in (train_curve, val_curve, train_set_curve, steps)):
         add_note(panel, "no finite value")
-    choose_scale(panel, (train_curve, val_curve, train_set_curve))
+    choose_scale(panel, (train_curve, val_curve, train_set_curve, steps))
     add_title_and_legend(panel, wrap_label(metric_title(name)))
 
 
@@ -86,7 +92,7 @@ def draw_metrics(panel: Axes, history: History, axis: XAxis, only: str | None = 
         draw_single_metric(panel, history, names[0], axis)
         return
     if not names:
-        _draw_learning_rate(panel, history, axis)
+        draw_learning_rate(panel, history, axis)
         return
     curves = {name: (*train_val_curves(history, name, axis), training_set_curve(history, name, axis)) for name in names}
     large = [
@@ -94,7 +100,9 @@ def draw_metrics(panel: Axes, history: History, axis: XAxis, only: str | None = 
     ]
     right = panel.twinx() if 0 < len(large) < len(curves) else None
     for (name, group), color in zip(curves.items(), itertools.cycle(COLORS), strict=False):
-        _draw_metric_curves(right if right and name in large else panel, group, color)
+        side = right if right and name in large else panel
+        draw_step_curve(side, step_curve(history, name, axis), color)
+        _draw_metric_curves(side, group, color)
     add_title_and_legend(panel, "Metrics", right)
     dotted = any(train_set_curve.finite_values for *_, train_set_curve in curves.values())
     add_explanation(right or panel, f"dashed: validation{', dotted: whole training set' if dotted else ''}")
@@ -121,8 +129,9 @@ def _draw_metric_curves(panel: Axes, curves: tuple[Curve, Curve, Curve], color: 
     draw_curve(panel, train_set_curve, color, ":", label="_" + train_set_curve.name)
 
 
-def _draw_learning_rate(panel: Axes, history: History, axis: XAxis) -> None:
-    rate = epoch_curve(history, "lr", lambda entry: entry["lr"], axis)
+def draw_learning_rate(panel: Axes, history: History, axis: XAxis) -> None:
+    """Draw the learning rate: by step if that is recorded, otherwise by epoch."""
+    rate = finest_curve(history, "lr", axis)
     draw_curve(panel, rate, COLORS[0], label=f"learning rate  {_format_last_value(rate, 'g')}")
     start_at_zero(panel)
     add_title_and_legend(panel, "Learning rate")

@@ -95,6 +95,11 @@ def choose_x_axis(histories: Sequence[History], quantity: str) -> XAxis:
     return XAxis(quantity, unit, f"{name} of training")
 
 
+def has_whole_ticks(axis: XAxis, first: float, last: float) -> bool:
+    """Whether an axis for these positions shows whole epochs alone, and not what lies within a few of them."""
+    return axis == EPOCHS and (first >= 1 or last > 2)
+
+
 def time_unit(longest: float) -> tuple[float, str]:
     """The unit for times of up to `longest` seconds, as (its length in seconds, its name)."""
     return next((unit, name) for least, unit, name in _TIME_UNITS if longest >= least)
@@ -107,8 +112,12 @@ def _position_of(entry: Entry, axis: XAxis) -> float:
 
 def epoch_curve(history: History, name: str, read: EntryReader, axis: XAxis = EPOCHS) -> Curve:
     """The curve of what `read` returns for each epoch's entry."""
-    epochs = history["epochs"]
-    return Curve(name, [_position_of(entry, axis) for entry in epochs], [read_number(entry, read) for entry in epochs])
+    return _read_curve(history["epochs"], name, read, axis)
+
+
+def _read_curve(entries: Sequence[Entry], name: str, read: EntryReader, axis: XAxis) -> Curve:
+    positions = [_position_of(entry, axis) for entry in entries]
+    return Curve(name, positions, [read_number(entry, read) for entry in entries])
 
 
 def metric_curve(history: History, name: str, axis: XAxis = EPOCHS) -> Curve:
@@ -128,9 +137,24 @@ def train_val_curves(history: History, name: str, axis: XAxis = EPOCHS) -> tuple
     return train_curve, Curve(key, [_position_of(point, axis) for point in points], values, mode)
 
 
+def step_curve(history: History, name: str, axis: XAxis = EPOCHS) -> Curve:
+    """A loss, a metric or the learning rate within the epochs; empty without --log-every."""
+    return _read_curve(history.get("steps") or (), f"{name} by step", lambda entry: entry[name], axis)
+
+
+def finest_curve(history: History, name: str, axis: XAxis = EPOCHS) -> Curve:
+    """A value of training by epoch or, if that gives more points, by step."""
+    curves = (metric_curve(history, name, axis), step_curve(history, name, axis))
+    return max(curves, key=lambda curve: len(curve.finite_values))
+
+
 def training_set_curve(history: History, name: str, axis: XAxis = EPOCHS) -> Curve:
-    """A loss or metric on all training samples, measured with the weights at each epoch's end."""
-    return epoch_curve(history, f"training set {name}", lambda entry: entry["training_set"][name], axis)
+    """A loss or metric on all training samples, at the ends of epochs and at the validations that have measured it."""
+    ends = {entry.get("samples") for entry in history["epochs"]}
+    measured = [point for point in history.get("validations") or () if point.get("training_set")]
+    entries = [*history["epochs"], *(point for point in measured if point.get("samples") not in ends)]
+    entries.sort(key=lambda entry: entry["epoch"])
+    return _read_curve(entries, f"training set {name}", lambda entry: entry["training_set"][name], axis)
 
 
 def metric_names(history: History) -> list[str]:

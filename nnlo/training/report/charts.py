@@ -11,9 +11,10 @@ from nnlo.training.plots.series import (
     Curve,
     History,
     epoch_curve,
-    metric_curve,
+    finest_curve,
     metric_names,
     metric_title,
+    step_curve,
     total_staleness_histogram,
     train_val_curves,
     training_set_curve,
@@ -26,9 +27,10 @@ _MAX_WORKER_CURVES = 8
 
 Legend = Sequence[tuple[str, str]]
 
-_LINE_NAMES = {"training": "training", "validation": "validation"}
+_LINE_NAMES = {"thin": "training, by step", "training": "training", "validation": "validation"}
 #: The names of the lines of a loss or metric, by CSS class, if the whole training set was measured too.
 _LINE_NAMES_WITH_TRAINING_SET = {
+    "thin": "training, by step",
     "training": "training, mean over the epoch",
     "whole": "training set, measured at the epoch's end",
     "validation": "validation",
@@ -46,7 +48,7 @@ class Chart(NamedTuple):
 def learning_charts(history: History) -> list[Chart]:
     """One chart for the loss and for each metric, and one for the learning rate if it changed."""
     charts = [_metric_chart(history, name) for name in ("loss", *metric_names(history))]
-    rate = metric_curve(history, "lr")
+    rate = finest_curve(history, "lr")
     if len(set(rate.finite_values)) > 1:
         markup = svg.line_chart([(rate, "training")], "Learning rate over epochs", zero=True)
         charts.append(Chart("Learning rate", markup))
@@ -58,8 +60,10 @@ def _metric_chart(history: History, name: str) -> Chart:
     train_curve, val_curve = train_val_curves(history, name)
     train_set_curve = training_set_curve(history, name)
     curves: list[tuple[Curve, str]] = [(train_curve, "training"), (train_set_curve, "whole"), (val_curve, "validation")]
-    visible = [item for item in curves if item[0].finite_values]
+    visible = [item for item in [(step_curve(history, name), "thin"), *curves] if item[0].finite_values]
     names = _LINE_NAMES_WITH_TRAINING_SET if train_set_curve.finite_values else _LINE_NAMES
+    if len(train_set_curve.positions) > len(history["epochs"]):
+        names = names | {"whole": "training set"}
     legend = [(kind, names[kind]) for _, kind in visible] if len(visible) > 1 else ()
     return Chart(metric_title(name), svg.line_chart(visible, f"{metric_title(name)} over epochs"), legend)
 

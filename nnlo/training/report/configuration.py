@@ -57,6 +57,7 @@ _SHOWN_ELSEWHERE = (
     "seeds",
     "epochs",
     "validations",
+    "steps",
     "workers",
     "lost",
     "restored",

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from markupsafe import Markup, escape
 
 from nnlo.training.plots.marks import FEW_POINTS, WIDE_RANGE
-from nnlo.training.plots.series import EPOCHS, Curve, XAxis
+from nnlo.training.plots.series import EPOCHS, Curve, XAxis, has_whole_ticks
 from nnlo.training.plots.ticks import choose_ticks
 
 _MOST_LOG_TICKS = 8
@@ -80,9 +80,9 @@ def line_chart(
     x_scale, y_scale = _choose_scales(everything, zero, axis)
     elements = [_area_element(edges[0], edges[1], x_scale, y_scale)] if edges else []
     elements += [_curve_element(curve, kind, x_scale, y_scale, axis.title) for curve, kind in curves]
-    return _svg_element(
-        title, [*_axis_elements(x_scale, y_scale, whole=axis == EPOCHS), _axis_title(axis.title), *elements]
-    )
+    positions = [position for curve in everything for position in curve.positions]
+    whole = has_whole_ticks(axis, min(positions), max(positions))
+    return _svg_element(title, [*_axis_elements(x_scale, y_scale, whole=whole), _axis_title(axis.title), *elements])
 
 
 def _choose_scales(curves: Sequence[Curve], zero: bool, axis: XAxis) -> tuple[PixelScale, PixelScale]:
@@ -91,9 +91,10 @@ def _choose_scales(curves: Sequence[Curve], zero: bool, axis: XAxis) -> tuple[Pi
     wide = not zero and 0 < min(values) < max(values) / WIDE_RANGE
     low, high = (min(values) / 1.1, min(max(values) * 1.1, sys.float_info.max)) if wide else _padded_range(values, zero)
     positions = [position for curve in curves for position in curve.positions]
-    first = min(positions) if axis == EPOCHS else 0.0
     last = max(positions)
-    margin = max(0.3 if axis == EPOCHS else 0.0, 0.02 * (last - first)) or 1.0
+    whole = has_whole_ticks(axis, min(positions), last)
+    first = min(positions) if whole else 0.0
+    margin = max(0.3 if whole else 0.0, 0.02 * (last - first)) or 1.0
     return PixelScale(first - margin, last + margin, _LEFT, _RIGHT), PixelScale(low, high, _BOTTOM, _TOP, wide)
 
 

@@ -14,6 +14,7 @@ from nnlo import Algo, Callback
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError
+from nnlo.training.plots.series import training_set_curve
 from tests.support.jobs import Batches, Rows, Run, cut, labelled, train_here
 
 X, Y = labelled(100)
@@ -67,6 +68,24 @@ def test_it_is_measured_at_the_ends_of_epochs_alone() -> None:
     assert "training_set" not in again.last and "workers" not in again.history
 
 
+def test_it_is_measured_at_each_validation_of_validate_every() -> None:
+    class AtValidations(Weights):
+        def on_epoch_end(self, epoch: int, logs: dict[str, Any]) -> None:
+            assert logs["training_set"] == pytest.approx(figures(self.seen[-1], X, Y), rel=1e-5)
+
+        def on_test_end(self, logs: dict[str, Any]) -> None:
+            super().on_epoch_end(0, logs)
+
+    weights = AtValidations()
+    algo = Algo("sgd", lr=0.2, loss="sparse_categorical_crossentropy", validate_every=4)
+    options = {"val": Rows(X[:10], Y[:10], 10), "model_accuracy": True, "callbacks": [weights]}
+    history = train_here(VirtualWorld(3), Rows(X, Y, 10), algo, linear, **options).history
+    assert [point["samples"] for point in history["validations"]] == [40, 80, 100]
+    for point, state in zip(history["validations"], weights.seen, strict=True):
+        assert point["training_set"] == pytest.approx(figures(state, X, Y), rel=1e-5)
+    assert training_set_curve(history, "loss").positions == [0.4, 0.8, 1.0]
+
+
 @pytest.mark.parametrize("workers", [1, 3, 13, 20])
 def test_each_worker_on_its_share(workers: int) -> None:
     """13 batches of 8 (the last of 4) in as many runs as there are workers, some perhaps empty."""
@@ -96,7 +115,7 @@ def test_generators_are_measured_on_what_they_yield() -> None:
 
 
 def test_what_it_costs_on_the_virtual_clock() -> None:
-    """A second a sample: validations of 10 at every second point, the 100 training samples at the ends of epochs."""
+    """A second a sample: two validations of 10 an epoch, and the 100 training samples with each, or else by epoch."""
 
     def seconds(val: Rows | None, **options: Any) -> float:
         algo = Algo("sgd", loss="sparse_categorical_crossentropy", synchronous=True, validate_every=5)
@@ -107,7 +126,7 @@ def test_what_it_costs_on_the_virtual_clock() -> None:
     ten = Rows(X[:10], Y[:10], 10)
     assert seconds(ten) - seconds(None) == pytest.approx(4 * 10, abs=0.01)
     assert seconds(None, model_accuracy=True) - seconds(None) == pytest.approx(2 * 100, abs=0.01)
-    assert seconds(ten, model_accuracy=True) - seconds(None) == pytest.approx(2 * 10 + 2 * 110, abs=0.01)
+    assert seconds(ten, model_accuracy=True) - seconds(None) == pytest.approx(4 * 110, abs=0.01)
 
 
 def test_of_a_worker_that_was_lost_nothing_is_reported() -> None:

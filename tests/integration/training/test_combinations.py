@@ -32,7 +32,7 @@ TESTED_ELSEWHERE = """
     graph_file keep label_columns log_file log_level log_lr loss master_gpu master_trains max_bad_updates max_gpus
     min_workers mode model model_params monitor n_servers on_bad_file on_worker_loss output overwrite predict
     preload_data replay report restore sample_axis save_model save_trainable_only stall_timeout team_backend
-    tensorboard train_data transport trial_name val_data verbose wait weights
+    tensorboard track train_data transport trial_name val_data verbose wait weights
 """.split()  # noqa: SIM905
 
 

@@ -1,0 +1,222 @@
+"""Runs in MLflow and in Weights & Biases, behind one interface. Only the sender's process imports these libraries."""
+
+from __future__ import annotations
+
+import glob
+import os
+import pickle
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+#: The longest value of a parameter or a tag that every MLflow server takes.
+_MAX_TEXT = 500
+
+
+class Point(NamedTuple):
+    """Metrics at a step, and the time at which they were recorded."""
+
+    step: int
+    time: float
+    metrics: dict[str, float]
+
+
+class RunDescription(NamedTuple):
+    """What opens a run.
+
+    Attributes:
+        name: The name to show.
+        params: The options, by flat names.
+        axis: What its steps count.
+        program: The script or command of the job.
+        role: "training", "search" or "trial".
+        borrowed: Identifies a run that the user's script has opened, and will end; None if there is none.
+    """
+
+    name: str
+    params: dict[str, Any]
+    axis: str
+    program: str
+    role: str
+    borrowed: str | None
+
+
+class TrackedRun(ABC):
+    """An open run. A subclass is created with its description, its id if it exists already, and the run of its search.
+
+    Attributes:
+        id: What finds the run again.
+        location: Where a user finds it.
+    """
+
+    id: str
+    location: str
+
+    @abstractmethod
+    def begin(self, params: Mapping[str, Any]) -> None:
+        """Record the options, and that the run is running."""
+
+    def read_last_steps(self) -> dict[str, int] | None:
+        """The last step of each metric that the run has; None if the tracker cannot tell."""
+        return None
+
+    @abstractmethod
+    def log(self, points: Sequence[Point]) -> None:
+        """Add to the curves."""
+
+    @abstractmethod
+    def upload(self, path: str) -> None:
+        """Add a file."""
+
+    @abstractmethod
+    def end(self, state: str, notes: Mapping[str, Any]) -> None:
+        """End the run as done, stopped, pruned, resting, preempted, killed or failed; `notes` say more."""
+
+
+class MlflowRun(TrackedRun):
+    """A run in MLflow. A trial is a child of its search."""
+
+    _STATUS: Mapping[str, str] = {"done": "FINISHED", "stopped": "FINISHED", "resting": "SCHEDULED", "failed": "FAILED"}
+
+    def __init__(self, description: RunDescription, run_id: str | None, search: TrackedRun | None) -> None:
+        import mlflow
+
+        os.environ.setdefault("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "0")  # the sender reports a failure, and tries again
+        os.environ["MLFLOW_ENABLE_ASYNC_LOGGING"] = "false"
+        self._client = mlflow.MlflowClient()
+        self._is_borrowed = description.borrowed is not None
+        given = None if search else os.environ.get("MLFLOW_RUN_ID")
+        self._run = self._find(description.borrowed or given or run_id) or self._create(description, search)
+        self.id = self._run.info.run_id
+        self.location = f"run {self.id} in experiment {self._run.info.experiment_id}"
+
+    def _find(self, run_id: str | None) -> Any:
+        """The run; None if the store does not have it, or it has been deleted."""
+        from mlflow.exceptions import MlflowException
+
+        if run_id is None:
+            return None
+        try:
+            run = self._client.get_run(run_id)
+        except MlflowException as error:
+            if error.error_code == "RESOURCE_DOES_NOT_EXIST":
+                return None
+            raise
+        return run if run.info.lifecycle_stage == "active" else None
+
+    def _create(self, description: RunDescription, search: TrackedRun | None) -> Any:
+        from mlflow.tracking.context.registry import resolve_tags
+        from mlflow.tracking.fluent import _get_experiment_id
+
+        tags = {"mlflow.source.name": description.program}
+        if isinstance(search, MlflowRun):
+            tags["mlflow.parentRunId"] = search.id
+            experiment = search._run.info.experiment_id
+        else:
+            experiment = _get_experiment_id()
+        return self._client.create_run(experiment, tags=resolve_tags(tags), run_name=description.name)
+
+    def read_last_steps(self) -> dict[str, int]:
+        curves = {name: self._client.get_metric_history(self.id, name) for name in self._run.data.metrics}
+        return {name: max(metric.step for metric in curve) for name, curve in curves.items()}
+
+    def begin(self, params: Mapping[str, Any]) -> None:
+        """MLflow cannot change a parameter, so the new value of a resumed run is a tag."""
+        from mlflow.entities import Param, RunTag
+
+        known = self._run.data.params
+        texts = {name: str(value)[:_MAX_TEXT] for name, value in params.items()}
+        new = [Param(name, text) for name, text in texts.items() if name not in known]
+        tags = [RunTag(f"changed.{name}", text) for name, text in texts.items() if known.get(name, text) != text]
+        self._client.log_batch(self.id, params=new, tags=[*tags, RunTag("state", "running")])
+        if self._run.info.status != "RUNNING":
+            self._client.update_run(self.id, status="RUNNING")
+
+    def log(self, points: Sequence[Point]) -> None:
+        from mlflow.entities import Metric
+
+        metrics = []
+        for step, time, values in points:
+            metrics += [Metric(name, value, round(1000 * time), step) for name, value in values.items()]
+        self._client.log_batch(self.id, metrics=metrics)
+
+    def upload(self, path: str) -> None:
+        self._client.log_artifact(self.id, path)
+
+    def end(self, state: str, notes: Mapping[str, Any]) -> None:
+        from mlflow.entities import RunTag
+
+        tags = [RunTag(name, str(value)[:_MAX_TEXT]) for name, value in {**notes, "state": state}.items()]
+        self._client.log_batch(self.id, tags=tags)
+        if not self._is_borrowed:
+            self._client.set_terminated(self.id, self._STATUS.get(state, "KILLED"))
+
+
+class WandbRun(TrackedRun):
+    """A run in Weights & Biases. A search and its trials form a group.
+
+    W&B drops values whose step is lower than an earlier one, as those of a validation may be. So the step is a metric.
+    """
+
+    def __init__(self, description: RunDescription, run_id: str | None, search: TrackedRun | None) -> None:
+        self._is_borrowed = description.borrowed is not None
+        self._axis = description.axis
+        self._defined = {self._axis}
+        if description.borrowed is None:
+            self._run = self._open(description, run_id, search)
+        else:
+            self._run = pickle.loads(bytes.fromhex(description.borrowed))  # as W&B shares a run between processes
+        self.id = self._run.id
+        self.group: str = self._run.group or self._run.name or self.id
+        self.location = os.path.dirname(self._run.dir) if self._run.offline else self._run.url
+
+    @staticmethod
+    def _open(description: RunDescription, run_id: str | None, search: TrackedRun | None) -> Any:
+        import wandb
+
+        name = os.environ.get("WANDB_NAME", description.name)
+        group = os.environ.get("WANDB_RUN_GROUP")
+        if isinstance(search, WandbRun):
+            name = description.name
+            group = search.group
+            run_id = run_id or os.urandom(8).hex()  # not that of WANDB_RUN_ID
+        else:
+            run_id = os.environ.get("WANDB_RUN_ID", run_id or os.urandom(8).hex())
+        if description.role == "search":
+            group = group or f"{name}-{run_id[:8]}"
+        return wandb.init(
+            id=run_id,
+            name=name,
+            group=group,
+            job_type=os.environ.get("WANDB_JOB_TYPE", description.role),
+            resume="allow",
+            reinit="create_new",
+            settings=wandb.Settings(console="off", program=description.program, x_disable_stats=search is not None),
+        )
+
+    def begin(self, params: Mapping[str, Any]) -> None:
+        kept = self._run.config.keys() if self._is_borrowed else ()
+        new = {name: value for name, value in params.items() if name not in kept}
+        self._run.config.update(new, allow_val_change=True)
+        self._run.summary["state"] = "running"
+
+    def log(self, points: Sequence[Point]) -> None:
+        for step, _, metrics in points:
+            for name in metrics.keys() - self._defined:
+                self._run.define_metric(name, step_metric=self._axis)
+                self._defined.add(name)
+            self._run.log({**metrics, self._axis: step})
+
+    def upload(self, path: str) -> None:
+        self._run.save(glob.escape(path), base_path=os.path.dirname(path), policy="now")
+
+    def end(self, state: str, notes: Mapping[str, Any]) -> None:
+        self._run.summary.update({**notes, "state": state})
+        if self._is_borrowed:
+            return
+        if state == "preempted":
+            self._run.mark_preempting()
+        self._run.finish(exit_code=int(state in ("failed", "killed", "preempted")))
+
+
+TRACKERS: dict[str, type[MlflowRun | WandbRun]] = {"mlflow": MlflowRun, "wandb": WandbRun}

@@ -1,0 +1,148 @@
+"""--track with the real libraries: MLflow on a local store, W&B offline, and servers on loopback that fail."""
+
+from __future__ import annotations
+
+import math
+import os
+import socket
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import psutil
+import pytest
+
+import nnlo
+from nnlo.errors import OptionsError
+from nnlo.logs import LOG
+from nnlo.training.tracking import client
+from tests.support import loops
+from tests.support.step_logs import EVERY, SAMPLES
+from tests.support.trackers import read_mlflow, read_wandb
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory):
+    """Creating a database takes seconds, so all tests share one."""
+    return f"sqlite:///{tmp_path_factory.mktemp('mlflow')}/mlflow.db"
+
+
+@pytest.fixture(autouse=True)
+def read(store, tmp_path, monkeypatch, request):
+    """Gives the test a place of its own in both trackers; the function reads its runs from one."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("MLFLOW_TRACKING_URI", store)
+    monkeypatch.setenv("MLFLOW_EXPERIMENT_NAME", request.node.name)
+    monkeypatch.setenv("WANDB_CACHE_DIR", str(tmp_path))
+    monkeypatch.setattr(client, "_WAIT_SECONDS", 200.0)  # on a busy machine
+    return lambda tracker: read_mlflow(store, request.node.name) if tracker == "mlflow" else read_wandb(tmp_path)
+
+
+@pytest.fixture
+def warnings(monkeypatch):
+    said = []
+    monkeypatch.setattr(LOG, "warning", lambda text, *values: said.append(text % values))
+    return said
+
+
+def step(model, batch):
+    loss = loops.classify(model, batch)
+    return {"loss": loss, "p<1": loss.detach() * 0 + 1, "p>1": loss.detach() * math.inf}
+
+
+def fit(**options):
+    options = {"epochs": 2, "log_every": EVERY, "verbose": False, "output": "out", "trial_name": "t", **options}
+    return nnlo.fit(loops.network(), loops.batches(4, SAMPLES), loops.batches(8), step=step, **options)
+
+
+def wait_for_senders():
+    for process in psutil.process_iter(["cmdline", "cwd"]):
+        if client.sender.__name__ in (process.info["cmdline"] or ()) and process.info["cwd"] == os.getcwd():
+            while process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
+                time.sleep(0.1)
+
+
+def test_a_job_that_dies_and_resumes_from_an_older_checkpoint_is_one_run(read, warnings):
+    options = {"track": "mlflow,wandb", "checkpoint": "saved", "restore": "auto"}
+    script = f"""if True:
+        import os, time, nnlo
+        from pathlib import Path
+        from nnlo.runtime.status import read_status
+        from tests.integration.training.test_tracking import fit
+
+        class Kill(nnlo.Callback):
+            def on_epoch_end(self, epoch, logs):
+                while epoch and not read_status(Path("saved"))["checkpoint"]:
+                    time.sleep(0.01)
+                if epoch:
+                    os.kill(os.getpid(), 9)
+
+        fit(callbacks=[Kill()], **{options})
+    """
+    root = str(Path(__file__).parents[3])
+    killed = subprocess.run([sys.executable, "-c", script], env=os.environ | {"PYTHONPATH": root}, timeout=200)
+    assert killed.returncode == -9
+    wait_for_senders()
+    for tracker, status in (("mlflow", "KILLED"), ("wandb", 1)):
+        (run,) = read(tracker)
+        assert (run.status, run.notes["state"]) == (status, "killed")
+        assert run.curves["steps/loss"][-1][0] > SAMPLES
+
+    history = fit(epochs=3, **options)
+    assert history["restored"][0]["samples"] == SAMPLES and not warnings
+    for tracker, status in (("mlflow", "FINISHED"), ("wandb", 0)):
+        (run,) = read(tracker)
+        assert (run.name, run.status, run.notes["state"]) == ("Sequential_t", status, "done")
+        for prefix, kind, name in (
+            ("steps/", "steps", "loss"),
+            ("", "epochs", "loss"),
+            ("", "validations", "val_loss"),
+        ):
+            assert run.curves[prefix + name] == [(entry["samples"], entry[name]) for entry in history[kind]]
+        assert [value for _, value in run.curves["p_1"]] == [1.0] * 3
+        assert [math.isnan(value) for _, value in run.curves["p_1_"]] == [True] * 3
+        assert float(run.params["optimizer.lr"]) == history["arguments"]["optimizer"]["lr"]
+        assert {"Sequential_t_history.json", "Sequential_t_weights.pt"} <= run.files
+        assert int(run.notes.get("changed.epochs", run.params["epochs"])) == 3
+
+
+def test_a_loop_records_in_the_runs_that_its_script_has_opened(read, warnings):
+    import mlflow
+    import wandb
+
+    with mlflow.start_run(run_name="mine"), wandb.init(name="mine", config={"epochs": "own"}) as own:
+        with loops.running(track=["mlflow", "wandb"]) as run:
+            loops.train(run, loops.network(), loops.batches(8))
+            history = run.finish()
+        assert read("mlflow")[0].status == "RUNNING"
+        own.log({"later": 1})
+    wandb.teardown()
+    assert not warnings
+    for tracker in ("mlflow", "wandb"):
+        (recorded,) = read(tracker)
+        assert recorded.name == "mine"
+        assert recorded.curves["loss"] == [(entry["samples"], entry["loss"]) for entry in history["epochs"]]
+    assert recorded.params["epochs"] == "own" and "later" in recorded.curves
+
+
+def test_a_tracker_that_fails_or_hangs_is_reported_once_and_not_waited_for(monkeypatch, warnings):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        monkeypatch.setenv("MLFLOW_TRACKING_URI", f"http://127.0.0.1:{silent.getsockname()[1]}")
+        assert fit(track="mlflow")["outcome"] == "done"
+        assert psutil.Process().children(), "the sender is still waiting"
+    wait_for_senders()  # now the connection fails too
+    assert len(warnings) == 1 and warnings[0].startswith("--track mlflow: no answer within 10 s")
+
+
+def test_a_missing_or_unknown_tracker_is_one_line_before_training(monkeypatch):
+    with pytest.raises(OptionsError, match=r"^--track: unknown value 'comet': choose one of mlflow, wandb$"):
+        fit(track="comet")
+    Path("wandb").mkdir()  # as an earlier run leaves it
+    monkeypatch.delitem(sys.modules, "wandb", raising=False)
+    monkeypatch.setattr(sys, "path", [os.getcwd()])
+    with pytest.raises(OptionsError, match=r"^--track wandb needs wandb: pip install wandb, or drop the flag$"):
+        fit(track="wandb")
+    assert not Path("out").exists()
