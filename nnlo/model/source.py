@@ -56,9 +56,7 @@ class ModelSource:
         with self._user_code():
             model = as_torch_module(self._get_model(**params))
         if not isinstance(model, nn.Module):
-            raise OptionsError(
-                f"{self._description}: get_model returned {type(model).__name__}, a torch.nn.Module is wanted"
-            )
+            raise OptionsError(f"{self._description}: get_model returned {type(model).__name__}, not a torch.nn.Module")
         return model
 
     @property
@@ -201,7 +199,7 @@ class ModelSource:
         name = default if custom is None else custom
         if not isinstance(name, str) or not name or "/" in name or os.sep in name:
             raise OptionsError(
-                f"{self._description}: get_name() returned {name!r}, a name fit for file names is wanted"
+                f"{self._description}: get_name() returned {name!r}, which cannot be part of a file name"
             )
         return name
 

@@ -183,7 +183,9 @@ def _stack_columns(frame: Any, columns: Sequence[str]) -> Any:
     if missing := [name for name in columns if name not in frame.columns]:
         raise DataError(f"feature_columns: the DataFrame has no column '{missing[0]}': name others")
     try:
-        return np.asarray((frame[list(columns)] if columns else frame).to_numpy(), dtype=np.float64)
+        if columns:
+            frame = frame[list(columns)]
+        return np.asarray(frame.to_numpy(), dtype=np.float64)
     except (TypeError, ValueError) as error:
         raise DataError(f"the DataFrame holds more than numbers ({error}): name the feature_columns") from None
 

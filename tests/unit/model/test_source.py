@@ -223,7 +223,7 @@ def test_a_file_that_fails_is_one_line_with_its_place(text, end, folder):
 @pytest.mark.parametrize(
     ("body", "params", "end"),
     [
-        ("    return 3", {}, ": get_model returned int, a torch.nn.Module is wanted"),
+        ("    return 3", {}, ": get_model returned int, not a torch.nn.Module"),
         ("    return 1 / 0", {}, ", line 2: ZeroDivisionError: division by zero"),
     ],
 )
