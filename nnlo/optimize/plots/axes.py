@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.space import Categorical, Dimension, Integer, NumericRange
@@ -48,9 +48,8 @@ def trial_position(dimension: Dimension, value: Any, number: int) -> float:
 def ticks_of(dimension: Dimension, most: int) -> Ticks:
     """The positions and short labels of `most` ticks, or a few more."""
     if isinstance(dimension, NumericRange):
-        values: Sequence[Any]
-        if dimension.step and dimension.step != 1:
-            values = dimension.grid(most)
+        if dimension.step:
+            values = cast("Sequence[float]", dimension.grid(most))
         else:
             values = choose_ticks(dimension.low, dimension.high, most, dimension.log, isinstance(dimension, Integer))
         ticks = [(dimension.to_unit(value), format_tick(value, dimension.low, dimension.high)) for value in values]

@@ -10,6 +10,7 @@ from __future__ import annotations
 import importlib
 import json
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -68,10 +69,26 @@ class OptunaSearcher(Searcher):
         point = self._study.draw(number, self.first_points)
         is_parallel = bool(running) or any(trial.after < trial.number for trial in ended)
         if is_parallel and number >= len(self.first_points):
-            rng = trial_rng(self.seed, RandomStream.OPTUNA, number)
-            point = first_untried(self.space, rng, [*ended, *running], [point])
+            point = self._replace_if_tried(number, point, [*ended, *running])
         self._study.register(Candidate(number, point, len(ended)))
         return point
+
+    def _replace_if_tried(self, number: int, point: Parameters, trials: Sequence[Candidate]) -> Parameters:
+        """The point or, if one of the trials has it, a random one."""
+        rng = trial_rng(self.seed, RandomStream.OPTUNA, number)
+        tried = [replace(trial, parameters=self._round_steps(trial.parameters)) for trial in trials]
+        rounded = self._round_steps(point)
+        untried = first_untried(self.space, rng, tried, [rounded])
+        return point if untried is rounded else untried
+
+    def _round_steps(self, point: Parameters) -> Parameters:
+        """The point with 0.3 where Optuna, after three steps of 0.1, has 0.30000000000000004."""
+        rounded = dict(point)
+        for name, value in point.items():
+            dimension = self.space.by_name[name]
+            if isinstance(dimension, NumericRange) and dimension.step:
+                rounded[name] = dimension.from_unit(dimension.to_unit(value))
+        return rounded
 
     def journal(self, folder: Path, less_is_better: bool) -> Callable[[Trial], None]:
         """Writes a journal for Optuna's dashboard."""

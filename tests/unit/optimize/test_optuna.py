@@ -180,7 +180,20 @@ def test_one_block_has_the_points_of_study_optimize_also_after_resuming(space, o
 
 @optuna
 def test_several_blocks_get_no_point_twice():
-    assert len({json.dumps(point) for point in search_on_blocks(FEW, 2, 18)}) == 18
+    tried = search_on_blocks({"optimizer": ["adam", "sgd"], "x": (0, 0.8, 0.1)}, 2, 18)
+    assert len({(point["optimizer"], round(point["x"], 9)) for point in tried}) == 18
+
+
+@optuna
+def test_the_distributions_of_optuna_are_entries_of_a_space():
+    kinds = importlib.import_module("optuna").distributions
+    given = {
+        "lr": kinds.FloatDistribution(1e-4, 0.1, log=True),
+        "batch": kinds.IntDistribution(8, 512, log=True),
+        "width": kinds.IntDistribution(16, 64, step=16),
+        "optimizer": kinds.CategoricalDistribution(["adam", "sgd"]),
+    }
+    assert as_space(given).dimensions == as_space({name: EVERY_KIND[name] for name in given}).dimensions
 
 
 def test_events_are_in_order() -> None:
