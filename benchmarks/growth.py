@@ -28,7 +28,6 @@ from nnlo.comm.base import Transport
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.drivers.ExperimentDriver import experiment
-from nnlo.optimize.block import DispatcherLink, TrialTrainer, WeightsSerializer
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plan import SearchPlan, run_search
@@ -36,6 +35,7 @@ from nnlo.optimize.protocol import TrialAssignment, TrialOutcome
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space_file import parse_space
+from nnlo.optimize.training.block import DispatcherLink, TrialTrainer, WeightsSerializer
 from nnlo.optimize.trial import Status
 from nnlo.topology import Blocks
 from nnlo.training.signals import SignalCatcher

@@ -21,7 +21,6 @@ from nnlo.comm.base import Transport
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.optimize.arguments import POPULATION
-from nnlo.optimize.block import DispatcherLink, TrialTrainer, WeightsSerializer
 from nnlo.optimize.dispatcher import SearchObserver
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plan import run_search
@@ -29,6 +28,7 @@ from nnlo.optimize.protocol import TrialAssignment, TrialOutcome
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.search import Limits, Search
 from nnlo.optimize.searchers import SEARCHERS, Asked, Searcher, Told
+from nnlo.optimize.training.block import DispatcherLink, TrialTrainer, WeightsSerializer
 from nnlo.optimize.trial import BusyInterval, Parameters, Status
 from nnlo.topology import Blocks
 from nnlo.training.signals import SignalCatcher

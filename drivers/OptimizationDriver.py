@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import ExitStack
 from functools import partial
 from typing import Any, NoReturn
 
@@ -11,19 +10,16 @@ import nnlo
 import nnlo.runtime.fast_import  # before anything imports torch
 from nnlo.algos import MODES, SHARED
 from nnlo.cli.command import Command, run
-from nnlo.cli.search import print_dry_run, print_summary
+from nnlo.cli.search import ONE_PROCESS, print_dry_run, print_summary
 from nnlo.comm import world_comm
 from nnlo.comm.agreement import broadcast_result, run_on_all_sync
-from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments
 from nnlo.optimize.config import SINGLE_TRAINING_OPTIONS, SearchConfig
-from nnlo.optimize.launch import assign_device, launch_search
+from nnlo.optimize.launch import assign_device, launch_search, report_to_supervisor
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import space_from_json
 from nnlo.resolve.foreign_flags import ForeignArguments
-from nnlo.runtime.reservation import LOCK_FILE, Reservation
-from nnlo.runtime.status import supervised_status
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import (
     DataArguments,
@@ -61,25 +57,20 @@ def search(argv: Sequence[str] | None = None) -> None:
     parser = command()
     user_options = run_on_all_sync(lambda: parser.parse(argv), undo=lambda _: None)
     comm = world_comm()
-    if supervised_status() and not user_options.get("opt_restore"):
-        raise OptionsError("nnlo supervise starts the same command again after a failure: give it --opt-restore")
     config = run_on_all_sync(lambda: SearchConfig(parser, user_options, comm), undo=lambda _: None)
     space = config.space = _load_space(config)
     plan = run_on_all_sync(lambda: config.build_plan(space), undo=lambda _: None)
     servers = user_options.get("n_servers", RanksArguments.n_servers)
-    config.device_options = assign_device(comm, config.blocks, config.devices, servers)
+    if config.blocks is not None:
+        config.device_options = assign_device(comm, config.blocks, config.devices, servers)
     if config.output.dry_run:
         print_dry_run(comm, config, space, plan.trials)
         return
     if comm.rank == 0:
-        LOG.info("%s: %s, %d trials", config.source.name, config.blocks, plan.trials)
+        LOG.info("%s: %s, %d trials", config.source.name, config.blocks or ONE_PROCESS, plan.trials)
     checkpoints = plan.checkpoint_folder(config.checkpoints.checkpoint is not None)
-    with ExitStack() as stack:
-        if comm.rank == 0 and (status := supervised_status()):
-            timeout = user_options.get("stall_timeout", FaultToleranceArguments.stall_timeout)
-            heartbeat = Reservation(status.folder / LOCK_FILE, status.job, str(status.folder), "name another folder")
-            stack.callback(heartbeat.release)
-            status.update(state="running", stall_timeout=timeout)
+    stall_timeout = user_options.get("stall_timeout", FaultToleranceArguments.stall_timeout)
+    with report_to_supervisor(comm.rank, stall_timeout):
         result = launch_search(comm, config.blocks, plan, config.build_manager, checkpoints)
     if result is not None and plan.files is not None:
         print_summary(result, plan.files)

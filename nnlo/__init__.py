@@ -13,7 +13,7 @@ from nnlo.runtime.status import supervised_status
 from nnlo.version import __version__
 
 if TYPE_CHECKING:
-    from nnlo.api import fit, predict
+    from nnlo.api import fit, predict, search
     from nnlo.data import Data, H5Data
     from nnlo.loop import Run, init
     from nnlo.manager import MPIManager
@@ -37,6 +37,7 @@ __all__ = [
     "get_worker_info",
     "init",
     "predict",
+    "search",
 ]
 
 #: The module of each public class and function, which is imported on first use.
@@ -54,6 +55,7 @@ _MODULES = {
     "init": "nnlo.loop",
     "get_worker_info": "nnlo.runtime.worker_info",
     "predict": "nnlo.api",
+    "search": "nnlo.api",
 }
 
 os.environ.setdefault("KERAS_BACKEND", "torch")  # for a script that imports keras next

@@ -1,18 +1,16 @@
-"""`fit` and `predict`: a model and its data in one call, in a single process or on all ranks of a job."""
+"""`fit`, `search` and `predict`: a model and its data in one call, in a single process or on all ranks of a job."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from types import ModuleType
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from torch import Tensor, nn
 
-from nnlo.algos import MODES
 from nnlo.comm import world_comm
 from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport
@@ -20,43 +18,29 @@ from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data import names_files
 from nnlo.data.base import piece_size
 from nnlo.data.hdf5.selection import FEATURES_FLAG, ArraySpec
-from nnlo.data.sample_weights import SampleWeights
 from nnlo.errors import OptionsError
 from nnlo.logs import configure_logging
 from nnlo.manager.sharing import broadcast_model
-from nnlo.model import ModelSource
-from nnlo.model.keras.backend import is_keras
-from nnlo.model.keras.module import KerasModule, as_torch_module
-from nnlo.model.keras.optimizer import CompiledOptimizer
-from nnlo.model.label_weights import spell_class_weights
-from nnlo.optim import name_optimizer
-from nnlo.optim.spec import MODEL_OPTIMIZER
+from nnlo.model.keras.module import KerasModule
+from nnlo.optimize.python.run import SearchResult, run_python_search
 from nnlo.options import build_options
 from nnlo.prediction.inputs import DatasetInputs, FileInputs
 from nnlo.prediction.predictor import Predictor
 from nnlo.prediction.setup import open_inputs, prediction_world
-from nnlo.resolve.training import ResolvedConfig, Values, build_manager, training_options
+from nnlo.resolve.fit import build_fit_manager, check_keywords, check_model
+from nnlo.resolve.training import Values, training_options
 from nnlo.runtime.accelerator import global_generators
 from nnlo.runtime.launcher import is_launched, launched_rank
 from nnlo.training.callbacks import Callback
 from nnlo.training.config.core import (
     DataArguments,
-    OptimizerArguments,
     OutputArguments,
-    TrainingArguments,
-    optimizer_settings,
-    option_names,
 )
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.history import History
 from nnlo.training.seeds import get_random_state, set_random_state
 
-#: Options of TrainingDriver that name a model or data, or that make it do something other than train.
-_DRIVER_OPTIONS = ("model_params", "data", "evaluate", "predict", "dry_run", "check_data")
-#: Options for which `Algo` and `MPIManager` take objects too.
-_ALGO_OBJECTS = ("loss", "metrics")
-_MANAGER_OBJECTS = ("schedule", "early_stopping", "target_metric", "train_split")
 _PREDICTION_OPTIONS = (
     "batch",
     "device",
@@ -127,48 +111,85 @@ def fit(
         [160, 320, 480]
     """
     given = model
-    model = _check_model(model)
-    if refused := [name for name in _DRIVER_OPTIONS if name in options]:
-        raise OptionsError(f"{refused[0]} is an option of TrainingDriver that fit() does not have: drop it")
-    options = {name: value for name, value in options.items() if value is not None}
-    if isinstance(model, KerasModule):  # Keras' words
-        if sample_weights is None:
-            sample_weights = options.pop("sample_weight", None)
-        if "class_weight" in options and "class_weights" not in options:
-            options["class_weights"] = options.pop("class_weight")
-    if "class_weights" in options:
-        options["class_weights"] = spell_class_weights(options["class_weights"])
-    algo_objects = _pop_objects(options, _ALGO_OBJECTS)
-    changes = _pop_objects(options, _MANAGER_OBJECTS)
-    optimizers = _pop_objects(options, ("optimizer", "worker_optimizer"))
-    for name, optimizer in optimizers.items():
-        if is_keras(optimizer, "BaseOptimizer"):
-            optimizers[name] = CompiledOptimizer(optimizer)
+    model = check_model(model)
     option_set = training_options()
-    options = option_set.checked(options) | {name: name_optimizer(value) for name, value in optimizers.items()}
-    _choose_compiled_optimizer(model, options)
-    _give_optimizer_to_workers(options)
+    options |= {"step": step, "validation_step": validation_step, "scheduler": scheduler}
+    options |= {"sample_weights": sample_weights, "callbacks": callbacks}
+    options = check_keywords(option_set, options, "fit()", isinstance(model, KerasModule))
     if options.keys() & {"log_level", "log_file"}:
         output = build_options(OutputArguments, options)
         configure_logging(output.level, output.log_file, launched_rank())
-    changes |= {"output": options.get("output"), "callbacks": callbacks, "verbose": verbose, "scheduler": scheduler}
-    module = ModuleType(type(model).__name__)
-    vars(module).update(
-        get_model=lambda: model,
-        get_datasets=lambda: (train_data, val_data),
-        training_step=step,
-        validation_step=validation_step,
-    )
     with _keep_random_state(), _keep_own_weights(model):
-        resolved = ResolvedConfig.of(option_set, options, ModelSource(module, module.__name__, "fit()"))
-        weights = None if sample_weights is None else SampleWeights.of(sample_weights)
-        resolved = replace(resolved, algo_objects=algo_objects, sample_weights=weights)
-        manager = build_manager(option_set, options, _choose_comm(comm), resolved, **changes)
+        manager = build_fit_manager(
+            option_set, options, model, (train_data, val_data), _choose_comm(comm), verbose=verbose
+        )
         if "seed" not in options:
             manager.job = replace(manager.job, earlier_fits=_FITS.get(given, 0))
         history = manager.train_in_place(model)
     _FITS[given] = _FITS.get(given, 0) + 1
     return history
+
+
+def search(
+    build: Callable[..., Any],
+    space: Mapping[str, Any] | Sequence[Any],
+    train_data: Any,
+    val_data: Any = None,
+    *,
+    trials: int | None = None,
+    verbose: bool = True,
+    comm: Any = None,
+    **options: Any,
+) -> SearchResult:
+    """Search hyperparameters: train many models as `fit` does, and return the best.
+
+    One process trains one trial after another. Under mpirun, all ranks call this: rank 0 chooses the points, and the
+    others train trials side by side, in blocks of `block_size` ranks. A trial that fails does not end the search.
+    No file is written unless `output` or `checkpoint` names a folder.
+
+    Each trial starts from the same seed, and with callbacks, loss and metrics in the state in which they were given.
+    What these store in their own attributes is gone after the trial.
+
+    Args:
+        build: A function or class that returns a new torch module or Keras model. Each rank of a trial calls it.
+        space: The values to try, by name: a list of choices, `(low, high)`, `(low, high, "log")`, `(low, high, step)`,
+            or a dict as in a `--search-space` file. Two ints give whole numbers. Names that `build` takes go to it
+            alone; the others are options of `fit` or settings of the optimizer. Its `**kwargs` get the names that are
+            no options.
+        train_data: The training data, in any form that `fit` takes.
+        val_data: The validation data, by which trials are compared.
+        trials: The number of trials; 10 by default.
+        verbose: Shows the progress of the search.
+        comm: An mpi4py communicator; by default all ranks that the launcher has started. With a `VirtualWorld`, one
+            trial after another is trained on that.
+        **options: The keywords of `fit`, which apply to every trial, and the options of `OptimizationDriver` by their
+            names: `block_size=3`, `figure_of_merit="val_acc"`, `pruner="asha"`, `trial_timeout="10m"`. Other
+            keywords go to `build`, if it names them.
+
+    Returns:
+        On every rank, a result with `best_params`, `best_value`, `best_model` and `trials`. The model has the weights
+        that `best_value` was measured with; with `n_fold`, those of the first fold. `trials` is a list of flat dicts,
+        for `pandas.DataFrame(result.trials)`.
+
+    Raises:
+        OptionsError: Before the first trial, if the settings cannot work, or differ from those of the search to resume.
+        DataError: If the results cannot be written.
+        TrainingError: If no trial gives a result, or more than `max_failures` fail in a row.
+        Preempted: If a signal has stopped a search that has a folder; `opt_restore=True` resumes it.
+
+    Example:
+        >>> def build(width):
+        ...     return torch.nn.Sequential(torch.nn.Linear(8, width), torch.nn.ReLU(), torch.nn.Linear(width, 2))
+        >>> x = torch.randn(200, 8)
+        >>> space = {"width": [16, 32], "lr": (1e-3, 1e-1, "log")}
+        >>> result = nnlo.search(build, space, (x, (x.sum(1) > 0).long()), train_split=0.8, trials=3, epochs=2)
+        >>> sorted(result.best_params), len(result.trials)
+        (['lr', 'width'], 3)
+        >>> result.best_model(x).shape
+        torch.Size([200, 2])
+    """
+    with _keep_random_state():
+        return run_python_search(build, space, (train_data, val_data), trials, verbose, _choose_comm(comm), options)
 
 
 def predict(
@@ -199,7 +220,7 @@ def predict(
         >>> logits.shape
         torch.Size([50, 2])
     """
-    model = _check_model(model)
+    model = check_model(model)
     if unknown := sorted(options.keys() - _PREDICTION_OPTIONS):
         raise OptionsError(f"predict() has no option '{unknown[0]}': it has {', '.join(_PREDICTION_OPTIONS)}")
     options = {"batch": getattr(data, "batch_size", None) or DataArguments.batch, **training_options().checked(options)}
@@ -229,58 +250,9 @@ def _make_predictor(model: nn.Module, data: Any, options: Values, verbose: bool)
     return Predictor(model, sources, piece_size(settings.batch), build_options(DeviceArguments, options), verbose)
 
 
-def _check_model(model: object) -> nn.Module:
-    """The model as a torch module. Raises OptionsError."""
-    model = as_torch_module(model)
-    if not isinstance(model, nn.Module):
-        raise OptionsError(f"model must be a torch.nn.Module, not {model!r:.60}")
-    if isinstance(model, (nn.DataParallel, nn.parallel.DistributedDataParallel)):
-        raise OptionsError(f"nnlo distributes the model itself: give model.module, without {type(model).__name__}")
-    return model
-
-
 def _choose_comm(comm: Any) -> Any:
     """A process that no launcher has started does not load MPI."""
     return world_comm() if comm is None and is_launched() else comm
-
-
-def _choose_compiled_optimizer(model: nn.Module, options: dict[str, Any]) -> None:
-    """Name the optimizer of a Keras model's `compile()` in the options, if they have none and the mode takes one."""
-    mode = MODES[options.get("mode", TrainingArguments.mode)]
-    is_taken = mode.needs_optimizer or "worker_optimizer" in option_names(mode.options)
-    is_compiled = isinstance(model, KerasModule) and getattr(model, "optimizer", None) is not None
-    if is_taken and is_compiled and not options.keys() & {"optimizer", "worker_optimizer"}:
-        options["optimizer"] = MODEL_OPTIMIZER
-
-
-def _give_optimizer_to_workers(options: dict[str, Any]) -> None:
-    """In a mode whose workers have the only optimizer, `optimizer` and its settings stand for theirs, as in `Algo`."""
-    mode = MODES[options.get("mode", TrainingArguments.mode)]
-    if mode.needs_optimizer or "worker_optimizer" not in option_names(mode.options):
-        return
-    settings = optimizer_settings(build_options(OptimizerArguments, options))
-    own_settings = options.get("worker_optimizer_params", {})
-    if twice := settings.keys() & own_settings.keys():
-        raise OptionsError(f"{min(twice)} is in worker_optimizer_params too: drop one")
-    if options.keys() >= {"optimizer", "worker_optimizer"}:
-        raise OptionsError("optimizer and worker_optimizer both name the workers' optimizer in this mode: drop one")
-    for name in ("lr", "momentum", "weight_decay", "optimizer_params"):
-        options.pop(name, None)
-    if "optimizer" in options:
-        options["worker_optimizer"] = options.pop("optimizer")
-    if settings:
-        options["worker_optimizer_params"] = settings | own_settings
-
-
-def _pop_objects(options: dict[str, Any], names: Collection[str]) -> dict[str, Any]:
-    """Remove and return those of the named options whose values a command line cannot express."""
-    return {name: options.pop(name) for name in names if name in options and not _is_plain(options[name])}
-
-
-def _is_plain(value: object) -> bool:
-    if isinstance(value, (list, tuple)):
-        return bool(value) and all(isinstance(item, str) for item in value)
-    return isinstance(value, (str, int, float))
 
 
 @contextmanager

@@ -152,10 +152,14 @@ def describe_with_location(error: BaseException, known: str | None = None) -> st
         error: The exception.
         known: A file that the caller's message names already; a line in it is left out.
     """
-    libraries = {Path(__file__).parent, *(Path(sysconfig.get_path(name)) for name in ("stdlib", "purelib", "platlib"))}
     for frame in reversed(traceback.extract_tb(error.__traceback__)):
-        file = Path(frame.filename)
-        if file.is_file() and libraries.isdisjoint(file.parents):
-            place = "" if frame.filename == known else f" in {file.name}, line {frame.lineno}"
+        if is_user_file(frame.filename):
+            place = "" if frame.filename == known else f" in {Path(frame.filename).name}, line {frame.lineno}"
             return f"{describe_error(error)}{place}"
     return describe_error(error)
+
+
+def is_user_file(name: str) -> bool:
+    """Whether this file exists, and belongs neither to nnlo, nor to Python or an installed package."""
+    libraries = {Path(__file__).parent, *(Path(sysconfig.get_path(key)) for key in ("stdlib", "purelib", "platlib"))}
+    return Path(name).is_file() and libraries.isdisjoint(Path(name).parents)

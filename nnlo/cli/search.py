@@ -11,14 +11,15 @@ from nnlo.optimize.search import Search
 from nnlo.optimize.space import Space
 from nnlo.training.io.atomic import merge_write_errors
 
+ONE_PROCESS = "one process (for more: mpirun -np 5 ...)"
+
 
 def print_dry_run(comm: Any, config: SearchConfig, space: Space, trials: int) -> None:
     """Print the search space, and a description of a typical trial, without training. All ranks call this."""
     if comm.rank == 0:
         names = ", ".join(space.names)
-        print(
-            f"{config.source.name}: {config.blocks}, {trials} trials over {names}; each is like this one:", flush=True
-        )
+        ranks = config.blocks or ONE_PROCESS
+        print(f"{config.source.name}: {ranks}, {trials} trials over {names}; each is like this one:", flush=True)
     report = dry_run_trial(comm, config.blocks, space, config.build_manager, config.search.n_fold, config.topology)
     if report is not None:
         print(report, flush=True)

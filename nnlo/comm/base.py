@@ -38,6 +38,15 @@ class Pause(Effect[Any]):
     """Hands control to the caller of `World.start`; its result is what that caller sends back."""
 
 
+def run_coroutine(coroutine: Any) -> Any:
+    """Run a role to its end and return its result. A rank has only one, so it waits in place and is never suspended."""
+    try:
+        awaited = coroutine.send(None)
+    except StopIteration as stop:
+        return stop.value
+    raise TypeError(f"a role may await only its transport, not {awaited!r}")
+
+
 class Waitable(ABC):
     """Something that `Transport.wait` can wait for. `wakes`: whether it wakes the waiting rank, which saves polling."""
 

@@ -27,6 +27,8 @@ from nnlo.tensors.named import OMITTED_KEY, compute_checksum, join_from_safetens
 
 #: The key of the provenance in the metadata of a file.
 PROVENANCE_KEY = "nnlo.provenance"
+#: The key of a Keras model's build configuration there.
+KERAS_BUILD_KEY = "nnlo.keras_build"
 #: The most tensors named in one error.
 _MAX_LISTED = 5
 #: Usual endings of weights files; a file with another ending is read too if its content is of that kind.
@@ -51,8 +53,15 @@ def load_weights(model: nn.Module, path: Path) -> None:
     if isinstance(model, KerasModule) and path.suffix in WEIGHT_SUFFIXES and path.is_file():
         load_keras_weights(model, path)
         return
-    stored = _read_state_dict(path)
+    load_stored_state(model, _read_state_dict(path), path)
+
+
+def load_stored_state(model: nn.Module, stored: Mapping[str, Any], path: Path) -> None:
+    """Load what has been read from the file of weights at `path`. Raises DataError if it does not fit the model."""
     metadata = getattr(stored, "_metadata", {})
+    if isinstance(model, KerasModule) and not model.is_built and metadata.get(KERAS_BUILD_KEY):
+        model.shared_model.build_from_config(metadata[KERAS_BUILD_KEY])
+        model.register_weights()
     own = model.state_dict()
     names = {saved_name(name): name for name in own}
     model_state = {name: own[own_name] for name, own_name in names.items()}

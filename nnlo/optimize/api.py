@@ -7,8 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.manager import MPIManager
+from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.first_points import read_points
+from nnlo.optimize.launch import divide_ranks, launch_search
 from nnlo.optimize.objective import DEFAULT_OBJECTIVE, FigureOfMerit
 from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.pruners import check_folds, pruner_of
@@ -18,7 +20,6 @@ from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import as_space
 from nnlo.optimize.trial import Parameters
 from nnlo.options import to_python_number
-from nnlo.topology import Blocks
 
 
 def optimize(
@@ -30,6 +31,7 @@ def optimize(
     iterations: int = 10,
     searcher: str = "bayesian",
     figure: str = DEFAULT_OBJECTIVE,
+    rank_by: str | None = None,
     pruner: str = "none",
     epochs: int = 1,
     folds: int = 1,
@@ -46,7 +48,8 @@ def optimize(
     """Search hyperparameters on the ranks of `comm`, all of which must call this.
 
     Args:
-        comm: An mpi4py communicator. Rank 0 coordinates and belongs to no block.
+        comm: An mpi4py communicator. Rank 0 coordinates and belongs to no block. With None or only one rank,
+            this process trains one trial after another.
         build: `build(comm, parameters, **options)` returns the `MPIManager` of one trial on the ranks of a block.
             It must pass `options` on to the manager.
         space: A dict as in a `--search-space` file, or a list of named scikit-optimize dimensions.
@@ -54,10 +57,12 @@ def optimize(
         iterations: The number of trials, or of generations for the genetic searcher.
         searcher: The name of the search method.
         figure: The metric to optimize and its direction, such as "val_acc,max".
+        rank_by: Whether a trial counts with its "best" or its "last" epoch; by default the last, unless a resumed
+            search has begun with the best.
         pruner: The pruner and its settings, such as "asha:reduction=3".
         epochs: The length of a complete trial, which pruners need to know.
         folds: If above 1, the number of folds of cross-validation.
-        limits: What ends the search before its last trial.
+        limits: What ends the search before its last trial, or a trial that takes too long.
         seed: The seed of the searcher.
         folder: Where the search writes its files; None to write nothing.
         checkpoints: Whether trials keep checkpoints in `folder`. Without them, interrupted trials start over.
@@ -74,9 +79,8 @@ def optimize(
         OptionsError: On every rank, for settings that cannot work.
         TrainingError: On every rank, if all trials fail, or too many in a row.
     """
-    from nnlo.optimize.launch import launch_search
-
-    blocks = Blocks.of(comm.size, block_size)
+    blocks = divide_ranks(comm, block_size)
+    rank_by = SearchArguments(rank_by=rank_by).rank_by
     objective = FigureOfMerit.of(figure)
     check_folds(pruner, folds)
     seed = to_python_number(seed)
@@ -95,6 +99,7 @@ def optimize(
         files=None if path is None else SearchFiles(path, "search"),
         verbose=verbose,
         folds=folds,
+        rank_by=rank_by,
     )
 
     def build_trial(block: Any, parameters: Parameters, **options: Any) -> MPIManager:

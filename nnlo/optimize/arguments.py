@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 
 from nnlo.errors import OptionsError
 from nnlo.optimize.first_points import read_points
-from nnlo.optimize.objective import DEFAULT_OBJECTIVE
+from nnlo.optimize.objective import BEST, DEFAULT_OBJECTIVE, LAST
 from nnlo.optimize.pruners import PRUNERS, check_folds
-from nnlo.optimize.search import MAX_FAILURES
+from nnlo.optimize.search import MAX_FAILURES, Limits
 from nnlo.optimize.searchers import SEARCHERS, Searcher
 from nnlo.optimize.space import Space
 from nnlo.options import Options, flag_of, option
@@ -52,6 +53,13 @@ class SearchArguments(Options):
         "have a default of its own",
         metavar="METRIC[,min|max]",
     )
+    rank_by: str | None = option(
+        None,
+        help="the epoch whose metric and weights a trial counts with (default best with early stopping, otherwise "
+        "last)",
+        choices=lambda: (BEST, LAST),
+        metavar="EPOCH",
+    )
     n_fold: int = option(
         1,
         help="cross-validate: train each trial K times, holding out another K-th of all data each time, and take the "
@@ -74,6 +82,9 @@ class SearchArguments(Options):
     timeout: str | None = option(
         None, help="start no trial after this time, such as 90s, 10m or 2h; running ones finish", metavar="TIME"
     )
+    trial_timeout: str | None = option(
+        None, help="end a trial that has trained for this time, or hangs, and go on with the search", metavar="TIME"
+    )
     max_failures: int = option(
         MAX_FAILURES, help="trials in a row that may fail; one more ends the search", metavar="N", at_least=0
     )
@@ -92,12 +103,16 @@ class SearchArguments(Options):
 
     def check(self) -> None:
         check_folds(self.pruner, self.n_fold)
-        _ = self.seconds
+        _ = self.limits
 
     @property
-    def seconds(self) -> float | None:
-        """The seconds after which no more trials begin; None for no limit. Raises OptionsError."""
-        return None if self.timeout is None else parse_duration("--timeout", self.timeout)
+    def limits(self) -> Limits:
+        """What ends the search, or a trial, early. Raises OptionsError."""
+        seconds = math.inf if self.timeout is None else parse_duration("--timeout", self.timeout)
+        trial_seconds = math.inf
+        if self.trial_timeout is not None:
+            trial_seconds = parse_duration("--trial-timeout", self.trial_timeout)
+        return Limits(self.target_objective, seconds, self.max_failures, trial_seconds)
 
     def build_searcher(self, space: Space) -> Searcher:
         """The searcher that these options describe. Raises OptionsError."""

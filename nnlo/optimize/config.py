@@ -26,22 +26,23 @@ from nnlo.model.manual.trial import takes_optimizers
 from nnlo.optim.spec import is_torch_setting, takes_setting
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments, check_searcher_options
 from nnlo.optimize.command import build_command
-from nnlo.optimize.cross_validation import FileFold, file_folds, fold_groups, pool_files
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.journal import read_trial_journal
-from nnlo.optimize.objective import FigureOfMerit
+from nnlo.optimize.launch import divide_ranks
+from nnlo.optimize.objective import BEST, LAST, FigureOfMerit
 from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.pruners import pruner_of
-from nnlo.optimize.search import Limits
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Condition, Dimension, Space
 from nnlo.optimize.space_file import as_space, read_space
+from nnlo.optimize.training.cross_validation import FileFold, file_folds, fold_groups, pool_files
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import build_options, flag_of, to_plain_value, unwrap_optional
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import ResolvedConfig, build_manager
 from nnlo.runtime.launcher import launched_rank
-from nnlo.topology import Blocks, Topology
+from nnlo.runtime.status import supervised_status
+from nnlo.topology import Topology
 from nnlo.training.config.applicable import drop_inapplicable
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import OutputArguments, model_option_names, option_aliases, option_names
@@ -83,6 +84,7 @@ class SearchConfig:
         source: The model and its data, unless the options name them.
 
     Attributes:
+        blocks: The division of the ranks; None for a search in one process.
         resolved: The model, the data and the training options that all trials share.
         space: The search space, once it is loaded or assigned.
         device_options: This rank's device, as arguments of its trials' managers; empty until it is assigned.
@@ -97,7 +99,7 @@ class SearchConfig:
         self, option_set: OptionSet, user_options: Mapping[str, Any], comm: Any, source: ModelSource | None = None
     ) -> None:
         self._option_set = option_set
-        self._comm = comm
+        self.rank: int = getattr(comm, "rank", 0)
         self.search = build_options(SearchArguments, user_options)
         check_searcher_options(self.search.hyper_opt, user_options)
         self._options = {**user_options, **build_options(ExampleArguments, user_options).as_model_option(user_options)}
@@ -107,12 +109,15 @@ class SearchConfig:
             if name in user_options:
                 advice = "give --opt-restore to go on with a search" if name == "restore" else "drop it"
                 raise OptionsError(f"{flag_of(name)} is for one training: {advice}")
-        configure_logging(self.output.level, self.output.log_file, launched_rank())
+        if supervised_status() and not self.search.opt_restore:
+            raise OptionsError("nnlo supervise starts the same command again after a failure: give it --opt-restore")
+        if source is None or user_options.keys() & {"log_level", "log_file"}:  # a program may have a log of its own
+            configure_logging(self.output.level, self.output.log_file, launched_rank())
         self.resolved = self._resolve_shared(source)
         self.source = self.resolved.source
         if "model_params" in self.source.defaults:
             self._options = {"model_params": self.source.defaults["model_params"], **self._options}
-        self.blocks = Blocks.of(comm.size, self.search.block_size)
+        self.blocks = divide_ranks(comm, self.search.block_size)
         self.devices = build_options(DeviceArguments, user_options)
         self.device_options: dict[str, Any] = {}
         self.objective = self._choose_objective()
@@ -163,7 +168,7 @@ class SearchConfig:
         )
         self._check_names(self.space.names)
         self._check_values(self.space)
-        stored = read_trial_journal(self.folder) if self.search.opt_restore else None
+        stored = read_trial_journal(self.folder) if self.folder and self.search.opt_restore else None
         if stored is None or self.space.differences(stored.settings.get("space", [])):  # else it keeps its points
             self.space = Space(replace(one, when=self._infer_condition(one)) for one in self.space.dimensions)
         return self.space
@@ -308,7 +313,7 @@ class SearchConfig:
             ):
                 continue
             if option not in options:  # the other settings remain those that the model suggests
-                layers = self.resolved.with_options(self._option_set, options).layers
+                layers = self._resolve(options).layers
                 options[option] = next((layer[option] for layer in layers if option in layer), {})
             options[option] = {**options[option], key: values[name]}
         return self._drop_unread(options, [name for name in SELECTOR_OPTIONS if name in searched])
@@ -327,20 +332,25 @@ class SearchConfig:
 
     def build_manager(self, comm: Any, parameters: Parameters, **options: Any) -> MPIManager:
         """Build the manager of a trial, or of one of its folds, on the ranks of `comm`."""
-        overrides = {"output": None, "verbose": False, "report": False, "checkpoint": None, **self.device_options}
-        overrides |= options
-        if overrides["output"] is None:  # the name is that of the search
-            overrides["trial_name"] = None
-        if overrides["checkpoint"] is None:
-            overrides["checkpoint_interval"] = CheckpointArguments.checkpoint_interval
         trial_options = self.trial_options(parameters)
         resolved = None
         if self.resolved.train_set is not None or self.resolved.val_set is not None:  # loaded once for all trials
             resolved = self._resolve(trial_options)
+        if resolved and self.search.n_fold > 1:
+            resolved = replace(resolved, val_set=None)
+        return build_manager(self._option_set, trial_options, comm, resolved, **self._manager_arguments(options))
+
+    def _manager_arguments(self, given: Mapping[str, Any]) -> dict[str, Any]:
+        """The arguments of a trial's manager that override its options, with those that its trainer has `given`."""
+        overrides = {"output": None, "verbose": False, "report": False, "checkpoint": None, **self.device_options}
+        overrides |= given
+        if overrides["output"] is None:  # the name is that of the search
+            overrides["trial_name"] = None
+        if overrides["checkpoint"] is None:
+            overrides["checkpoint_interval"] = CheckpointArguments.checkpoint_interval
         if self.search.n_fold > 1:
-            overrides |= self._fold_data(options["train_split"])
-            resolved = resolved and replace(resolved, val_set=None)
-        return build_manager(self._option_set, trial_options, comm, resolved, **overrides)
+            overrides |= self._fold_data(given["train_split"])
+        return overrides
 
     def topology(self, ranks: int) -> Topology:
         """The roles of so many ranks in a training of this search. Raises OptionsError if they cannot take them."""
@@ -364,28 +374,30 @@ class SearchConfig:
                 parameters[option] = to_plain_value(used[option])
         if "output" in self._options:
             options["output"] = to_plain_value(self._options["output"])
+        command = build_command(parameters, options, self.source.parameters)
+        if self.blocks is None:
+            return command
         ranks = len(fold_groups(range(self.blocks.size), self.search.n_fold, self.topology)[0].ranks)
-        return f"mpirun -np {ranks} {build_command(parameters, options, self.source.parameters)}"
+        return f"mpirun -np {ranks} {command}"
 
     # The whole search.
 
     @property
-    def folder(self) -> Path:
-        """The output folder of the search."""
+    def folder(self) -> Path | None:
+        """The output folder of the search; None if it writes no files."""
         stem = f"{self.source.name}_{self.output.trial_name}" if self.output.trial_name else self.source.name
         return self.checkpoints.checkpoint or self.output.output / f"{stem}_search"
 
-    def build_plan(self, space: Space) -> SearchPlan:
+    def build_plan(self, space: Space, verbose: bool = True) -> SearchPlan:
         """Describe the search over `space`. Raises OptionsError."""
         search = self.search
         searcher = search.build_searcher(space)
-        seconds = math.inf if search.seconds is None else search.seconds
         names = ("hyper_opt", "pruner", "random_state", "n_fold", "fold_by", *SEARCHERS[search.hyper_opt].settings)
         return SearchPlan(
             searcher,
             pruner_of(search.pruner, self.resolved.training.epochs, searcher.trials),
-            self.objective,
-            limits=Limits(search.target_objective, seconds, search.max_failures),
+            replace(self.objective, rank_by=BEST if self._stops_early(space) else LAST),
+            limits=search.limits,
             folder=self.folder,
             restore=search.opt_restore,
             overwrite=self.output.overwrite,
@@ -396,22 +408,30 @@ class SearchConfig:
                 **self._data_summaries(),
                 "provenance": self._describe_provenance(space),
             },
-            files=SearchFiles(self.folder, f"search of {self.source.name}", self.trial_command),
-            verbose=True,
+            files=None if self.folder is None else self._build_files(self.folder),
+            verbose=verbose,
             folds=search.n_fold,
             topology=self.topology,
+            rank_by=search.rank_by,
         )
+
+    def _build_files(self, folder: Path) -> SearchFiles:
+        return SearchFiles(folder, f"search of {self.source.name}", self.trial_command)
+
+    def _stops_early(self, space: Space) -> bool:
+        """Whether trials stop when they no longer improve, and so end with some of their worst epochs."""
+        return "early_stopping" in space.names or self.resolved.training.early_stopping is not None
 
     def _data_summaries(self) -> dict[str, str]:
         """Summaries of the data files, to notice changes on resuming. Only rank 0 needs them, for the journal."""
-        if self._comm.rank != 0:
+        if self.rank != 0 or self.folder is None:
             return {}
         lists = {"--train-data": self.resolved.train_list, "--val-data": self.resolved.val_list}
         return {flag: summarize_files(files, flag) for flag, files in lists.items()}
 
     def _describe_provenance(self, space: Space) -> dict[str, Any]:
         """What trials take from the model file: defaults, and data that are no files. Only rank 0 needs that."""
-        if self._comm.rank != 0:
+        if self.rank != 0 or self.folder is None:
             return {}
         chosen = {*space.names, *self._options.get("model_params", {})}
         params = {name: spell_value(value) for name, value in self.source.default_params.items() if name not in chosen}

@@ -75,6 +75,7 @@ class TrialDispatcher:
             for block in [block for block, channel in self._channels.items() if channel.listen() in ready]:
                 await self._receive(block)
             await self._halt_if_due()
+            self.search.mark_overdue()
             self._observer.on_progress()
         if self.halt_decision is not EpochDecision.INTERRUPT:
             self.search.finish()
@@ -146,9 +147,8 @@ class TrialDispatcher:
             self.search.left(number, outcome.reason)
             self.signal_name = self.signal_name or outcome.reason
             return
-        previous_best = self.search.best
         trial = self.search.end(number, outcome)
-        is_needed = self._observer.needs_weights and self.search.best is trial and trial is not previous_best
+        is_needed = self._observer.needs_weights and self.search.leads(trial)
         weights = await self._fetch_weights(block, is_needed) if message["has_weights"] else None
         self._observer.on_trial_end(trial, weights)
 

@@ -1,51 +1,110 @@
-"""Runs a search, or its dry run, on the ranks of an mpi4py communicator."""
+"""Runs a search, or its dry run, on the ranks of an mpi4py communicator or in one process."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from nnlo.comm.agreement import run_on_all_sync, try_call
-from nnlo.comm.base import Transport
-from nnlo.comm.mpi.world import MpiWorld
+from nnlo.comm.base import Transport, World
+from nnlo.comm.virtual.local import LocalWorld
 from nnlo.data.fold import Fold
+from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager
 from nnlo.manager.devices import DeviceAssignment, assign_devices, warn_of_unused_master_gpu
-from nnlo.optimize.block import TrialTrainer
-from nnlo.optimize.cross_validation import FoldTrainer, TopologyFactory, fold_group_of
 from nnlo.optimize.plan import SearchPlan, run_search
 from nnlo.optimize.search import Search
 from nnlo.optimize.space import Space
-from nnlo.optimize.trainer import ManagerFactory, ManagerTrainer, TrainingRunner
+from nnlo.optimize.training.block import TrialTrainer
+from nnlo.optimize.training.cross_validation import FoldTrainer, TopologyFactory, fold_group_of
+from nnlo.optimize.training.trainer import ManagerFactory, ManagerTrainer, TrainingRunner
+from nnlo.runtime.reservation import LOCK_FILE, Reservation
+from nnlo.runtime.status import supervised_status
 from nnlo.topology import Blocks
 from nnlo.training.config.devices import CPU, DeviceArguments
 from nnlo.training.signals import SignalCatcher
 
 
+def search_world(comm: Any) -> World:
+    """The world of a search: the ranks of `comm`, or this process alone, which then does not load MPI."""
+    if comm is None or isinstance(comm, World):
+        return LocalWorld(1)
+    if not hasattr(comm, "size"):
+        raise OptionsError(f"comm must be a communicator, such as MPI.COMM_WORLD, not {comm!r}")
+    if comm.size == 1:
+        return LocalWorld(1)
+    from nnlo.comm.mpi.world import MpiWorld
+
+    return MpiWorld(comm)
+
+
+def divide_ranks(comm: Any, block_size: int) -> Blocks | None:
+    """The blocks among the ranks of `comm`; None for a search in one process. Raises OptionsError."""
+    if comm is None or isinstance(comm, World) or comm.size == 1:
+        return None
+    return Blocks.of(comm.size, block_size)
+
+
 def launch_search(
-    comm: Any, blocks: Blocks, plan: SearchPlan, build: ManagerFactory, checkpoints: Path | None = None
+    comm: Any,
+    blocks: Blocks | None,
+    plan: SearchPlan,
+    build: ManagerFactory,
+    checkpoints: Path | None = None,
+    catches_signals: bool = True,
 ) -> Search | None:
     """Run a search. All ranks of `comm` call this, and all raise the same error.
 
     Args:
-        comm: An mpi4py communicator.
-        blocks: The division of its ranks.
+        comm: An mpi4py communicator or, without `blocks`, anything that a manager takes for one process.
+        blocks: The division of its ranks; None to train one trial after another in this process.
         plan: The description of the search.
         build: Creates the `MPIManager` of a trial on the ranks of a communicator.
         checkpoints: The folder for the trials' checkpoints; None to keep none.
+        catches_signals: Whether a signal ends the search in order, with `Preempted`.
 
     Returns:
         The search on rank 0, None on the other ranks.
     """
-    block = comm.Split(blocks.block(comm.rank), comm.rank)
-    with SignalCatcher() as signals:
-        trainer: TrialTrainer = ManagerTrainer(TrainingRunner(block, build, signals), plan.objective, checkpoints)
+    signals = SignalCatcher()
+    if blocks is None:
+        runner = TrainingRunner(comm, build, signals)
+        own_folds = tuple(range(plan.folds))
+    else:
+        from nnlo.optimize.training.mpi_runner import MpiTrainingRunner
+
+        block = comm.Split(blocks.block(comm.rank), comm.rank)
+        fold_group = fold_group_of(block.rank, block.size, plan.folds, plan.topology)
         if plan.folds > 1:
-            trainer = FoldTrainer(block, plan.folds, build, plan.objective, checkpoints, signals, plan.topology)
-        return MpiWorld(comm).run(lambda transport: run_search(transport, blocks, plan.create_search, trainer, signals))
+            block = block.Split(fold_group.ranks[0], block.rank)
+        runner = MpiTrainingRunner(block, build, signals)
+        own_folds = fold_group.folds
+    trainer: TrialTrainer = ManagerTrainer(runner, plan.objective, checkpoints)
+    if plan.folds > 1:
+        trainer = FoldTrainer(runner, own_folds, plan.folds, plan.objective, checkpoints)
+    with signals if catches_signals else nullcontext():
+        world = search_world(comm)
+        return world.run(lambda transport: run_search(transport, blocks, plan.create_search, trainer, signals))
+
+
+@contextmanager
+def report_to_supervisor(rank: int, stall_timeout: float) -> Iterator[None]:
+    """Within the body, rank 0 tells `nnlo supervise`, if that has started the job, that the search is alive."""
+    status = supervised_status()
+    if rank != 0 or status is None:
+        yield
+        return
+    heartbeat = Reservation(status.folder / LOCK_FILE, status.job, str(status.folder), "name another folder")
+    try:
+        status.update(state="running", stall_timeout=stall_timeout)
+        yield
+    finally:
+        heartbeat.release()
 
 
 def assign_device(comm: Any, blocks: Blocks, options: DeviceArguments, servers: int = 1) -> dict[str, Any]:
@@ -61,7 +120,7 @@ def assign_device(comm: Any, blocks: Blocks, options: DeviceArguments, servers: 
     async def main(transport: Transport) -> None:
         assignments.append(await assign_devices(transport, options, workers, masters))
 
-    MpiWorld(comm).run(main)
+    search_world(comm).run(main)
     if comm.rank == 0 and assignments[0].description:
         LOG.info("GPUs: %s", assignments[0].description)
     if comm.rank == 0:
@@ -75,7 +134,7 @@ def assign_device(comm: Any, blocks: Blocks, options: DeviceArguments, servers: 
 
 
 def dry_run_trial(
-    comm: Any, blocks: Blocks, space: Space, build: ManagerFactory, folds: int, topology: TopologyFactory
+    comm: Any, blocks: Blocks | None, space: Space, build: ManagerFactory, folds: int, topology: TopologyFactory
 ) -> str | None:
     """Dry-run the trial in the middle of the `space`: each block trains until every worker has made one update.
 
@@ -84,11 +143,13 @@ def dry_run_trial(
     Returns:
         The report on the master of the first block, None on the other ranks.
     """
-    group = comm.Split(blocks.block(comm.rank), comm.rank)
     fold = {"train_split": Fold(0, folds)} if folds > 1 else {}
+    point = space.from_unit(np.full(len(space.names), 0.5))
+    if blocks is None:
+        return build(comm, point, **fold).rehearse()
+    group = comm.Split(blocks.block(comm.rank), comm.rank)
     if fold and comm.rank:
         group = group.Split(fold_group_of(group.rank, group.size, folds, topology).ranks[0], group.rank)
-    point = space.from_unit(np.full(len(space.names), 0.5))
     manager = run_on_all_sync(lambda: build(group, point, **fold) if comm.rank else None, undo=_close)
     results, error = try_call(manager.rehearse if manager else lambda: None)
     report = run_on_all_sync(lambda: _result_or_raise(results, error), undo=lambda _: None)

@@ -10,7 +10,7 @@ Without min or max, the known direction of the metric applies: accuracies are ma
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -26,6 +26,9 @@ from nnlo.training.metric_monitor import (
 
 FLAG = "--figure-of-merit"
 DEFAULT_OBJECTIVE = "val_loss,min"
+#: The epoch with which a trial counts.
+BEST = "best"
+LAST = "last"
 
 
 @dataclass(frozen=True)
@@ -33,10 +36,12 @@ class FigureOfMerit:
     """The objective of a search: a metric by its `name` in histories, and its `mode`, min or max.
 
     A *value* is the metric as measured. A *cost* is the value with its sign set so that less is better.
+    A trial counts with the value of the epoch that `rank_by` names, BEST or LAST.
     """
 
     name: str
     mode: str
+    rank_by: str = LAST
 
     @classmethod
     def of(cls, text: str = DEFAULT_OBJECTIVE, measured: Collection[str] = ()) -> FigureOfMerit:
@@ -85,6 +90,18 @@ class FigureOfMerit:
         cost = self.cost(value)
         other_cost = self.cost(other)
         return cost < other_cost or (math.isnan(other_cost) and not math.isnan(cost))
+
+    def replaces(self, value: float, earlier: float) -> bool:
+        """Whether a trial counts with an epoch's `value` from now on, instead of the `earlier` one."""
+        return self.rank_by == LAST or self.better(value, earlier)
+
+    def ranked_value(self, curve: Iterable[float]) -> float:
+        """The value with which a trial counts, among those of its epochs; NaN if there is none."""
+        ranked = math.nan
+        for value in curve:
+            if self.replaces(value, ranked):
+                ranked = value
+        return ranked
 
     def reaches(self, value: float, target: float) -> bool:
         """Whether `value` is as good as `target`, or better."""

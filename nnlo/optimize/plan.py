@@ -2,28 +2,34 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from nnlo.comm.agreement import raise_on_all, run_on_all
 from nnlo.comm.base import Transport
-from nnlo.errors import NnloError, OptionsError, Preempted, TrainingError
+from nnlo.errors import Cause, NnloError, OptionsError, Preempted, TrainingError
 from nnlo.logs import LOG
-from nnlo.optimize.block import BlockRunner, TrialTrainer
 from nnlo.optimize.dispatcher import SearchObserver, TrialDispatcher
-from nnlo.optimize.files import SearchFiles
+from nnlo.optimize.files import SearchFiles, trial_folder
 from nnlo.optimize.journal import JournalContents, TrialJournal, read_trial_journal
-from nnlo.optimize.objective import FigureOfMerit
+from nnlo.optimize.objective import BEST, LAST, FigureOfMerit
 from nnlo.optimize.progress import SearchProgress, TrialCounts
 from nnlo.optimize.protocol import EpochDecision
 from nnlo.optimize.pruners import Pruner
-from nnlo.optimize.search import Limits, Search
+from nnlo.optimize.search import OVERDUE, Limits, Search
 from nnlo.optimize.searchers import Searcher
+from nnlo.optimize.serial import SerialDispatcher
+from nnlo.optimize.training.block import BlockRunner, TrialTrainer
+from nnlo.optimize.training.callbacks import TIMED_OUT
 from nnlo.optimize.trial import Status, Trial
+from nnlo.runtime.status import STATUS_FILE, read_json, report_status
 from nnlo.topology import Blocks, Topology
+from nnlo.training.formatting import pluralize
 from nnlo.training.provenance import Provenance, find_changed_params, has_other_samples
 from nnlo.training.signals import SignalCatcher
 
@@ -31,13 +37,13 @@ SearchFactory = Callable[[Callable[[], float]], tuple[Search, SearchObserver]]
 
 
 async def run_search(
-    transport: Transport, blocks: Blocks, create: SearchFactory, trainer: TrialTrainer, signals: SignalCatcher
+    transport: Transport, blocks: Blocks | None, create: SearchFactory, trainer: TrialTrainer, signals: SignalCatcher
 ) -> Search | None:
     """Run a search. Every rank calls this, and all raise the same error.
 
     Args:
         transport: All ranks of the search.
-        blocks: Their division into blocks.
+        blocks: Their division into blocks; None if there is only one, which then trains too.
         create: Creates the search and its observer from the clock. It is called on the dispatcher only.
         trainer: Trains the trials on the ranks of a block.
         signals: The signals that preempt the job.
@@ -49,7 +55,7 @@ async def run_search(
         TrainingError: If too many trials failed, or none succeeded.
         Preempted: If a signal ended the job.
     """
-    block = blocks.block(transport.rank)
+    block = blocks.block(transport.rank) if blocks else 0
     created = await run_on_all(transport, (lambda: None) if block else partial(create, transport.clock))
     group = await transport.split(block or None)
     if created is None:
@@ -57,7 +63,11 @@ async def run_search(
         await BlockRunner(transport, trainer).run(group)
         await raise_on_all(transport, None)
         return None
-    dispatcher = TrialDispatcher(transport, blocks, *created, signals)
+    dispatcher: TrialDispatcher | SerialDispatcher
+    if blocks is None:
+        dispatcher = SerialDispatcher(transport, trainer, *created, signals)
+    else:
+        dispatcher = TrialDispatcher(transport, blocks, *created, signals)
     try:
         await dispatcher.run()
     finally:
@@ -66,7 +76,7 @@ async def run_search(
     return dispatcher.search
 
 
-def _final_error(dispatcher: TrialDispatcher) -> NnloError | None:
+def _final_error(dispatcher: TrialDispatcher | SerialDispatcher) -> NnloError | None:
     """The error with which the job ends; None if the search succeeded."""
     search = dispatcher.search
     if search.gave_up is not None:
@@ -95,7 +105,15 @@ class SearchPlan:
         verbose: Show the progress.
         folds: If above 1, the number of folds of cross-validation.
         topology: The roles of a number of ranks, by which a block is divided for its folds.
+        rank_by: The user's choice of the epoch that counts; None for that of a resumed search, or of `objective`.
+
+    Attributes:
+        keeps_weights: Whether the reporter is to keep the best trial's weights in memory.
+        reporter: The observer of the search, once `create_search` has been called.
     """
+
+    keeps_weights = False
+    reporter: SearchReporter | None = None
 
     def __init__(
         self,
@@ -112,13 +130,15 @@ class SearchPlan:
         verbose: bool = False,
         folds: int = 1,
         topology: Callable[[int], Topology] = Topology.of,
+        rank_by: str | None = None,
     ) -> None:
         self.folds = folds
         self.topology = topology
         self._searcher = searcher
         self._pruner = pruner
-        self.objective = objective
-        self._limits = limits
+        self.objective = replace(objective, rank_by=rank_by or objective.rank_by)
+        self._rank_by = rank_by
+        self._limits = limits or Limits()
         self._folder = folder
         self._restore = restore
         self._overwrite = overwrite
@@ -133,14 +153,18 @@ class SearchPlan:
         """How many trials the search makes."""
         return self._searcher.trials
 
+    @property
+    def pauses_trials(self) -> bool:
+        """Whether the pruner pauses trials, which then need checkpoints."""
+        return self._pruner.first_leg(0).until < self._pruner.epochs
+
     def checkpoint_folder(self, is_requested: bool) -> Path | None:
         """The folder for the trials' checkpoints; None if they are neither requested nor needed to pause trials.
 
         Raises:
             OptionsError: If checkpoints are needed and the search has no folder.
         """
-        pauses_trials = self._pruner.first_leg(0).until < self._pruner.epochs
-        if not (is_requested or pauses_trials):
+        if not (is_requested or self.pauses_trials):
             return None
         if self._folder is None:
             raise OptionsError("trials that are paused or resumed need a folder: name one")
@@ -157,19 +181,37 @@ class SearchPlan:
         journal = self._open_journal(stored)
         resumed = stored if self._restore else None
         elapsed = resumed.seconds if resumed else 0.0
+        if resumed:
+            self.objective = replace(self.objective, rank_by=resumed.settings.get("rank_by", LAST))
         search = Search(
             self._searcher, self._pruner, self.objective, lambda: elapsed + clock(), record=journal, limits=self._limits
         )
-        newly_ended = search.go_on(resumed.trials, resumed.busy_intervals) if resumed else []
+        newly_ended = []
+        if resumed:
+            newly_ended = search.go_on(list(map(self._mark_if_stalled, resumed.trials)), resumed.busy_intervals)
+        if newly_ended:
+            report_status(has_saved=True)  # for a supervisor, this is progress too
         if self._searcher.warning:
             LOG.warning("%s", self._searcher.warning)
         if self._restore:
             LOG.info("%s: %s", self._folder, f"goes on after {len(search.ended)} trials" if resumed else "begins anew")
         export = self._searcher.journal(self._folder, self.objective.mode == "min") if self._folder else None
         reporter = SearchReporter(search, self.files, self._verbose, export)
+        reporter.needs_weights |= self.keeps_weights
+        reporter.keeps_weights = self.keeps_weights
+        self.reporter = reporter
         for trial in newly_ended:
             reporter.on_trial_end(trial, None)
         return search, reporter
+
+    def _mark_if_stalled(self, trial: Trial) -> Trial:
+        """With a time limit, a trial is overdue too if --stall-timeout has ended the job in it before that limit."""
+        if self._folder is None or self._limits.trial_seconds == math.inf or trial.status is not Status.RUNNING:
+            return trial
+        statuses = map(read_json, trial_folder(self._folder, trial.number).rglob(STATUS_FILE))
+        if any(status.get("cause") == Cause.STALL for status in statuses):
+            return replace(trial, reason=OVERDUE)
+        return trial
 
     def _open_journal(self, stored: JournalContents | None) -> TrialJournal | None:
         """The journal to write to: that of the resumed search, or a new one; None if there is no folder."""
@@ -182,13 +224,16 @@ class SearchPlan:
             raise OptionsError(f"{stored.path}: there is a search: give --opt-restore to go on, or --overwrite")
         if stored is not None and self.files is not None:
             self.files.clear()
-        return TrialJournal.create(self._folder, self._settings)
+        ranking = {"rank_by": BEST} if self.objective.rank_by == BEST else {}
+        return TrialJournal.create(self._folder, self._settings | ranking)
 
     def _check_same_settings(self, stored: JournalContents) -> None:
         """Raises OptionsError, which lists the differences, if the journal is that of a search with other settings."""
         previous = dict(stored.settings)
         differences = self._searcher.space.differences(previous.pop("space", []))
         current = {name: value for name, value in self._settings.items() if name != "space"}
+        current["rank_by"] = self._rank_by or previous.get("rank_by", LAST)
+        previous.setdefault("rank_by", LAST)
         differences += _compare_provenance(current.pop("provenance", {}), previous.pop("provenance", {}))
         differences += _describe_changes(current, previous)
         if differences:
@@ -222,7 +267,15 @@ def _describe_changes(current: Mapping[str, Any], previous: Mapping[str, Any]) -
 
 
 class SearchReporter(SearchObserver):
-    """Shows the progress of the search, updates its files, and passes ended trials to the searcher's `export`."""
+    """Shows the progress of the search, updates its files, and passes ended trials to the searcher's `export`.
+
+    Attributes:
+        keeps_weights: Whether to set `best_weights`.
+        best_weights: The latest trial that has been the best, with its serialised weights.
+    """
+
+    keeps_weights = False
+    best_weights: tuple[Trial, bytes] | None = None
 
     def __init__(
         self,
@@ -242,6 +295,10 @@ class SearchReporter(SearchObserver):
     def on_trial_end(self, trial: Trial, weights: bytes | None) -> None:
         if trial.status is Status.FAILED:
             LOG.warning("trial %d failed: %s", trial.number, trial.reason)
+        if trial.reason == TIMED_OUT:
+            LOG.warning("trial %d: %s after %s", trial.number, trial.reason, pluralize(trial.epochs, "epoch"))
+        if self.keeps_weights and weights is not None:
+            self.best_weights = (trial, weights)
         if self._files is not None:
             self._files.on_trial_ended(self._search, trial, weights)
 

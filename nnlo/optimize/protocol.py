@@ -3,26 +3,49 @@
 from __future__ import annotations
 
 import io
+import math
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
+from typing import Any
 
 import torch
 from safetensors.torch import save
 from torch import Tensor, nn
 
+from nnlo.model.keras.module import KerasModule
+from nnlo.model.weight_files import KERAS_BUILD_KEY
+from nnlo.optimize.objective import LAST
 from nnlo.optimize.trial import Parameters, Status
 from nnlo.training.checkpoint.serialize import deserialize, serialize
 from nnlo.training.io.atomic import atomic_write
 from nnlo.training.io.weights import WeightFiles, copy_state_dict, drop_tied_tensors, pack_keras, safetensors_metadata
 
 
-def pack_weights(module: nn.Module) -> bytes:
-    """Serialise a module's weights as one message, which holds the files of `WeightFiles`."""
+def copy_weights(module: nn.Module) -> dict[str, Any]:
+    """A copy of a module's weights, with what a Keras model without `keras.Input` needs to take them."""
     state = copy_state_dict(module)
+    if isinstance(module, KerasModule):
+        vars(state)["_metadata"][KERAS_BUILD_KEY] = module.shared_model.get_build_config() or {}
+    return state
+
+
+def pack_weights(module: nn.Module | None, state: Mapping[str, Any] | None = None) -> bytes:
+    """Serialise weights as one message, which holds the files of `WeightFiles`.
+
+    Args:
+        module: The model; without it, the message has no .keras file. A Keras model is left with `state`.
+        state: An earlier result of `copy_weights`; None for the weights that the module has now.
+    """
+    if state is None:
+        assert module is not None
+        state = copy_weights(module)
+    elif isinstance(module, KerasModule):
+        module.load_state_dict(state, strict=False)
     pickled = io.BytesIO()
     torch.save(state, pickled)
     files = {"safetensors": save(drop_tied_tensors(state), safetensors_metadata(state)), "pt": pickled.getvalue()}
-    files["keras"] = pack_keras(module)
+    files["keras"] = b"" if module is None else pack_keras(module)
     return serialize({name: _as_tensor(data) for name, data in files.items() if data})
 
 
@@ -32,6 +55,11 @@ def write_packed_weights(paths: WeightFiles, message: bytes) -> None:
     for name, data in files.items():
         with atomic_write(getattr(paths, name)) as scratch:
             scratch.write_bytes(data.numpy().tobytes())
+
+
+def read_packed_state(message: bytes) -> bytes:
+    """The content of the .pt file in a message of `pack_weights`."""
+    return bytes(deserialize(message, "a block")["pt"].numpy())
 
 
 def _as_tensor(data: bytes) -> Tensor:
@@ -44,12 +72,16 @@ class TrialAssignment:
 
     Attributes:
         reported_epochs: The number of epochs that were reported before, if the trial is resumed.
+        rank_by: The epoch whose value and weights count. Only the dispatcher knows that of a resumed search.
+        seconds: What is left of the trial's time.
     """
 
     number: int
     parameters: Parameters
     until: int
     reported_epochs: int = 0
+    rank_by: str = LAST
+    seconds: float = math.inf
 
 
 class EpochDecision(StrEnum):
@@ -76,9 +108,9 @@ class TrialOutcome:
 
     Attributes:
         status: RUNNING if the training was interrupted; `reason` is then what ended the job, or None if ranks died.
-        figure: The final metric value. None if the trial failed, or if the value was reported before.
+        figure: The metric value that counts. None if the trial failed, or if the value was reported before.
         spread: The standard deviation of the metric over the folds.
-        folds: The final metric value of each fold.
+        folds: The value that counts of each fold.
         figures: The metric value after each epoch, unless reported before.
     """
 

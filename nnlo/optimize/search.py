@@ -24,21 +24,25 @@ If only the whole job is known to have died, it fails the next time, and until t
 """
 MAX_FAILURES = 5
 """Trials in a row that may fail; one more ends the search."""
+OVERDUE = "it has exceeded --trial-timeout"
+"""The reason of a running trial that should have ended. If its ranks or the job die then, it is the cause."""
 
 
 @dataclass(frozen=True)
 class Limits:
-    """What ends a search before its last trial.
+    """What ends a search before its last trial, or a trial before its last epoch.
 
     Attributes:
         target: The metric value that is good enough.
         seconds: The time after which no more trials begin.
         failures: How many trials in a row may fail; one more ends the search.
+        trial_seconds: The time after which a trial is ended, without its pauses.
     """
 
     target: float | None = None
     seconds: float = math.inf
     failures: int = MAX_FAILURES
+    trial_seconds: float = math.inf
 
 
 class Search:
@@ -131,9 +135,18 @@ class Search:
         assignment = self._resume_interrupted() or (
             None if self.closed else self._promote_paused() or self._start_new()
         )
-        if assignment:
-            self._assigned[assignment.number] = block, self.clock()
-        return assignment
+        if assignment is None:
+            return None
+        self._assigned[assignment.number] = block, self.clock()
+        seconds_left = max(0.0, self.limits.trial_seconds - self.trials[assignment.number].seconds)
+        return replace(assignment, rank_by=self.figure.rank_by, seconds=seconds_left)
+
+    def mark_overdue(self) -> None:
+        """Record which running trials have used up their time, so that a later job does not repeat one that hangs."""
+        for number, (_, began) in self._assigned.items():
+            trial = self.trials[number]
+            if trial.reason is None and trial.seconds + self.clock() - began >= self.limits.trial_seconds:
+                self._store(replace(trial, reason=OVERDUE))
 
     def _resume_interrupted(self) -> TrialAssignment | None:
         """Resume a trial that was interrupted, by the end of an earlier job or by the death of its ranks."""
@@ -178,7 +191,7 @@ class Search:
         """
         trial = self.trials[number]
         figures = (*trial.figures[: epoch - 1], value)
-        self.trials[number] = replace(trial, figures=figures, figure=value)
+        self.trials[number] = replace(trial, figures=figures, figure=self.figure.ranked_value(figures))
         if trial.deaths:
             self._store(replace(self.trials[number], deaths=1))
         self.curves.record(number, epoch, [self.figure.cost(value)])
@@ -269,7 +282,9 @@ class Search:
         trial = self.trials[number]
         trial = replace(trial, deaths=trial.deaths + (reason is None))
         self.trials[number] = trial
-        if reason is None and trial.deaths >= MAX_DEATHS:
+        if reason is None and trial.reason == OVERDUE:
+            self.end(number, TrialOutcome(Status.FAILED, reason=f"{OVERDUE}, and its ranks died"))
+        elif reason is None and trial.deaths >= MAX_DEATHS:
             self.end(number, TrialOutcome(Status.FAILED, reason=f"ranks that trained it died {trial.deaths} times"))
         else:
             del self._assigned[number]
@@ -331,11 +346,17 @@ class Search:
         """The best completed trial; if there is none, the best one that is pruned, paused or running."""
         return self._best_done or self._best_of(self.trials.values())
 
+    def leads(self, trial: Trial) -> bool:
+        """Whether a trial that has ended or is paused would be the best if those that are running came to nothing."""
+        at_rest = (other for other in self.trials.values() if other.status is not Status.RUNNING)
+        return trial is (self._best_done or self._best_of(at_rest))
+
     def go_on(self, trials: Sequence[Trial], stretches: Sequence[BusyInterval] = ()) -> list[Trial]:
         """Restore the state that an earlier job has recorded, and queue the trials that were running then.
 
         Returns:
-            The trials that were running and end now: the target has been reached, or jobs died whenever they ran.
+            The trials that were running and end now: the target has been reached, they hung, or jobs died whenever
+            they ran.
         """
         self.stretches += stretches
         for trial in sorted(trials, key=lambda trial: trial.number):
@@ -343,7 +364,9 @@ class Search:
             self._index_result(trial)
             self.curves.record(trial.number, 1, [self.figure.cost(value) for value in trial.figures])
             self._halt_if_target_reached(trial.number, trial.figure)
-        interrupted = [self._store(self._after_restart(trial)) for trial in trials if trial.status is Status.RUNNING]
+        running = [trial for trial in trials if trial.status is Status.RUNNING]
+        has_cause = any(trial.reason == OVERDUE for trial in running)
+        interrupted = [self._store(self._after_restart(trial, has_cause)) for trial in running]
         for trial in [*(trial for trial in trials if trial.status is not Status.RUNNING), *interrupted]:
             if trial.status is Status.RUNNING:
                 self._interrupted.append(trial.number)
@@ -353,12 +376,19 @@ class Search:
                 self._mark_ended(trial.number)
         return [trial for trial in interrupted if trial.status is not Status.RUNNING]
 
-    def _after_restart(self, trial: Trial) -> Trial:
-        """The state of a trial that was running when the earlier job ended; without a reason, that job died."""
+    def _after_restart(self, trial: Trial, has_cause: bool) -> Trial:
+        """The state of a trial that was running when the earlier job ended; without a reason, that job died.
+
+        If it `has_cause` in a trial that hung, the others are not suspected.
+        """
+        if trial.reason == OVERDUE:
+            return replace(trial, status=Status.FAILED, figure=None, reason="the job died as it hung (--trial-timeout)")
         if self.halts:
             return replace(trial, status=Status.PRUNED, reason=self.closing)
         if trial.reason is not None:
             return trial
+        if has_cause:
+            return replace(trial, reason="another trial hung")
         trial = replace(trial, deaths=trial.deaths + 1, reason="the job died")
         if trial.deaths <= MAX_DEATHS:
             return trial

@@ -29,10 +29,10 @@ class Trial:
         number: Its position in the order in which points were chosen, from 0.
         after: How many trials' results were known when its point was chosen.
         block: The last block that trained it.
-        figure: The value of the objective metric, as measured (not a cost); None if the trial failed.
+        figure: The metric value that it counts with, as measured (not a cost); None if the trial failed.
         spread: The standard deviation of that value over the folds.
         figures: The metric value after each epoch.
-        folds: The final metric value of each fold.
+        folds: The value that counts of each fold.
         began: When it began.
         at: When it got its present status.
         seconds: How long blocks have worked on it.

@@ -2,6 +2,8 @@
 
 The watchdog times a rank's own work, never how long it waits for other ranks. If native code hangs without releasing
 the GIL, the watchdog's thread cannot run, and Python's faulthandler ends the process.
+
+Within `interrupt_hangs`, work that hangs on the main thread first gets an exception, which saves the process.
 """
 
 from __future__ import annotations
@@ -14,9 +16,9 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from typing import TypeVar
+from typing import NoReturn, TypeVar
 
 import psutil
 
@@ -41,12 +43,17 @@ VALIDATION = "one batch of a validation"
 PROGRESS_BYTES = 1 << 15
 
 
+class Hung(Exception):
+    """Raised within work that hangs; see `interrupt_hangs`."""
+
+
 @dataclass(eq=False)
 class _Work:
     """A piece of work under way, with the time of its last progress, and the bytes read at the last check."""
 
     activity: str
     since: float
+    is_on_main_thread: bool
     bytes_read: int = 0
 
 
@@ -64,8 +71,16 @@ class Watchdog:
 
     #: The one that is started in this process.
     current: Watchdog | None = None
+    #: The time limit of `interrupt_hangs`; None outside of it.
+    trial_limit: float | None = None
 
     def __init__(self, seconds: float = 0.0, name: str = "") -> None:
+        self._flag = "--stall-timeout"
+        if self.trial_limit is not None and not 0 < seconds < self.trial_limit:
+            seconds = self.trial_limit
+            self._flag = "--trial-timeout"
+        self._may_interrupt = self.trial_limit is not None and threading.current_thread() is threading.main_thread()
+        self._interrupted_at = -math.inf
         self._seconds = seconds
         self._other_seconds = max(seconds, MIN_SECONDS)
         self.name = name
@@ -120,13 +135,14 @@ class Watchdog:
             if now - checked > self._other_seconds:  # the whole process was suspended, as by Ctrl-Z
                 resumed = now
             checked = now
-            if now - resumed > min(self._seconds, MIN_SECONDS):
+            if now - resumed > min(self._seconds, MIN_SECONDS) and now - self._interrupted_at > MIN_SECONDS:
                 self._check(now)
 
     def _check(self, now: float) -> None:
         since = self._since
         if since is not None and now - since > self._seconds:
-            self._kill_process(f"it has read or computed one batch for {self._seconds:g} s")
+            self._end_hang(f"it has read or computed one batch for {self._seconds:g} s", is_on_main_thread=True)
+            return
         for work in list(self.work):
             if work.activity == SET_UP:
                 total = _count_bytes_read()
@@ -134,7 +150,8 @@ class Watchdog:
                     work.since = now
                 work.bytes_read = total
             if now - work.since > self._other_seconds:
-                self._kill_process(f"it has been in {work.activity} for {self._other_seconds:g} s")
+                self._end_hang(f"it has been in {work.activity} for {self._other_seconds:g} s", work.is_on_main_thread)
+                return
             if on_check := self.on_check:
                 on_check(work.activity, now - work.since)
 
@@ -144,8 +161,16 @@ class Watchdog:
         seconds = self._seconds if self._trains else self._other_seconds
         faulthandler.dump_traceback_later(FAULTHANDLER_FACTOR * seconds, exit=True, file=STDERR)
 
+    def _end_hang(self, symptom: str, is_on_main_thread: bool) -> None:
+        if self._may_interrupt and is_on_main_thread:
+            self._may_interrupt = False
+            self._interrupted_at = time.monotonic()
+            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR2)
+        else:
+            self._kill_process(symptom)
+
     def _kill_process(self, symptom: str) -> None:
-        text = f"{self.name} hangs: {symptom} (--stall-timeout)"
+        text = f"{self.name} hangs: {symptom} ({self._flag})"
         log_fatal_error(f"nnlo: {text}")
         print(f"nnlo: {text}; it ends, and this is where it was:", file=sys.stderr, flush=True)
         faulthandler.dump_traceback(STDERR, all_threads=True)
@@ -155,14 +180,34 @@ class Watchdog:
 
 
 @contextmanager
+def interrupt_hangs(seconds: float) -> Iterator[None]:
+    """Give the watchdogs that the body creates a limit of at most `seconds` plus MIN_SECONDS.
+
+    They raise `Hung` within work that hangs on the main thread, and end the process only if that does not help.
+    """
+
+    def raise_hung(*_: object) -> NoReturn:
+        raise Hung("it hangs, and was interrupted (--trial-timeout)")
+
+    with ExitStack() as stack:
+        if seconds < math.inf:
+            Watchdog.trial_limit = round(seconds) + MIN_SECONDS
+            stack.callback(setattr, Watchdog, "trial_limit", None)
+        if seconds < math.inf and threading.current_thread() is threading.main_thread():
+            previous = signal.signal(signal.SIGUSR2, raise_hung)
+            stack.callback(signal.signal, signal.SIGUSR2, previous or signal.SIG_DFL)
+        yield
+
+
+@contextmanager
 def watched(activity: str) -> Iterator[None]:
     """Have the watchdog of this process, if there is one, time the body, which is `activity`; any thread may do so."""
     watchdog = Watchdog.current
     if watchdog is None:
         yield
         return
-    work = _Work(activity, time.monotonic())
-    if threading.current_thread() is threading.main_thread():
+    work = _Work(activity, time.monotonic(), threading.current_thread() is threading.main_thread())
+    if work.is_on_main_thread:
         watchdog.restart_timers()
     watchdog.work.append(work)
     try:

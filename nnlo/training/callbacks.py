@@ -12,7 +12,7 @@ from nnlo.errors import LauncherLost, NnloError, OptionsError, PeerLost, Strande
 from nnlo.logs import LOG
 from nnlo.model.user_code import user_code
 from nnlo.runtime.status import supervised_status
-from nnlo.runtime.watchdog import watched
+from nnlo.runtime.watchdog import Watchdog, watched
 from nnlo.runtime.worker_info import WorkerContext
 
 Logs = dict[str, Any]
@@ -228,12 +228,12 @@ def _wrap_hook(callback: Callback, hook: str) -> Callable[..., None]:
     """The hook, wrapped so that its exceptions name it and the callback.
 
     Errors of this library become TrainingErrors, since by then they are not usage errors any more. Under a
-    supervisor, a hook that hangs ends the process.
+    supervisor or with --trial-timeout, the watchdog times the hook.
     """
     function = getattr(callback, hook)
     name = type(callback).__name__
     timer: Callable[[], AbstractContextManager[None]] = nullcontext
-    if supervised_status() is not None:
+    if supervised_status() is not None or Watchdog.trial_limit is not None:
         timer = partial(watched, f"callback {name}, {hook}")
 
     def call(*args: Any) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 import threading
 from types import FrameType, TracebackType
 from typing import Any
@@ -54,5 +55,7 @@ class SignalCatcher:
             return
         if supervised_status() is not None:  # Slurm signals the ranks, and so does their supervisor
             return
+        if number == signal.SIGINT and hasattr(sys, "ps1"):  # a notebook's kernel is to live on
+            raise KeyboardInterrupt
         signal.signal(number, signal.SIG_DFL)
         os.kill(os.getpid(), number)

@@ -17,7 +17,10 @@ from nnlo.optimize.journal import read_trial_journal
 from nnlo.optimize.trial import Status, Trial
 from nnlo.training.checkpoint.contents import RECORD_FILE
 from nnlo.training.checkpoint.store import find_latest_checkpoint
+from tests.mpi.bodies import bodies_test
 from tests.mpi.launch import Job, Result, available, launch
+
+test_from_python = bodies_test("bodies_search.py", ranks=(3,), seconds=90.0, others=())
 
 DRIVER = "OptimizationDriver"
 EPOCHS = 40  # enough for a trial to be told in the midst of it

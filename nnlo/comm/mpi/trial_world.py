@@ -16,7 +16,7 @@ from typing import TypeVar
 
 from nnlo.comm.agreement import all_gather_object, try_call
 from nnlo.comm.backoff import Backoff
-from nnlo.comm.base import Main
+from nnlo.comm.base import Main, run_coroutine
 from nnlo.comm.liveness import LivenessMonitor
 from nnlo.comm.mpi.blocking import all_gather_variable
 from nnlo.comm.mpi.collectives import CollectiveLog
@@ -24,7 +24,7 @@ from nnlo.comm.mpi.large_messages import call_mpi
 from nnlo.comm.mpi.lifecycle import MPI, has_ulfm
 from nnlo.comm.mpi.progress import MpiCollective, ProgressEngine
 from nnlo.comm.mpi.transport import MpiTransport
-from nnlo.comm.mpi.world import MpiFailures, MpiWorld, run_coroutine
+from nnlo.comm.mpi.world import MpiFailures, MpiWorld
 from nnlo.errors import LauncherLost, NnloError, PeerLost, StrandedError, TrialFailed, describe_with_location
 from nnlo.logs import log_fatal_error
 

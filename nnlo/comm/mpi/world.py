@@ -93,15 +93,6 @@ def _report_no_shared_memory(obstacle: str, rank: int, transport: str) -> None:
     _reported.add(obstacle)
 
 
-def run_coroutine(coroutine: Any) -> Any:
-    """Run a role to its end and return its result. A rank has only one, so it waits in place and is never suspended."""
-    try:
-        awaited = coroutine.send(None)
-    except StopIteration as stop:
-        return stop.value
-    raise TypeError(f"a role may await only its transport, not {awaited!r}")
-
-
 def _follow_pauses(coroutine: Coroutine[Any, Any, T]) -> Generator[None, Any, T]:
     """Run a role, and yield whenever it awaits a `Pause`."""
     value = None

@@ -13,7 +13,6 @@ import pytest
 from nnlo.comm.base import Transport
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.optimize.block import DispatcherLink, TrialTrainer, WeightsSerializer
 from nnlo.optimize.dispatcher import SearchObserver
 from nnlo.optimize.journal import TrialJournal, read_trial_journal
 from nnlo.optimize.objective import FigureOfMerit
@@ -23,6 +22,7 @@ from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.search import Search
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Real, Space
+from nnlo.optimize.training.block import DispatcherLink, TrialTrainer, WeightsSerializer
 from nnlo.optimize.trial import BusyInterval, Status
 from nnlo.topology import Blocks
 from nnlo.training.signals import SignalCatcher

@@ -11,6 +11,7 @@ from nnlo.algos import MODES, Algorithm
 DOCUMENTED = [
     nnlo.fit,
     nnlo.predict,
+    nnlo.search,
     nnlo.init,
     nnlo.MPIManager,
     nnlo.Algo,

@@ -23,13 +23,15 @@ def test_every_flag_exists():
 
 
 def test_the_example_of_the_library_learns():
-    [example, loop] = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+    [example, loop, search] = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
     names = {}
     exec(example, names)
     assert len(example.splitlines()) <= 10
     assert names["history"]["epochs"][-1]["val_acc"] > 0.9
     exec(loop, names)
     assert len(names["run"].finish()["epochs"]) == 3
+    exec(search.replace("trials=30", "trials=1"), names)
+    assert names["result"].best_value < 0.7
 
 
 def test_every_page_of_the_docs_is_in_the_table():

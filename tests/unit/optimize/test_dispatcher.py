@@ -13,7 +13,6 @@ from nnlo.comm.base import Transport
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import PeerLost, Preempted, TrainingError
-from nnlo.optimize.block import DispatcherLink, TrialTrainer, WeightsSerializer
 from nnlo.optimize.dispatcher import SearchObserver
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plan import run_search
@@ -22,6 +21,7 @@ from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.search import Limits, Search
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Real, Space
+from nnlo.optimize.training.block import DispatcherLink, TrialTrainer, WeightsSerializer
 from nnlo.optimize.trial import Status, Trial
 from nnlo.topology import Blocks
 from nnlo.training.signals import SignalCatcher

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nnlo.errors import DataError, OptionsError
-from nnlo.optimize.cross_validation import file_folds, fold_groups, mean_and_spread, pool_files
+from nnlo.optimize.training.cross_validation import file_folds, fold_groups, mean_and_spread, pool_files
 from nnlo.topology import Topology
 
 

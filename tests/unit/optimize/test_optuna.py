@@ -14,7 +14,6 @@ import pytest
 
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
-from nnlo.optimize.block import TrialTrainer
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plan import SearchPlan, run_search
 from nnlo.optimize.protocol import TrialOutcome
@@ -22,6 +21,7 @@ from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.searchers import SEARCHERS, Candidate, Observation
 from nnlo.optimize.searchers.optuna import OptunaJournal, OptunaSearcher, search_events
 from nnlo.optimize.space_file import as_space
+from nnlo.optimize.training.block import TrialTrainer
 from nnlo.optimize.trial import Status, Trial
 from nnlo.topology import Blocks
 from nnlo.training.signals import SignalCatcher

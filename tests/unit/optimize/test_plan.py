@@ -23,7 +23,7 @@ from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.protocol import TrialAssignment, TrialOutcome, pack_weights
 from nnlo.optimize.pruners import pruner_of
-from nnlo.optimize.search import Search
+from nnlo.optimize.search import Limits, Search
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space_file import parse_space
 from nnlo.optimize.trial import Status, Trial
@@ -102,6 +102,26 @@ def test_a_trial_that_kills_the_job_fails_and_what_ran_beside_it_does_not(tmp_pa
     assert search.trials[1].status is Status.FAILED and search.ended == [0, 1]
     assert search.trials[1].reason == "the job died 3 times while it trained"
     assert running == [2, 3]
+
+
+@pytest.mark.parametrize("sign", ["its time is over", "the watchdog has reported a stall"])
+def test_a_trial_that_hung_fails_at_once_and_the_others_are_not_suspected(sign: str, tmp_path: Path) -> None:
+    now = 0.0
+    search = began(plan(tmp_path, limits=Limits(trial_seconds=60)), lambda: now)
+    begins(search, 1)
+    now = 30.0
+    begins(search, 2)
+    if sign == "its time is over":
+        now = 61.0
+    else:
+        (tmp_path / "trial-0000").mkdir()
+        (tmp_path / "trial-0000" / "status.json").write_text('{"cause": "stall"}')
+    search.mark_overdue()
+    search.close()
+    search = began(plan(tmp_path, limits=Limits(trial_seconds=60), restore=True))
+    assert [begins(search, block) for block in (1, 2)] == [1, 2]
+    assert (search.trials[0].status, search.trials[1].deaths) == (Status.FAILED, 0)
+    search.close()
 
 
 def test_jobs_that_stop_in_time_or_get_further_do_not_count(tmp_path: Path) -> None:

@@ -11,13 +11,14 @@ from safetensors.torch import load
 from torch import nn
 
 from nnlo import Algo
+from nnlo.comm.base import run_coroutine
 from nnlo.comm.costs import Costs
-from nnlo.comm.mpi.world import run_coroutine
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.optimize.block import DispatcherLink
 from nnlo.optimize.objective import FigureOfMerit
-from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome
-from nnlo.optimize.trainer import ManagerTrainer, ReportingCallback
+from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome, pack_weights
+from nnlo.optimize.training.block import DispatcherLink
+from nnlo.optimize.training.callbacks import ReportingCallback
+from nnlo.optimize.training.trainer import ManagerTrainer
 from nnlo.optimize.trial import Status
 from nnlo.training.checkpoint.serialize import deserialize
 from tests.support.jobs import Rows, labelled, train_here
@@ -46,7 +47,7 @@ def test_the_weights_are_those_that_the_last_metric_was_measured_with() -> None:
         VirtualWorld(2, costs=Costs(compute=1e-3, offload=1e-4)), Rows(*labelled(80), 8), Algo("sgd", lr=0.1),
         lambda: nn.Linear(8, 4), epochs=9, val=Rows(*held, 8), callbacks=[callback],
     )  # fmt: skip
-    found = deserialize(callback.weights(run.model), "a block")["safetensors"].numpy().tobytes()
+    found = deserialize(pack_weights(run.model, callback.reported.state), "a block")["safetensors"].numpy().tobytes()
     ended, measured = run.state, load(found)
     x, y = map(torch.from_numpy, held)
     loss = nn.functional.cross_entropy(x @ measured["weight"].T + measured["bias"], y).item()

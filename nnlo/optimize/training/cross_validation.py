@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import math
 import os
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean, pstdev
 from typing import Any
@@ -19,22 +20,23 @@ import numpy as np
 
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
-from nnlo.comm.mpi.world import run_coroutine
 from nnlo.data.fold import Fold
 from nnlo.data.lists import FileList, resolve_files
 from nnlo.errors import Finished, NnloError, OptionsError, PeerLost, Preempted
-from nnlo.optimize.block import DispatcherLink, TrialTrainer, WeightsSerializer
 from nnlo.optimize.files import trial_folder
 from nnlo.optimize.objective import FigureOfMerit
-from nnlo.optimize.protocol import TrialAssignment, TrialOutcome
-from nnlo.optimize.trainer import ManagerFactory, TrainingRunner
+from nnlo.optimize.protocol import TrialAssignment, TrialOutcome, pack_weights
+from nnlo.optimize.training.block import DispatcherLink, TrialTrainer, WeightsSerializer
+from nnlo.optimize.training.callbacks import TIMED_OUT, FoldProgressCallback, WeightKeeper
+from nnlo.optimize.training.trainer import TrainingRunner
 from nnlo.optimize.trial import Status
+from nnlo.roles.coordinator.checkpointer import load_callback_states
+from nnlo.runtime.watchdog import interrupt_hangs
 from nnlo.topology import Topology
 from nnlo.topology.blocks import MIN_BLOCK_SIZE
-from nnlo.training.callbacks import Callback, Logs
+from nnlo.training.callbacks import Callback
 from nnlo.training.checkpoint.contents import RECORD_FILE
 from nnlo.training.checkpoint.store import find_latest_checkpoint
-from nnlo.training.signals import SignalCatcher
 
 
 @dataclass(frozen=True)
@@ -121,80 +123,96 @@ def mean_and_spread(values: Sequence[float]) -> tuple[float, float]:
     return fmean(values), pstdev(values)
 
 
-#: The result of a fold: its metric value after each epoch, the reason why it failed, or None if it was interrupted.
+#: The result of a fold: its metric value after each epoch, why it failed or timed out, or None if it was interrupted.
 FoldResult = list[float] | str | None
 
 
-class _FoldProgressCallback(Callback):
-    """Reports each epoch of a fold to the dispatcher, as evidence that the trial makes progress."""
-
-    may_stop = False
-
-    def __init__(self, link: DispatcherLink) -> None:
-        self._link = link
-
-    def on_epoch_end(self, epoch: int, logs: Logs) -> None:
-        run_coroutine(self._link.report_fold_epoch())
-
-
 class FoldTrainer(TrialTrainer):
-    """Trains the folds of each trial on the ranks of a block, `comm`. Their weights are not kept."""
+    """Trains the folds of each trial on the ranks of a block. The weights of a trial are those of its first fold.
+
+    Args:
+        runner: Trains on this rank's group.
+        own_folds: The folds that this group trains.
+        folds: The number of all folds.
+        objective: The metric.
+        folder: Where trials keep their checkpoints; None for nowhere.
+    """
 
     def __init__(
         self,
-        comm: Any,
+        runner: TrainingRunner,
+        own_folds: Sequence[int],
         folds: int,
-        build: ManagerFactory,
         objective: FigureOfMerit,
         folder: Path | None,
-        signals: SignalCatcher,
-        topology: TopologyFactory = Topology.of,
     ) -> None:
-        own_group = fold_group_of(comm.rank, comm.size, folds, topology)
+        self._runner = runner
+        self._own_folds = own_folds
         self._num_folds = folds
-        self._own_folds = own_group.folds
         self._objective = objective
         self._folder = folder
-        self._runner = TrainingRunner(comm.Split(own_group.ranks[0], comm.rank), build, signals)
+        self._weights = b""
 
     async def train(
         self, group: Transport, assignment: TrialAssignment, link: DispatcherLink | None
     ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
         """Train all folds. Raises PeerLost on all remaining ranks if one has died, since folds need every rank."""
+        self._objective = replace(self._objective, rank_by=assignment.rank_by)
+        self._weights = b""
+        deadline = time.monotonic() + assignment.seconds
         try:
-            own_results = {fold: self._train_fold(assignment, fold, link) for fold in self._own_folds}
+            with interrupt_hangs(assignment.seconds):
+                own_results = {fold: self._train_fold(assignment, fold, link, deadline) for fold in self._own_folds}
             has_lost_rank = self._runner.has_lost_rank
         except PeerLost:
             own_results = {}
             has_lost_rank = True
-        reports = await all_gather_object(group, [own_results if self._runner.comm.rank == 0 else {}, has_lost_rank])
+        reports = await all_gather_object(group, [own_results if self._runner.is_first else {}, has_lost_rank])
         if len(reports) < group.size or any(lost for _, lost in reports):
             raise PeerLost(group.peers[0], "folds need all ranks of a block, and one has died")
         results = {int(fold): result for by_fold, _ in reports for fold, result in by_fold.items()}
-        return (_combine_folds([results[fold] for fold in range(self._num_folds)]) if link else None), None
+        if link is None:
+            return None, None
+        outcome = _combine_folds([results[fold] for fold in range(self._num_folds)], self._objective)
+        if not self._weights:
+            return outcome, None
+        return outcome, lambda: self._weights
 
-    def _train_fold(self, assignment: TrialAssignment, fold: int, link: DispatcherLink | None) -> FoldResult:
+    def _train_fold(
+        self, assignment: TrialAssignment, fold: int, link: DispatcherLink | None, deadline: float
+    ) -> FoldResult:
         checkpoints = self._folder and trial_folder(self._folder, assignment.number) / f"fold-{fold}"
+        keepers = [WeightKeeper(self._objective)] if link and fold == 0 else []
         try:
             split = Fold(fold, self._num_folds)
-            manager = self._runner.build_manager(assignment.parameters, checkpoints, train_split=split)
-            manager.callbacks += [_FoldProgressCallback(link)] if link else []
+            manager = self._runner.build_manager(assignment.parameters, checkpoints, deadline, train_split=split)
+            manager.callbacks += [FoldProgressCallback(link), *keepers] if link else []
             history = self._runner.train(manager)
         except Finished:
-            history = _read_final_history(checkpoints)
+            history = _read_finished_fold(checkpoints, keepers)
         except PeerLost:
             raise
         except Preempted:
             return None
         except NnloError as error:
             return f"fold {fold}: {error}"
-        return [self._objective.value_of(entry) for entry in history["epochs"]] if history else []
+        if not history:
+            return []
+        if history.get("stop_reason") == TIMED_OUT:
+            return TIMED_OUT
+        if keepers and keepers[0].ranked.state is not None:
+            self._weights = pack_weights(manager.model, keepers[0].ranked.state)
+        return [self._objective.value_of(entry) for entry in history["epochs"]]
 
 
-def _read_final_history(checkpoints: Path | None) -> Mapping[str, Any] | None:
-    """The history of a fold that an earlier job has trained to its end, from its last checkpoint."""
+def _read_finished_fold(checkpoints: Path | None, callbacks: Sequence[Callback]) -> Mapping[str, Any] | None:
+    """The history of a fold that an earlier job has trained to its end; `callbacks` get their state of that time."""
     checkpoint = find_latest_checkpoint(checkpoints) if checkpoints is not None else None
-    history: dict[str, Any] | None = checkpoint.read_tree(RECORD_FILE)["history"] if checkpoint else None
+    if checkpoint is None:
+        return None
+    record = checkpoint.read_tree(RECORD_FILE)
+    load_callback_states(callbacks, record["callbacks"])
+    history: dict[str, Any] = record["history"]
     return history
 
 
@@ -203,14 +221,16 @@ def fold_group_of(rank: int, ranks: int, folds: int, topology: TopologyFactory) 
     return next(group for group in fold_groups(range(ranks), folds, topology) if rank in group.ranks)
 
 
-def _combine_folds(results: Sequence[FoldResult]) -> TrialOutcome:
+def _combine_folds(results: Sequence[FoldResult], objective: FigureOfMerit) -> TrialOutcome:
     """Combine the results of a trial's folds; its metric value is the mean of theirs."""
     if None in results:
         return TrialOutcome(Status.RUNNING, reason="a signal")
     curves = [result for result in results if isinstance(result, list)]
-    if reasons := [result for result in results if isinstance(result, str)]:
+    if reasons := [result for result in results if isinstance(result, str) and result != TIMED_OUT]:
         return TrialOutcome(Status.FAILED, reason="; ".join(reasons))
-    last = [curve[-1] if curve else math.nan for curve in curves]
-    mean, spread = mean_and_spread(last)
+    if TIMED_OUT in results:
+        return TrialOutcome(Status.PRUNED, reason=TIMED_OUT)
+    ranked = [objective.ranked_value(curve) for curve in curves]
+    mean, spread = mean_and_spread(ranked)
     means = [mean_and_spread(values)[0] for values in zip(*curves, strict=False)]
-    return TrialOutcome(Status.DONE, mean, spread, tuple(last), figures=tuple(means))
+    return TrialOutcome(Status.DONE, mean, spread, tuple(ranked), figures=tuple(means))

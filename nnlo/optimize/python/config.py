@@ -1,0 +1,293 @@
+"""Turns the arguments of `nnlo.search` into a search, whose trials are built as `fit` builds its training."""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import numpy as np
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+
+from nnlo.data.datasets.fingerprint import fingerprint
+from nnlo.errors import OptionsError
+from nnlo.manager import MPIManager
+from nnlo.model import ModelSource
+from nnlo.model.keras.backend import is_keras
+from nnlo.model.keras.module import KerasModule
+from nnlo.model.keras.optimizer import CompiledOptimizer
+from nnlo.optim.spec import OptimizerName, name_optimizer
+from nnlo.optimize.arguments import SearchArguments
+from nnlo.optimize.config import SearchConfig
+from nnlo.optimize.files import SearchFiles
+from nnlo.optimize.python.object_state import ObjectState
+from nnlo.optimize.space import Space
+from nnlo.optimize.space_file import as_space
+from nnlo.optimize.trial import Parameters
+from nnlo.options import build_options, to_plain_value
+from nnlo.resolve.fit import (
+    OBJECT_KEYWORDS,
+    build_fit_manager,
+    check_keywords,
+    check_model,
+    check_values,
+    has_compiled_optimizer,
+    make_module,
+    optimizes_on_workers,
+    plain_options,
+    resolve_fit,
+)
+from nnlo.resolve.option_set import OptionSet
+from nnlo.resolve.training import ResolvedConfig, training_sections
+from nnlo.training.config.core import TrainingArguments, model_option_names, option_aliases
+from nnlo.training.provenance import list_layers, spell_value
+from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
+from nnlo.training.stopping import EarlyStopping
+
+#: Options of `fit` for files that are named after one training.
+_FILE_OPTIONS = (
+    *("csv", "jsonl", "tensorboard", "save_best", "snapshots_per_epoch"),
+    *("export", "timeline", "record", "replay"),
+)
+#: What the workers' optimizer takes over, in modes that have no other.
+_WORKER_SETTINGS = ("optimizer", "lr", "momentum", "weight_decay", "optimizer_params")
+#: Where on the diagonal of the space a first model is built; the next is tried if that fails.
+_PROBE_POSITIONS = (0.0, 0.5, 1.0)
+
+
+class _BuildSource(ModelSource):
+    """A function that builds a model; of the `names` that are no options, its **kwargs take those that it lacks."""
+
+    def __init__(self, module: ModuleType, names: Collection[str]) -> None:
+        super().__init__(module, module.__name__, "build")
+        named = super().parameters
+        self._parameters = named + [name for name in names if name not in named and self._takes_any(module)]
+
+    @staticmethod
+    def _takes_any(module: ModuleType) -> bool:
+        return any(one.kind is one.VAR_KEYWORD for one in inspect.signature(module.get_model).parameters.values())
+
+    @property
+    def parameters(self) -> list[str]:
+        return self._parameters
+
+
+class PythonSearchConfig(SearchConfig):
+    """The search that a call of `nnlo.search` describes, on one rank; see there for the arguments.
+
+    Raises:
+        OptionsError: If the search cannot work.
+    """
+
+    def __init__(
+        self,
+        build: Callable[..., Any],
+        space: Any,
+        data: tuple[Any, Any],
+        trials: int | None,
+        comm: Any,
+        keywords: Mapping[str, Any],
+    ) -> None:
+        if not callable(build) or isinstance(build, nn.Module):
+            raise OptionsError(f"build must be a function that returns a new model, not a {type(build).__name__}")
+        option_set = OptionSet([SearchArguments, *training_sections()], "OptimizationDriver --help-all")
+        self._given_space = as_space(space)
+        self._data = data
+        self._state = ObjectState()
+        named = inspect.signature(build).parameters
+        is_option = {name: bool(option_set.field(name)) or name in OBJECT_KEYWORDS for name in keywords}
+        fixed = {name: value for name, value in keywords.items() if name in named and not is_option[name]}
+        if twice := [name for name in self._given_space.names if keywords.get(name) is not None]:
+            raise OptionsError(f"{twice[0]} is both in the space and a keyword: drop one")
+        self._build = partial(build, **fixed)
+        source = self._make_source(option_set, keywords)
+        self._look_at_model(source)
+        keywords = {name: value for name, value in keywords.items() if name not in fixed}
+        options = check_keywords(option_set, _translate_keywords(keywords, trials), "search()", self._is_of_keras)
+        if refused := [name for name in _FILE_OPTIONS if options.get(name)]:
+            raise OptionsError(
+                f"{refused[0]} is for one training: give it to fit(), with the best_params of the search"
+            )
+        super().__init__(option_set, options, comm, source)
+        if self.search.opt_restore and self.folder is None:
+            raise OptionsError("opt_restore needs the folder of the search: give checkpoint= or output=")
+
+    def _make_source(self, option_set: OptionSet, keywords: Mapping[str, Any]) -> ModelSource:
+        name = getattr(self._build.func, "__name__", "")
+        module = make_module(name if name.isidentifier() else "model", self._build, self._data, keywords)
+        options = {*OBJECT_KEYWORDS, *option_aliases(), *self._searchable_options()}
+        source = _BuildSource(
+            module, [name for name in self._given_space.names if not (name in options or "." in name)]
+        )
+        searched = {name: None for name in self._given_space.names if name in source.parameters}
+        try:
+            inspect.signature(self._build).bind(**searched)
+        except TypeError as error:
+            raise OptionsError(f"build: {error}: put it into the space, or give it a default") from None
+        return source
+
+    def _look_at_model(self, source: ModelSource) -> None:
+        """Build a first model, to learn what kind trials will have. If none can be built, they will report why."""
+        self._is_of_keras = False
+        self._is_compiled = False
+        self._model_summary: dict[str, Any] = {}
+        space = self._given_space
+        for position in _PROBE_POSITIONS:
+            point = space.decode(space.from_unit(np.full(len(space.names), position)))
+            try:
+                built = self._build(**{name: value for name, value in point.items() if name in source.parameters})
+            except Exception:
+                continue
+            model = check_model(built)
+            self._is_of_keras = isinstance(model, KerasModule)
+            self._is_compiled = has_compiled_optimizer(model)
+            self._model_summary = _summarize_model(model)
+            return
+
+    # Where Python can give more than a command line.
+
+    def _read_space(self) -> Space:
+        return self._given_space
+
+    def _searchable_options(self) -> set[str]:
+        return model_option_names() | {"step", "validation_step", "scheduler", "callbacks"}
+
+    def _check_searched(self, options: Mapping[str, Any]) -> dict[str, Any]:
+        return check_values(self._option_set, options, "the search space")
+
+    def _drop_unread(self, options: Mapping[str, Any], searched: Sequence[str]) -> dict[str, Any]:
+        plain = plain_options(options)
+        kept = super()._drop_unread(plain, searched)
+        if optimizes_on_workers(plain):
+            settings = {name: plain[name] for name in _WORKER_SETTINGS if name in plain}
+            kept |= super()._drop_unread(settings, searched)
+        return {name: value for name, value in options.items() if name not in plain} | kept
+
+    def _resolve_shared(self, source: ModelSource | None) -> ResolvedConfig:
+        assert source is not None
+        return resolve_fit(self._option_set, self._options, source, self._is_compiled)
+
+    def _resolve(self, options: Mapping[str, Any]) -> ResolvedConfig:
+        return resolve_fit(self._option_set, options, self.source, self._is_compiled)
+
+    def _may_measure_more(self) -> bool:
+        has_step = any(name in self._options or name in self._given_space.names for name in ("step", "validation_step"))
+        return has_step or self._is_of_keras or "metrics" in self._given_space.names
+
+    def _stops_early(self, space: Space) -> bool:
+        callbacks = _as_list(self._options.get("callbacks"))
+        has_callback = any(isinstance(one, EarlyStopping) or is_keras(one, "EarlyStopping") for one in callbacks)
+        return has_callback or "early_stopping" in self._options or super()._stops_early(space)
+
+    # Trials.
+
+    def build_model(self, options: Mapping[str, Any]) -> Any:
+        """A new model as `build` returns it, for the options of a trial, and from its seed."""
+        self.restore_objects()
+        seed_everything(derive_seed(options.get("seed", TrainingArguments.seed), SeedPurpose.MODEL))
+        return self._build(**options["model_params"])
+
+    def restore_objects(self) -> None:
+        """Undo what the last trial has changed in the user's objects, such as callbacks and shared layers."""
+        self._state.restore()
+
+    def build_manager(self, comm: Any, parameters: Parameters, **options: Any) -> MPIManager:
+        trial_options = self.trial_options(parameters)
+        model = check_model(self.build_model(trial_options))
+        del trial_options["model_params"]
+        for name in trial_options.keys() & {"optimizer", "worker_optimizer"}:
+            trial_options[name] = _renew_keras_optimizer(trial_options[name])
+        names = ("callbacks", "loss", "metrics", "step", "validation_step", "early_stopping", "target_metric")
+        objects = [item for name in names for item in _as_list(trial_options.get(name))]
+        self._state = ObjectState([model, *objects], [item for part in self._data for item in _as_list(part)])
+        data = (self._data[0], None) if self.search.n_fold > 1 else self._data
+        return build_fit_manager(self._option_set, trial_options, model, data, comm, **self._manager_arguments(options))
+
+    # The whole search.
+
+    @property
+    def folder(self) -> Path | None:
+        return super().folder if self._options.keys() & {"output", "checkpoint"} else None
+
+    def _build_files(self, folder: Path) -> SearchFiles:
+        """No command can repeat a trial."""
+        return SearchFiles(folder, f"search of {self.source.name}")
+
+    def _stored_options(self) -> dict[str, Any]:
+        options = {name: _describe(self._options[name]) for name in super()._stored_options()}
+        return options | {"model": self._model_summary}
+
+
+def _translate_keywords(keywords: Mapping[str, Any], trials: int | None) -> dict[str, Any]:
+    """The keywords with `trials` as num_iterations, and with times in seconds as text. Raises OptionsError."""
+    options = dict(keywords)
+    for name in ("search_space", "model"):
+        if name in options:
+            raise OptionsError(f"search() has no option {name}: give `build` and `space` as its first arguments")
+    for name in ("timeout", "trial_timeout"):
+        if isinstance(options.get(name), int | float):
+            options[name] = f"{options[name]:f}s"
+    if trials is None:
+        return options
+    if "num_iterations" in options:
+        raise OptionsError("trials and num_iterations both give the length of the search: drop one")
+    options["num_iterations"] = trials
+    if options.get("hyper_opt") == "genetic":  # which counts generations
+        sizes = build_options(SearchArguments, options)
+        options["num_iterations"] = math.ceil(trials / sizes.ga_populations)
+    return options
+
+
+def _as_list(value: Any) -> list[Any]:
+    """The items of a list, a tuple or a dict; any other value as the only item."""
+    if isinstance(value, Mapping):
+        return list(value.values())
+    return list(value) if isinstance(value, list | tuple) else [value]
+
+
+def _renew_keras_optimizer(name: str | None) -> str | None:
+    """For an optimizer of Keras, which can serve one model only, a new one with its settings."""
+    if isinstance(name, OptimizerName) and isinstance(name.source, CompiledOptimizer):
+        optimizer = name.source.optimizer
+        return name_optimizer(CompiledOptimizer(type(optimizer).from_config(optimizer.get_config())))
+    return name
+
+
+def _summarize_model(model: nn.Module) -> dict[str, Any]:
+    """What a resumed search compares of the model."""
+    summary: dict[str, Any] = {f"layer {number}": layer for number, layer in enumerate(list_layers(model))}
+    summary["the number of weights"] = sum(weights.numel() for weights in model.parameters() if not is_lazy(weights))
+    if isinstance(model, KerasModule):
+        summary["the optimizer of compile()"] = _describe(getattr(model, "optimizer", None))
+        summary["the loss of compile()"] = _describe(getattr(model, "loss", None))
+    return summary
+
+
+def _describe(value: Any) -> Any:
+    """An option for the journal. An object stands there as its name, with the plain arguments that it was made with."""
+    if isinstance(value, OptimizerName):
+        return _describe(value.source)
+    if isinstance(value, CompiledOptimizer):
+        return _describe(value.optimizer)
+    if value is None or isinstance(value, int | float | str | Path):
+        return to_plain_value(value)
+    if isinstance(value, Mapping):
+        return {str(key): _describe(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_describe(item) for item in value]
+    if isinstance(value, Tensor | np.ndarray):
+        return f"<checksum {fingerprint(value)[0]:.5g}>"
+    if isinstance(value, partial):
+        return [_describe(value.func), _describe(value.keywords)]
+    if inspect.isroutine(value) or inspect.isclass(value):
+        return spell_value(value)
+    arguments = {name: getattr(value, name, None) for name in inspect.signature(type(value).__init__).parameters}
+    if is_keras(value, "BaseOptimizer"):
+        arguments = value.get_config() | {"name": None}
+    plain = (f"{name}={_describe(item)}" for name, item in arguments.items() if isinstance(item, int | float | Tensor))
+    return f"{type(value).__name__}({', '.join(plain)})"

@@ -1,0 +1,111 @@
+"""A search in one process: its trials are trained one after another, and no messages are needed."""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from nnlo.comm.base import Transport
+from nnlo.optimize.dispatcher import SearchObserver
+from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment
+from nnlo.optimize.search import Search
+from nnlo.optimize.training.block import DispatcherLink, TrialTrainer
+from nnlo.optimize.trial import Status
+from nnlo.training.signals import SignalCatcher
+
+BLOCK = 1
+
+
+class SerialDispatcher(DispatcherLink):
+    """The main loop of a process that searches alone. It is also the link by which its trials report.
+
+    Attributes:
+        halt_decision: INTERRUPT if the search is to be resumed; None otherwise.
+        signal_name: The signal that ends the job.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        trainer: TrialTrainer,
+        search: Search,
+        observer: SearchObserver,
+        signals: SignalCatcher,
+    ) -> None:
+        self._transport = transport
+        self._trainer = trainer
+        self.search = search
+        self._observer = observer
+        self._signals = signals
+        self._lock = threading.Lock()  # for `search`, which a timer's thread uses too while a trial runs
+        self.halt_decision: EpochDecision | None = None
+        self.signal_name: str | None = None
+
+    async def run(self) -> None:
+        """Search until there is nothing left to do."""
+        search = self.search
+        while not (search.halts or self._signals.caught):
+            if assignment := search.next_work(BLOCK):
+                await self._run_trial(assignment)
+            elif search.wanted is not None:
+                number, ended, running = search.question()
+                search.propose(number, len(ended), search.searcher.choose(number, ended, running))
+            else:
+                break
+        self.signal_name = self._signals.caught
+        if self.signal_name or search.gave_up:
+            self.halt_decision = EpochDecision.INTERRUPT
+        else:
+            search.finish()
+        self._observer.on_search_end()
+
+    async def _run_trial(self, assignment: TrialAssignment) -> None:
+        self._number = assignment.number
+        self.begin_trial(assignment.until)
+        self._observer.on_progress()
+        with self._mark_if_overdue(assignment.seconds):
+            outcome, weights = await self._trainer.train(self._transport, assignment, self)
+        assert outcome is not None
+        if outcome.status is Status.RUNNING:
+            self.search.left(assignment.number, outcome.reason)
+            return
+        trial = self.search.end(assignment.number, outcome)
+        is_needed = self._observer.needs_weights and self.search.leads(trial)
+        self._observer.on_trial_end(trial, weights() if weights and is_needed else None)
+
+    @contextmanager
+    def _mark_if_overdue(self, seconds: float) -> Iterator[None]:
+        """If the body takes longer, the journal says so before the process can be ended for hanging."""
+
+        def mark() -> None:
+            with self._lock:
+                self.search.mark_overdue()
+
+        if seconds == math.inf:
+            yield
+            return
+        timer = threading.Timer(seconds, mark)
+        timer.start()
+        try:
+            yield
+        finally:
+            timer.cancel()
+            timer.join()
+
+    async def report_epoch(self, epoch: int, value: float) -> EpochVerdict:
+        if self.verdict.decision is EpochDecision.CONTINUE:
+            with self._lock:
+                self.verdict = self.search.epoch(self._number, epoch, self.verdict.until, value)
+                self._observer.on_progress()
+        return self.verdict
+
+    async def report_fold_epoch(self) -> None:
+        with self._lock:
+            self.search.advances(self._number)
+
+    async def poll_verdict(self) -> EpochVerdict:
+        if self.verdict.decision is EpochDecision.CONTINUE and self._signals.caught:
+            self.verdict = EpochVerdict(EpochDecision.INTERRUPT, reason=self._signals.caught)
+        return self.verdict

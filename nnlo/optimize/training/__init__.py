@@ -1,0 +1,1 @@
+"""How a block, or a process that searches alone, trains the trials."""

@@ -1,0 +1,131 @@
+"""The callbacks of a trial: they keep the weights that count, report its epochs, and end it in time."""
+
+from __future__ import annotations
+
+import io
+import math
+import time
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
+
+import torch
+
+from nnlo.comm.base import run_coroutine
+from nnlo.optimize.objective import BEST, FigureOfMerit
+from nnlo.optimize.protocol import EpochDecision, EpochVerdict, copy_weights
+from nnlo.optimize.training.block import DispatcherLink
+from nnlo.training.callbacks import Callback, Logs
+
+#: Seconds between checks within an epoch for a new verdict from the dispatcher.
+POLL_SECONDS = 0.05
+#: Why a trial is stopped that has used up its time.
+TIMED_OUT = "--trial-timeout has ended it"
+
+
+class RankedEpoch(NamedTuple):
+    """The metric value that a training counts with so far, and the weights that it was measured with."""
+
+    value: float = math.nan
+    state: Mapping[str, Any] | None = None
+
+
+class WeightKeeper(Callback):
+    """Keeps the epoch that counts as `ranked`, also in checkpoints."""
+
+    may_stop = False
+
+    def __init__(self, objective: FigureOfMerit) -> None:
+        self._objective = objective
+        self.ranked = RankedEpoch()
+
+    def on_epoch_end(self, epoch: int, logs: Logs) -> None:
+        value = self._objective.value_of(logs)
+        if self._objective.replaces(value, self.ranked.value):
+            self.ranked = RankedEpoch(value, copy_weights(self.manager.model))
+
+    def state_dict(self) -> dict[str, Any]:
+        file = io.BytesIO()
+        torch.save(self.ranked.state, file)  # which keeps ties and metadata
+        return {"value": self.ranked.value, "weights": torch.frombuffer(file.getbuffer(), dtype=torch.uint8)}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        if state:
+            weights = torch.load(io.BytesIO(state["weights"].numpy()), weights_only=True)
+            self.ranked = RankedEpoch(state["value"], weights)
+
+
+class ReportingCallback(WeightKeeper):
+    """Reports each epoch's metric value to the dispatcher, and ends the training if the verdict says so.
+
+    Args:
+        link: The connection to the dispatcher.
+        objective: The metric.
+        known: The number of epochs that were reported before the training was resumed.
+
+    Attributes:
+        reported: What `ranked` was at the last report; a training may finish further epochs before it stops.
+    """
+
+    retells = True
+    may_stop = True
+
+    def __init__(self, link: DispatcherLink, objective: FigureOfMerit, known: int) -> None:
+        super().__init__(objective)
+        self._link = link
+        self._reported_epochs = known
+        self._last_poll = 0.0
+        self._has_verdict = False
+        self.reported = RankedEpoch()
+
+    def check(self, measured: Collection[str]) -> None:
+        self._objective.check(measured)
+
+    def state_dict(self) -> dict[str, Any]:
+        """A checkpoint has the last weights already."""
+        return super().state_dict() if self._objective.rank_by == BEST else {}
+
+    def on_epoch_end(self, epoch: int, logs: Logs) -> None:
+        is_new = epoch >= self._reported_epochs
+        if is_new or self._objective.rank_by == BEST:
+            super().on_epoch_end(epoch, logs)
+        if not self._has_verdict:
+            self.reported = self.ranked
+        if is_new:
+            self._apply(run_coroutine(self._link.report_epoch(epoch + 1, self._objective.value_of(logs))))
+
+    def on_train_batch_end(self, batch: int, logs: Logs) -> None:
+        if time.monotonic() - self._last_poll > POLL_SECONDS:
+            self._apply(run_coroutine(self._link.poll_verdict()))
+            self._last_poll = time.monotonic()
+
+    def _apply(self, verdict: EpochVerdict) -> None:
+        if verdict.decision is EpochDecision.CONTINUE:
+            return
+        self._has_verdict = True
+        if verdict.decision is EpochDecision.INTERRUPT:
+            self.manager.signals.caught = verdict.reason
+        if not self.manager.stop_at_once:
+            self.manager.stop(verdict.reason or f"it {verdict.decision}s", at_once=True)
+
+
+class FoldProgressCallback(Callback):
+    """Reports each epoch of a fold to the dispatcher, as evidence that the trial makes progress."""
+
+    may_stop = False
+
+    def __init__(self, link: DispatcherLink) -> None:
+        self._link = link
+
+    def on_epoch_end(self, epoch: int, logs: Logs) -> None:
+        run_coroutine(self._link.report_fold_epoch())
+
+
+class TimeLimit(Callback):
+    """Stops the training at the first update after `deadline`, a time of `time.monotonic`."""
+
+    def __init__(self, deadline: float) -> None:
+        self._deadline = deadline
+
+    def on_train_batch_end(self, batch: int, logs: Logs) -> None:
+        if time.monotonic() > self._deadline and not self.manager.stop_training:
+            self.manager.stop(TIMED_OUT, at_once=True)

@@ -1,0 +1,41 @@
+"""Runs the trainings of a search on the MPI ranks of a block. Importing this loads MPI."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from nnlo.comm.mpi.trial_world import TrialWorld
+from nnlo.comm.mpi.world import MpiWorld
+from nnlo.manager import MPIManager
+from nnlo.optimize.training.trainer import ManagerFactory, TrainingRunner
+from nnlo.training.signals import SignalCatcher
+
+
+class MpiTrainingRunner(TrainingRunner):
+    """Runs one training after another on the ranks of `comm`; an error on one of them ends only the current one."""
+
+    def __init__(self, comm: Any, build: ManagerFactory, signals: SignalCatcher) -> None:
+        super().__init__(comm, build, signals)
+        self._world = TrialWorld(comm)
+
+    def _build_on_all(self, build: Callable[[], MPIManager]) -> MPIManager:
+        manager = self._world.run_on_all(build, MPIManager.close)
+        if isinstance(manager.world, MpiWorld):
+            self._world.spin = manager.world.spin
+            self._world.transport = manager.world.transport
+            manager.world = self._world
+        return manager
+
+    @property
+    def is_first(self) -> bool:
+        return bool(self.comm.rank == 0)
+
+    @property
+    def has_lost_rank(self) -> bool:
+        return self._world.has_lost_ranks
+
+    def shrink_to(self, ranks: int) -> None:
+        if ranks < self.comm.size:
+            self.comm = self.comm.Shrink()
+            self._world = TrialWorld(self.comm)

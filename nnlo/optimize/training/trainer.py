@@ -1,0 +1,178 @@
+"""Trains trials: each is an ordinary training by an `MPIManager`, on the ranks of a block or in one process."""
+
+from __future__ import annotations
+
+import math
+import shutil
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from nnlo.comm.agreement import all_gather_object
+from nnlo.comm.base import Transport
+from nnlo.errors import Finished, NnloError, PeerLost, Preempted, TrialFailed, describe_with_location
+from nnlo.manager import MPIManager
+from nnlo.optimize.files import trial_folder
+from nnlo.optimize.objective import BEST, FigureOfMerit
+from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome, pack_weights
+from nnlo.optimize.training.block import DispatcherLink, TrialTrainer, WeightsSerializer
+from nnlo.optimize.training.callbacks import TIMED_OUT, ReportingCallback, TimeLimit
+from nnlo.optimize.trial import Parameters, Status
+from nnlo.runtime.watchdog import SET_UP, Watchdog, interrupt_hangs, watched
+from nnlo.training.config.checkpoint import AUTO
+from nnlo.training.signals import SignalCatcher
+
+#: `build(comm, parameters, **options)` returns the manager of one training on the ranks of `comm`. The options are
+#: arguments for the manager: checkpoint and restore if checkpoints are kept, train_split for cross-validation.
+ManagerFactory = Callable[..., MPIManager]
+STATUS_AFTER = {
+    EpochDecision.CONTINUE: Status.DONE,
+    EpochDecision.PAUSE: Status.RESTING,
+    EpochDecision.STOP: Status.PRUNED,
+}
+
+
+class TrainingRunner:
+    """Runs one training after another in this process; an error ends only the current one.
+
+    `comm` is what their managers get: None, a communicator of one rank, or a virtual world.
+    """
+
+    def __init__(self, comm: Any, build: ManagerFactory, signals: SignalCatcher) -> None:
+        self.comm = comm
+        self._build = build
+        self._signals = signals
+
+    def build_manager(
+        self, parameters: Parameters, checkpoints: Path | None, deadline: float, **options: Any
+    ) -> MPIManager:
+        """Build the manager of a training that stops at `deadline`, a time of `time.monotonic`; all ranks call this.
+
+        Raises:
+            TrialFailed: On all ranks, if `build` fails on one.
+        """
+        if checkpoints is not None:
+            options |= {"checkpoint": checkpoints, "restore": AUTO}
+        manager = self._build_on_all(partial(self._build_watched, parameters, options))
+        manager.signals = SignalCatcher(self._signals)
+        if deadline < math.inf:
+            manager.callbacks.append(TimeLimit(deadline))
+        return manager
+
+    def _build_watched(self, parameters: Parameters, options: Mapping[str, Any]) -> MPIManager:
+        watchdog = Watchdog(name="a rank that builds a trial")  # which has a limit only within `interrupt_hangs`
+        watchdog.start()
+        try:
+            with watched(SET_UP):
+                return self._build(self.comm, parameters, **options)
+        finally:
+            watchdog.stop()
+
+    def _build_on_all(self, build: Callable[[], MPIManager]) -> MPIManager:
+        with _fail_trial():
+            return build()
+
+    def train(self, manager: MPIManager) -> Mapping[str, Any] | None:
+        """Run the training and return its history on the first rank. Every error is raised as an NnloError."""
+        with _fail_trial():
+            return manager.train()
+
+    @property
+    def is_first(self) -> bool:
+        """Whether this is the first rank of the trainings."""
+        return True
+
+    @property
+    def has_lost_rank(self) -> bool:
+        """Whether a rank has died."""
+        return False
+
+    def shrink_to(self, ranks: int) -> None:
+        """Continue without ranks that have died, if only so many are left. All of those call this."""
+
+
+@contextmanager
+def _fail_trial() -> Iterator[None]:
+    """Turn errors that are not of this library into TrialFailed."""
+    try:
+        yield
+    except NnloError:
+        raise
+    except (Exception, SystemExit) as error:
+        raise TrialFailed(describe_with_location(error)) from error
+
+
+class ManagerTrainer(TrialTrainer):
+    """Trains each trial on all ranks of a block, and keeps its checkpoints in a subfolder of `folder`, if given."""
+
+    def __init__(self, runner: TrainingRunner, objective: FigureOfMerit, folder: Path | None) -> None:
+        self._runner = runner
+        self._objective = objective
+        self._folder = folder
+
+    async def train(
+        self, group: Transport, assignment: TrialAssignment, link: DispatcherLink | None
+    ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
+        checkpoints = self._folder and trial_folder(self._folder, assignment.number)
+        objective = replace(self._objective, rank_by=assignment.rank_by)
+        deadline = time.monotonic() + assignment.seconds
+        try:
+            with interrupt_hangs(assignment.seconds):
+                manager = self._runner.build_manager(assignment.parameters, checkpoints, deadline)
+                callback = ReportingCallback(link, objective, assignment.reported_epochs) if link else None
+                manager.callbacks += [callback] if callback else []
+                self._runner.train(manager)
+        except Finished:  # an earlier job was killed between the end of this training and its line in the journal
+            return await self._train_from_scratch(group, assignment, link, checkpoints)
+        except PeerLost as lost:  # its peer is a rank within the block, not within the search
+            raise PeerLost(group.peers[0], f"a block cannot do without its master ({lost.reason})") from lost
+        except Preempted:
+            return TrialOutcome(Status.RUNNING, reason=manager.signals.caught or "a signal"), None
+        except NnloError as error:
+            if self._runner.has_lost_rank:
+                return TrialOutcome(Status.RUNNING), None
+            return TrialOutcome(Status.FAILED, reason=str(error)), None
+        if link is None or callback is None:
+            return None, None
+        return _conclude(manager, callback, link.verdict, objective)
+
+    async def _train_from_scratch(
+        self, group: Transport, assignment: TrialAssignment, link: DispatcherLink | None, checkpoints: Path | None
+    ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
+        """Train the trial again from the beginning, since the weights of the finished training are not available."""
+        if link and checkpoints is not None:
+            shutil.rmtree(checkpoints, ignore_errors=True)
+        await all_gather_object(group, None)
+        return await self.train(group, assignment, link)
+
+    async def drop_lost_ranks(self, group: Transport) -> None:
+        self._runner.shrink_to(len(await all_gather_object(group, None)))
+
+
+def _conclude(
+    manager: MPIManager, callback: ReportingCallback, verdict: EpochVerdict, objective: FigureOfMerit
+) -> tuple[TrialOutcome, WeightsSerializer | None]:
+    """The outcome and the weights of a training that has ended without an error."""
+    history = manager.history
+    assert history is not None and manager.model is not None
+    is_complete = history["outcome"] == "done"
+    ranked = callback.reported
+    if is_complete and verdict.decision is not EpochDecision.CONTINUE:
+        # The verdict came after the end, so it is void, and the epochs since then have not been reported.
+        outcome = TrialOutcome(Status.DONE, figures=tuple(map(objective.value_of, history["epochs"])))
+        ranked = callback.ranked
+    elif verdict.decision is EpochDecision.INTERRUPT:
+        return TrialOutcome(Status.RUNNING, reason=verdict.reason), None
+    elif history.get("stop_reason") == TIMED_OUT:
+        outcome = TrialOutcome(Status.PRUNED, reason=TIMED_OUT)
+    else:
+        outcome = TrialOutcome(STATUS_AFTER[verdict.decision], reason=verdict.reason)
+    if objective.rank_by == BEST and ranked.state is not None:
+        outcome = replace(outcome, figure=ranked.value)  # epochs that were trained again may differ from their reports
+    elif is_complete:
+        return outcome, partial(pack_weights, manager.model)
+    return outcome, partial(pack_weights, manager.model, ranked.state)

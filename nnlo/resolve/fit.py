@@ -1,0 +1,194 @@
+"""Resolves the keywords of `fit`, which may be objects, for one training or for each trial of a search."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import replace
+from types import ModuleType
+from typing import Any
+
+from torch import nn
+
+from nnlo.algos import MODES
+from nnlo.data.sample_weights import SampleWeights
+from nnlo.errors import OptionsError
+from nnlo.manager import MPIManager
+from nnlo.model import ModelSource
+from nnlo.model.keras.backend import is_keras
+from nnlo.model.keras.module import KerasModule, as_torch_module
+from nnlo.model.keras.optimizer import CompiledOptimizer
+from nnlo.model.label_weights import spell_class_weights
+from nnlo.optim import name_optimizer
+from nnlo.optim.spec import MODEL_OPTIMIZER
+from nnlo.options import build_options
+from nnlo.resolve.option_set import OptionSet
+from nnlo.resolve.training import ResolvedConfig, Values, build_manager
+from nnlo.training.config.core import (
+    OptimizerArguments,
+    TrainingArguments,
+    optimizer_settings,
+    option_names,
+)
+
+#: Options of TrainingDriver that name a model or data, or that make it do something other than train.
+_DRIVER_OPTIONS = ("model_params", "data", "evaluate", "predict", "dry_run", "check_data")
+#: Options for which `Algo` and `MPIManager` take objects too.
+_ALGO_OBJECTS = ("loss", "metrics")
+_MANAGER_OBJECTS = ("schedule", "early_stopping", "target_metric", "train_split")
+#: Keywords of `fit` that are no options.
+OBJECT_KEYWORDS = ("step", "validation_step", "scheduler", "sample_weights", "callbacks")
+
+
+def check_model(model: object) -> nn.Module:
+    """The model as a torch module. Raises OptionsError."""
+    model = as_torch_module(model)
+    if not isinstance(model, nn.Module):
+        raise OptionsError(f"model must be a torch.nn.Module, not {model!r:.60}")
+    if isinstance(model, (nn.DataParallel, nn.parallel.DistributedDataParallel)):
+        raise OptionsError(f"nnlo distributes the model itself: give model.module, without {type(model).__name__}")
+    return model
+
+
+def check_keywords(option_set: OptionSet, keywords: Values, function: str, is_of_keras: bool) -> dict[str, Any]:
+    """The result of `check_values` for the keywords of a call of `function`, without those that are None.
+
+    Raises:
+        OptionsError: For a keyword that is unknown, or whose value is invalid.
+    """
+    if refused := [name for name in _DRIVER_OPTIONS if name in keywords]:
+        raise OptionsError(f"{refused[0]} is an option of TrainingDriver that {function} does not have: drop it")
+    options = {name: value for name, value in keywords.items() if value is not None}
+    if is_of_keras:
+        for word, name in (("sample_weight", "sample_weights"), ("class_weight", "class_weights")):
+            if word in options and name not in options:
+                options[name] = options.pop(word)
+    return check_values(option_set, options)
+
+
+def check_values(option_set: OptionSet, values: Values, origin: str = "") -> dict[str, Any]:
+    """Convert and check options. Objects stay as they are, but optimizers get names that stand for them.
+
+    Raises:
+        OptionsError: Whose message begins with `origin`.
+    """
+    plain = plain_options(values)
+    objects = {name: value for name, value in values.items() if name not in plain}
+    if "class_weights" in plain:
+        plain["class_weights"] = spell_class_weights(plain["class_weights"])
+    for name, optimizer in _pop_objects(plain, ("optimizer", "worker_optimizer")).items():
+        if is_keras(optimizer, "BaseOptimizer"):
+            optimizer = CompiledOptimizer(optimizer)
+        objects[name] = name_optimizer(optimizer)
+    return option_set.checked(plain, origin) | objects
+
+
+def plain_options(values: Values) -> dict[str, Any]:
+    """The options without those that are None, and without the objects that `Algo` and `MPIManager` take as such."""
+    options = {name: value for name, value in values.items() if value is not None and name not in OBJECT_KEYWORDS}
+    _pop_objects(options, (*_ALGO_OBJECTS, *_MANAGER_OBJECTS))
+    return options
+
+
+def make_module(name: str, get_model: Callable[..., Any], data: tuple[Any, Any], options: Values) -> ModuleType:
+    """What a model file would define for this model, its training and validation `data`, and the steps in `options`."""
+    module = ModuleType(name)
+    vars(module).update(
+        get_model=get_model,
+        get_datasets=lambda: data,
+        training_step=options.get("step"),
+        validation_step=options.get("validation_step"),
+    )
+    return module
+
+
+def resolve_fit(option_set: OptionSet, options: Values, source: ModelSource, is_compiled: bool) -> ResolvedConfig:
+    """Resolve checked options; `is_compiled`: whether the model has an optimizer of Keras. Raises OptionsError."""
+    plain = plain_options(options)
+    if is_compiled:
+        _choose_compiled_optimizer(plain)
+    _give_optimizer_to_workers(plain)
+    resolved = ResolvedConfig.of(option_set, plain, source)
+    weights = options.get("sample_weights")
+    return replace(
+        resolved,
+        algo_objects=_select_objects(options, _ALGO_OBJECTS),
+        sample_weights=None if weights is None else SampleWeights.of(weights),
+    )
+
+
+def build_fit_manager(
+    option_set: OptionSet, options: Values, model: nn.Module, data: tuple[Any, Any], comm: Any, **changes: Any
+) -> MPIManager:
+    """Build the manager that trains `model` itself.
+
+    Args:
+        option_set: Declares the options.
+        options: The result of `check_keywords`.
+        model: The result of `check_model`.
+        data: The training and the validation data.
+        comm: The communicator to train on.
+        **changes: Arguments of `MPIManager` that override the options.
+
+    Raises:
+        OptionsError: If the options cannot work.
+    """
+    module = make_module(type(model).__name__, lambda: model, data, options)
+    source = ModelSource(module, module.__name__, "fit()")
+    resolved = resolve_fit(option_set, options, source, has_compiled_optimizer(model))
+    arguments = _select_objects(options, _MANAGER_OBJECTS)
+    arguments |= {name: options.get(name) for name in ("output", "scheduler")}
+    arguments["callbacks"] = options.get("callbacks") or ()
+    return build_manager(option_set, resolved.layers[0], comm, resolved, **arguments | changes)
+
+
+def has_compiled_optimizer(model: nn.Module) -> bool:
+    """Whether this is a Keras model that `compile()` has given an optimizer."""
+    return isinstance(model, KerasModule) and getattr(model, "optimizer", None) is not None
+
+
+def optimizes_on_workers(options: Values) -> bool:
+    """Whether the mode of these options has no optimizer but that of its workers."""
+    mode = MODES[options.get("mode", TrainingArguments.mode)]
+    return not mode.needs_optimizer and "worker_optimizer" in option_names(mode.options)
+
+
+def _choose_compiled_optimizer(options: dict[str, Any]) -> None:
+    """Name the optimizer of a Keras model's `compile()` in the options, if they have none and the mode takes one."""
+    mode = MODES[options.get("mode", TrainingArguments.mode)]
+    is_taken = mode.needs_optimizer or "worker_optimizer" in option_names(mode.options)
+    if is_taken and not options.keys() & {"optimizer", "worker_optimizer"}:
+        options["optimizer"] = MODEL_OPTIMIZER
+
+
+def _give_optimizer_to_workers(options: dict[str, Any]) -> None:
+    """In a mode whose workers have the only optimizer, `optimizer` and its settings stand for theirs, as in `Algo`."""
+    if not optimizes_on_workers(options):
+        return
+    settings = optimizer_settings(build_options(OptimizerArguments, options))
+    own_settings = options.get("worker_optimizer_params", {})
+    if twice := settings.keys() & own_settings.keys():
+        raise OptionsError(f"{min(twice)} is in worker_optimizer_params too: drop one")
+    if options.keys() >= {"optimizer", "worker_optimizer"}:
+        raise OptionsError("optimizer and worker_optimizer both name the workers' optimizer in this mode: drop one")
+    for name in ("lr", "momentum", "weight_decay", "optimizer_params"):
+        options.pop(name, None)
+    if "optimizer" in options:
+        options["worker_optimizer"] = options.pop("optimizer")
+    if settings:
+        options["worker_optimizer_params"] = settings | own_settings
+
+
+def _pop_objects(options: dict[str, Any], names: Collection[str]) -> dict[str, Any]:
+    """Remove and return those of the named options whose values a command line cannot express."""
+    return {name: options.pop(name) for name in names if name in options and not _is_plain(options[name])}
+
+
+def _select_objects(options: Values, names: Collection[str]) -> dict[str, Any]:
+    """The same without removing them, and without None."""
+    return {name: value for name, value in _pop_objects(dict(options), names).items() if value is not None}
+
+
+def _is_plain(value: object) -> bool:
+    if isinstance(value, (list, tuple)):
+        return bool(value) and all(isinstance(item, str) for item in value)
+    return isinstance(value, (str, int, float))
