@@ -18,8 +18,8 @@ from torch import Tensor
 from nnlo.errors import ProtocolError
 from nnlo.tensors.flat import HEADER_BYTES, Arena
 
-FORMAT = struct.Struct("<HHIqqqqqqq")
-MAGIC = 0x4E01  # "N" and the version of this format
+FORMAT = struct.Struct("<HHHHqqqifqqq")
+MAGIC = 0x4E02  # "N" and the version of this format
 assert FORMAT.size == HEADER_BYTES
 
 
@@ -68,7 +68,8 @@ class Flag:
     SIGNALLED = 32  # the sender has caught a signal that asks the job to stop
     UNREAD = 64  # the update's batch could not be read, so there is no vector
     CONTROL = 128  # rank 0: receive new settings before you process this
-    ALL = NON_FINITE | EXHAUSTED | MORE | LOST | SAVE | SIGNALLED | UNREAD | CONTROL
+    REASSIGN = 256  # master: this span of batches replaces all that you have
+    ALL = NON_FINITE | EXHAUSTED | MORE | LOST | SAVE | SIGNALLED | UNREAD | CONTROL | REASSIGN
 
 
 # Looked up for every message, which is much faster than calling the enumeration.
@@ -83,6 +84,9 @@ class Header:
     the number of samples behind an update or, in a reply, the position of the learning-rate schedule. `nbytes` is the
     size of the whole message. `epoch`, `first` and `count` are the span of batches that an update covers or a reply
     assigns. `busy_us` is the time that the sender spent on computing the update, in microseconds.
+
+    Two fields are for workers that may differ in speed (see `roles.server.pacer`). `seconds` is the time that an update
+    has taken, with the reading of its batches. A reply's `share` multiplies the number of batches in the next update.
     """
 
     kind: Kind
@@ -94,6 +98,8 @@ class Header:
     first: int = 0
     count: int = 0
     busy_us: int = 0
+    seconds: float = 0.0
+    share: int = 1
 
     @property
     def has_payload(self) -> bool:
@@ -102,18 +108,19 @@ class Header:
 
     def write(self, memory: memoryview | bytearray) -> None:
         FORMAT.pack_into(
-            memory, 0, MAGIC, self.kind, self.flags, self.version, self.samples,
-            self.nbytes, self.epoch, self.first, self.count, self.busy_us,
+            memory, 0, MAGIC, self.kind, self.flags, self.share, self.version, self.samples,
+            self.nbytes, self.epoch, self.seconds, self.first, self.count, self.busy_us,
         )  # fmt: skip
 
     @classmethod
     def read(cls, memory: memoryview | bytes) -> Header:
-        magic, kind, flags, version, samples, nbytes, epoch, first, count, busy_us = FORMAT.unpack_from(memory)
+        fields = FORMAT.unpack_from(memory)
+        magic, kind, flags, share, version, samples, nbytes, epoch, seconds, first, count, busy_us = fields
         if magic != MAGIC:
             raise ProtocolError(f"a message opens with {magic:#x}, not {MAGIC:#x}: do all ranks run the same nnlo?")
         if kind not in KINDS or flags > Flag.ALL:
             raise ProtocolError(f"a message that this nnlo does not know ({kind}, {flags}): update it on all ranks")
-        return cls(KINDS[kind], flags, version, samples, nbytes, epoch, first, count, busy_us)
+        return cls(KINDS[kind], flags, version, samples, nbytes, epoch, first, count, busy_us, seconds, share)
 
 
 NUMBER = torch.float64.itemsize

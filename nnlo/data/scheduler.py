@@ -37,6 +37,9 @@ class BatchSpan:
         return self.first + self.count
 
 
+NO_BATCHES = BatchSpan(0, 0, 0)
+
+
 def even_share(batches: int, number: int, workers: int) -> tuple[int, int]:
     """Part `number`, from 0, of an epoch's batches divided equally among `workers`, as [first, stop)."""
     if batches == UNBOUNDED:
@@ -248,6 +251,17 @@ class BatchScheduler:
                 self._epoch = self._epoch if rest.count else None
                 return
         raise ValueError(f"worker {worker} was not assigned {covered}")
+
+    def transfer(self, giver: int, taker: int, count: int) -> None:
+        """Assign the last `count` batches of one worker to another."""
+        spans = self.assigned[giver]
+        while count:
+            last = spans.pop()
+            moved = min(count, last.count)
+            if moved < last.count:
+                spans.append(BatchSpan(last.epoch, last.first, last.count - moved))
+            self._add_assignment(taker, BatchSpan(last.epoch, last.stop - moved, moved))
+            count -= moved
 
     def mark_exhausted(self, worker: int, epoch: int) -> None:
         """This worker's own generator has no more batches in that epoch."""

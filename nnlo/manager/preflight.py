@@ -172,6 +172,7 @@ async def build_rank(
     release_freed_memory(layout.numel * layout.dtype.itemsize)  # that of the trials
     job, plan = await run_on_all(transport, partial(plan_steps, job, agreement.plan, groups, module, train_data, node))
     plan = plan_norms(job, plan, module, warns=transport.rank == 0)
+    plan = replace(plan, may_pace=_may_pace(job, train_data) and not transport.is_one_process)
     leader = transport.peers[node.team[0]] if node.team else transport.id
     numbers = map(job.topology.rank_with_one_server, (transport.id, leader))
     seed_everything(*(derive_seed(job.seed, SeedPurpose.RANK, number) for number in numbers))
@@ -194,6 +195,18 @@ def _plan_exchange(job: Job, uses_devices: bool) -> ExchangePlan:
     averages = job.round_batches > 1 or job.topology.processes > 1
     check_facts(job, {GPU: uses_devices, SUMMED_LOSS: is_summed, AVERAGING: averages, "loss": job.loss.name})
     return ExchangePlan.of(job.algorithm, job.topology.workers)
+
+
+def _may_pace(job: Job, train_data: TrainingDataPlan) -> bool:
+    """Whether `--scale auto` has made the steps synchronous, and nothing needs them to wait for every worker.
+
+    An aggregator waits for its workers, a record holds no times, and nobody can take over a worker's own data.
+    """
+    if job.scale is None or not job.scale.options.get("synchronous"):
+        return False
+    is_ordered = job.config.replay.record is not None or job.config.replay.replay is not None
+    shares_batches = len(train_data.epoch_batches) < job.topology.workers
+    return shares_batches and job.topology.masters == 1 and not is_ordered
 
 
 def _check_mixed_devices(job: Job) -> None:

@@ -145,6 +145,8 @@ class Session:
                     transport, partial(prepare_exports, self.reporting.files, job, context)
                 )
             threads = await self._set_threads(transport, places)
+            if not isinstance(self.world, VirtualWorld):
+                context = replace(context, shares_cores=not has_own_core(transport.rank, places, threads))
             context = await self._open_message_order(transport, job, context, threads)
             context = await choose_route(self.world, transport, job, context, self.job.config.ranks.collective_backend)
             await share_optimizer_state(transport, job, has_trained=False)

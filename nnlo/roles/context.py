@@ -62,6 +62,7 @@ class RankContext:
         announcer: With a user's own loop, rank 0's connection to the loops.
         follower: With a user's own loop, a worker's connection to rank 0.
         provenance: On rank 0, a description of the model and the data, which is stored with the results.
+        shares_cores: Whether the job has more threads than cores where this rank runs.
         idle_wait: How a worker waits for what rank 0 has to decide; it may validate meanwhile.
     """
 
@@ -89,6 +90,7 @@ class RankContext:
     announcer: EpochAnnouncer | None = None
     follower: EpochFollower | None = None
     provenance: Provenance = field(default_factory=dict)
+    shares_cores: bool = False
     idle_wait: IdleWait = field(default=lambda transport, sources: transport.wait(sources))
 
     def fingerprint(self, job: Job) -> dict[str, Any]:

@@ -54,7 +54,7 @@ def multiply_by_samples(vector: Tensor, samples: float) -> Tensor:
     return vector.mul_(samples / samples_per_unit(vector)) if samples else mark_missing(vector)
 
 
-def divide_by_samples(summed: Tensor, samples: int) -> Tensor:
+def divide_by_samples(summed: Tensor, samples: float) -> Tensor:
     """Turn the sum of weighted vectors into their mean, in place; `samples`: those of all vectors."""
     return summed.div_(samples / samples_per_unit(summed))
 

@@ -18,6 +18,7 @@ from nnlo.roles.plan import Backend, ExchangePlan, ReplyContent
 from nnlo.roles.server.checkpoint_barrier import CheckpointBarrier
 from nnlo.roles.server.device_store import DeviceStore
 from nnlo.roles.server.links import WorkerLink, open_links
+from nnlo.roles.server.pacer import Pacer
 from nnlo.roles.server.replies import Reply, ReplyQueue
 from nnlo.roles.server.store import MasterStore
 from nnlo.roles.server.wire import WireFormat
@@ -90,9 +91,11 @@ class Master(Coordinator):
             least=self._min_span,
             count_batches=context.train_data.locator.count_batches,
         )
+        self._pacer = self._make_pacer()
+        self._rate_ratio = 1.0  # of the last step, which may have had fewer updates than there are workers
         sender = ControlSender(transport, context.layout)
         self._replies = ReplyQueue(
-            plan, wire, self._scheduler, self._store, self.recorder, self._links, self.controller, sender
+            plan, wire, self._scheduler, self._store, self.recorder, self._links, self.controller, sender, self._pacer
         )
         self._checkpoint_barrier = CheckpointBarrier(transport, workers, self._failure_detector, context.checkpointing)
         self._pending: dict[int, Header] = {}
@@ -119,6 +122,16 @@ class Master(Coordinator):
             shared_weights = context.shared.weights
         return MasterStore(job.server, plan, wire, init, transport.alloc, shared_weights)
 
+    def _make_pacer(self) -> Pacer | None:
+        """A run that began in a release without paced steps goes on without them."""
+        if not self.plan.may_pace or (self._restored and "unequal" not in self._restored.master):
+            return None
+        assert self.job.scale is not None
+        pacer = Pacer(self.transport, self.job.scale, self._scheduler)
+        if self._restored:
+            pacer.speeds.are_unequal = self._restored.master["unequal"]
+        return pacer
+
     @property
     def arena(self) -> Arena:
         return self._store.arena
@@ -130,7 +143,7 @@ class Master(Coordinator):
     @property
     def learning_rate(self) -> float:
         applied = self.controller.applied_lr
-        return self._store.learning_rate if applied is None else applied
+        return self._store.learning_rate / self._rate_ratio if applied is None else applied
 
     def algorithm_report(self) -> dict[str, Any]:
         return self.job.algorithm.report(self._store.state)
@@ -141,7 +154,10 @@ class Master(Coordinator):
     def _begin_step(self, lr_samples: int, updates: Sequence[ReceivedUpdate] = ()) -> None:
         if updates and self._loop_settings:
             self.controller.follow_loop(self._loop_settings.decode(updates[0].sums))
-        self._store.configure(self.controller.control, self.controller.begin_step(lr_samples))
+        if self._pacer and self._pacer.is_active:
+            epoch = self.job.schedule_epoch(lr_samples, self._epoch_samples)
+            self._rate_ratio = self._pacer.rate_ratio(epoch, sum(update.header.count for update in updates))
+        self._store.configure(self.controller.control, self.controller.begin_step(lr_samples) * self._rate_ratio)
 
     # The event loop.
 
@@ -162,6 +178,8 @@ class Master(Coordinator):
                 elif self._receive(link):
                     await self._step_and_reply()
                     link.stash()
+            if not ready and self._pacer and self._pacer.stop_waiting_if_overdue():
+                await self._step_and_reply()
             if transport.clock() >= self._failure_detector.next_check:
                 self._check_timeouts(channels)
         if not (self.finished or self._stopping):
@@ -172,10 +190,17 @@ class Master(Coordinator):
             await self._run_sync_point()
 
     async def _wait(self, sources: Sequence[Waitable], began: float) -> list[Waitable]:
-        """Wait for a message, the end of a validation or the next check of timeouts."""
-        ready = await self.transport.wait(sources, self._failure_detector.next_check)
+        """Wait for a message, the end of a validation or the `_deadline`."""
+        ready = await self.transport.wait(sources, self._deadline)
         self.transport.trace.add("idle", began)
         return ready
+
+    @property
+    def _deadline(self) -> float:
+        """The time of the next check of timeouts, or that at which a paced step stops waiting."""
+        if self._pacer:
+            return min(self._failure_detector.next_check, self._pacer.deadline)
+        return self._failure_detector.next_check
 
     async def _step_and_reply(self) -> None:
         """Take the steps and send the replies that the last message allows."""
@@ -245,6 +270,9 @@ class Master(Coordinator):
             raise ProtocolError(f"the master got {header.kind.name} from rank {peer}")
 
     def _on_update(self, peer: int, header: Header) -> None:
+        if self._pacer and not self._pacer.receive(peer, header):
+            self._discard_update(peer, header)
+            return
         if header.count:
             self._scheduler.mark_done(peer, BatchSpan(header.epoch, header.first, header.count))
         if header.flags & Flag.EXHAUSTED:
@@ -254,6 +282,12 @@ class Master(Coordinator):
             self._store.decode_ahead(peer, self._links[peer].arena(peer))
         if self._sync_points.is_runaway(self.samples_done):
             self._fail(RUNAWAY_MESSAGE)
+
+    def _discard_update(self, peer: int, header: Header) -> None:
+        """Drop an update whose batches do not count as done; its worker gets the current weights."""
+        self.recorder.record_late(peer, 0, header.busy_us * 1e-6)
+        self._links[peer].release(peer)
+        self._replies.awaiting_reply[peer] = self._replies.after_step
 
     # The fast path.
 
@@ -317,6 +351,8 @@ class Master(Coordinator):
     def _next_step(self) -> list[int]:
         """The senders of the next step's updates; empty if it has to wait."""
         senders: list[int] = []
+        if self._pacer and self._pacer.is_active:
+            return [] if self._pacer.is_waiting else sorted(self._pending)
         if self.plan.backup_workers:  # stale updates come first: they are rejected without waiting for others
             infos = [self._store.describe(peer, header) for peer, header in self._pending.items()]
             senders = [info.sender for info in infos if not self._store.is_fresh(info)]
@@ -379,6 +415,8 @@ class Master(Coordinator):
         """Record a step. Its replies are sent before that, unless training may then change or stop."""
         at_sync_point = self._sync_points.is_due(self.samples_done, self.batches_done, self.finished)
         is_stepwise = self.controller.is_stepwise
+        if self._pacer:
+            self._pacer.end_step([update.info.sender for update in applied])
         if not (at_sync_point or is_stepwise):
             self._reply_to_step(replies)
         self._store.finish_step()
@@ -471,6 +509,8 @@ class Master(Coordinator):
         self._replies.remove_worker(peer)
         self._checkpoint_barrier.paused.discard(peer)
         self._scheduler.remove_worker(peer)
+        if self._pacer:
+            self._pacer.remove_worker(peer)
 
     # Checkpoints.
 
@@ -512,12 +552,15 @@ class Master(Coordinator):
 
     def state_dict(self) -> Tree:
         numbers = self._checkpoint_barrier.numbers
-        return {
+        state = {
             **super().state_dict(),
             "stepper": self._store.state_dict(numbers),
             "dealer": self._scheduler.state_dict(),
             "owed": [numbers[peer] for peer in self._replies.pending_weights],
         }
+        if self._pacer:
+            state["unequal"] = self._pacer.speeds.are_unequal
+        return state
 
     def _load_pattern_state(self, restored: RestoredCheckpoint) -> bool:
         state = restored.master

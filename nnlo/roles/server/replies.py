@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Collection, Container, Mapping
 from dataclasses import dataclass, replace
 from typing import TypeAlias
 
 from nnlo.comm.messages import Flag, Header, Kind
-from nnlo.data.scheduler import BatchScheduler, BatchSpan
+from nnlo.data.scheduler import NO_BATCHES, BatchScheduler, BatchSpan
 from nnlo.logs import LOG
 from nnlo.roles.compute.prefetch import DEPTH
 from nnlo.roles.control import Control, ControlSender
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.server.links import WorkerLink
+from nnlo.roles.server.pacer import Assignment, Pacer
 from nnlo.roles.server.send_buffers import SendBuffer
 from nnlo.roles.server.store import MasterStore
 from nnlo.roles.server.wire import WireFormat
@@ -42,7 +43,6 @@ class Reply:
 
 _STOP = Reply(Kind.STOP, HEADER_BYTES)
 _BATCHES_ONLY = Reply(Kind.REPLY, HEADER_BYTES)
-_NO_BATCHES = BatchSpan(0, 0, 0)
 _Outbox: TypeAlias = "dict[tuple[WorkerLink, Reply], dict[int, Header]]"
 
 
@@ -72,6 +72,7 @@ class ReplyQueue:
         links: The links of the workers that are present; the master keeps this up to date.
         controller: Has the settings that workers are to follow.
         control_sender: Sends them.
+        pacer: Decides who computes what, if workers may turn out to differ in speed.
 
     Attributes:
         awaiting_reply: The reply that each waiting worker is to get.
@@ -90,7 +91,9 @@ class ReplyQueue:
         links: Mapping[int, WorkerLink],
         controller: TrainingController,
         control_sender: ControlSender,
+        pacer: Pacer | None,
     ) -> None:
+        self._pacer = pacer
         self._controller = controller
         self._control_sender = control_sender
         self._plan = plan
@@ -143,7 +146,7 @@ class ReplyQueue:
         if reply and reply.buffer:
             reply.buffer.reserved -= 1
 
-    def flush(self, lr_samples: int, stopping: bool, pending: Container[int]) -> None:
+    def flush(self, lr_samples: int, stopping: bool, pending: Collection[int]) -> None:
         """Send the replies that need not wait longer.
 
         Args:
@@ -155,6 +158,12 @@ class ReplyQueue:
         if plan.pulls_first and plan.is_synchronous and not self.requests_state and self._awaits_request(pending):
             return
         stopping = stopping or self._scheduler.is_finished
+        pacer = self._pacer
+        if pacer and pacer.speeds.are_unequal and len(self.awaiting_reply) == len(self._links):
+            pacer.is_active = True
+        if pacer and pacer.is_active and (self.requests_state or not stopping):
+            self._flush_paced(pacer, lr_samples, pending)
+            return
         outbox: _Outbox = {}
         repeat = True
         while repeat:  # in lockstep, workers without a batch get their reply once another has one
@@ -167,9 +176,27 @@ class ReplyQueue:
         for (link, reply), headers in outbox.items():
             self._send(link, reply, headers, Flag.NONE if reply is last_on_link[link] else Flag.MORE)
 
+    def _flush_paced(self, pacer: Pacer, lr_samples: int, pending: Collection[int]) -> None:
+        """Ask the waiting workers for their states, or begin a step with them unless one is under way."""
+        if self.requests_state:
+            assignments = {peer: Assignment(1, pacer.restate_span(peer)) for peer in self.awaiting_reply}
+        elif pacer.is_waiting or pending:
+            return
+        else:
+            assignments = pacer.begin_step(self.awaiting_reply)
+        for peer, (share, span) in assignments.items():
+            reply = self.awaiting_reply.pop(peer)
+            if reply is _BATCHES_ONLY:  # it may have waited for several steps
+                reply = self.after_step
+            flags = Flag.SAVE if self.requests_state else Flag.NONE
+            if span is not None:
+                flags |= Flag.REASSIGN
+            header = replace(self._header(peer, reply, flags, lr_samples, span or NO_BATCHES), share=share)
+            self._send(self._links[peer], reply, {peer: header}, Flag.NONE)
+
     def send_at_once(self, peer: int, outstanding: int, lr_samples: int) -> None:
         """Send `after_step` to a directly linked worker that has `outstanding` batches, bypassing the queue."""
-        span = self._assign_batches(peer, outstanding) or _NO_BATCHES
+        span = self._assign_batches(peer, outstanding) or NO_BATCHES
         header = self._header(peer, self.after_step, Flag.NONE, lr_samples, span)
         self._store.send_weights(self._links[peer].channel, header, (peer,), restart=False)
         self._recorder.record_sent(peer, header.nbytes)
@@ -189,7 +216,7 @@ class ReplyQueue:
             if self._plan.refreshes_idle_workers and not reply.buffer and not scheduler.outstanding(peer):
                 self.pending_weights[peer] = reply  # it gets them with its next batches, as they are by then
                 reply = _BATCHES_ONLY
-            header = self._header(peer, reply, Flag.SAVE, lr_samples, _NO_BATCHES)
+            header = self._header(peer, reply, Flag.SAVE, lr_samples, NO_BATCHES)
         elif stopping:
             if reply.buffer:
                 reply.buffer.reserved -= 1
@@ -200,7 +227,7 @@ class ReplyQueue:
             span = self._assign_batches(peer, outstanding)
             if not (span or outstanding or (self._plan.is_lockstep and scheduler.has_assignments)):
                 return False
-            header = self._header(peer, reply, Flag.NONE, lr_samples, span or _NO_BATCHES)
+            header = self._header(peer, reply, Flag.NONE, lr_samples, span or NO_BATCHES)
         outbox.setdefault((self._links[peer], reply), {})[peer] = header
         return True
 

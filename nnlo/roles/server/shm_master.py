@@ -54,7 +54,7 @@ class SharedMemoryMaster(Master):
         self._reply_bytes = HEADER_BYTES if self.plan.is_in_place else wire.reply_bytes
 
     async def _wait(self, sources: Sequence[Waitable], began: float) -> list[Waitable]:
-        deadline = min(self._failure_detector.next_check, self.transport.clock() + JOURNAL_POLL_SECONDS)
+        deadline = min(self._deadline, self.transport.clock() + JOURNAL_POLL_SECONDS)
         ready = await self.transport.wait(sources, deadline)
         self.transport.trace.add("idle", began)
         await self._drain_journal()
@@ -116,7 +116,9 @@ class SharedMemoryMaster(Master):
             version = min(version, self._store.version + 1)
         due = (version, samples, batches)
         self._shared.announce_control(self.controller.control.number)
-        self._shared.set_control(self._stopping, self._replies.requests_state, len(self._links), due)
+        # Paced steps are taken by the master, and so are the first, of which the journal would tell it too late.
+        takes_steps = self._pacer is not None and not self._pacer.speeds.seem_equal
+        self._shared.set_control(self._stopping, self._replies.requests_state or takes_steps, len(self._links), due)
         super()._flush_replies()
 
     def _remove_worker(self, peer: int) -> None:

@@ -253,7 +253,10 @@ class SyncSharedMemoryWorker(SharedMemoryWorker):
         self._update_bytes = WireFormat.for_messages(job, context.layout).update_bytes
 
     def _reply_aliases_weights(self, context: RankContext) -> bool:
-        """Whether the model only reads its weights. It then needs no copy: no step is taken while a worker computes."""
+        """Whether the model only reads its weights. It then needs no copy.
+
+        If a step is taken while this worker computes, its update is late, and is discarded.
+        """
         return self._plan.weights_stay_fixed and not context.layout.mutated
 
     async def _train_step(self) -> Header:
@@ -288,7 +291,7 @@ class SyncSharedMemoryWorker(SharedMemoryWorker):
 
     async def _wait_at_barrier(self) -> bool:
         """Wait for the other workers; returns whether one of them has taken the step."""
-        self._engine.prefetcher.prepare()
+        self._prepare_next_batch()
         while not self._doorbell.ready:
             await self.transport.wait([self._doorbell, self._channel])
             if self._channel.ready:

@@ -25,8 +25,10 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control, ControlReceiver
 from nnlo.roles.plan import Order, ReplyContent
 from nnlo.roles.server.wire import WireFormat
+from nnlo.runtime.work_clock import WorkClock
 from nnlo.tensors.flat import HEADER_BYTES, Arena, is_all_finite
-from nnlo.tensors.ops import flag_finite
+from nnlo.tensors.missing import mark_missing
+from nnlo.tensors.ops import divide_by_samples, flag_finite, samples_per_unit
 from nnlo.tensors.staging import Staging
 from nnlo.training.checkpoint.serialize import (
     algorithm_state_dict,
@@ -130,6 +132,10 @@ class Worker:
         self._control_receiver = ControlReceiver(transport, context.layout)
         self._held_reply: Header | None = None  # one that a pipelined worker processes only after a checkpoint
         self._needs_version = False
+        self._work_clock = WorkClock(transport.clock, context.shares_cores) if plan.may_pace else None
+        self._share = 1  # the next update has so many times `sync_every` batches
+        self._gradient_sum: Tensor | None = None  # of an update's batches so far, if the algorithm keeps none
+        self._summed_weight = 0.0
         if job.loop and plan.reply is not ReplyContent.MERGED_UPDATE:  # else it repeats the master's steps exactly
             job.loop.follow_settings = self._follow_loop
 
@@ -196,13 +202,33 @@ class Worker:
     # Updates.
 
     async def _compute_update(self) -> Header:
-        """Compute an update from at most `sync_every` batches of one span; returns its header.
+        """Compute an update, and time that if the master has to know; returns its header."""
+        if self._work_clock is None:
+            return await self._compute_batches()
+        with self._work_clock:
+            header = await self._compute_batches()
+        return replace(header, seconds=self._work_clock.take_seconds())
+
+    def _prepare_next_batch(self) -> None:
+        """Use the wait for a reply to assemble the next batch, which counts towards the time of the next update."""
+        if self._work_clock is None:
+            self._engine.prefetcher.prepare()
+            return
+        with self._work_clock:
+            self._engine.prefetcher.prepare()
+
+    async def _compute_batches(self) -> Header:
+        """Compute an update from at most `_share` times `sync_every` batches of one span; returns its header.
 
         If the update depends on weights that have to be pulled first, the caller finalizes it.
         """
         if not self._engine.has_batches:  # in lockstep, workers without a batch take part too
             return Header(Kind.UPDATE, version=self._version)
-        result = await self._engine.compute(self._plan.sync_every, self._before_batch, self._after_batch)
+        result = await self._engine.compute(self._share * self._plan.sync_every, self._before_batch, self._after_batch)
+        if self._gradient_sum is not None and self._summed_weight:
+            self._gradient.copy_(self._gradient_sum)
+            divide_by_samples(self._gradient, self._summed_weight)
+            self._summed_weight = 0.0
         flags = Flag.NONE
         if result.exhausted:
             flags = Flag.EXHAUSTED
@@ -232,6 +258,19 @@ class Worker:
         if self._download:
             self._download.end()
         self._algorithm.local(self.x, self._gradient, samples, self._state)
+        if self._share > 1 and self._plan.gradient_is_update:
+            self._add_to_gradient_sum(samples)
+
+    def _add_to_gradient_sum(self, weight: float) -> None:
+        """Keep a gradient that lies in the memory of the update, where that of the next batch will replace it."""
+        if self._download:
+            self._download.cancel()
+        if self._gradient_sum is None:
+            self._gradient_sum = torch.empty_like(self._gradient)
+        if not self._summed_weight:
+            mark_missing(self._gradient_sum)
+        self._gradient_sum.add_(self._gradient, alpha=weight / samples_per_unit(self._gradient))
+        self._summed_weight += weight
 
     def _finalize_update(self, header: Header) -> Header:
         """Put the update into the memory that is sent. If it is not finite, the header says so and is sent alone."""
@@ -300,7 +339,7 @@ class Worker:
         began = self.transport.trace.now()
         request = PendingRequest(header, self._start_send(header), began)
         self._channel.post_recv()
-        self._engine.prefetcher.prepare()
+        self._prepare_next_batch()
         return await self._await_reply(request)
 
     async def _send(self, header: Header) -> None:
@@ -338,6 +377,9 @@ class Worker:
                 self._staging.upload(self._reply_arena.body, encoded.body)
         if reply.flags & Flag.CONTROL:
             self._adopt_control(await self._control_receiver.receive())
+        self._share = reply.share
+        if reply.flags & Flag.REASSIGN:
+            await self._engine.reassign([BatchSpan(reply.epoch, reply.first, reply.count)] if reply.count else [])
         trace.add("exchange", request.began, request.header.nbytes, request.header.version, reply.version)
         return reply
 
@@ -358,7 +400,7 @@ class Worker:
         self._accept_batches(reply)
 
     def _accept_batches(self, reply: Header) -> None:
-        if reply.count:
+        if reply.count and not reply.flags & Flag.REASSIGN:
             self._engine.assign(BatchSpan(reply.epoch, reply.first, reply.count))
 
     def _receive_weights(self, vector: Tensor) -> None:

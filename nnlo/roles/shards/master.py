@@ -75,6 +75,11 @@ class ShardedMaster(Master):
             self._record_other_slices(peer, header)
         super()._on_update(peer, header)
 
+    def _discard_update(self, peer: int, header: Header) -> None:
+        if header.has_payload:
+            self._store.order(Command.DISCARD, [peer])
+        super()._discard_update(peer, header)
+
     def _supports_fast_path(self, context: RankContext) -> bool:
         return super()._supports_fast_path(context) and not self._sends_norm
 

@@ -14,7 +14,10 @@ from nnlo.tensors.flat import HEADER_BYTES
 
 NUMBER = st.integers(-(1 << 63), (1 << 63) - 1)
 FLAGS = st.integers(0, Flag.ALL)
-HEADERS = st.builds(Header, st.sampled_from(Kind), FLAGS, *[NUMBER] * 7)
+EPOCH = st.integers(0, (1 << 31) - 1)
+SECONDS = st.floats(0, width=32)
+SHARE = st.integers(0, (1 << 16) - 1)
+HEADERS = st.builds(Header, st.sampled_from(Kind), FLAGS, *[NUMBER] * 3, EPOCH, *[NUMBER] * 3, SECONDS, SHARE)
 
 
 @given(HEADERS)
@@ -28,12 +31,12 @@ def test_header_goes_through_64_bytes(header: Header) -> None:
 
 @given(HEADERS)
 def test_fields_lie_where_other_programs_may_look(header: Header) -> None:
-    """Little-endian: magic and kind of 2 bytes, flags of 4, then seven numbers of 8."""
+    """Little-endian: four numbers of 2 bytes, three of 8, two of 4, and three of 8."""
     memory = bytearray(HEADER_BYTES)
     header.write(memoryview(memory))
-    assert struct.unpack("<HHI7q", memory) == (
-        MAGIC, header.kind, header.flags, header.version, header.samples, header.nbytes,
-        header.epoch, header.first, header.count, header.busy_us,
+    assert struct.unpack("<4H3qif3q", memory) == (
+        MAGIC, header.kind, header.flags, header.share, header.version, header.samples, header.nbytes,
+        header.epoch, header.seconds, header.first, header.count, header.busy_us,
     )  # fmt: skip
 
 
@@ -41,12 +44,12 @@ def test_a_header_alone_is_64_bytes_long() -> None:
     assert Header(Kind.STOP).nbytes == HEADER_BYTES
 
 
-@pytest.mark.parametrize("magic", [0, 0x4E02, 0x014E])
+@pytest.mark.parametrize("magic", [0, 0x4E01, 0x024E])
 def test_wrong_magic_is_refused(magic: int) -> None:
     memory = bytearray(HEADER_BYTES)
     Header(Kind.HELLO).write(memoryview(memory))
     struct.pack_into("<H", memory, 0, magic)
-    with pytest.raises(ProtocolError, match=f"opens with {magic:#x}, not 0x4e01: do all ranks run the same nnlo"):
+    with pytest.raises(ProtocolError, match=f"opens with {magic:#x}, not 0x4e02: do all ranks run the same nnlo"):
         Header.read(memoryview(memory))
 
 
