@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
 from decimal import Decimal
+from functools import partial
 from typing import Any, ClassVar, TypeAlias
 
 import numpy as np
@@ -273,6 +274,10 @@ class Categorical(Dimension):
         if choice is None or isinstance(choice, (str, int, float)):
             plain: Value = json.loads(json.dumps(choice))  # the member of an enum becomes its value
             return plain
+        if isinstance(choice, partial):
+            arguments = [str(self._to_plain(value)) for value in choice.args]
+            arguments += [f"{key}={self._to_plain(value)}" for key, value in choice.keywords.items()]
+            return f"{self._to_plain(choice.func)}({', '.join(arguments)})"
         name = getattr(choice, "__name__", None) or repr(choice)
         return " ".join(re.sub(r" at 0x[0-9a-fA-F]+", "", name).split())
 

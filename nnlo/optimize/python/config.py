@@ -165,6 +165,7 @@ class PythonSearchConfig(SearchConfig):
         kept = super()._drop_unread(plain, searched)
         if optimizes_on_workers(plain):
             settings = {name: plain[name] for name in _WORKER_SETTINGS if name in plain}
+            kept = {name: value for name, value in kept.items() if name not in settings}
             kept |= super()._drop_unread(settings, searched)
         return {name: value for name, value in options.items() if name not in plain} | kept
 

@@ -11,7 +11,7 @@ from nnlo.algos import MODES
 from nnlo.errors import OptionsError
 from nnlo.optim import OPTIMIZERS
 from nnlo.optim.schedules import schedule_parameters, schedules_with_parameter
-from nnlo.optim.spec import MODEL_OPTIMIZER, SETTINGS_WITH_FLAG
+from nnlo.optim.spec import SETTINGS_WITH_FLAG, OptimizerName, takes_setting
 from nnlo.options import build_options, fields_of
 from nnlo.topology.graphs import DEFAULT_GRAPH, GRAPH_OF_OPTION
 from nnlo.training.config.core import ScheduleArguments, TrainingArguments, modes_with_option, optimizer_names
@@ -61,9 +61,12 @@ def _find_unread(options: Mapping[str, Any]) -> Iterator[tuple[str, str, Any]]:
     mode = MODES.canonical(options.get("mode", TrainingArguments.mode))
     unused = set[str]() if MODES[mode].needs_optimizer else optimizer_names()
     unused |= set() if MODES[mode].clips else {"clip_norm", "clip_value"}
-    optimizer = str(options.get("optimizer")).lower()
-    has_class = optimizer in OPTIMIZERS and optimizer != MODEL_OPTIMIZER
-    missing = SETTINGS_WITH_FLAG - set(OPTIMIZERS[optimizer].parameters()) if has_class else set[str]()
+    optimizer = options.get("optimizer")
+    if not isinstance(optimizer, OptimizerName):
+        optimizer = str(optimizer).lower()
+    missing = set[str]()
+    if optimizer in OPTIMIZERS:
+        missing = {name for name in SETTINGS_WITH_FLAG if not takes_setting(optimizer, name)}
     graph = options.get("graph", DEFAULT_GRAPH)
     known = schedule_parameters(options.get("schedule", ScheduleArguments.schedule))
     for name, value in options.items():

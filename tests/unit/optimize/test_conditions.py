@@ -9,8 +9,10 @@ from functools import partial
 
 import numpy as np
 import pytest
+import torch
 from torch import nn
 
+import nnlo
 from nnlo.errors import OptionsError
 from nnlo.optimize.first_points import read_points
 from nnlo.optimize.objective import FigureOfMerit
@@ -126,7 +128,7 @@ def test_a_trial_gets_its_own_copy_of_the_choice_that_was_given():
     space = as_space({"x": choices, "y": {"choices": [partial(functions[0], 1)], "when": {"x": functions[1]}}})
     stored = json.loads(json.dumps(space.dimensions[0].values))
     assert stored == [[8, 8], [3, 3], {"0": 1.5}, None, True, "ReLU", "<lambda>", "<lambda> #8"]
-    assert space.conditions["y"] == {"x": ["<lambda> #8"]} and "0x" not in space.dimensions[1].values[0]
+    assert space.conditions["y"] == {"x": ["<lambda> #8"]} and space.dimensions[1].values == ("<lambda>(1)",)
     space.decode({"x": [8, 8]})["x"].append(10)
     assert [space.decode({"x": value})["x"] for value in stored] == [[8, 8], *choices[1:]]
 
@@ -182,6 +184,38 @@ def test_bad_points(given, said):
     with pytest.raises(OptionsError) as refused:
         read_points(given, TREE)
     assert str(refused.value).startswith(f"--points-to-evaluate{said}")
+
+
+class OwnAdam(torch.optim.Adam):
+    pass
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("mode", "adam"), [("downpour", OwnAdam), ("local", "adam")])
+def test_each_optimizer_trains_with_the_settings_that_it_has(mode, adam):
+    x = torch.linspace(-1, 1, 8).reshape(4, 2)
+    y = x.sum(1, keepdim=True)
+
+    def build():
+        model = nn.Linear(2, 1, bias=False)
+        nn.init.constant_(model.weight, 0.1)
+        return model
+
+    def train(optimizer, **settings):
+        model = build()
+        step = optimizer(model.parameters(), lr=0.1, **settings)
+        for _ in range(4):
+            step.zero_grad()
+            nn.functional.mse_loss(model(x), y).backward()
+            step.step()
+        return nn.functional.mse_loss(model(x), y).item()
+
+    space = {"optimizer": ["sgd", adam], "momentum": [0.5], "betas": [(0.1, 0.2)], "eps": [0.5]}
+    options = {"loss": "mse", "lr": 0.1, "batch": 4, "epochs": 4, "mode": mode, "hyper_opt": "grid"}
+    result = nnlo.search(build, space, (x, y), (x, y), trials=2, **options)
+    found = {(trial["momentum"], trial["eps"]): trial["value"] for trial in result.trials}
+    wanted = {(0.5, None): train(torch.optim.SGD, momentum=0.5), (None, 0.5): train(OwnAdam, betas=(0.1, 0.2), eps=0.5)}
+    assert found == pytest.approx(wanted, rel=1e-4)
 
 
 def test_an_unused_parameter_is_empty_in_the_table_and_absent_from_its_axis(tmp_path):
