@@ -279,6 +279,8 @@ class Categorical(Dimension):
             arguments += [f"{key}={self._to_plain(value)}" for key, value in choice.keywords.items()]
             return f"{self._to_plain(choice.func)}({', '.join(arguments)})"
         name = getattr(choice, "__name__", None) or repr(choice)
+        if name == object.__repr__(choice):
+            return type(choice).__name__
         return " ".join(re.sub(r" at 0x[0-9a-fA-F]+", "", name).split())
 
     @property

@@ -129,6 +129,7 @@ def test_a_trial_gets_its_own_copy_of_the_choice_that_was_given():
     stored = json.loads(json.dumps(space.dimensions[0].values))
     assert stored == [[8, 8], [3, 3], {"0": 1.5}, None, True, "ReLU", "<lambda>", "<lambda> #8"]
     assert space.conditions["y"] == {"x": ["<lambda> #8"]} and space.dimensions[1].values == ("<lambda>(1)",)
+    assert Categorical("x", (object(), object())).values == ("object", "object #2")
     space.decode({"x": [8, 8]})["x"].append(10)
     assert [space.decode({"x": value})["x"] for value in stored] == [[8, 8], *choices[1:]]
 
