@@ -47,7 +47,7 @@ def draw_curves(
     rows = ["LM", "DS"]
     has_rate_row = bool(metric_names(history) and step_curve(history, "lr", axis).finite_values)
     if has_rate_row:  # without metrics, the rate has their place
-        rows.insert(1, "RR")
+        rows.append("RR")
     if has_votes:
         rows.append("VV")
     with open_figure(path, (_INCHES[0], _INCHES[1] + (len(rows) - 2) * _ROW_INCHES)) as figure:
@@ -60,7 +60,7 @@ def draw_curves(
             draw_learning_rate(panels["R"], history, axis)
         if has_votes:
             draw_votes(panels["V"], history, axis)
-        lowest = [panels[name] for name in rows[-1]]
+        lowest = [panels[name] for name in "".join(rows[1:])]  # a wide panel has other ticks than those above it
         losses = [*train_val_curves(history, "loss", axis), step_curve(history, "loss", axis)]
         set_up_x_axis(list(panels.values()), lowest, losses, axis)
         for panel in panels.values():
