@@ -51,6 +51,7 @@ from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.metric_monitor import MeasuredNames, find_metric_name
+from nnlo.training.profiling.session import MonitoringArguments
 from nnlo.training.provenance import spell_value
 
 #: Options that no trial's result depends on. They are not stored, and may differ when a search is resumed.
@@ -65,7 +66,7 @@ JOB_OPTIONS = {
         DeviceArguments,
     )
     for name in option_names(section)
-} - {"on_bad_file"}
+} - {"on_bad_file"} | {"track", "log_every"}
 #: Options whose value decides which other options have an effect.
 SELECTOR_OPTIONS = ("mode", "optimizer", "graph", "schedule")
 #: Options of TrainingDriver that a search refuses.
@@ -113,6 +114,10 @@ class SearchConfig:
             raise OptionsError("nnlo supervise starts the same command again after a failure: give it --opt-restore")
         if source is None or user_options.keys() & {"log_level", "log_file"}:  # a program may have a log of its own
             configure_logging(self.output.level, self.output.log_file, launched_rank())
+        self._monitoring = build_options(MonitoringArguments, user_options)
+        is_log_read = any(map(user_options.get, ("tensorboard", "callback", "callbacks")))
+        if self._monitoring.log_every and not is_log_read and self.rank == 0:
+            LOG.warning("--log-every has no effect in a search, which records its trials by epoch: drop it")
         self.resolved = self._resolve_shared(source)
         self.source = self.resolved.source
         if "model_params" in self.source.defaults:
@@ -342,7 +347,8 @@ class SearchConfig:
 
     def _manager_arguments(self, given: Mapping[str, Any]) -> dict[str, Any]:
         """The arguments of a trial's manager that override its options, with those that its trainer has `given`."""
-        overrides = {"output": None, "verbose": False, "report": False, "checkpoint": None, **self.device_options}
+        overrides = {"output": None, "verbose": False, "report": False, "checkpoint": None, "track": ()}
+        overrides |= self.device_options
         overrides |= given
         if overrides["output"] is None:  # the name is that of the search
             overrides["trial_name"] = None
@@ -413,6 +419,8 @@ class SearchConfig:
             folds=search.n_fold,
             topology=self.topology,
             rank_by=search.rank_by,
+            trackers=self._monitoring.track,
+            name="_".join(filter(None, (self.source.name, self.output.trial_name, "search"))),
         )
 
     def _build_files(self, folder: Path) -> SearchFiles:

@@ -41,6 +41,9 @@ class SearchObserver:
     def on_search_end(self) -> None:
         """Called when the search has ended, complete or not."""
 
+    def close(self, error: BaseException | None) -> None:
+        """Called last, whatever has happened, with the error that ends the job."""
+
 
 class TrialDispatcher:
     """The main loop of rank 0. It exchanges the messages; `search` makes the decisions.

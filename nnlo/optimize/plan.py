@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -18,9 +19,10 @@ from nnlo.optimize.dispatcher import SearchObserver, TrialDispatcher
 from nnlo.optimize.files import SearchFiles, trial_folder
 from nnlo.optimize.journal import JournalContents, TrialJournal, read_trial_journal
 from nnlo.optimize.objective import BEST, LAST, FigureOfMerit
-from nnlo.optimize.progress import SearchProgress, TrialCounts
 from nnlo.optimize.protocol import EpochDecision
 from nnlo.optimize.pruners import Pruner
+from nnlo.optimize.reporting.progress import SearchProgress, TrialCounts
+from nnlo.optimize.reporting.tracking import SearchTracker
 from nnlo.optimize.search import OVERDUE, Limits, Search
 from nnlo.optimize.searchers import Searcher
 from nnlo.optimize.serial import SerialDispatcher
@@ -32,6 +34,7 @@ from nnlo.topology import Blocks, Topology
 from nnlo.training.formatting import pluralize
 from nnlo.training.provenance import Provenance, find_changed_params, has_other_samples
 from nnlo.training.signals import SignalCatcher
+from nnlo.training.tracking.client import TrackerClient
 
 SearchFactory = Callable[[Callable[[], float]], tuple[Search, SearchObserver]]
 
@@ -68,12 +71,16 @@ async def run_search(
         dispatcher = SerialDispatcher(transport, trainer, *created, signals)
     else:
         dispatcher = TrialDispatcher(transport, blocks, *created, signals)
+    search, observer = created
     try:
-        await dispatcher.run()
-    finally:
-        dispatcher.search.close()
-    await raise_on_all(transport, _final_error(dispatcher))
-    return dispatcher.search
+        with closing(search):
+            await dispatcher.run()
+        await raise_on_all(transport, _final_error(dispatcher))
+    except BaseException as error:
+        observer.close(error)
+        raise
+    observer.close(None)
+    return search
 
 
 def _final_error(dispatcher: TrialDispatcher | SerialDispatcher) -> NnloError | None:
@@ -106,6 +113,8 @@ class SearchPlan:
         folds: If above 1, the number of folds of cross-validation.
         topology: The roles of a number of ranks, by which a block is divided for its folds.
         rank_by: The user's choice of the epoch that counts; None for that of a resumed search, or of `objective`.
+        trackers: Where to record the search, as for `--track`.
+        name: Its name there.
 
     Attributes:
         keeps_weights: Whether the reporter is to keep the best trial's weights in memory.
@@ -131,6 +140,8 @@ class SearchPlan:
         folds: int = 1,
         topology: Callable[[int], Topology] = Topology.of,
         rank_by: str | None = None,
+        trackers: Sequence[str] = (),
+        name: str = "search",
     ) -> None:
         self.folds = folds
         self.topology = topology
@@ -138,6 +149,8 @@ class SearchPlan:
         self._pruner = pruner
         self.objective = replace(objective, rank_by=rank_by or objective.rank_by)
         self._rank_by = rank_by
+        self._trackers = trackers
+        self._name = name
         self._limits = limits or Limits()
         self._folder = folder
         self._restore = restore
@@ -199,6 +212,9 @@ class SearchPlan:
         reporter = SearchReporter(search, self.files, self._verbose, export)
         reporter.needs_weights |= self.keeps_weights
         reporter.keeps_weights = self.keeps_weights
+        if self._trackers:
+            client = TrackerClient(self._trackers, self._folder, resumes=resumed is not None)
+            reporter.tracker = SearchTracker(client, search, self._name, self._settings)
         self.reporter = reporter
         for trial in newly_ended:
             reporter.on_trial_end(trial, None)
@@ -272,10 +288,12 @@ class SearchReporter(SearchObserver):
     Attributes:
         keeps_weights: Whether to set `best_weights`.
         best_weights: The latest trial that has been the best, with its serialised weights.
+        tracker: Records the search for --track; None without it.
     """
 
     keeps_weights = False
     best_weights: tuple[Trial, bytes] | None = None
+    tracker: SearchTracker | None = None
 
     def __init__(
         self,
@@ -313,6 +331,8 @@ class SearchReporter(SearchObserver):
         self._num_exported = len(self._search.ended)
 
     def on_progress(self) -> None:
+        if self.tracker is not None:
+            self.tracker.update()
         self._export_trials()
         if self._files is not None:
             self._files.refresh_table(self._search)
@@ -326,6 +346,10 @@ class SearchReporter(SearchObserver):
             self._progress.close()
         if self._files is not None:
             self._files.finish(self._search)
+
+    def close(self, error: BaseException | None) -> None:
+        if self.tracker is not None:
+            self.tracker.close(error, self._files.paths if self._files else ())
 
     def _count(self) -> TrialCounts:
         search = self._search

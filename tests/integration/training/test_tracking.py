@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -12,10 +13,12 @@ from pathlib import Path
 
 import psutil
 import pytest
+import torch
 
 import nnlo
-from nnlo.errors import OptionsError
+from nnlo.errors import OptionsError, Preempted
 from nnlo.logs import LOG
+from nnlo.optimize.journal import read_trial_journal
 from nnlo.training.tracking import client
 from tests.support import loops
 from tests.support.step_logs import EVERY, SAMPLES
@@ -54,7 +57,15 @@ def step(model, batch):
 
 
 def fit(**options):
-    options = {"epochs": 2, "log_every": EVERY, "verbose": False, "output": "out", "trial_name": "t", **options}
+    options = {
+        "lr": 0.02,
+        "epochs": 2,
+        "log_every": EVERY,
+        "verbose": False,
+        "output": "out",
+        "trial_name": "t",
+        **options,
+    }
     return nnlo.fit(loops.network(), loops.batches(4, SAMPLES), loops.batches(8), step=step, **options)
 
 
@@ -66,7 +77,7 @@ def wait_for_senders():
 
 
 def test_a_job_that_dies_and_resumes_from_an_older_checkpoint_is_one_run(read, warnings):
-    options = {"track": "mlflow,wandb", "checkpoint": "saved", "restore": "auto"}
+    options = {"track": "mlflow,wandb", "checkpoint": "saved", "checkpoint_interval": 1, "restore": "auto"}
     script = f"""if True:
         import os, time, nnlo
         from pathlib import Path
@@ -104,9 +115,44 @@ def test_a_job_that_dies_and_resumes_from_an_older_checkpoint_is_one_run(read, w
             assert run.curves[prefix + name] == [(entry["samples"], entry[name]) for entry in history[kind]]
         assert [value for _, value in run.curves["p_1"]] == [1.0] * 3
         assert [math.isnan(value) for _, value in run.curves["p_1_"]] == [True] * 3
-        assert float(run.params["optimizer.lr"]) == history["arguments"]["optimizer"]["lr"]
+        assert float(run.params["optimizer.lr"]) == 0.02
         assert {"Sequential_t_history.json", "Sequential_t_weights.pt"} <= run.files
         assert int(run.notes.get("changed.epochs", run.params["epochs"])) == 3
+
+
+def test_a_restarted_search_is_one_parent_with_a_run_for_each_trial(read, warnings):
+    class Preempt(nnlo.Callback):
+        def on_epoch_end(self, epoch, logs):
+            if self.manager.lr == 0.2 and epoch == 1 and not self.manager.restored:
+                signal.raise_signal(signal.SIGUSR1)
+
+    def search():
+        rates = [0.3, 1e30, 0.2, 0.25, 1e-6]
+        options = {"points_to_evaluate": [{"lr": lr} for lr in rates], "pruner": "median:min_trials=2", "epochs": 4}
+        options |= {"track": "mlflow,wandb", "checkpoint": "search", "opt_restore": True, "callbacks": [Preempt()]}
+        options |= {"step": loops.classify, "optimizer": "sgd", "trials": len(rates), "verbose": False}
+        data = (loops.batches(4), loops.batches(8))
+        return nnlo.search(lambda: loops.network(torch.nn.Linear(8, 8)), {"lr": rates}, *data, **options)
+
+    with pytest.raises(Preempted):
+        search()
+    for tracker in ("mlflow", "wandb"):
+        assert [run.notes["state"] for run in read(tracker)] == ["preempted", "done", "failed", "preempted"]
+    result = search()
+    assert [row["status"] for row in result.trials] == ["done", "failed", "done", "done", "pruned"]
+    journal = {trial.number: trial for trial in read_trial_journal(Path("search")).trials}
+    for tracker, statuses in (("mlflow", "FINISHED FAILED FINISHED FINISHED KILLED"), ("wandb", "0 1 0 0 0")):
+        parent, *trials = read(tracker)
+        assert [str(run.status) for run in trials] == statuses.split()
+        assert parent.notes["state"] == "done" and "results.csv" in parent.files
+        assert parent.curves["best_val_loss"][-1] == (5, result.best_value)
+        for run, row in zip(trials, result.trials, strict=True):
+            assert run.parent == (parent.parent or parent.id)
+            assert (run.notes["state"], float(run.params["lr"])) == (row["status"], row["lr"])
+            if row["status"] != "failed":
+                assert run.curves["val_loss"] == list(enumerate(journal[row["trial"]].figures, 1))
+    assert len(list(Path("wandb").glob("offline-run-*"))) == 4 + 4, "trials that had ended are not opened again"
+    assert not [text for text in warnings if "--track" in text]
 
 
 def test_a_loop_records_in_the_runs_that_its_script_has_opened(read, warnings):

@@ -7,7 +7,7 @@ import math
 
 import pytest
 
-from nnlo.optimize.progress import SearchProgress, TrialCounts, format_duration
+from nnlo.optimize.reporting.progress import SearchProgress, TrialCounts, format_duration
 
 
 class Clock:

@@ -1,0 +1,1 @@
+"""Shows a running search to its user: on the terminal, and in trackers."""

@@ -1,0 +1,70 @@
+"""Records a search in the trackers of `--track`: a run for the search itself, and one for each trial."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+from nnlo.errors import describe_error
+from nnlo.optimize.search import Search
+from nnlo.optimize.trial import Status, Trial
+from nnlo.runtime.status import describe_ending
+from nnlo.training.tracking.client import TrackerClient
+from nnlo.training.tracking.sender import MAIN
+
+
+class SearchTracker:
+    """Follows `search` on its rank 0. A trial's curve is its objective by epoch; the search's is the best so far."""
+
+    def __init__(self, client: TrackerClient, search: Search, name: str, settings: Mapping[str, Any]) -> None:
+        self._client = client
+        self._search = search
+        self._reported: dict[int, Trial] = {}
+        self._ended = 0
+        shown = {key: value for key, value in settings.items() if key != "provenance"}
+        shown["space"] = {one["name"]: _describe_dimension(one) for one in settings["space"]}
+        client.open(MAIN, name, "search", "trials", shown | {"trials": search.searcher.trials})
+
+    def update(self) -> None:
+        """Record what has changed since the last call; the first one has all trials of a resumed search."""
+        search = self._search
+        for number, trial in search.trials.items():
+            if trial is not self._reported.get(number):
+                self._report(trial, self._reported.get(number))
+                self._reported[number] = trial
+        best = search.best
+        if len(search.ended) > self._ended and best is not None and best.figure is not None:
+            self._ended = len(search.ended)
+            self._client.log(MAIN, self._ended, {f"best_{search.figure.name}": best.figure})
+
+    def _report(self, trial: Trial, before: Trial | None) -> None:
+        key = str(trial.number)
+        if before is None or before.status is not Status.RUNNING:
+            self._client.open(key, f"trial {trial.number}", "trial", "epoch", trial.parameters)
+        known = before.epochs if before else 0
+        for epoch, value in enumerate(trial.figures[known:], known + 1):
+            self._client.log(key, epoch, {self._search.figure.name: value})
+        if trial.status is Status.RUNNING:
+            return
+        if trial.figure is not None:
+            self._client.log(key, trial.epochs, {"value": trial.figure})
+        self._client.end(key, str(trial.status), {"reason": trial.reason, "spread": trial.spread})
+
+    def close(self, error: BaseException | None, files: Iterable[Path]) -> None:
+        """End the runs of the search and of its unfinished trials; `error` is what has ended it, if anything."""
+        self.update()
+        search = self._search
+        state = describe_ending(error)["state"] if error else "done"
+        for trial in search.trials.values():
+            if trial.status is Status.RUNNING:
+                self._client.end(str(trial.number), "preempted" if state == "preempted" else "killed", {})
+        notes: dict[str, Any] = {"reason": describe_error(error) if error else search.closing}
+        if search.best is not None:
+            notes |= {"best_trial": search.best.number, "best": search.best.parameters}
+        self._client.end(MAIN, state, notes, files)
+        self._client.close()
+
+
+def _describe_dimension(dimension: Mapping[str, Any]) -> str:
+    return ", ".join(f"{key}={value}" for key, value in dimension.items() if key != "name")
