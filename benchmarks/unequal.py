@@ -117,7 +117,7 @@ def main() -> None:
     parser.add_argument("--problems", nargs="+", choices=PROBLEMS, default=["pooled", "teacher"])
     parser.add_argument("--modes", nargs="+", default=["downpour", "allreduce"], help="the first gives the accuracy")
     parser.add_argument("--workers", type=int, default=32)
-    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--seeds", type=int, default=2)
     parser.add_argument("--speeds", type=int, default=len(SPEEDS), help="take only so many of the patterns of speeds")
     arguments = parser.parse_args()
     for problem in arguments.problems:
