@@ -16,6 +16,7 @@ from PIL import Image
 
 from nnlo.runtime.threads import allowed_cores
 from tests.mpi.launch import IMPLEMENTATIONS, available
+from tests.support.sampling import find_left_out
 from tests.support.scheduling import Scheduling
 from tests.support.trackers import keep_trackers_offline
 
@@ -27,6 +28,7 @@ settings.load_profile("patient")
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--device", help="the accelerator that trainings use: standin, or a real one such as cuda")
     parser.addoption("--first-rows", action="store_true", help="of the conformance table, only each mode's first row")
+    parser.addoption("--all-cases", action="store_true", help="all combinations of the tests that are marked `sampled`")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -61,12 +63,16 @@ def pytest_runtestloop() -> None:
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects by marks
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leaves to `make test-slow` what only varies a case of the quick tier."""
+    """Thins out the tests that are marked `sampled`, and leaves to `make test-slow` what only varies a quick case."""
     if config.getoption("--first-rows"):
         first = {}
         rows = [_params(item).get("row") if "conformance" in item.path.parts else None for item in items]
         pairs = zip(items, rows, strict=True)
         items[:] = [item for item, row in pairs if row is None or first.setdefault(row.mode, row) is row]
+    if not config.getoption("--all-cases"):
+        left_out = find_left_out(items)
+        config.hook.pytest_deselected(items=list(left_out))
+        items[:] = [item for item in items if item not in left_out]
     seen = set()
     for item in items:
         params = _params(item)

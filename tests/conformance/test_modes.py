@@ -31,10 +31,11 @@ each_training = pytest.mark.parametrize("row", TABLE + SHARDED, ids=lambda row: 
 #: For the columns that take long: with several servers, one row of each mode and protocol.
 _KINDS = {(row.mode, row.options.get("synchronous"), "compress" in row.options): row for row in reversed(SHARDED)}
 each_long_training = pytest.mark.parametrize("row", [*TABLE, *_KINDS.values()], ids=lambda row: row.id)
-#: For the longest column: the first row of each mode and codec, and of each mode with several servers.
-_CODECS = {(row.mode, row.codec): row for row in reversed(TABLE)}
-_SERVERS = {row.mode: row for row in reversed(SHARDED)}
-each_codec = pytest.mark.parametrize("row", [*_SERVERS.values(), *_CODECS.values()][::-1], ids=lambda row: row.id)
+#: For the longest column: the first row of each mode, of each codec, and with several servers.
+_MODES = {row.mode: row for row in reversed(TABLE)}
+_CODECS = {row.codec: row for row in reversed(TABLE)}
+_FIRST = [row for row in TABLE if row is _MODES[row.mode] or row is _CODECS[row.codec]]
+each_mode_and_codec = pytest.mark.parametrize("row", [*_FIRST, SHARDED[0]], ids=lambda row: row.id)
 
 
 def test_every_mode_has_a_row() -> None:
@@ -111,7 +112,7 @@ def perceptron() -> nn.Module:
     return nn.Sequential(nn.Linear(64, 32), nn.ReLU(), nn.Linear(32, 10))
 
 
-@each_codec
+@each_mode_and_codec
 def test_learns_the_digits(row: Row) -> None:
     (x, y), (tx, ty) = digits()
     algo = row.algo("categorical_crossentropy", row.digits)
@@ -123,6 +124,7 @@ def test_learns_the_digits(row: Row) -> None:
 # What holds for any number of workers.
 
 
+@pytest.mark.sampled
 @each_training
 @pytest.mark.parametrize(("workers", "dtype"), [(1, torch.float32), (2, torch.float32), (7, torch.float64)], ids=str)
 def test_any_number_of_workers_keeps_types_and_shapes(workers: int, dtype: torch.dtype, row: Row) -> None:
@@ -146,6 +148,7 @@ def test_same_seed_same_bits(row: Row) -> None:
     assert first.history["epochs"] == second.history["epochs"]
 
 
+@pytest.mark.sampled
 @each_long_training
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16], ids=str)
 def test_half_types_train_or_are_refused(dtype: torch.dtype, row: Row) -> None:

@@ -50,41 +50,43 @@ class Body:
         return f"{self.path}::{self.name}::{self.seconds:g}"
 
 
-JOBS: dict[tuple[str, int], list[Body]] = {}
-"""What is to run, over which MPI and on how many ranks: all of it, from all test modules there are, in one job.
-
-Where pytest runs tests side by side, those of a job are for one of its processes: see `pytest_xdist_make_scheduler`.
-"""
-
-
 def bodies_test(
-    module: str, ranks: Sequence[int] = (2,), seconds: float = 20.0, others: Sequence[int] | None = None
+    module: str,
+    ranks: Sequence[int] = (2,),
+    seconds: float = 20.0,
+    others: Sequence[int] | None = None,
+    sampled: bool = False,
 ) -> Callable[..., None]:
     """A pytest function over every MPI, number of ranks and body of `module`, a file in this folder.
 
     `seconds` is what one body may take before it fails; the bodies after it still run, in a new job.
+    If `sampled`, the bodies take turns with the MPIs, unless pytest has --all-cases.
     """
     path = HERE / module
-    bodies = {name: Body(path, name, seconds) for name in body_names(path)}
+    bodies = [Body(path, name, seconds) for name in body_names(path)]
     jobs = [(mpi, np) for mpi in IMPLEMENTATIONS for np in (ranks if others is None or mpi == "mpich" else others)]
-    for job in jobs:
-        JOBS.setdefault(job, []).extend(bodies.values())
 
     @pytest.mark.timeout(LONGEST)
-    @pytest.mark.parametrize("body", bodies)
+    @pytest.mark.parametrize("body", bodies, ids=lambda body: body.name)
     @pytest.mark.parametrize(("mpi", "np"), jobs, indirect=["mpi"])
-    def test(mpi: str, np: int, body: str) -> None:
-        report = run_job(mpi, np)[bodies[body]]
+    def test(mpi: str, np: int, body: Body, request: pytest.FixtureRequest) -> None:
+        report = run_job(request.session, mpi, np)[body]
         if report["outcome"] == "skipped":
             pytest.skip(report["text"])
         assert report["outcome"] == "passed", report["text"]
 
-    return test
+    return pytest.mark.sampled(test) if sampled else test
 
 
 @functools.cache
-def run_job(mpi: str, np: int) -> dict[Body, dict[str, str]]:
-    return run_bodies(JOBS[mpi, np], mpi, np)
+def run_job(session: pytest.Session, mpi: str, np: int) -> dict[Body, dict[str, str]]:
+    """Runs in one job all bodies that pytest has selected for this MPI and number of ranks, from all test modules.
+
+    Where pytest runs tests side by side, those of a job are for one of its processes: see tests/support/scheduling.py.
+    """
+    cases = [item.callspec.params for item in session.items if hasattr(item, "callspec")]
+    cases = [case for case in cases if isinstance(case.get("body"), Body)]
+    return run_bodies([case["body"] for case in cases if (case["mpi"], case["np"]) == (mpi, np)], mpi, np)
 
 
 def run_bodies(bodies: Sequence[Body], mpi: str, np: int, forks: bool = True) -> dict[Body, dict[str, str]]:

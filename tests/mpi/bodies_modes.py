@@ -62,7 +62,11 @@ def frees_all_but(files: int, seconds: float = 5.0) -> bool:
 
 
 def body_every_mode_trains(comm: MPI.Intracomm) -> None:
-    """And frees the memory that ranks share, which is an open file each, when it has ended."""
+    """And frees the memory that ranks share, which is an open file each. Synchronous ones equal the virtual clock.
+
+    With two workers, sums come out the same in any order.
+    """
+    assert comm.size == 3
     trained(TABLE[0], comm)
     gc.collect()
     for row in [row for row in TABLE if row.workers < comm.size]:
@@ -76,20 +80,7 @@ def body_every_mode_trains(comm: MPI.Intracomm) -> None:
             assert all(torch.isfinite(value).all() for value in run.state.values()), row.id
             assert run.last["updates"] > 0 and not any(entry["refused"] for entry in run.history["epochs"]), row.id
             assert not same_bits(run.state, network().state_dict()), row.id
-
-
-def body_synchronous_modes_are_what_the_virtual_clock_says(comm: MPI.Intracomm) -> None:
-    """With two workers, whose sums come out the same in any order; not where it matters who comes first."""
-    three = comm.Split(0 if comm.rank < 3 else MPI.UNDEFINED)
-    if three == MPI.COMM_NULL:
-        return
-    for row in TABLE:
-        algorithm = row.algo("mse", row.digits).algorithm
-        if not algorithm.synchronous or "backup_workers" in row.options:
-            continue
-        real = trained(row, three)
-        if real is not None:
-            virtual = trained(row, VirtualWorld(three.size))
-            assert virtual is not None and same_bits(real.state, virtual.state), row.id
-            assert real.losses == virtual.losses and real.last["val_loss"] == virtual.last["val_loss"], row.id
-    three.Free()
+            if row.algo("mse", row.digits).algorithm.synchronous and "backup_workers" not in row.options:
+                virtual = trained(row, VirtualWorld(comm.size))
+                assert virtual is not None and same_bits(run.state, virtual.state), row.id
+                assert run.losses == virtual.losses and run.last["val_loss"] == virtual.last["val_loss"], row.id

@@ -4,4 +4,4 @@ from __future__ import annotations
 
 from tests.mpi.bodies import bodies_test
 
-test_collective = bodies_test("bodies_collective.py", ranks=(5,), seconds=60.0)
+test_collective = bodies_test("bodies_collective.py", ranks=(5,), seconds=60.0, sampled=True)

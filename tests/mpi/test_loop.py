@@ -12,7 +12,7 @@ from tests.mpi.launch import available, launch
 
 SCRIPT = Path(__file__).parent / "scripts" / "failing_loop.py"
 
-test_loop = bodies_test("bodies_loop.py", ranks=(3,), seconds=120.0)
+test_loop = bodies_test("bodies_loop.py", ranks=(3,), seconds=120.0, sampled=True)
 
 
 def run_script(folder, mode, worker, event, ranks=2, **keywords):

@@ -49,6 +49,7 @@ class Told(Callback):
             self.manager.signals.caught = "SIGUSR1"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("samples", [1, 60])
 @pytest.mark.parametrize("what", ["one worker", "one worker, pipeline", "one worker, gem", "synchronous",
                                   "synchronous, easgd, compressed", "vote", "allreduce", "local"])  # fmt: skip

@@ -146,6 +146,7 @@ def once(size: int, epochs: int, faults: Sequence[Fault] = (), seed: int = 0, **
     return train_here(world, data, algo, lambda: OneHot(ONE_HOT), epochs=epochs, **options)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("masters", [1, 3])
 @pytest.mark.parametrize("after", [2, 3, 6])
@@ -180,6 +181,7 @@ def test_their_clock_goes_back_with_the_epoch(mode: str, tmp_path: Path) -> None
     assert [entry["samples"] for entry in run.history["epochs"]] == [SAMPLES, 2 * SAMPLES]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("workers", [2, 4])
 @pytest.mark.parametrize("options", [{}, {"synchronous": True}], ids=["asynchronous", "synchronous"])
 @pytest.mark.slow

@@ -218,6 +218,7 @@ def test_weights_that_are_not_finite_end_the_job() -> None:
         train_here(VirtualWorld(1 + NODES), Own(batches([3] * NODES)), algo_of("dsgd", lr=1e300), linear, epochs=50)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("step", [0, 3, 7])
 def test_the_others_go_on_without_a_lost_node(mode: str, step: int) -> None:

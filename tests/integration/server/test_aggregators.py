@@ -87,6 +87,7 @@ def check_as_flat(tree: Run, flat: Run, shape: Sequence[int]) -> None:
         assert by_worker(mine, shape, names) == by_worker(theirs, flat_shape, names)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize(("mode", "options"), SYNCHRONOUS)
 def test_synchronously_a_tree_is_one_master(mode: str, options: dict[str, Any], shape: tuple[int, ...]) -> None:
@@ -161,6 +162,7 @@ def test_a_master_of_one_worker_passes_on(mode: str, options: dict[str, Any]) ->
     check_as_flat(tree, flat, (4, 1, 1))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("shape", [(3, 2, 1), (3, 3, 1), (3, 2, 2)])
 @pytest.mark.parametrize(("mode", "options"), ASYNCHRONOUS)
 def test_asynchronously_every_update_reaches_the_master(

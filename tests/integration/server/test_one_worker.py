@@ -67,6 +67,7 @@ def plain_loop(module: nn.Module, optimizer: torch.optim.Optimizer, data: Sequen
     return losses
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("world", [VirtualWorld, on_one_host])
 @pytest.mark.parametrize("make", [network, normalised])
 @pytest.mark.parametrize("name", OPTIMIZERS)

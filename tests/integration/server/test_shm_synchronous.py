@@ -55,6 +55,7 @@ def lasting(entry: Any) -> Any:
     return [lasting(one) for one in entry] if isinstance(entry, list) else entry
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("workers", [1, 2, 3, 6])
 @pytest.mark.parametrize("mode", MODES)
 def test_same_weights_and_history(mode: str, workers: int) -> None:

@@ -145,6 +145,7 @@ def close(found: dict[str, Tensor], expected: dict[str, Tensor]) -> None:
         torch.testing.assert_close(found[name], value, rtol=0, atol=1e-9)
 
 
+@pytest.mark.sampled
 @each_codec
 @pytest.mark.parametrize("make", [downpour, allreduce])
 @pytest.mark.parametrize("feedback", [None, True, False])

@@ -124,6 +124,7 @@ HABITS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("habit", HABITS)
 @pytest.mark.parametrize("path", PATHS)
 def test_it_trains_like_a_plain_loop(path, habit):
@@ -154,6 +155,7 @@ OTHER_PATHS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("step", [3, 5])
 @pytest.mark.parametrize("habit", ["plateau", "one cycle and ema", "fine-tuning"])
 @pytest.mark.parametrize("path", ["messages", "synchronous in shared memory", "allreduce", "easgd", "graph"])

@@ -518,6 +518,7 @@ def texts_of(figure: Any) -> Iterator[list[Any]]:
     yield [*figure.texts, *(text for legend in figure.legends for text in legend.get_texts())]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("name", PLOTS)
 @pytest.mark.slow

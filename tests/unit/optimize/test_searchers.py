@@ -100,6 +100,7 @@ def best_of_random(seed: int) -> float:
     return min(map(quadratic, points(search(RandomSearcher(SQUARE, seed, 30), quadratic, 30))))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", [1, 2])
 @pytest.mark.parametrize(
     ("name", "settings"), [row for row in SEARCHER_CASES if row.id in ("genetic", "bayesian", "tpe")]
