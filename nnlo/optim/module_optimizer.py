@@ -13,6 +13,7 @@ from nnlo.errors import NnloError, OptionsError, TrainingError, describe_with_lo
 from nnlo.optim.clip import Clip
 from nnlo.optim.flat_optimizer import FlatOptimizer
 from nnlo.optim.groups import ModelGroups
+from nnlo.optim.muon import Muon
 from nnlo.optim.user_function import call_with_model
 from nnlo.tensors.missing import MissingFinder
 from nnlo.tensors.named import as_bytes, as_real, copy_structure, named_tensors, with_data, without_values
@@ -219,8 +220,8 @@ class ModuleOptimizer(FlatOptimizer):
     @property
     def has_known_state(self) -> bool:
         """Whether `begin` can create the state; that of other optimizers may be anything, and hooks may have some."""
-        is_known = any(type(self.optimizer) is getattr(torch.optim, name, None) for name in _ZERO_STATE)
-        return is_known and not _has_hooks(self.optimizer)
+        known = (Muon, *(getattr(torch.optim, name, None) for name in _ZERO_STATE))
+        return type(self.optimizer) in known and not _has_hooks(self.optimizer)
 
     def outline_state(self) -> None:
         """Outline the state of the parameters that have none yet, one at a time, if `has_known_state`."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from numbers import Real
@@ -19,6 +19,7 @@ from nnlo.optim.closure import ClosureOptimizer
 from nnlo.optim.flat_optimizer import KERNELS, FlatOptimizer, Kernel, ParameterSlice
 from nnlo.optim.groups import GROUPS_SOURCE, ModelGroups, ParameterGroup, exclude_from_decay
 from nnlo.optim.module_optimizer import ModuleOptimizer
+from nnlo.optim.muon import Muon, create_muon
 from nnlo.optim.optimizer_set import as_list
 from nnlo.options import flag_of, to_python_number
 from nnlo.registry import Registry
@@ -62,6 +63,12 @@ class OptimizerKind:
         """The keywords that a user may set."""
         internal = _INTERNAL_ARGUMENTS if self.is_flat else set()
         return [name for name in list(self.arguments)[2:] if name not in internal | set(self.fixed)]
+
+    def create(self, module: nn.Module, params: list[Any], settings: Mapping[str, Any]) -> torch.optim.Optimizer:
+        """An optimizer of this kind for `params`, which are parameters of `module` or groups of them."""
+        if self.torch_class is Muon:
+            return create_muon(module, params, settings)
+        return self.torch_class(params, **self.fixed, **settings)
 
     @cached_property
     def has_fused(self) -> bool:
@@ -160,6 +167,7 @@ OPTIMIZERS.register("adamw", OptimizerKind(torch.optim.AdamW))
 OPTIMIZERS.register("rmsprop", OptimizerKind(torch.optim.RMSprop))
 OPTIMIZERS.register("adadelta", OptimizerKind(torch.optim.Adadelta))
 OPTIMIZERS.register("adagrad", OptimizerKind(torch.optim.Adagrad))
+OPTIMIZERS.register("muon", OptimizerKind(Muon, is_flat=False))
 
 
 @dataclass(frozen=True)
@@ -193,7 +201,8 @@ class OptimizerSpec:
         if isinstance(source, partial) and _is_optimizer_class(source.func) and not source.args:
             settings = {**source.keywords, **settings}
             source = source.func
-        if source and source is _TORCH_CLASSES.get(name) and not settings.keys() & _INTERNAL_ARGUMENTS:
+        is_named_class = name in _TORCH_CLASSES and source is OPTIMIZERS[name].torch_class
+        if is_named_class and not settings.keys() & _INTERNAL_ARGUMENTS:
             if not settings.keys() & {"lr", "learning_rate"}:  # a class has torch's default, which "sgd" has not
                 settings = {"lr": OPTIMIZERS[name].arguments["lr"], **settings}
             source = None
@@ -215,6 +224,12 @@ class OptimizerSpec:
     def is_flat(self) -> bool:
         """Whether it steps the flat vector as a whole; otherwise `build` needs the groups of a model."""
         return self.kind is not None and self.kind.is_flat
+
+    @property
+    def rate(self) -> float:
+        """The learning rate in the settings, or else the default of the class; NaN if neither is a number."""
+        rate = self.settings.get("lr", self.kind and self.kind.arguments.get("lr"))
+        return float(rate) if _is_number(rate) else math.nan
 
     def may_decay(self, groups: Sequence[ParameterGroup]) -> bool:
         """Whether it may shrink weights whose gradient is 0."""
@@ -251,14 +266,14 @@ class OptimizerSpec:
     def _create(self, groups: ModelGroups, module: nn.Module) -> torch.optim.Optimizer:
         """The torch optimizer of `module`, the model of `groups` or a copy. Raises OptionsError."""
         if (kind := self.kind) is not None:
-            param_groups = [
+            param_groups: list[dict[str, Any]] = [
                 {
                     "params": [module.get_parameter(slot.name) for slot in group.select(groups.layout.parameters)],
                     **_normalize_settings(self.name, kind, group.settings),
                 }
                 for group in groups or [ParameterGroup({}, ((0, groups.layout.numel),))]
             ]
-            return kind.torch_class(param_groups if groups else param_groups[0]["params"], **self.settings)
+            return kind.create(module, param_groups if groups else param_groups[0]["params"], self.settings)
         if groups:
             raise OptionsError(f"optimizer '{self.name}' has groups of its own: move those of {GROUPS_SOURCE} into it")
         function = self.source or groups.get_optimizer
@@ -292,7 +307,7 @@ class OptimizerSpec:
         self._configure(optimizers)
         if kind:
             groups = ([{"params": group["params"]} for group in old.param_groups] for old in optimizers)
-            optimizers = [kind.torch_class(own, **kind.fixed, **self.settings) for own in groups]
+            optimizers = [kind.create(module, own, self.settings) for own in groups]
         return optimizers if isinstance(returned, list | tuple) else optimizers[0]
 
     def _configure(self, optimizers: Sequence[Any]) -> None:
@@ -361,6 +376,11 @@ def _normalize_settings(name: str, kind: OptimizerKind | None, settings: Mapping
     for key, value in renamed.items():
         if kind.is_flat and _is_number(kind.arguments[key]) and not _is_number(value):
             raise OptionsError(f"optimizer '{name}': {key} must be a number, not {value!r}")
+        if kind.is_flat and key == "betas" and not (isinstance(value, Sized) and len(value) == 2):
+            raise OptionsError(
+                f"optimizer '{name}': betas must be a pair, not {value!r}: give (0.9, 0.999), in a search space a list "
+                "of pairs, or beta_1 and beta_2"
+            )
     return renamed
 
 
