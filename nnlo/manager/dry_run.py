@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import Any
@@ -11,7 +12,7 @@ from nnlo.data.scheduler import UNBOUNDED
 from nnlo.manager.session import TrainingResult
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.shards.partition import norm_limit, slice_wire, slices_of
-from nnlo.roles.shards.sizing import advise_servers, server_bytes
+from nnlo.roles.shards.sizing import advise_servers, least_update_seconds, server_bytes
 from nnlo.tensors.flat import Arena, Layout
 from nnlo.topology import Role
 from nnlo.training.callbacks import Callback, Logs
@@ -164,10 +165,15 @@ def _advice_lines(job: Job, layout: Layout, worker_stats: _WorkerStats) -> Itera
     if not timed or job.server.slicing_conflict(clips_norm=norm_limit(job) is not None):
         return
     wire = WireFormat.for_messages(job, layout)
-    counts = (
-        f"{advise_servers(wire, topology.workers, min(timed), link * 1e9 / 8)} at {link} Gbit/s" for link in _LINKS
-    )
-    yield "advice", f"between hosts, --n-servers {', '.join(counts)}, if an update takes {min(timed):.2g} s as here"
+    seconds = min(timed)
+    servers = [advise_servers(wire, topology.workers, seconds, link * 1e9 / 8) for link in _LINKS]
+    counts = ", ".join(f"{count} at {link} Gbit/s" for count, link in zip(servers, _LINKS, strict=True))
+    advice = f"between hosts, --n-servers {counts}, if an update takes {seconds:.2g} s as here"
+    least = least_update_seconds(layout.numel, topology.workers, servers[-1])
+    if 0 < seconds < least:
+        rarer = math.ceil(job.algorithm.sync_every * least / seconds)
+        advice += f"; their cores keep up only from --sync-every {rarer} on"
+    yield "advice", advice
 
 
 def _memory_lines(history: History, layout: Layout, one_process: bool) -> Iterator[_Line]:

@@ -7,10 +7,10 @@ import math
 from nnlo.roles.server.wire import WireFormat
 from nnlo.training.job import Job
 
-#: A server's core time for an update: a fixed part, and a part for each parameter, as for the one master of
-#: docs/scaling.md. Servers that share their caches take about twice as long (benchmarks/servers_forecast.py).
-_SECONDS_PER_UPDATE = 0.26e-3
-_SECONDS_PER_PARAMETER = 1.3e-9
+#: A server's core time for an update: a fixed part, and a part for each parameter of its slice.
+#: benchmarks/servers_forecast.py measures both.
+SECONDS_PER_UPDATE = 0.6e-3
+SECONDS_PER_PARAMETER = 2.5e-9
 #: The share of its time or its link up to which a server keeps workers from queueing.
 _UTILISATION = 0.7
 
@@ -28,6 +28,8 @@ def server_bytes(job: Job, wire: WireFormat) -> int:
 def advise_servers(wire: WireFormat, workers: int, seconds: float, bandwidth: float) -> int:
     """The fewest servers that keep up with the workers; more than one for each worker would gain nothing.
 
+    Where no number keeps up (see `least_update_seconds`), it is that beyond which more gain little.
+
     Args:
         wire: The format of whole messages.
         workers: The number of workers.
@@ -36,5 +38,10 @@ def advise_servers(wire: WireFormat, workers: int, seconds: float, bandwidth: fl
     """
     transfer = max(wire.update_bytes, wire.reply_bytes) / bandwidth
     available = _UTILISATION * (seconds + transfer) / workers
-    by_core = _SECONDS_PER_PARAMETER * wire.layout.numel / max(available - _SECONDS_PER_UPDATE, _SECONDS_PER_UPDATE)
+    by_core = SECONDS_PER_PARAMETER * wire.layout.numel / max(available - SECONDS_PER_UPDATE, SECONDS_PER_UPDATE)
     return min(workers, math.ceil(max(transfer / available, by_core)))
+
+
+def least_update_seconds(parameters: int, workers: int, servers: int) -> float:
+    """The time between two updates of a worker below which the cores of so many servers are saturated."""
+    return workers * (SECONDS_PER_UPDATE + SECONDS_PER_PARAMETER * parameters / servers)
