@@ -25,9 +25,10 @@ from nnlo.algos.gem import Gem, GemOptions
 from nnlo.algos.gossip import GossipAlgorithm, Value
 from nnlo.algos.hogwild import Hogwild
 from nnlo.algos.local import Local, LocalOptions
+from nnlo.algos.local_scaling import scale_elastic, scale_gem, scale_local
 from nnlo.algos.next import Next, NextOptions
 from nnlo.algos.prox_pda import ProxPda, ProxPdaOptions
-from nnlo.algos.scaling import scale_by_root, scale_downpour, scale_elastic, scale_gradients, scale_local_steps
+from nnlo.algos.scaling import scale_by_root, scale_downpour, scale_gradients
 from nnlo.algos.sign import Sign, SignOptions
 from nnlo.algos.vote import BinnedVote, BinnedVoteOptions
 from nnlo.algos.voting import VoteOptions
@@ -73,9 +74,9 @@ MODES.register(
     "downpour", Mode(DownpourOptions, downpour, needs_optimizer=True, scale=scale_downpour), aliases=("sgd",)
 )
 MODES.register("easgd", Mode(EasgdOptions, Easgd, needs_optimizer=False, instead=ELASTIC, scale=scale_elastic))
-MODES.register("gem", Mode(GemOptions, Gem, needs_optimizer=False, instead=ENERGY, scale=scale_by_root))
+MODES.register("gem", Mode(GemOptions, Gem, needs_optimizer=False, instead=ENERGY, scale=scale_gem))
 MODES.register("allreduce", Mode(AllreduceOptions, Allreduce, needs_optimizer=True, scale=scale_gradients))
-MODES.register("local", Mode(LocalOptions, Local, needs_optimizer=False, instead=WORKERS_OWN, scale=scale_local_steps))
+MODES.register("local", Mode(LocalOptions, Local, needs_optimizer=False, instead=WORKERS_OWN, scale=scale_local))
 MODES.register(
     "sign",
     Mode(SignOptions, Sign, needs_optimizer=True, defaults=SIGN_DEFAULTS, clips=False, votes=True, scale=scale_by_root),

@@ -13,12 +13,16 @@ it to [0, 5] and continues from w + q. Without limits, pi is negative wherever t
 kappa |m|, so several workers near a minimum may drive each other away from it. eps is 1e-16 as in the paper, or the
 smallest normal number of the type if that is larger. Gradients are summed, since differences of weights would lose
 their low-order bits.
+
+With `gem_adaptive`, the optimizer that is matched is Adam instead of SGD: each worker keeps v = b v + (1 - b) g^2, and
+takes g / sqrt(v / (1 - b^t)) in place of its t-th gradient g. That is not in the paper.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -29,6 +33,9 @@ from nnlo.tensors.fused import run_fused
 from nnlo.tensors.ops import iter_blocks
 
 EPS = 1e-16
+#: The b and the eps of `gem_adaptive`.
+_SQUARES_DECAY = 0.99
+_SQUARES_EPS = 1e-8
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,6 +65,13 @@ class GemOptions(SyncEveryOptions):
         "the authors' code (code)",
         choices=lambda: ("paper", "code"),
     )
+    gem_adaptive: bool = option(
+        False, help="divide gradients by their running root mean square, as Adam does; needs a far lower --gem-lr"
+    )
+
+    def recorded(self) -> dict[str, Any]:
+        """Has `gem_adaptive` only if it is set, so that the records of releases without it can be replayed."""
+        return {name: value for name, value in super().recorded().items() if name != "gem_adaptive" or value}
 
 
 class Gem(ServerAlgorithm):
@@ -76,16 +90,24 @@ class Gem(ServerAlgorithm):
     def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
         stale = x.clone()
         momentum = torch.zeros_like(x)
-        return {"update": update, "stale": stale, "momentum": momentum, "batches": 0, "factor": 1.0}
+        state = {"update": update, "stale": stale, "momentum": momentum, "batches": 0, "factor": 1.0}
+        if self.options.gem_adaptive:
+            state |= {"squares": torch.zeros_like(x), "gradients": 0}
+        return state
 
     def start(self, x: Tensor, weights: Tensor, state: State) -> None:
-        """Continue from `weights` and reset the momentum: a refused update may have left inf or nan in it."""
+        """Continue from `weights` and reset the running means: a refused update may have left inf or nan in them."""
         super().start(x, weights, state)
         state["stale"].copy_(weights)
         state["momentum"].zero_()
         state["batches"] = 0
+        if self.options.gem_adaptive:
+            state["squares"].zero_()
+            state["gradients"] = 0
 
     def local(self, x: Tensor, gradient: Tensor, samples: int, state: State) -> None:
+        if self.options.gem_adaptive:
+            _normalize(gradient, state)
         if self.gradient_is_update:
             return
         if state["batches"] == 0:
@@ -158,3 +180,13 @@ class Gem(ServerAlgorithm):
 
     def step(self, w: Tensor, merged: Tensor, lineages: Sequence[UpdateInfo], state: State) -> Tensor:
         return w.add_(merged)
+
+
+def _normalize(gradient: Tensor, state: State) -> None:
+    """Divide the gradient, in place, by the root mean square of this worker's gradients."""
+    state["gradients"] += 1
+    correction = 1 - _SQUARES_DECAY ** state["gradients"]
+    eps = max(_SQUARES_EPS, torch.finfo(gradient.dtype).tiny)
+    for block, squares in iter_blocks(gradient, state["squares"]):
+        squares.mul_(_SQUARES_DECAY).addcmul_(block, block, value=1 - _SQUARES_DECAY)
+        block.div_(squares.div(correction).sqrt_().add_(eps))

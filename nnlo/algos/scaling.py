@@ -4,11 +4,11 @@ A step that combines n updates is a step with n times the batch, so its rate gro
 
     SGD               n, up to 8,192 samples a step         Goyal et al. 2017, arXiv 1706.02677
     other optimizers  n^(2/3), likewise                     McCandlish et al. 2018, arXiv 1812.06162
-    gem, votes        sqrt n, up to 32,768 samples a step   Hoffer et al. 2017, arXiv 1705.08741
-    local, easgd      sqrt n, likewise, and at most 4       Yu et al. 2019, arXiv 1807.06629;
-                                                            Wang and Joshi 2018, arXiv 1808.07576
+    votes             sqrt n, up to 32,768 samples a step   Hoffer et al. 2017, arXiv 1705.08741
 
-McCandlish et al. give Adam an exponent between 1/2 and 1; 2/3 was chosen on MNIST.
+McCandlish et al. give Adam an exponent between 1/2 and 1; 2/3 was chosen on MNIST. n counts only the workers that get a
+batch. If an epoch is one step of at most 8,192 samples, and the run has few steps, the rate of other optimizers than
+SGD makes up for them, up to n-fold. `nnlo.algos.local_scaling` has the rules for workers that take steps of their own.
 
 The rate rises linearly from the base rate during a tenth of the run, and for at most the 5 epochs of Goyal et al.
 
@@ -27,13 +27,17 @@ from typing import Any, NamedTuple
 
 from nnlo.algos.base import SyncEveryOptions
 from nnlo.algos.downpour import DownpourOptions
-from nnlo.algos.easgd import EasgdOptions
 from nnlo.errors import OptionsError
+from nnlo.optim import OptimizerSpec
 
 #: From this number of workers on, asynchronous steps are too stale.
 MANY_WORKERS = 8
-#: The most that the rate of a worker's own steps grows: on MNIST, 8 times the default rate makes them unstable.
-_MOST_LOCAL_GROWTH = 4.0
+#: The rules leave runs with so few workers alone.
+FEW_WORKERS = 2
+#: With fewer steps than this, many workers end clearly below a few.
+ENOUGH_STEPS = 40
+#: The rate of Adam and its like is the size of a weight's step; neither a short run nor local steps raise it further.
+MOST_ADAPTIVE_RATE = 0.03
 
 
 class _Law(NamedTuple):
@@ -44,13 +48,16 @@ class _Law(NamedTuple):
 
     def growth(self, updates: float, options: SyncEveryOptions, situation: Situation) -> float:
         """The factor of the rate for steps that combine so many updates."""
-        most = self.limit / (situation.batch * options.sync_every)
+        filled = situation.batches / options.sync_every
+        if filled <= FEW_WORKERS:
+            return 1.0
+        most = min(filled, self.limit / (situation.batch * options.sync_every))
         return round(math.pow(max(1.0, min(updates, most)), self.exponent), 12)  # 8 ** (2 / 3) is to be 4
 
 
 _LINEAR = _Law(1.0, 8_192)
 _ADAPTIVE = _Law(2 / 3, 8_192)
-_ROOT = _Law(0.5, 32_768)
+ROOT = _Law(0.5, 32_768)
 
 
 @dataclass(frozen=True)
@@ -63,6 +70,12 @@ class Situation:
         is_sgd: Whether `--optimizer` is SGD, with or without momentum.
         given: The options of the mode that the user has set.
         keeps_steps: Whether asynchronous steps have to stay so, since something counts them or a run goes on.
+        batches: The batches of an epoch; infinite until they are known.
+        epochs: The length of the run.
+        rounds: Its steps of the centre weights, if it goes by those instead.
+        rate: The learning rate of `--optimizer`; NaN if that is not known.
+        optimizer: The model's own, if the workers may step with it.
+        has_aggregators: Whether updates are combined on their way to the master.
     """
 
     workers: int
@@ -70,6 +83,17 @@ class Situation:
     is_sgd: bool = False
     given: Collection[str] = ()
     keeps_steps: bool = False
+    batches: float = math.inf
+    epochs: float = math.inf
+    rounds: int | None = None
+    rate: float = math.nan
+    optimizer: OptimizerSpec | None = None
+    has_aggregators: bool = False
+
+    @property
+    def busy_workers(self) -> float:
+        """The workers that get a batch."""
+        return min(self.workers, self.batches)
 
 
 @dataclass(frozen=True)
@@ -89,36 +113,36 @@ def _growth(updates: int, options: SyncEveryOptions, situation: Situation, law: 
 
 def scale_gradients(options: SyncEveryOptions, situation: Situation) -> Adaptation:
     """The optimizer steps with the mean gradient of all workers."""
-    return Adaptation(_growth(situation.workers, options, situation))
+    return Adaptation(_synchronous_growth(situation.workers, options, situation))
+
+
+def _synchronous_growth(updates: int, options: SyncEveryOptions, situation: Situation) -> float:
+    """The factor of the rate if each step waits for so many gradients."""
+    growth = _growth(updates, options, situation)
+    filled = situation.batches / options.sync_every
+    is_one_small_step = FEW_WORKERS < filled <= updates and situation.batches * situation.batch <= _ADAPTIVE.limit
+    if situation.is_sgd or not (is_one_small_step and situation.rate > 0):
+        return growth
+    steps = situation.rounds or situation.epochs
+    return max(growth, min(growth * ENOUGH_STEPS / steps, filled, MOST_ADAPTIVE_RATE / situation.rate))
 
 
 def scale_by_root(options: SyncEveryOptions, situation: Situation) -> Adaptation:
     """The size of a step does not follow that of the mean gradient."""
-    return Adaptation(_ROOT.growth(situation.workers, options, situation))
-
-
-def scale_local_steps(options: SyncEveryOptions, situation: Situation) -> Adaptation:
-    """Between two exchanges a worker has to bear the rate alone, so it grows the less, the rarer they are."""
-    growth = _ROOT.growth(situation.workers / options.sync_every, options, situation)
-    return Adaptation(min(growth, _MOST_LOCAL_GROWTH))
-
-
-def scale_elastic(options: EasgdOptions, situation: Situation) -> Adaptation:
-    """With momentum, the default rate is already as large as a worker can bear."""
-    return Adaptation() if options.elastic_momentum else scale_local_steps(options, situation)
+    return Adaptation(ROOT.growth(situation.workers, options, situation))
 
 
 def scale_downpour(options: DownpourOptions, situation: Situation) -> Adaptation:
     """Bound the staleness if there are many workers, and fit the rate to the updates in a step."""
     workers = situation.workers
     if options.synchronous:
-        return Adaptation(_growth(workers - options.backup_workers, options, situation))
+        return Adaptation(_synchronous_growth(workers - options.backup_workers, options, situation))
     if options.hogwild or (options.aggregate is None and workers < MANY_WORKERS):
         return Adaptation()
     if _may_become_synchronous(options, situation):
         return replace(scale_gradients(options, situation), options={"synchronous": True})
     updates = options.aggregate or workers // 2
-    rate = _growth(updates, options, situation, _ROOT) / max(1.0, workers / updates)
+    rate = _growth(updates, options, situation, ROOT) / max(1.0, workers / updates)
     return Adaptation(max(1.0, rate), {} if options.aggregate else {"aggregate": updates})
 
 

@@ -110,6 +110,7 @@ class TrainingDataPlan:
         order: Names the sample order in checkpoints and recorded runs; None for blocks of consecutive samples.
         locator: Says where in the training a batch of this rank is.
         index: The samples of all ranks, if they are in files.
+        generated_batches: About how many batches the generators of all workers make in an epoch; 0 without them.
     """
 
     samples: int
@@ -125,6 +126,12 @@ class TrainingDataPlan:
     order: str | None = None
     locator: BatchLocator = field(kw_only=True)
     index: SampleIndex | None = field(default=None, kw_only=True)
+    generated_batches: int = field(default=0, kw_only=True)
+
+    @property
+    def batches(self) -> int:
+        """The batches of all workers in an epoch."""
+        return self.generated_batches or sum(self.epoch_batches)
 
 
 @dataclass(frozen=True)

@@ -31,6 +31,7 @@ from nnlo.manager.setup.probe import (
     probe_validation,
     refuse_unused_methods,
 )
+from nnlo.manager.setup.scale import fit_scale, warn_of_few_batches
 from nnlo.manager.setup.step_kinds import plan_norms, plan_steps
 from nnlo.manager.weighting import resolve_weights
 from nnlo.model import user_code
@@ -92,6 +93,7 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
         if job.loop is None:
             await run_on_all(transport, partial(refuse_unused_methods, job, module))
         await run_on_all(transport, partial(shape_and_place, job, module, train_data.sample, place))
+    job = await run_on_all(transport, partial(fit_scale, job, train_data, module))
     with report_if_slow("counting the labels"):
         job = await resolve_weights(transport, job, module)
     if isinstance(module, KerasModule):
@@ -109,6 +111,7 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
         job, context = await build_rank(transport, agreement, module, train_data, val_data, place)
     if transport.rank == 0:
         warn_of_unread_options(job, validates=val_data is not None)
+        warn_of_few_batches(job, train_data.batches)
     if node.role is Role.SERVER:
         loan.close()
         return job, without_model(job, context)

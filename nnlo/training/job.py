@@ -142,8 +142,19 @@ class Job:
         """The number of centre steps to train for; None to go by epochs."""
         return self.config.training.rounds
 
-    def scaled(self, earlier: Mapping[str, Any] | None) -> Job:
-        """The job after `auto_scale`. `earlier`: the fingerprint of a run that it resumes. Raises OptionsError."""
+    def scaled(
+        self, earlier: Mapping[str, Any] | None, batches: float = math.inf, optimizer: OptimizerSpec | None = None
+    ) -> Job:
+        """The job after `auto_scale`. Set-up calls this before it plans the data, and again once it knows them.
+
+        Args:
+            earlier: The fingerprint of a run that it resumes.
+            batches: The batches of an epoch.
+            optimizer: The model's own, if the workers may step with it.
+
+        Raises:
+            OptionsError: If the scale contradicts the user's options.
+        """
         if self.auto_scale is None or self.data.is_full_batch:  # more workers do not make that batch larger
             return self
         spec = self.torch_optimizer
@@ -154,9 +165,22 @@ class Job:
         counts_steps = (
             self.rounds is not None or self.config.ema is not None or self.config.scheduler_interval == "step"
         )
-        situation = Situation(self.topology.workers, self.data.batch_size, is_sgd, keeps_steps=counts_steps)
-        scale = self.auto_scale.choose(situation, self.epochs, earlier)
-        return replace(self, scale=scale, algorithm=self.auto_scale.build(scale)) if scale else self
+        situation = Situation(
+            self.topology.workers,
+            self.data.batch_size,
+            is_sgd,
+            keeps_steps=counts_steps,
+            batches=batches,
+            epochs=self.epochs,
+            rounds=self.rounds,
+            rate=self.optimizer.rate if self.optimizer else math.nan,
+            optimizer=optimizer,
+            has_aggregators=self.topology.masters > 1,
+        )
+        request = replace(self.auto_scale, earlier=earlier)
+        scale = request.choose(situation)
+        algorithm = request.build(scale) if scale else self.algorithm
+        return replace(self, auto_scale=request, scale=scale, algorithm=algorithm)
 
     @contextmanager
     def release_on_exit(self) -> Iterator[None]:

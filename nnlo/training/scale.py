@@ -7,14 +7,14 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from nnlo.algos import Algorithm, Mode
-from nnlo.algos.scaling import Situation
+from nnlo.algos.scaling import FEW_WORKERS, Situation
 from nnlo.options import Options, flag_of
 
 #: The options that are a learning rate, and those whose settings may hold one.
 _RATES = frozenset(("lr", "learning_rate", "local_lr", "elastic_lr", "gem_lr", "outer_lr"))
 _SETTINGS = ("optimizer_params", "worker_optimizer_params")
-#: The rules leave runs with so few workers alone.
-_FEW_WORKERS = 2
+#: The options that a checkpoint's state depends on, so that a resumed run keeps them with any number of workers.
+_LASTING = ("synchronous", "worker_optimizer", "worker_optimizer_params", "gem_adaptive", "gem_lr")
 _WARMUP_SHARE = 0.1
 _LONGEST_WARMUP = 5.0
 
@@ -53,11 +53,21 @@ class Scale:
         return replace(self, warmup=min(self.warmup, _WARMUP_SHARE * epochs))
 
     def __str__(self) -> str:
-        parts = [flag_of(name) + ("" if value is True else f" {value}") for name, value in self.options.items()]
+        flags = " ".join(_format_option(name, value) for name, value in self.options.items())
+        parts = [flags] if flags else []
         if self.rate != 1:
             ramp = f" after a warm-up of {self.warmup:.3g} epochs" if self.warmup else ""
             parts.append(f"{self.rate:.3g} times the learning rate{ramp}")
         return f"for {self.workers} workers, {' and '.join(parts)}"
+
+
+def _format_option(name: str, value: Any) -> str:
+    """An option as on the command line."""
+    if value is True:
+        return flag_of(name)
+    if isinstance(value, Mapping):
+        value = ",".join(f"{key}={item}" for key, item in value.items())
+    return f"{flag_of(name)} {value}"
 
 
 @dataclass(frozen=True)
@@ -70,6 +80,7 @@ class AutoScale:
         given: Those of them that the user has set.
         is_explicit: Whether the user has asked for it.
         warms_up: False if the user has set the warm-up.
+        earlier: The fingerprint of the run that this one resumes or repeats, if any.
     """
 
     mode: Mode
@@ -77,31 +88,33 @@ class AutoScale:
     given: Collection[str]
     is_explicit: bool
     warms_up: bool = True
+    earlier: Mapping[str, Any] | None = None
 
-    def choose(self, situation: Situation, epochs: float, earlier: Mapping[str, Any] | None) -> Scale | None:
+    def choose(self, situation: Situation) -> Scale | None:
         """The scale of a run; None if nothing changes.
 
-        Args:
-            situation: The run.
-            epochs: Its length.
-            earlier: The fingerprint of the run that it resumes or repeats, if any. The scale stays what it was there,
-                unless the user asks for one and the number of workers is another.
+        That of an earlier run stays what it was, unless the user asks for one and the number of workers is another.
         """
         kept: dict[str, Any] = {}
-        if earlier is not None:
-            saved = Scale(**earlier["scale"]) if earlier.get("scale") else None
+        if self.earlier is not None:
+            saved = Scale(**self.earlier["scale"]) if self.earlier.get("scale") else None
             if not self.is_explicit or (saved and saved.workers == situation.workers):
                 return saved and replace(saved, options=self._unset(saved.options))
-            kept = self._unset({"synchronous": True}) if saved and saved.options.get("synchronous") else {}
+            if saved:
+                kept = self._unset({name: saved.options[name] for name in _LASTING if name in saved.options})
             situation = replace(situation, keeps_steps=True)
+            if kept.keys() <= {"synchronous"}:  # the workers go on with the optimizer that they had
+                situation = replace(situation, optimizer=None)
         rate = 1.0
-        if self.mode.scale and situation.workers > _FEW_WORKERS:
-            adaptation = self.mode.scale(replace(self.options, **kept), replace(situation, given=self.given))
+        if self.mode.scale and situation.workers > FEW_WORKERS:
+            steps = {name: value for name, value in kept.items() if name == "synchronous"}
+            adaptation = self.mode.scale(replace(self.options, **steps), replace(situation, given=self.given))
             rate = adaptation.rate
-            kept |= adaptation.options
+            kept = adaptation.options | kept
         if rate == 1 and not kept:
             return None
-        return Scale(situation.workers, rate, _LONGEST_WARMUP * (self.warms_up and rate != 1), kept).within(epochs)
+        warmup = _LONGEST_WARMUP * (self.warms_up and rate != 1)
+        return Scale(situation.workers, rate, warmup, kept).within(situation.epochs)
 
     def _unset(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """Those of these options that the mode has, and the user has left alone."""

@@ -101,8 +101,10 @@ async def plan_generator(
     is_monitored = checks_balance and transport.rank == job.topology.leads[0]
     monitor = BalanceMonitor(type(data).__name__) if is_monitored else None
     make_loader = partial(loader, data, monitor=monitor, locator=locator)
+    pools = (UNBOUNDED,) * len(counts)
+    batches = -(-samples // max(sizes))
     return TrainingDataPlan(
-        samples, (UNBOUNDED,) * len(counts), 1, probe.sample, make_loader, measured, locator=locator
+        samples, pools, 1, probe.sample, make_loader, measured, locator=locator, generated_batches=batches
     )
 
 

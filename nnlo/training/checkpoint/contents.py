@@ -40,6 +40,7 @@ _FINGERPRINT_LABELS = {
     "synchronous": "synchronous: {}",
     "feedback": "error feedback: {}",
     "elastic": "elastic momentum: {}",
+    "gem_adaptive": "--gem-adaptive: {}",
     "exchange": "exchanges by way of {}",
     "graph": "the graph {}",
 }
@@ -87,6 +88,7 @@ def fingerprint(
         **({"earlier_fits": job.earlier_fits} if job.earlier_fits else {}),
         "files": files,
         "order": order,
+        **({"gem_adaptive": True} if getattr(getattr(algorithm, "options", None), "gem_adaptive", False) else {}),
         **({"scale": asdict(job.scale)} if job.scale else {}),
     }
 
@@ -208,8 +210,8 @@ def catch_malformed_checkpoint(folder: Path) -> Iterator[None]:
 
 def _check_fingerprint(base: Path, saved: Mapping[str, Any], current: Mapping[str, Any]) -> None:
     for name, template in _FINGERPRINT_LABELS.items():
-        if name in saved and saved[name] != current[name]:
-            old, new = (template.format(value) for value in (saved[name], current[name]))
+        if name in saved and saved[name] != current.get(name, False):
+            old, new = (template.format(value) for value in (saved[name], current.get(name, False)))
             difference = f"its run had {old}, and this one has {new}" if old != new else f"its run trained {old}"
             raise OptionsError(f"--restore {base}: {difference}: give the same, or train without --restore")
     check_provenance(f"--restore {base}", saved.get("provenance", {}), current.get("provenance", {}))

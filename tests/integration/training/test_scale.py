@@ -7,6 +7,7 @@ import math
 import shlex
 from functools import partial
 from pathlib import Path
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
@@ -18,7 +19,8 @@ from nnlo import Algo, MPIManager
 from nnlo.cli.training import command
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
-from nnlo.model import load_model
+from nnlo.manager.setup.scale import fit_scale, warn_of_few_batches
+from nnlo.model import ModelSource, load_model
 from nnlo.optim import Schedule
 from nnlo.resolve.training import ResolvedConfig, build_manager
 from nnlo.training.scale import Scale
@@ -36,8 +38,12 @@ def manager_of(workers: int, algo: Algo, batch: int = 100, epochs: int = 10, **o
     return manager
 
 
-def chosen(workers: int, algo: Algo, **options: Any) -> Scale | None:
-    return manager_of(workers, algo, **options).job.scaled(None).scale
+def chosen(workers: int, algo: Algo, batches: int = 600, **options: Any) -> Scale | None:
+    return fitted(manager_of(workers, algo, **options), batches)
+
+
+def fitted(manager: MPIManager, batches: int = 600, dtype: torch.dtype = torch.float32) -> Scale | None:
+    return fit_scale(manager.job, SimpleNamespace(batches=batches), nn.Linear(8, 4, dtype=dtype)).scale
 
 
 @pytest.mark.parametrize(
@@ -56,11 +62,11 @@ def chosen(workers: int, algo: Algo, **options: Any) -> Scale | None:
         (5, {"synchronous": True, "backup_workers": 1}, 4, {}),
         (3, {"mode": "allreduce"}, 3, {}),
         (9, {"mode": "sign"}, 3, {}),
-        (9, {"mode": "gem"}, 3, {}),
-        (36, {"mode": "local", "sync_every": 4}, 3, {}),
-        (9, {"mode": "easgd"}, 3, {}),
-        (64, {"mode": "easgd"}, 4, {}),
-        (64, {"mode": "local"}, 4, {}),
+        (9, {"mode": "gem", "gem_momentum": 0.5}, 3, {}),
+        (36, {"mode": "local", "sync_every": 4, "worker_optimizer": "sgd"}, 3, {}),
+        (9, {"mode": "easgd", "worker_optimizer": "adam"}, 3, {}),
+        (64, {"mode": "easgd", "worker_optimizer_params": {"momentum": 0.5}}, 4, {}),
+        (64, {"mode": "local", "outer_lr": 0.5, "scale": "auto"}, 4, {}),
     ],
 )
 def test_the_rules(workers: int, settings: dict[str, Any], rate: float, options: dict[str, Any]) -> None:
@@ -83,7 +89,7 @@ def test_the_rules(workers: int, settings: dict[str, Any], rate: float, options:
         (16, {"mode": "local", "worker_optimizer_params": {"lr": 0.1}}),
         (16, {"mode": "local", "optimizer": torch.optim.Adam, "lr": 0.1}),
         (16, {"mode": "easgd", "elastic_lr": 0.1}),
-        (16, {"mode": "easgd", "sync_every": 16}),
+        (16, {"mode": "easgd", "sync_every": 16, "worker_optimizer": "sgd"}),
         (16, {"mode": "easgd", "elastic_momentum": 0.9}),
         (16, {"mode": "dsgd"}),
         (4, {"mode": "allreduce", "optimizer": "lbfgs"}),
@@ -121,6 +127,98 @@ def test_a_models_rate_is_the_base_and_a_flags_is_given(flags: str, expected: Sc
     manager = build_manager(line, options, VirtualWorld(9), resolved, output=None)
     manager.close()
     assert manager.job.scaled(None).scale == expected
+
+
+@pytest.mark.parametrize(
+    ("settings", "batches", "epochs", "rate"),
+    [
+        ({}, 2, 10, 1),
+        ({}, 5, 10, 5),
+        ({"sync_every": 4}, 20, 10, 5),
+        ({"optimizer": "adam"}, 27, 40, 9),
+        ({"optimizer": "adam"}, 27, 20, 18),
+        ({"optimizer": "adam"}, 27, 5, 27),
+        ({"optimizer": "adam", "lr": 0.01, "scale": "auto"}, 27, 5, 9),
+    ],
+)
+def test_the_rate_goes_by_the_batches_of_a_step_and_the_steps_of_the_run(settings, batches, epochs, rate) -> None:
+    assert chosen(32, Algo(**settings), batches, epochs=epochs).rate == rate
+
+
+def adam(lr: float = 0.001, beta_1: float = 0.5) -> dict[str, Any]:
+    return {"worker_optimizer": "adam", "worker_optimizer_params": {"lr": lr, "beta_1": beta_1, "beta_2": 0.99}}
+
+
+def sgd(**settings: float) -> dict[str, Any]:
+    return {"worker_optimizer": "sgd", "worker_optimizer_params": settings}
+
+
+OUTER = {"outer_momentum": 0.5, "nesterov_outer": True}
+MOMENTUM = {"optimizer": "sgd", "lr": 0.01, "momentum": 0.9}
+
+
+@pytest.mark.parametrize(
+    ("defaults", "flags", "rate", "options"),
+    [
+        ({}, "--mode local", 4, adam() | OUTER),
+        ({"lr": 0.01}, "--mode local", 2, adam(0.01) | OUTER),
+        ({}, "--mode local --outer-momentum 0", 4, adam()),
+        ({}, "--mode local --outer-momentum 0.75", 2, adam()),
+        ({"outer_momentum": 0.75}, "--mode local", 2, adam()),
+        ({}, "--mode local --no-nesterov-outer", 4, adam() | {"outer_momentum": 0.5}),
+        ({}, "--mode local --rounds 50", 10, adam() | OUTER),
+        ({"optimizer": "sgd"}, "--mode local --sync-every 2", 2, sgd(lr=0.1) | OUTER),
+        ({"optimizer": "sgd", "lr": 1e-4}, "--mode local --sync-every 2", 2, sgd(lr=0.001) | OUTER),
+        (MOMENTUM, "--mode local", 4, sgd(lr=0.05, momentum=0.5) | OUTER),
+        ({"worker_optimizer": "sgd"}, "--mode local --sync-every 2", 2, {}),
+        ({}, "--mode easgd", 5.28, adam(beta_1=0.9) | {"elastic_force": 2.8}),
+        ({}, "--mode easgd --elastic-force 0.9", 5.28, adam(beta_1=0.9)),
+        ({}, "--mode easgd --synchronous", 5.28, adam(beta_1=0.9)),
+        ({}, "--mode easgd --compress fp16", 5.28, adam(beta_1=0.9)),
+        ({"lr": 0.002}, "--mode gem", 5.28, {"gem_adaptive": True, "gem_lr": 0.0002}),
+        ({}, "--mode gem --no-gem-adaptive", round(8**0.5, 12), {}),
+        (MOMENTUM, "--mode gem", round(8**0.5, 12), {}),
+    ],
+)
+def test_workers_step_with_the_models_optimizer_and_keep_what_was_given(defaults, flags, rate, options) -> None:
+    module = ModuleType("model")
+    module.get_model = partial(nn.Linear, 8, 4)
+    module.get_model.defaults = defaults
+    line = command()
+    given = line.parse(shlex.split(flags))
+    resolved = ResolvedConfig(ModelSource(module, "model", "a model"), None, None, {}, (), labelled(8))
+    manager = build_manager(line, given, VirtualWorld(9), resolved.with_options(line, given), output=None)
+    manager.close()
+    scale = fitted(manager)
+    assert (scale.rate, scale.options) == (rate, options)
+
+
+def test_a_model_in_float16_keeps_sgd() -> None:
+    assert fitted(manager_of(4, Algo(mode="local")), dtype=torch.float16) == Scale(4, 2, 1.0)
+
+
+@pytest.mark.parametrize(
+    ("workers", "batches", "epochs", "said"),
+    [
+        (4, 2, 1, "4 workers: an epoch has 2 batches, and the run 1 step: start at most 2 workers"),
+        (32, 29, 20, "32 workers: an epoch has 29 batches, and the run 20 steps: start at most 28 workers"),
+        (16, 100, 4, "16 workers: an epoch has 100 batches, and the run 28 steps: start at most 11 workers"),
+        (11, 100, 4, None),
+        (3, 6, 1, None),
+    ],
+)
+def test_too_few_data_get_one_line(workers, batches, epochs, said, caplog: pytest.LogCaptureFixture) -> None:
+    warn_of_few_batches(manager_of(workers, Algo(), epochs=epochs).job, batches)
+    assert caplog.messages == ([f"the data are too few for {said}, or lower --batch"] if said else [])
+
+
+@pytest.mark.parametrize("kind", ["files", "generator"])
+def test_idle_workers_do_not_raise_the_rate(kind: str, caplog: pytest.LogCaptureFixture) -> None:
+    x, y = labelled(12)
+    data = Rows(x, y, 4) if kind == "files" else Batches(cut(x, y, [4] * 3))
+    run = train_here(VirtualWorld(6), data, Algo(mode="allreduce"), partial(nn.Linear, 8, 4))
+    assert run.history["scale"]["rate"] == 3
+    assert sum("too few for 5 workers: an epoch has 3 batches" in message for message in caplog.messages) == 1
 
 
 @pytest.mark.parametrize(
@@ -165,6 +263,21 @@ def test_a_resumed_run_keeps_what_was_chosen(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("mode", ["local", "easgd", "gem"])
+def test_a_resumed_run_keeps_the_workers_optimizer(mode: str, tmp_path: Path) -> None:
+    first = learn(3, {"mode": mode}, checkpoint=tmp_path / "new").history["scale"]
+    assert learn(2, {"mode": mode}, epochs=2, restore=tmp_path / "new").history["scale"] == first
+    anew = learn(2, {"mode": mode, "scale": "auto"}, epochs=2, restore=tmp_path / "new").history["scale"]
+    assert anew["options"] and anew["options"].items() <= first["options"].items()
+    with pytest.raises(OptionsError, match=r"its run had --(worker-optimizer adam|gem-adaptive)"):
+        learn(3, {"mode": mode, "scale": "off"}, epochs=2, restore=tmp_path / "new")
+    learn(2, {"mode": mode}, checkpoint=tmp_path / "sgd")
+    assert (
+        learn(3, {"mode": mode, "scale": "auto"}, epochs=2, restore=tmp_path / "sgd").history["scale"]["options"] == {}
+    )
+
+
+@pytest.mark.slow
 def test_a_run_that_was_not_scaled_goes_on_so(tmp_path: Path) -> None:
     learn(2, {}, checkpoint=tmp_path)
     resumed = learn(8, {}, epochs=2, restore=tmp_path)
@@ -196,3 +309,16 @@ def test_many_workers_that_do_not_learn_are_told_once(
     said = [message for message in caplog.messages if "do not seem to learn" in message]
     assert len(said) == warnings
     assert all("in epoch 2" in message and "--scale auto" in message for message in said)
+
+
+@pytest.mark.parametrize(("rate", "epochs", "warnings"), [(0.0, 5, 1), (0.01, 5, 0), (0.0, 2, 0)])
+def test_a_short_run_is_judged_at_its_end(rate, epochs, warnings, caplog: pytest.LogCaptureFixture) -> None:
+    run = train_here(
+        VirtualWorld(9),
+        Rows(*labelled(32), 4),
+        Algo(mode="allreduce", lr=rate),
+        partial(nn.Linear, 8, 4),
+        epochs=epochs,
+    )
+    assert run.losses[-1] > 0.95 * run.losses[0]
+    assert sum("do not seem to learn" in message for message in caplog.messages) == warnings

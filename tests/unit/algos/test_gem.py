@@ -53,6 +53,18 @@ def test_commits_of_a_constant_gradient(variant: str, options: dict[str, object]
     assert found == pytest.approx(wanted, abs=1e-12)
 
 
+def test_adaptive_updates_are_the_steps_of_adam_without_momentum() -> None:
+    options = {"gem_kappa": 1e12, "gem_clip": 1, "gem_variant": "code"}  # an update is committed as it is
+    here = server("gem", [1.0, -20.0], 1, gem_lr=LR, gem_adaptive=True, **options)
+    x = here.w.clone()
+    adam = torch.optim.Adam([x], LR, betas=(0.0, 0.99))
+    for _ in range(5):
+        here.round(bowl)
+        x.grad = bowl(x)
+        adam.step()
+    torch.testing.assert_close(here.w, x)
+
+
 def test_a_stale_centre_of_0_costs_the_first_commit() -> None:
     here = server("gem", [0.0], 1, gem_lr=0.1, gem_kappa=1, gem_momentum=0.9)
     here.w.fill_(1.0)

@@ -1,0 +1,65 @@
+"""Fits the scale of a job to its data and its model, and warns if the data are too few for the workers."""
+
+from __future__ import annotations
+
+import torch
+from torch import nn
+
+from nnlo.algos.scaling import ENOUGH_STEPS, FEW_WORKERS, MANY_WORKERS
+from nnlo.data.plan import TrainingDataPlan
+from nnlo.logs import LOG
+from nnlo.model import ModelPytorch, user_code
+from nnlo.optim import OptimizerSpec
+from nnlo.optim.spec import MODEL_OPTIMIZER
+from nnlo.options import build_options
+from nnlo.tensors.named import parameter_dtype
+from nnlo.training.config.core import OptimizerArguments, optimizer_settings, option_aliases
+from nnlo.training.formatting import pluralize
+from nnlo.training.job import Job
+
+
+def fit_scale(job: Job, data: TrainingDataPlan, module: nn.Module) -> Job:
+    """The job with the scale that suits its batches and its model. Raises OptionsError."""
+    if job.auto_scale is None:
+        return job
+    return job.scaled(job.auto_scale.earlier, data.batches, _find_model_optimizer(job, module))
+
+
+def _find_model_optimizer(job: Job, module: nn.Module) -> OptimizerSpec | None:
+    """The optimizer that the model has in the default mode; None unless it may replace the workers' SGD."""
+    if job.optimizer is not None or job.is_optimizer_chosen or job.topology.workers <= FEW_WORKERS:
+        return None
+    if parameter_dtype(module) not in (torch.float32, torch.float64):  # Adam's squares would underflow, or stall
+        return None
+    defaults = job.builder.source.defaults if isinstance(job.builder, ModelPytorch) else {}
+    with user_code("param_groups()"):
+        if "optimizer" not in defaults and job.builder.param_groups(module) is not None:  # they may be meant for SGD
+            return None
+    aliases = option_aliases()
+    arguments = build_options(OptimizerArguments, {aliases.get(name, name): value for name, value in defaults.items()})
+    if arguments.optimizer in ("lbfgs", MODEL_OPTIMIZER):
+        return None
+    return OptimizerSpec.of(arguments.optimizer, optimizer_settings(arguments))
+
+
+def warn_of_few_batches(job: Job, batches: int) -> None:
+    """Warn if an epoch of so many batches leaves workers idle, or if many workers leave the run too few steps."""
+    workers = job.topology.workers
+    if workers <= FEW_WORKERS or job.data.is_full_batch:
+        return
+    batches_per_step = 1
+    if job.algorithm.sends_gradient:
+        batches_per_step = job.algorithm.sync_every
+    enough = batches
+    if job.rounds is None:
+        steps_per_epoch = -(-ENOUGH_STEPS // job.epochs)
+        if steps_per_epoch > 1:  # the last step of an epoch may be a partial one
+            enough = (batches - 1) // ((steps_per_epoch - 1) * batches_per_step)
+    if workers <= batches and (workers <= enough or workers < MANY_WORKERS):
+        return
+    steps = job.rounds or job.epochs * -(-batches // (workers * batches_per_step))
+    LOG.warning(
+        "the data are too few for %d workers: an epoch has %s, and the run %s: start at most %s, or lower --batch",
+        workers, pluralize(batches, "batch"), pluralize(steps, "step"),
+        pluralize(min(batches, max(FEW_WORKERS, enough)), "worker"),
+    )  # fmt: skip
