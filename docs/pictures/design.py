@@ -28,7 +28,7 @@ def roles() -> Picture:
         picture.arrow(243 + 40 * i, 84, left + 65, 168, "down")
         picture.arrow(left + 55, 248, left + 55, 216)
     picture.box(60, 250, 440, 32)
-    picture.text(280, 271, "HDF5 files, which every worker can read")
+    picture.text(280, 271, "the data, which every worker can read")
     picture.arrow(24, 108, 46, 108, "up")
     picture.arrow(46, 126, 24, 126, "down")
     picture.text(54, 112, "gradients", "left small")

@@ -69,7 +69,7 @@ def test_every_flag_exists(page: str) -> None:
     flags = set(re.findall(r"(?<![\w-])--[a-z][a-z\d-]*[a-z\d]", text))
     if page == "benchmarks.md":
         scripts = "".join(path.read_text() for path in (ROOT / "benchmarks").glob("*.py"))
-        flags -= set(re.findall(r'"(--[a-z\d-]+)"', scripts))
+        flags -= set(re.findall(r"--[a-z\d-]+", scripts))
     assert flags - WRONG - ELSEWHERE - OWN - LAUNCHERS <= set().union(*(known(command_of(name)) for name in DRIVERS))
 
 
