@@ -121,10 +121,17 @@ class FoldProgressCallback(Callback):
 
 
 class TimeLimit(Callback):
-    """Stops the training at the first update after `deadline`, a time of `time.monotonic`."""
+    """Stops a training, and all later ones that it is given to, `seconds` after the first has begun.
 
-    def __init__(self, deadline: float) -> None:
-        self._deadline = deadline
+    The set-up before that is not counted: in the first trial of a process, it imports libraries.
+    """
+
+    def __init__(self, seconds: float) -> None:
+        self.seconds = seconds
+        self._deadline = math.inf
+
+    def on_train_begin(self, logs: Logs) -> None:
+        self._deadline = min(self._deadline, time.monotonic() + self.seconds)
 
     def on_train_batch_end(self, batch: int, logs: Logs) -> None:
         if time.monotonic() > self._deadline and not self.manager.stop_training:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 import os
-import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -27,7 +26,7 @@ from nnlo.optimize.files import trial_folder
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.protocol import TrialAssignment, TrialOutcome, pack_weights
 from nnlo.optimize.training.block import DispatcherLink, TrialTrainer, WeightsSerializer
-from nnlo.optimize.training.callbacks import TIMED_OUT, FoldProgressCallback, WeightKeeper
+from nnlo.optimize.training.callbacks import TIMED_OUT, FoldProgressCallback, TimeLimit, WeightKeeper
 from nnlo.optimize.training.trainer import TrainingRunner
 from nnlo.optimize.trial import Status
 from nnlo.roles.coordinator.checkpointer import load_callback_states
@@ -159,10 +158,10 @@ class FoldTrainer(TrialTrainer):
         """Train all folds. Raises PeerLost on all remaining ranks if one has died, since folds need every rank."""
         self._objective = replace(self._objective, rank_by=assignment.rank_by)
         self._weights = b""
-        deadline = time.monotonic() + assignment.seconds
+        limit = TimeLimit(assignment.seconds)
         try:
             with interrupt_hangs(assignment.seconds):
-                own_results = {fold: self._train_fold(assignment, fold, link, deadline) for fold in self._own_folds}
+                own_results = {fold: self._train_fold(assignment, fold, link, limit) for fold in self._own_folds}
             has_lost_rank = self._runner.has_lost_rank
         except PeerLost:
             own_results = {}
@@ -179,13 +178,13 @@ class FoldTrainer(TrialTrainer):
         return outcome, lambda: self._weights
 
     def _train_fold(
-        self, assignment: TrialAssignment, fold: int, link: DispatcherLink | None, deadline: float
+        self, assignment: TrialAssignment, fold: int, link: DispatcherLink | None, limit: TimeLimit
     ) -> FoldResult:
         checkpoints = self._folder and trial_folder(self._folder, assignment.number) / f"fold-{fold}"
         keepers = [WeightKeeper(self._objective)] if link and fold == 0 else []
         try:
             split = Fold(fold, self._num_folds)
-            manager = self._runner.build_manager(assignment.parameters, checkpoints, deadline, train_split=split)
+            manager = self._runner.build_manager(assignment.parameters, checkpoints, limit, train_split=split)
             manager.callbacks += [FoldProgressCallback(link), *keepers] if link else []
             history = self._runner.train(manager)
         except Finished:

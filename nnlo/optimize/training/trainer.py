@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import shutil
-import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
@@ -48,9 +47,9 @@ class TrainingRunner:
         self._signals = signals
 
     def build_manager(
-        self, parameters: Parameters, checkpoints: Path | None, deadline: float, **options: Any
+        self, parameters: Parameters, checkpoints: Path | None, limit: TimeLimit, **options: Any
     ) -> MPIManager:
-        """Build the manager of a training that stops at `deadline`, a time of `time.monotonic`; all ranks call this.
+        """Build the manager of a training; all ranks call this.
 
         Raises:
             TrialFailed: On all ranks, if `build` fails on one.
@@ -59,8 +58,8 @@ class TrainingRunner:
             options |= {"checkpoint": checkpoints, "restore": AUTO}
         manager = self._build_on_all(partial(self._build_watched, parameters, options))
         manager.signals = SignalCatcher(self._signals)
-        if deadline < math.inf:
-            manager.callbacks.append(TimeLimit(deadline))
+        if limit.seconds < math.inf:
+            manager.callbacks.append(limit)
         return manager
 
     def _build_watched(self, parameters: Parameters, options: Mapping[str, Any]) -> MPIManager:
@@ -119,10 +118,9 @@ class ManagerTrainer(TrialTrainer):
     ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
         checkpoints = self._folder and trial_folder(self._folder, assignment.number)
         objective = replace(self._objective, rank_by=assignment.rank_by)
-        deadline = time.monotonic() + assignment.seconds
         try:
             with interrupt_hangs(assignment.seconds):
-                manager = self._runner.build_manager(assignment.parameters, checkpoints, deadline)
+                manager = self._runner.build_manager(assignment.parameters, checkpoints, TimeLimit(assignment.seconds))
                 callback = ReportingCallback(link, objective, assignment.reported_epochs) if link else None
                 manager.callbacks += [callback] if callback else []
                 self._runner.train(manager)
