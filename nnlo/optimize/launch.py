@@ -84,9 +84,10 @@ def launch_search(
             block = block.Split(fold_group.ranks[0], block.rank)
         runner = MpiTrainingRunner(block, build, signals)
         own_folds = fold_group.folds
-    trainer: TrialTrainer = ManagerTrainer(runner, plan.objective, checkpoints)
+    only_pt = plan.files is None
+    trainer: TrialTrainer = ManagerTrainer(runner, plan.objective, checkpoints, only_pt)
     if plan.folds > 1:
-        trainer = FoldTrainer(runner, own_folds, plan.folds, plan.objective, checkpoints)
+        trainer = FoldTrainer(runner, own_folds, plan.folds, plan.objective, checkpoints, only_pt)
     with signals if catches_signals else nullcontext():
         world = search_world(comm)
         return world.run(lambda transport: run_search(transport, blocks, plan.create_search, trainer, signals))

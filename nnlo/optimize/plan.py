@@ -31,7 +31,6 @@ from nnlo.optimize.training.callbacks import TIMED_OUT
 from nnlo.optimize.trial import Status, Trial
 from nnlo.runtime.status import STATUS_FILE, read_json, report_status
 from nnlo.topology import Blocks, Topology
-from nnlo.training.formatting import pluralize
 from nnlo.training.provenance import Provenance, find_changed_params, has_other_samples
 from nnlo.training.signals import SignalCatcher
 from nnlo.training.tracking.client import TrackerClient
@@ -314,7 +313,7 @@ class SearchReporter(SearchObserver):
         if trial.status is Status.FAILED:
             LOG.warning("trial %d failed: %s", trial.number, trial.reason)
         if trial.reason == TIMED_OUT:
-            LOG.warning("trial %d: %s after %s", trial.number, trial.reason, pluralize(trial.epochs, "epoch"))
+            LOG.warning("trial %d: %s", trial.number, trial.reason)
         if self.keeps_weights and weights is not None:
             self.best_weights = (trial, weights)
         if self._files is not None:

@@ -30,20 +30,23 @@ def copy_weights(module: nn.Module) -> dict[str, Any]:
     return state
 
 
-def pack_weights(module: nn.Module | None, state: Mapping[str, Any] | None = None) -> bytes:
+def pack_weights(module: nn.Module | None, state: Mapping[str, Any] | None = None, only_pt: bool = False) -> bytes:
     """Serialise weights as one message, which holds the files of `WeightFiles`.
 
     Args:
         module: The model; without it, the message has no .keras file. A Keras model is left with `state`.
         state: An earlier result of `copy_weights`; None for the weights that the module has now.
+        only_pt: Leaves out the other formats, for a search that writes no files.
     """
     if state is None:
         assert module is not None
         state = copy_weights(module)
-    elif isinstance(module, KerasModule):
+    elif isinstance(module, KerasModule) and not only_pt:
         module.load_state_dict(state, strict=False)
     pickled = io.BytesIO()
     torch.save(state, pickled)
+    if only_pt:
+        return serialize({"pt": _as_tensor(pickled.getvalue())})
     files = {"safetensors": save(drop_tied_tensors(state), safetensors_metadata(state)), "pt": pickled.getvalue()}
     files["keras"] = b"" if module is None else pack_keras(module)
     return serialize({name: _as_tensor(data) for name, data in files.items() if data})

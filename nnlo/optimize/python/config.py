@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
+from torch.utils.data import DataLoader
 
 from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.errors import OptionsError
@@ -95,6 +96,8 @@ class PythonSearchConfig(SearchConfig):
     ) -> None:
         if not callable(build) or isinstance(build, nn.Module):
             raise OptionsError(f"build must be a function that returns a new model, not a {type(build).__name__}")
+        if not isinstance(space, Mapping | Sequence | Space) or isinstance(space, str):
+            raise OptionsError(f"space must be a dict such as {{'lr': (1e-4, 0.1, 'log')}}, not {space!r:.60}")
         option_set = OptionSet([SearchArguments, *training_sections()], "OptimizationDriver --help-all")
         self._given_space = as_space(space)
         self._data = data
@@ -205,7 +208,10 @@ class PythonSearchConfig(SearchConfig):
             trial_options[name] = _renew_keras_optimizer(trial_options[name])
         names = ("callbacks", "loss", "metrics", "step", "validation_step", "early_stopping", "target_metric")
         objects = [item for name in names for item in _as_list(trial_options.get(name))]
-        self._state = ObjectState([model, *objects], [item for part in self._data for item in _as_list(part)])
+        loaders = [part for part in self._data if isinstance(part, DataLoader)]
+        objects += [item for loader in loaders for item in (loader.sampler, loader.batch_sampler)]
+        samples = [*(loader.dataset for loader in loaders), *(item for part in self._data for item in _as_list(part))]
+        self._state = ObjectState([model, *objects], samples)
         data = (self._data[0], None) if self.search.n_fold > 1 else self._data
         return build_fit_manager(self._option_set, trial_options, model, data, comm, **self._manager_arguments(options))
 

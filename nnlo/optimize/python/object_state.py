@@ -6,6 +6,7 @@ They are not copied, since a callback may refer to the very loss or layer that t
 from __future__ import annotations
 
 import inspect
+import random
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -17,7 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
-from torch.utils.data import Dataset
+from torch.utils.data import Dataset, Sampler
 
 from nnlo.errors import is_user_file
 
@@ -25,8 +26,8 @@ from nnlo.errors import is_user_file
 class ObjectState:
     """The present state of some objects, which `restore` brings back in place.
 
-    It has their attributes and, recursively, the containers, arrays, modules and objects of the user's classes in
-    those. Other objects of libraries, such as open files and loggers, go their own way, and so do datasets.
+    It has their attributes and, recursively, the containers, arrays, random generators, modules, samplers and objects
+    of the user's classes in those. Datasets and other objects of libraries, such as files and loggers, are left alone.
 
     Args:
         objects: The objects; for a bound method, its owner.
@@ -54,6 +55,14 @@ class ObjectState:
         parts: Iterable[Any] = ()
         if isinstance(value, Tensor):
             self._save_tensor(value)
+        elif isinstance(value, torch.Generator):
+            self._undo.append(partial(value.set_state, value.get_state()))
+        elif isinstance(value, np.random.Generator):
+            self._undo.append(partial(setattr, value.bit_generator, "state", value.bit_generator.state))
+        elif isinstance(value, random.Random) and not isinstance(value, random.SystemRandom):
+            self._undo.append(partial(value.setstate, value.getstate()))
+        elif isinstance(value, np.random.RandomState):
+            self._undo.append(partial(value.set_state, value.get_state()))
         elif type(value) is np.ndarray and value.flags.writeable:
             self._undo.append(partial(np.copyto, value, value.copy()))
         elif isinstance(value, dict):
@@ -66,7 +75,7 @@ class ObjectState:
             parts = value
         elif isinstance(value, tuple):
             parts = value
-        elif isinstance(value, nn.Module | SimpleNamespace) or _is_of_user_class(value):
+        elif isinstance(value, nn.Module | Sampler | SimpleNamespace) or _is_of_user_class(value):
             parts = [vars(value)]
         for part in parts:
             self._save(part)

@@ -135,6 +135,7 @@ class FoldTrainer(TrialTrainer):
         folds: The number of all folds.
         objective: The metric.
         folder: Where trials keep their checkpoints; None for nowhere.
+        only_pt: That of `pack_weights`.
     """
 
     def __init__(
@@ -144,7 +145,9 @@ class FoldTrainer(TrialTrainer):
         folds: int,
         objective: FigureOfMerit,
         folder: Path | None,
+        only_pt: bool,
     ) -> None:
+        self._only_pt = only_pt
         self._runner = runner
         self._own_folds = own_folds
         self._num_folds = folds
@@ -200,7 +203,7 @@ class FoldTrainer(TrialTrainer):
         if history.get("stop_reason") == TIMED_OUT:
             return TIMED_OUT
         if keepers and keepers[0].ranked.state is not None:
-            self._weights = pack_weights(manager.model, keepers[0].ranked.state)
+            self._weights = pack_weights(manager.model, keepers[0].ranked.state, self._only_pt)
         return [self._objective.value_of(entry) for entry in history["epochs"]]
 
 

@@ -106,10 +106,16 @@ def _fail_trial() -> Iterator[None]:
 
 
 class ManagerTrainer(TrialTrainer):
-    """Trains each trial on all ranks of a block, and keeps its checkpoints in a subfolder of `folder`, if given."""
+    """Trains each trial on all ranks of a block, and keeps its checkpoints in a subfolder of `folder`, if given.
 
-    def __init__(self, runner: TrainingRunner, objective: FigureOfMerit, folder: Path | None) -> None:
+    `only_pt` is that of `pack_weights`.
+    """
+
+    def __init__(
+        self, runner: TrainingRunner, objective: FigureOfMerit, folder: Path | None, only_pt: bool = False
+    ) -> None:
         self._runner = runner
+        self._only_pt = only_pt
         self._objective = objective
         self._folder = folder
 
@@ -136,7 +142,7 @@ class ManagerTrainer(TrialTrainer):
             return TrialOutcome(Status.FAILED, reason=str(error)), None
         if link is None or callback is None:
             return None, None
-        return _conclude(manager, callback, link.verdict, objective)
+        return _conclude(manager, callback, link.verdict, objective, self._only_pt)
 
     async def _train_from_scratch(
         self, group: Transport, assignment: TrialAssignment, link: DispatcherLink | None, checkpoints: Path | None
@@ -152,7 +158,7 @@ class ManagerTrainer(TrialTrainer):
 
 
 def _conclude(
-    manager: MPIManager, callback: ReportingCallback, verdict: EpochVerdict, objective: FigureOfMerit
+    manager: MPIManager, callback: ReportingCallback, verdict: EpochVerdict, objective: FigureOfMerit, only_pt: bool
 ) -> tuple[TrialOutcome, WeightsSerializer | None]:
     """The outcome and the weights of a training that has ended without an error."""
     history = manager.history
@@ -172,5 +178,5 @@ def _conclude(
     if objective.rank_by == BEST and ranked.state is not None:
         outcome = replace(outcome, figure=ranked.value)  # epochs that were trained again may differ from their reports
     elif is_complete:
-        return outcome, partial(pack_weights, manager.model)
-    return outcome, partial(pack_weights, manager.model, ranked.state)
+        return outcome, partial(pack_weights, manager.model, None, only_pt)
+    return outcome, partial(pack_weights, manager.model, ranked.state, only_pt)

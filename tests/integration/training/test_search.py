@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 from torch import nn
+from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler
 
 import nnlo
 from nnlo.errors import OptionsError, Preempted
@@ -98,7 +99,9 @@ def test_no_trial_depends_on_an_earlier_one():
         return nn.Sequential(backbone, nn.Dropout(), nn.Linear(8, 2))
 
     callback = Anneal()
-    result = search(add_head, {"unused": [1, 2]}, TRAIN, VAL, loss=loss, callbacks=[callback], epochs=2, batch=20)
+    sampler = WeightedRandomSampler([1.0] * 60, 60, generator=torch.Generator())
+    loader = DataLoader(TensorDataset(*TRAIN), 20, sampler=sampler)
+    result = search(add_head, {"unused": [1, 2]}, loader, VAL, loss=loss, callbacks=[callback], epochs=2)
     assert len(set(column(result, "value"))) == 1
     assert vars(callback) == {"epochs": []} and loss.label_smoothing == 0
 
