@@ -63,6 +63,7 @@ def test_the_launcher_of_the_other_mpi(mpi: str, tmp_path: Path) -> None:
     assert result.stdout.count("FAIL  ") == 1
 
 
+@pytest.mark.sampled(mpi="mpich")
 def test_drivers_refuse_it_in_one_line(mpi: str, tmp_path: Path) -> None:
     result = launched_by_the_other(mpi, ["TrainingDriver", "--model", "mlp", "--epochs", "1"], tmp_path)
     assert result.code == 2, result

@@ -29,6 +29,7 @@ def results(folder: Path) -> dict[str, list[dict[str, float]]]:
 
 
 @pytest.mark.parametrize("mpi", available())
+@pytest.mark.sampled(mpi="openmpi")
 def test_ranks_come_to_what_the_virtual_clock_says(mpi: str, tmp_path: Path) -> None:
     (tmp_path / "small.yaml").write_text(SMALL)
     line = ["ExperimentDriver", tmp_path / "small.yaml", "--folder"]

@@ -202,6 +202,7 @@ def test_a_run_is_stopped(site: Site, tmp_path: Path, wait: int, code: int | Non
 
 
 @pytest.mark.parametrize("mpi", ["openmpi", "mpich"], indirect=True)
+@pytest.mark.sampled(mpi="mpich")
 def test_a_host_loses_its_network(site: Site, three: Hosts, tmp_path: Path, mpi: str) -> None:
     """The job ends by itself, and the same line continues on the hosts that are left."""
     train = ["--model", "mlp", "--batch", 10, "--checkpoint", "cp", "--restore", "auto", "--stall-timeout", 10]

@@ -25,6 +25,7 @@ manual.fit(step=manual.step_by_data, **options)
 """
 
 
+@pytest.mark.sampled(mpi="mpich")
 def test_equals_plain_loops_and_unlike_calls_end_the_job(mpi: str, tmp_path: Path) -> None:
     program = tmp_path / "program.py"
     program.write_text(f"import sys; sys.path.insert(0, {str(Path(__file__).parents[2])!r}){PROGRAM}")

@@ -32,6 +32,7 @@ runs:
 """
 
 
+@pytest.mark.sampled(mpi="mpich")
 def test_the_command_shares_its_work(mpi: Any, tmp_path: Path) -> None:
     data = prepare("digits", tmp_path).test_list
     models = [get_model(hidden=4) for _ in range(2)]
@@ -50,6 +51,7 @@ def test_the_command_shares_its_work(mpi: Any, tmp_path: Path) -> None:
     assert {path.name for path in tmp_path.glob("*.png")} == {"landscape_spectrum.png", "landscape_path.png"}
 
 
+@pytest.mark.sampled(mpi="openmpi")
 def test_an_experiment_has_the_same_columns_on_both_clocks(mpi: Any, tmp_path: Path) -> None:
     file = tmp_path / "minima.yaml"
     file.write_text(EXPERIMENT.format(folder=tmp_path / "real", data=prepare("digits", tmp_path).test_list))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pytest
 import torch
 
 from nnlo.experiments.runner import train_run
@@ -12,6 +13,7 @@ from tests.mpi.launch import launch
 from tests.unit.lidar.test_mapping import planner_of
 
 
+@pytest.mark.sampled(mpi="mpich")
 def test_the_same_weights_as_on_the_virtual_clock(mpi: Any, tmp_path: Path) -> None:
     planner = planner_of(tmp_path, "- {name: a, mode: dinno, radio_range: 24, results: {save_models: true}}")
     (tmp_path / "virtual.pt").write_bytes(train_run(planner, planner.runs[0])[0].files["{}_models.pt"])

@@ -1,4 +1,7 @@
-"""Thins out the product of a test's parameters, for tests that are marked `sampled`. `--all-cases` turns that off."""
+"""Thins out the product of a test's parameters, for tests that are marked `sampled`. `--all-cases` turns that off.
+
+A keyword of the mark keeps a single value of that parameter: `sampled(mpi="mpich")`.
+"""
 
 from __future__ import annotations
 
@@ -13,10 +16,15 @@ Value = tuple[str, int]
 def find_left_out(items: list[pytest.Item]) -> set[pytest.Item]:
     """The cases of marked tests that do not run."""
     tests = defaultdict(list)
-    for item in items:
-        if item.get_closest_marker("sampled"):
-            tests[item.path, item.originalname].append(item)
     left_out = set()
+    for item in items:
+        mark = item.get_closest_marker("sampled")
+        if mark is None:
+            continue
+        if all(item.callspec.params[name] == value for name, value in mark.kwargs.items()):
+            tests[item.path, item.originalname].append(item)
+        else:
+            left_out.add(item)
     for cases in tests.values():
         values = [[(name, id(value)) for name, value in case.callspec.params.items()] for case in cases]
         chosen = choose_cases(values)
