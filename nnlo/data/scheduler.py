@@ -264,7 +264,7 @@ class BatchScheduler:
             count -= moved
 
     def mark_exhausted(self, worker: int, epoch: int) -> None:
-        """This worker's own generator has no more batches in that epoch."""
+        """Note that a worker's own generator has no more batches in `epoch`."""
         self.assigned[worker] = [span for span in self.assigned[worker] if span.epoch != epoch]
         pool = self._pool_of[worker]
         if pool.epoch == epoch:

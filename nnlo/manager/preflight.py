@@ -62,7 +62,7 @@ from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
 
 
 async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitStack) -> tuple[Job, RankContext]:
-    """Set up this rank; returns the job with its adapted step, too.
+    """Set up this rank; returns the job with its adapted step, and the rank's context.
 
     Args:
         transport: All ranks of the job.
@@ -117,11 +117,13 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
         return job, without_model(job, context)
     if job.topology.servers > 1:
         return job, context
-    return job, await (_with_device_store if uses_devices else _with_shared_store)(context, job)
+    if uses_devices:
+        return job, await _with_device_store(context, job)
+    return job, await _with_shared_store(context, job)
 
 
 def _adapt_to_keras(job: Job, module: nn.Module, sample: ProbeBatch | None, warns: bool) -> Job:
-    """All ranks need a batch for that, to find the model's metrics; only workers have run a generator."""
+    """Adapt the job to a Keras model. That needs a batch on every rank, so those that have none read one."""
     sample = sample or read_first_batch(unsharded_copy(job))
     assert sample is not None
     return adapt_to_keras(job, module, sample, warns)
@@ -130,7 +132,7 @@ def _adapt_to_keras(job: Job, module: nn.Module, sample: ProbeBatch | None, warn
 async def _probe(
     transport: Transport, job: Job, module: nn.Module, train: TrainingDataPlan, val: ValidationDataPlan | None
 ) -> ModelFacts:
-    """Workers try the training step, and rank 0 that of validation; no other rank runs the model."""
+    """Try the model: the training step on workers, and the validation step on rank 0. No other rank runs it."""
     is_worker = job.topology.nodes[transport.rank].worker > 0
 
     def try_training() -> ModelFacts:
@@ -269,10 +271,15 @@ async def _with_shared_store(context: RankContext, job: Job) -> RankContext:
     sums = len(job.sum_names)
     workers = group.peers[1:]
     store_bytes = SharedStoreMemory.header_bytes(sums) + optimizer_bytes + Arena.nbytes(layout, sums)
-    slot_bytes = WireFormat.for_worker(job, plan, layout).update_bytes if plan.is_synchronous else 0
-    memory = await group.alloc_shared(store_bytes + (StepBarrier.nbytes(len(workers), slot_bytes) if slot_bytes else 0))
+    slot_bytes = barrier_bytes = 0
+    if plan.is_synchronous:
+        slot_bytes = WireFormat.for_worker(job, plan, layout).update_bytes
+        barrier_bytes = StepBarrier.nbytes(len(workers), slot_bytes)
+    memory = await group.alloc_shared(store_bytes + barrier_bytes)
     shared = SharedStoreMemory(memory[:store_bytes], sums, optimizer_bytes, group.mutex(memory), group.id)
-    barrier = StepBarrier(shared, memory[store_bytes:], workers, slot_bytes) if slot_bytes else None
+    barrier = None
+    if plan.is_synchronous:
+        barrier = StepBarrier(shared, memory[store_bytes:], workers, slot_bytes)
     return replace(context, plan=plan, shared=shared, barrier=barrier)
 
 

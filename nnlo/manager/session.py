@@ -82,7 +82,7 @@ class Session:
         world: The world in which the ranks run.
         job: The job, still without its files.
         train_list: The training files, as the user has named them.
-        val_list: The same for validation.
+        val_list: The validation files, as the user has named them.
         settings: The settings in effect, as the history and a recorded run store them.
         state: What the training shares with its callbacks.
         reporting: Where it reports to.
@@ -170,7 +170,10 @@ class Session:
                 LOG.info("--scale auto: nothing to change for this mode and number of workers")
             role = run_rank_zero(transport, job, context, self.state, self.reporting, exports, history)
             try:
-                await (context.turn.run(role) if context.turn else role)
+                if context.turn:
+                    await context.turn.run(role)
+                else:
+                    await role
             finally:
                 context.message_order.close()
                 CallbackList(self.reporting.callbacks).close()
@@ -208,7 +211,9 @@ class Session:
         if warning := binding_warning(transport.rank, places, masters, os.cpu_count() or 1):
             LOG.warning(warning, extra={"rank": transport.id})
         is_guest = transport.shares_process and transport.rank == 0  # it has no threads but the first worker's
-        own = 0 if is_guest else set_threads(transport.rank, places, masters)
+        own = 0
+        if not is_guest:
+            own = set_threads(transport.rank, places, masters)
         threads = await all_gather_object(transport, own)
         if has_own_core(transport.rank, places, threads):
             transport.enable_busy_poll()
@@ -243,7 +248,9 @@ class Session:
         header |= {"ranks": transport.size, "threads": threads, "checkpoints": str(context.checkpointing)}
         header |= context.fingerprint(job)
         order = await run_on_rank_zero(transport, partial(open_message_order, job, header))
-        return replace(context, message_order=order) if order else context
+        if order:
+            return replace(context, message_order=order)
+        return context
 
     async def _run_other_rank(self, transport: Transport, job: Job, context: RankContext, host: str) -> None:
         """Run the role of any rank but 0, then send what `run_rank_zero` collects for the history."""
@@ -262,9 +269,12 @@ class Session:
         LOG.info("done", extra=log_extra)
         await collect_local_state(transport, context.local_state)
         if job.config.training.worker_accuracy:
-            is_worker = job.topology.nodes[transport.rank].role is Role.WORKER
-            metrics = await run_on_all(transport, partial(measure_worker, job, context) if is_worker else lambda: None)
-            await all_gather_object(transport, [str(transport.id), metrics] if is_worker else None)
+            if job.topology.nodes[transport.rank].role is Role.WORKER:
+                metrics = await run_on_all(transport, partial(measure_worker, job, context))
+                await all_gather_object(transport, [str(transport.id), metrics])
+            else:
+                await raise_on_all(transport, None)
+                await all_gather_object(transport, None)
         await self.reporting.observation.end(transport)
         await raise_on_all(transport, None)
 
@@ -315,7 +325,9 @@ async def _follow_earlier_run(transport: Transport, job: Job) -> Job:
     """The job with the seed and the scale of the run that it resumes or repeats, or else with rank 0's own."""
     earlier = await run_on_rank_zero(transport, partial(earlier_fingerprint, job))
     earlier, earlier_fits = (await all_gather_object(transport, [earlier, job.earlier_fits]))[0]
-    job = replace(job, earlier_fits=earlier.get("earlier_fits", 0) if earlier else earlier_fits)
+    if earlier:
+        earlier_fits = earlier.get("earlier_fits", 0)
+    job = replace(job, earlier_fits=earlier_fits)
     return await run_on_all(transport, partial(job.scaled, earlier))
 
 

@@ -225,18 +225,19 @@ class ModuleOptimizer(FlatOptimizer):
 
     def outline_state(self) -> None:
         """Outline the state of the parameters that have none yet, one at a time, if `has_known_state`."""
-        for parameter, _ in self._parameters if self.has_known_state else ():
-            if self.optimizer.state.get(parameter):
-                continue
-            data = parameter.data
-            parameter.data = torch.zeros_like(parameter)
-            parameter.grad = torch.ones_like(parameter)
-            self.optimizer.step()
-            parameter.data = data
-            parameter.grad = None
-            state = self.optimizer.state.get(parameter, {})
-            for name, value in state.items():
-                state[name] = value.new_full((), name == "mu_product").expand(value.shape)
+        if self.has_known_state:
+            for parameter, _ in self._parameters:
+                if self.optimizer.state.get(parameter):
+                    continue
+                data = parameter.data
+                parameter.data = torch.zeros_like(parameter)
+                parameter.grad = torch.ones_like(parameter)
+                self.optimizer.step()
+                parameter.data = data
+                parameter.grad = None
+                state = self.optimizer.state.get(parameter, {})
+                for name, value in state.items():
+                    state[name] = value.new_full((), name == "mu_product").expand(value.shape)
 
     def state_tensors(self) -> Iterator[tuple[dict[str, Any], str, Tensor]]:
         for parameter, _ in self._parameters:

@@ -100,7 +100,7 @@ class Watchdog:
             self._thread.start()
 
     def stop(self) -> None:
-        """End that thread."""
+        """End the thread that checks the time."""
         is_running = self._thread.is_alive()
         self._stopped.set()
         if is_running:

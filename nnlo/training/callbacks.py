@@ -137,13 +137,13 @@ class CallbackList:
 
     @property
     def may_change_epochs(self) -> bool:
-        """Whether one may do so around a validation."""
+        """Whether any callback may change the optimizer or the model around a validation."""
         changing = filter(_may_change_training, self.callbacks)
         return any(_has_hook(callback, hook) for callback in changing for hook in _VALIDATION_HOOKS)
 
     @property
     def may_change_steps(self) -> bool:
-        """Whether one may do so after any update."""
+        """Whether any callback may change the optimizer or the model after each update."""
         changing = filter(_may_change_training, self.callbacks)
         return any(_has_hook(callback, "on_train_batch_end") for callback in changing)
 

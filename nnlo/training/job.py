@@ -199,7 +199,7 @@ class Job:
 
     @property
     def validation_names(self) -> tuple[str, ...]:
-        """The same for validation, without the prefix val_."""
+        """The names of what a validation reports, without the prefix val_."""
         return ("loss", *(metric.name for metric in self.metrics), *self.loss.step.list_measured(True))
 
     @property

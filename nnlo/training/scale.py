@@ -49,7 +49,7 @@ class Scale:
         return 1 + (self.rate - 1) * epoch / self.warmup if epoch < self.warmup else self.rate
 
     def within(self, epochs: float) -> Scale:
-        """The same for a run of only so many epochs."""
+        """This scale with a warm-up that fits into a run of `epochs` epochs."""
         return replace(self, warmup=min(self.warmup, _WARMUP_SHARE * epochs))
 
     def __str__(self) -> str:

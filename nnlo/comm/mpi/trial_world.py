@@ -101,11 +101,10 @@ class TrialWorld(MpiWorld):
         results, error = try_call(work)
         text = None
         if error is not None:
-            text = (
-                str(error)
-                if isinstance(error, NnloError)
-                else f"rank {self.comm.rank} failed: {describe_with_location(error)}"
-            )
+            if isinstance(error, NnloError):
+                text = str(error)
+            else:
+                text = f"rank {self.comm.rank} failed: {describe_with_location(error)}"
         try:
             self._raise_if_any_failed(text)
         except NnloError as fault:
@@ -147,9 +146,9 @@ class TrialWorld(MpiWorld):
                 self.abort(error)
             log_fatal_error("".join(traceback.format_exception(error)).rstrip())
             self._send_alarm(transport)
-        text = (
-            f"rank {self.comm.rank} failed: {describe_with_location(error)}" if error is not None and failed else None
-        )
+        text = None
+        if error is not None and failed:
+            text = f"rank {self.comm.rank} failed: {describe_with_location(error)}"
         logs = transport.collective_logs()
         status = json.dumps([text, {name: log.count for name, log in logs.items()}]).encode()
         reports = self._all_gather(transport, status, failed)

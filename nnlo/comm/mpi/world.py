@@ -181,7 +181,7 @@ class MpiWorld(World):
 
 
 class HostingWorld(MpiWorld):
-    """The same ranks, all of them workers: rank 0 also runs the coordinator. `size` counts that as one more."""
+    """An MPI world whose ranks are all workers. Rank 0 also runs the coordinator, which `size` counts as one more."""
 
     hosts_coordinator = True
     _first_peer = FIRST_WORKER

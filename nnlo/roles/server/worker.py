@@ -173,7 +173,7 @@ class Worker:
         except PeerLost as lost:
             if lost.peer == self._root:
                 raise
-            LOG.warning("%s: worker %d has nobody to train for", lost, self.transport.id)
+            LOG.warning("%s: worker %d stops, since it cannot reach the master", lost, self.transport.id)
         await self._engine.close()
 
     async def _train_step(self) -> Header:
