@@ -152,7 +152,9 @@ class TrialDispatcher:
             return
         trial = self.search.end(number, outcome)
         is_needed = self._observer.needs_weights and self.search.leads(trial)
-        weights = await self._fetch_weights(block, is_needed) if message["has_weights"] else None
+        weights = None
+        if message["has_weights"]:
+            weights = await self._fetch_weights(block, is_needed)
         self._observer.on_trial_end(trial, weights)
 
     async def _fetch_weights(self, block: int, is_needed: bool) -> bytes | None:

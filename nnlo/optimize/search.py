@@ -221,11 +221,9 @@ class Search:
         """Let the trial continue at once if the pruner would promote it next, and pause it otherwise."""
         paused = {**self._paused, number: epoch}
         segment = None if self.closed else self.pruner.next_leg(paused, self.curves, self._ended_set)
-        return (
-            EpochVerdict(EpochDecision.CONTINUE, segment.until)
-            if segment and segment.number == number
-            else EpochVerdict(EpochDecision.PAUSE)
-        )
+        if segment and segment.number == number:
+            return EpochVerdict(EpochDecision.CONTINUE, segment.until)
+        return EpochVerdict(EpochDecision.PAUSE)
 
     def end(self, number: int, outcome: TrialOutcome) -> Trial:
         """Record that a block has finished its work on a trial, which has ended or is paused. Returns the trial."""

@@ -123,7 +123,10 @@ def _draw_panel(panel: Axes, view: View, dimension: Dimension) -> None:
     ticks = ticks_of(dimension, MAX_CHOICES if isinstance(dimension, Categorical) else MAX_TICKS)
     panel.set_xticks([place for place, _ in ticks], [text for _, text in ticks])
     crowded = sum(len(text) + 1 for _, text in ticks) > MAX_LABEL_LETTERS
-    panel.tick_params(axis="x", labelsize=8.5, rotation=0 if not crowded else 90 if len(ticks) > 6 else 30)
+    rotation = 0
+    if crowded:
+        rotation = 90 if len(ticks) > 6 else 30
+    panel.tick_params(axis="x", labelsize=8.5, rotation=rotation)
     panel.set_xlim(-0.04, 1.04)
     panel.set_title(shorten(name, MAX_NAME_LENGTH))
     if len(trials) < len(view.tried):

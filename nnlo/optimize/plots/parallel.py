@@ -43,7 +43,9 @@ def inches(view: View) -> tuple[float, float]:
 
 def _axis_names(view: View) -> list[str]:
     """The names of the axes; the last one is the metric, if any trial has a value."""
-    names = [*view.space, *([view.merit.name] if view.scored else [])]
+    names = list(view.space)
+    if view.scored:
+        names.append(view.merit.name)
     return [shorten(name, MAX_NAME_LENGTH) for name in names]
 
 

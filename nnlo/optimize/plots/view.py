@@ -86,9 +86,9 @@ class View:
     def best_label(self) -> str:
         """The best result, in words."""
         number, value = next(iter(self.scored.items()), (None, math.nan))
-        return (
-            "no trial has a finite value" if number is None else f"best {format_metric_short(value)} (trial {number})"
-        )
+        if number is None:
+            return "no trial has a finite value"
+        return f"best {format_metric_short(value)} (trial {number})"
 
     def summary(self) -> str:
         """One line with the number of trials by status, the best result and the duration."""

@@ -127,7 +127,9 @@ class BlockRunner:
 
     async def _serve(self, group: Transport, link: DispatcherLink | None) -> None:
         while True:
-            received = await link.receive_assignment() if link else None
+            received = None
+            if link:
+                received = await link.receive_assignment()
             fields = (await all_gather_object(group, received))[0]
             if fields is None:
                 return
