@@ -34,6 +34,7 @@ from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.legacy import LegacyArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
+from nnlo.training.config.tracking import TrackingArguments
 
 PROG = "OptimizationDriver"
 DESCRIPTION = "Search a model's hyperparameters on blocks of ranks: mpirun -np 7 OptimizationDriver --block-size 3"
@@ -47,8 +48,8 @@ def command() -> Command:
     modes = [MODES[name].options for name in MODES]
     what = [SearchArguments, ModelArguments, ExampleArguments, DataArguments, DataLoadingArguments]
     how = [TrainingArguments, OptimizerArguments, ScheduleArguments, *SHARED, *modes, RanksArguments, DeviceArguments]
-    left = [FaultToleranceArguments, CheckpointArguments, OutputArguments, LegacyArguments, ForeignArguments]
-    sections = [*what, *how, *left]
+    left = [FaultToleranceArguments, CheckpointArguments, OutputArguments, TrackingArguments]
+    sections = [*what, *how, *left, LegacyArguments, ForeignArguments]
     return Command(PROG, DESCRIPTION, sections, version=nnlo.__version__, notes=NOTES, hidden=SINGLE_TRAINING_OPTIONS)
 
 

@@ -20,11 +20,12 @@ from nnlo.training.config.core import (
     modes_with_option,
     option_names,
 )
+from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.profiling.session import MonitoringArguments
 
+_SECTIONS = (CheckpointArguments, OutputArguments, MonitoringArguments, TrackingArguments, CallbackArguments)
 _TAKEN = {
-    *(name for section in (CheckpointArguments, OutputArguments) for name in option_names(section)),
-    *(name for section in (MonitoringArguments, CallbackArguments) for name in option_names(section)),
+    *(name for section in _SECTIONS for name in option_names(section)),
     *("mode", "epochs", "rounds", "seed", "early_stopping", "target_metric", "max_bad_updates", "data_split"),
     *("device", "max_gpus", "master_gpu", "deterministic", "n_servers", "master_trains", "collective_backend"),
     *("wait", "transport", "on_worker_loss", "stall_timeout", "min_workers"),

@@ -46,6 +46,7 @@ from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.run_config import RunConfig
+from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.history import History
 from nnlo.training.io.files import OutputFiles, OutputSelection, write_history
 from nnlo.training.job import Job
@@ -416,7 +417,7 @@ class MPIManager:
             training=training,
             checkpoints=CheckpointArguments(),
             replay=ReplayArguments(),
-            observation=replace(self.job.config.observation, track=()),
+            tracking=TrackingArguments(),
             verbose=False,
         )
         self.job = replace(self.job, config=config)

@@ -88,7 +88,7 @@ async def run_rank_zero(
         NnloError: On every rank, if training fails or a file cannot be written.
     """
     with ExitStack() as stack:
-        if job.config.observation.track:
+        if job.config.tracking.track:
             tracking = stack.enter_context(closing(TrackingCallback(job, history, reporting.files)))
             reporting = replace(reporting, callbacks=[*reporting.callbacks, tracking])
         await _train(transport, job, context, state, reporting, exports, history)

@@ -50,8 +50,8 @@ from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
+from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.metric_monitor import MeasuredNames, find_metric_name
-from nnlo.training.profiling.session import MonitoringArguments
 from nnlo.training.provenance import spell_value
 
 #: Options that no trial's result depends on. They are not stored, and may differ when a search is resumed.
@@ -114,10 +114,10 @@ class SearchConfig:
             raise OptionsError("nnlo supervise starts the same command again after a failure: give it --opt-restore")
         if source is None or user_options.keys() & {"log_level", "log_file"}:  # a program may have a log of its own
             configure_logging(self.output.level, self.output.log_file, launched_rank())
-        self._monitoring = build_options(MonitoringArguments, user_options)
+        self._trackers = build_options(TrackingArguments, user_options).track
         is_log_read = any(map(user_options.get, ("tensorboard", "callback", "callbacks")))
-        if self._monitoring.log_every and not is_log_read and self.rank == 0:
-            LOG.warning("--log-every has no effect in a search, which records its trials by epoch: drop it")
+        if user_options.get("log_every") and not is_log_read and self.rank == 0:
+            LOG.warning("log_every has no effect in a search, which records its trials by epoch: drop it")
         self.resolved = self._resolve_shared(source)
         self.source = self.resolved.source
         if "model_params" in self.source.defaults:
@@ -419,7 +419,7 @@ class SearchConfig:
             folds=search.n_fold,
             topology=self.topology,
             rank_by=search.rank_by,
-            trackers=self._monitoring.track,
+            trackers=self._trackers,
             name="_".join(filter(None, (self.source.name, self.output.trial_name, "search"))),
         )
 

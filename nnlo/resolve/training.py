@@ -50,6 +50,7 @@ from nnlo.training.config.legacy import DUMMY_LOSS, LegacyArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.run_config import RunConfig
+from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.config.weights import WeightsArguments
 from nnlo.training.profiling.session import MonitoringArguments
 from nnlo.training.replay import ReplayArguments
@@ -72,6 +73,7 @@ _RECORDED: tuple[type[Options], ...] = (
     ReplayArguments,
     OutputArguments,
     MonitoringArguments,
+    TrackingArguments,
     CallbackArguments,
 )
 
@@ -82,7 +84,7 @@ def training_sections() -> list[type[Options]]:
     inputs = [ModelArguments, WeightsArguments, DataArguments, DataLoadingArguments]
     method = [TrainingArguments, OptimizerArguments, ScheduleArguments, *SHARED, *modes]
     runtime = [RanksArguments, DeviceArguments, FaultToleranceArguments, CheckpointArguments, ReplayArguments]
-    outputs = [OutputArguments, MonitoringArguments, CallbackArguments]
+    outputs = [OutputArguments, MonitoringArguments, TrackingArguments, CallbackArguments]
     return [*inputs, *method, *runtime, *outputs, LegacyArguments, ForeignArguments]
 
 

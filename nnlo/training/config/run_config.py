@@ -23,6 +23,7 @@ from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
+from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.config.weights import WeightsArguments
 from nnlo.training.io.export import resolve_export_formats
 from nnlo.training.keras.callbacks import wrap_keras_callbacks
@@ -41,6 +42,7 @@ _SECTIONS: dict[str, type[Options]] = {
     "replay": ReplayArguments,
     "output": OutputArguments,
     "observation": MonitoringArguments,
+    "tracking": TrackingArguments,
 }
 #: The keywords of `MPIManager` whose options have other names.
 _OPTION_NAMES = {"num_epochs": "epochs", **{f"num_{name}": f"n_{name}" for name in ("masters", "processes", "servers")}}
@@ -89,6 +91,7 @@ class RunConfig:
     replay: ReplayArguments
     output: OutputArguments
     observation: MonitoringArguments
+    tracking: TrackingArguments
 
     folder: str | os.PathLike[str] | None
     train_split: float | Fold | None

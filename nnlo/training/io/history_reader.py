@@ -45,11 +45,11 @@ _HISTORY_SCHEMA: dict[str, Any] = {
 
 
 def read_history(path: Path) -> dict[str, Any]:
-    """The history in a file that a run wrote. Raises DataError, naming the file, if it is invalid or has no epochs."""
+    """The history in a file that a run wrote. Raises DataError, naming the file, if it is invalid or has no curves."""
     history = _read_json(path)
     if not _is_history(history):
         raise DataError(f"{path}: not the history of a run: name a file ...{_HISTORY_ENDING}")
-    if not history["epochs"]:
+    if not (history["epochs"] or history.get("steps")):
         raise DataError(f"{path}: the run ended before its first epoch did ({history.get('outcome', 'no outcome')})")
     return dict(history)
 

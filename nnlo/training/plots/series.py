@@ -87,7 +87,8 @@ def choose_x_axis(histories: Sequence[History], quantity: str) -> XAxis:
         return EPOCHS
     if quantity == "samples":
         return XAxis("samples", 1.0, "samples trained")
-    entries = [entry for history in histories for entry in (*history["epochs"], *(history.get("validations") or ()))]
+    kinds = ("epochs", "validations", "steps")
+    entries = [entry for history in histories for kind in kinds for entry in history.get(kind) or ()]
     longest = max(
         (value for entry in entries if (value := _position_of(entry, XAxis(quantity, 1.0, ""))) == value), default=0.0
     )
@@ -159,7 +160,7 @@ def training_set_curve(history: History, name: str, axis: XAxis = EPOCHS) -> Cur
 
 def metric_names(history: History) -> list[str]:
     """The names of all metrics, including those that only validations have, in the order in which they first occur."""
-    splits = [split_metrics(entry) for entry in history["epochs"]]
+    splits = [split_metrics(entry) for entry in history["epochs"] or history.get("steps") or ()]
     names = [
         name.removeprefix("val_") for train_metrics, val_metrics in splits for name in (*train_metrics, *val_metrics)
     ]

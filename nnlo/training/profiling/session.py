@@ -13,7 +13,6 @@ from nnlo.options import Options, option
 from nnlo.training.history import peak_memory
 from nnlo.training.profiling.resources import ResourceMonitor
 from nnlo.training.profiling.timeline import RankSpans, gather_spans
-from nnlo.training.tracking.client import check_trackers
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,18 +36,9 @@ class MonitoringArguments(Options):
         metavar="N",
         at_least=1,
     )
-    track: tuple[str, ...] = option(
-        (),
-        help="record options, curves and final files in mlflow or wandb, which their own variables configure",
-        metavar="TRACKER,...",
-    )
-
-    def check(self) -> None:
-        check_trackers(self.track)
 
     def recorded(self) -> dict[str, Any]:
-        unused = {name for name in ("log_every", "track") if not getattr(self, name)}
-        return {name: value for name, value in super().recorded().items() if name not in unused}
+        return {name: value for name, value in super().recorded().items() if value or name != "log_every"}
 
 
 class ProfilingSession:

@@ -21,6 +21,7 @@ from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
+from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.config.weights import WeightsArguments
 from nnlo.training.formatting import DASH, format_duration, format_occurrences, format_size
 from nnlo.training.plots.series import History
@@ -44,6 +45,7 @@ _SECTIONS = (
     ReplayArguments,
     OutputArguments,
     MonitoringArguments,
+    TrackingArguments,
 )
 
 #: The entries of a history that the report shows elsewhere.

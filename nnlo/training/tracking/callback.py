@@ -28,9 +28,9 @@ class TrackingCallback(Callback):
         self._history = history
         self._files = files
         source = job.config.checkpoints.source
-        folder = job.config.checkpoints.checkpoint or source
+        folder = job.config.checkpoints.checkpoint
         resumes = bool(folder and source and source.resolve().is_relative_to(folder.resolve()))
-        self._client = TrackerClient(job.config.observation.track, folder, resumes)
+        self._client = TrackerClient(job.config.tracking.track, folder, resumes)
         name = "_".join(filter(None, (history["model"], job.config.output.trial_name)))
         facts = {key: history[key] for key in ("nnlo", "ranks", "parameters", "train_samples", "val_samples")}
         self._client.open(MAIN, name, "training", "samples", {**history["arguments"], **facts})

@@ -14,30 +14,19 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from nnlo.errors import OptionsError
 from nnlo.logs import LOG
+from nnlo.runtime.status import ATTEMPT_VARIABLES
 from nnlo.training.io.atomic import remove_if_possible
 from nnlo.training.io.strict_json import to_json_value
 from nnlo.training.tracking import sender
-from nnlo.training.tracking.trackers import TRACKERS, RunDescription
+from nnlo.training.tracking.trackers import RunDescription
 
 #: At the end, a job waits so many seconds for a tracker that works, and for one that has just been in trouble.
 _WAIT_SECONDS = 30.0
 _WAIT_SECONDS_IN_TROUBLE = 2.0
-
-
-def check_trackers(trackers: Iterable[str]) -> None:
-    """Raises OptionsError if a tracker is unknown, or its package is missing; imports none."""
-    for name in trackers:
-        if name not in TRACKERS:
-            raise OptionsError(f"--track: unknown value {name!r}: choose one of {', '.join(TRACKERS)}")
-        spec = find_spec(name)
-        if spec is None or spec.origin is None:  # without the package, a folder of runs with its name is found
-            raise OptionsError(f"--track {name} needs {name}: pip install {name}, or drop the flag")
 
 
 class SenderProcess:
@@ -51,11 +40,13 @@ class SenderProcess:
         self._unwritten = b""
         self._file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
+        for name in ATTEMPT_VARIABLES:  # by which `nnlo supervise` would kill it before it has delivered
+            environment.pop(name, None)
         if self.borrowed is None:
             environment.pop("WANDB_SERVICE", None)  # which would end with this process
-        command = [sys.executable, "-P", "-m", sender.__name__, tracker, str(os.getpid()), str(ledger or "")]
+        arguments = [tracker, str(os.getpid()), str(ledger or ""), sys.argv[0]]
         self._process = subprocess.Popen(
-            command,
+            [sys.executable, "-P", "-m", sender.__name__, *arguments],
             stdin=self._file,
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,  # mpirun would wait for a process that has its own
@@ -126,7 +117,7 @@ class TrackerClient:
         flat = flatten(to_json_value(params))
         for process in self._senders:
             borrowed = process.borrowed if key == sender.MAIN else None
-            process.send("open", key, RunDescription(name, flat, axis, sys.argv[0], role, borrowed))
+            process.send("open", key, RunDescription(name, flat, axis, time.time(), role, borrowed))
 
     def log(self, key: str, step: int, metrics: Mapping[str, float]) -> None:
         """Add to the curves of a run; a value is left out if its metric has one at this step or a later one."""
@@ -137,7 +128,7 @@ class TrackerClient:
         """End a run, with its files; see `TrackedRun.end`."""
         paths = [str(path.absolute()) for path in files]
         for process in self._senders:
-            process.send("end", key, state, flatten(to_json_value(notes)), paths)
+            process.send("end", key, time.time(), state, flatten(to_json_value(notes)), paths)
 
     def close(self) -> None:
         """Have the senders deliver the rest, and wait for them, but not for long."""

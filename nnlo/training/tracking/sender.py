@@ -2,7 +2,7 @@
 
 Its standard input is a file to which the job appends JSON lines (see `nnlo.training.tracking.client`):
 
-    ["open", KEY, DESCRIPTION]    ["log", KEY, STEP, TIME, METRICS]    ["end", KEY, STATE, NOTES, FILES]    ["close"]
+    ["open", KEY, DESCRIPTION]   ["log", KEY, STEP, TIME, METRICS]   ["end", KEY, TIME, STATE, NOTES, FILES]   ["close"]
 
 It answers on its standard output with lines [KIND, TEXT]. What fails is tried again until the job closes. If the job
 dies, the sender delivers the rest, and ends the open runs as killed.
@@ -43,18 +43,19 @@ _SEND_SECONDS = 5.0
 #: A tracker is late after so many seconds without an answer, and one more for so many bytes of files.
 _PATIENCE_SECONDS = 10.0
 _BYTES_PER_SECOND = 1e6
-#: Once the job is over, the sender gives up on a tracker that is late by so many seconds.
+#: Once the job is over, the sender gives up on a tracker that is late by so many seconds; after the second, on any.
 _LINGER_SECONDS = 60.0
+_MAX_LINGER_SECONDS = 3600.0
 
 
 @dataclass
 class Backlog:
-    """What has not been delivered for one run. `ending` holds its state and notes, once it has ended."""
+    """What has not been delivered for one run. `ending` holds its state, notes and time, once it has ended."""
 
     description: RunDescription
     points: list[Point] = field(default_factory=list)
     files: list[str] = field(default_factory=list)
-    ending: tuple[str, dict[str, Any]] | None = None
+    ending: tuple[str, dict[str, Any], float] | None = None
     run: TrackedRun | None = None
     is_begun: bool = False
 
@@ -109,7 +110,7 @@ class Sender:
         self._is_over |= has_died
         if self._is_over:
             for backlog in self._backlogs.values():
-                backlog.ending = backlog.ending or ("killed", {})
+                backlog.ending = backlog.ending or ("killed", {}, time.time())
 
     def _take(self, message: list[Any]) -> None:
         match message:
@@ -118,8 +119,8 @@ class Sender:
             case ["log", key, step, moment, metrics]:
                 values = {name: value if math.isfinite(value) else math.nan for name, value in metrics.items()}
                 self._backlogs[key].points.append(Point(step, moment, self._rename(values)))
-            case ["end", key, state, notes, files]:
-                self._backlogs[key].ending = (state, self._rename(notes))
+            case ["end", key, moment, state, notes, files]:
+                self._backlogs[key].ending = (state, self._rename(notes), moment)
                 self._backlogs[key].files = files
             case ["close"]:
                 self._is_over = True
@@ -219,14 +220,17 @@ class Sender:
 
     def _watch(self) -> None:
         """Tell the job when the tracker is late. It is not while this process computes, as to create a local store."""
+        seconds_alone = 0
         while True:
             computed = time.process_time()
             time.sleep(1.0)
             if time.process_time() - computed > 0.02:
                 self._deadline += 1.0
             late = time.monotonic() - self._deadline
-            if late > _LINGER_SECONDS and (self._is_over or os.getppid() != self._job):
-                os._exit(1)
+            if self._is_over or os.getppid() != self._job:
+                seconds_alone += 1
+                if late > _LINGER_SECONDS or seconds_alone > _MAX_LINGER_SECONDS:
+                    os._exit(1)
             if late > 0:
                 self.reply("trouble", f"no answer within {_PATIENCE_SECONDS:g} s")
 
@@ -258,10 +262,11 @@ def _drop_repeats(points: Iterable[Point], last_steps: dict[str, int]) -> list[P
 
 
 def main() -> None:
-    sys.excepthook = sys.__excepthook__  # nnlo's would report a failure of the job
+    sys.excepthook = sys.__excepthook__  # nnlo's is for the ranks of a job
     for number in PREEMPTION_SIGNALS:  # a scheduler may signal every process of a job
         signal.signal(number, signal.SIG_IGN)
-    tracker, job, ledger = sys.argv[1:]
+    tracker, job, ledger, program = sys.argv[1:]
+    sys.argv = [program]  # where the libraries look for the source of a run, and its commit
     sender = Sender(tracker, int(job), Path(ledger) if ledger else None)
     try:
         sender.run()

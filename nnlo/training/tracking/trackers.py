@@ -5,6 +5,7 @@ from __future__ import annotations
 import glob
 import os
 import pickle
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -28,7 +29,7 @@ class RunDescription(NamedTuple):
         name: The name to show.
         params: The options, by flat names.
         axis: What its steps count.
-        program: The script or command of the job.
+        time: When it began.
         role: "training", "search" or "trial".
         borrowed: Identifies a run that the user's script has opened, and will end; None if there is none.
     """
@@ -36,7 +37,7 @@ class RunDescription(NamedTuple):
     name: str
     params: dict[str, Any]
     axis: str
-    program: str
+    time: float
     role: str
     borrowed: str | None
 
@@ -69,7 +70,7 @@ class TrackedRun(ABC):
         """Add a file."""
 
     @abstractmethod
-    def end(self, state: str, notes: Mapping[str, Any]) -> None:
+    def end(self, state: str, notes: Mapping[str, Any], time: float) -> None:
         """End the run as done, stopped, pruned, resting, preempted, killed or failed; `notes` say more."""
 
 
@@ -108,13 +109,13 @@ class MlflowRun(TrackedRun):
         from mlflow.tracking.context.registry import resolve_tags
         from mlflow.tracking.fluent import _get_experiment_id
 
-        tags = {"mlflow.source.name": description.program}
+        tags = {}
         if isinstance(search, MlflowRun):
             tags["mlflow.parentRunId"] = search.id
             experiment = search._run.info.experiment_id
         else:
             experiment = _get_experiment_id()
-        return self._client.create_run(experiment, tags=resolve_tags(tags), run_name=description.name)
+        return self._client.create_run(experiment, round(1000 * description.time), resolve_tags(tags), description.name)
 
     def read_last_steps(self) -> dict[str, int]:
         curves = {name: self._client.get_metric_history(self.id, name) for name in self._run.data.metrics}
@@ -130,6 +131,8 @@ class MlflowRun(TrackedRun):
         tags = [RunTag(f"changed.{name}", text) for name, text in texts.items() if known.get(name, text) != text]
         self._client.log_batch(self.id, params=new, tags=[*tags, RunTag("state", "running")])
         if self._run.info.status != "RUNNING":
+            if "reason" in self._run.data.tags:  # why the job before has ended
+                self._client.delete_tag(self.id, "reason")
             self._client.update_run(self.id, status="RUNNING")
 
     def log(self, points: Sequence[Point]) -> None:
@@ -143,13 +146,13 @@ class MlflowRun(TrackedRun):
     def upload(self, path: str) -> None:
         self._client.log_artifact(self.id, path)
 
-    def end(self, state: str, notes: Mapping[str, Any]) -> None:
+    def end(self, state: str, notes: Mapping[str, Any], time: float) -> None:
         from mlflow.entities import RunTag
 
         tags = [RunTag(name, str(value)[:_MAX_TEXT]) for name, value in {**notes, "state": state}.items()]
         self._client.log_batch(self.id, tags=tags)
         if not self._is_borrowed:
-            self._client.set_terminated(self.id, self._STATUS.get(state, "KILLED"))
+            self._client.set_terminated(self.id, self._STATUS.get(state, "KILLED"), round(1000 * time))
 
 
 class WandbRun(TrackedRun):
@@ -191,14 +194,14 @@ class WandbRun(TrackedRun):
             job_type=os.environ.get("WANDB_JOB_TYPE", description.role),
             resume="allow",
             reinit="create_new",
-            settings=wandb.Settings(console="off", program=description.program, x_disable_stats=search is not None),
+            settings=wandb.Settings(console="off", program=sys.argv[0], x_disable_stats=search is not None),
         )
 
     def begin(self, params: Mapping[str, Any]) -> None:
         kept = self._run.config.keys() if self._is_borrowed else ()
         new = {name: value for name, value in params.items() if name not in kept}
         self._run.config.update(new, allow_val_change=True)
-        self._run.summary["state"] = "running"
+        self._run.summary.update({"state": "running", "reason": None})
 
     def log(self, points: Sequence[Point]) -> None:
         for step, _, metrics in points:
@@ -210,7 +213,7 @@ class WandbRun(TrackedRun):
     def upload(self, path: str) -> None:
         self._run.save(glob.escape(path), base_path=os.path.dirname(path), policy="now")
 
-    def end(self, state: str, notes: Mapping[str, Any]) -> None:
+    def end(self, state: str, notes: Mapping[str, Any], time: float) -> None:
         self._run.summary.update({**notes, "state": state})
         if self._is_borrowed:
             return

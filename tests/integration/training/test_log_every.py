@@ -9,6 +9,8 @@ import torch
 
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import Preempted
+from nnlo.training.io.files import write_history
+from nnlo.training.plot_history import PlotHistoryArguments, write_plot_and_report
 from nnlo.training.plots.curves import draw_curves
 from nnlo.training.report.charts import learning_charts
 from tests.support import loops
@@ -116,3 +118,8 @@ def test_tensorboard_the_plot_and_the_report_show_the_steps(tmp_path):
     assert f"training, by step  {history['steps'][-1]['loss']:#.4g}" in picture and "Learning rate" in picture
     charts = learning_charts(history)
     assert ("thin", "training, by step") in charts[0].legend and charts[-1].title == "Learning rate"
+
+    write_history(tmp_path / "ended.json", history | {"epochs": [], "validations": [], "outcome": "preempted"})
+    files = {"files": [str(tmp_path / "ended.json")], "output": tmp_path / "ended.svg", "report": tmp_path / "r.html"}
+    for path in write_plot_and_report(PlotHistoryArguments(**files)):
+        assert f"{history['steps'][-1]['number']:.4g}" in path.read_text()

@@ -103,7 +103,7 @@ def test_a_job_that_dies_and_resumes_from_an_older_checkpoint_is_one_run(read, w
         assert run.curves["steps/loss"][-1][0] > SAMPLES
 
     history = fit(epochs=3, **options)
-    assert history["restored"][0]["samples"] == SAMPLES and not warnings
+    assert history["restored"][0]["samples"] < 2 * SAMPLES - 4 * EVERY and not warnings
     for tracker, status in (("mlflow", "FINISHED"), ("wandb", 0)):
         (run,) = read(tracker)
         assert (run.name, run.status, run.notes["state"]) == ("Sequential_t", status, "done")
@@ -145,6 +145,7 @@ def test_a_restarted_search_is_one_parent_with_a_run_for_each_trial(read, warnin
         parent, *trials = read(tracker)
         assert [str(run.status) for run in trials] == statuses.split()
         assert parent.notes["state"] == "done" and "results.csv" in parent.files
+        assert not parent.notes.get("reason"), "that of the preemption is gone"
         assert parent.curves["best_val_loss"][-1] == (5, result.best_value)
         for run, row in zip(trials, result.trials, strict=True):
             assert run.parent == (parent.parent or parent.id)

@@ -1,0 +1,33 @@
+"""The option that records a training or a search in a tracker of experiments."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from importlib.util import find_spec
+from typing import Any
+
+from nnlo.errors import OptionsError
+from nnlo.options import Options, option
+from nnlo.training.tracking.trackers import TRACKERS
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrackingArguments(Options):
+    """Tracking"""
+
+    track: tuple[str, ...] = option(
+        (),
+        help="record options, curves and final files in mlflow or wandb, which their own variables configure",
+        metavar="TRACKER,...",
+    )
+
+    def check(self) -> None:
+        for name in self.track:
+            if name not in TRACKERS:
+                raise OptionsError(f"--track: unknown value {name!r}: choose one of {', '.join(TRACKERS)}")
+            spec = find_spec(name)
+            if spec is None or spec.origin is None:  # without the package, a folder of runs with its name is found
+                raise OptionsError(f"--track {name} needs {name}: pip install {name}, or drop the flag")
+
+    def recorded(self) -> dict[str, Any]:
+        return super().recorded() if self.track else {}
