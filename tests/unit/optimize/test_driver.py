@@ -11,6 +11,7 @@ import pytest
 from nnlo.drivers import OptimizationDriver, TrainingDriver
 from nnlo.errors import OptionsError
 from nnlo.optimize.config import SearchConfig
+from nnlo.optimize.journal import read_trial_journal
 from nnlo.optimize.journal import TrialJournal
 from nnlo.optimize.space_file import read_space
 from nnlo.optimize.trial import Status, Trial
@@ -99,3 +100,20 @@ def test_a_search_that_was_stored_without_conditions_resumes_without_them() -> N
 def test_a_split_beside_validation_data_is_refused_before_the_first_trial() -> None:
     with pytest.raises(OptionsError, match="--train-split validates on a part of the training data: drop it or --val-"):
         search("lr: [0.1, 0.2]", "--train-split", "0.8")
+
+
+@pytest.mark.slow
+def test_one_process_searches_and_resumes(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setattr("nnlo.optimize.files.draw", lambda *_: [])
+    Path("space.yaml").write_text("lr: {low: 0.01, high: 0.1}")
+    words = "--model own.py --train-data train.list --val-data val.list --search-space space.yaml --hyper-opt random"
+    words += " --epochs 2 --early-stopping val_loss,<,1 --opt-restore"
+    for flags in ("--dry-run", "--num-iterations 1", "--num-iterations 2"):
+        OptimizationDriver.search(f"{words} {flags}".split())
+    printed = capsys.readouterr().out
+    assert "own: one process" in printed and "best of 2 trials" in printed
+    journal = read_trial_journal(Path("own_search"))
+    assert journal is not None and journal.settings["rank_by"] == "best"
+    assert [line.number for line in journal.lines] == [0, 0, 1, 1]
+    assert Path("own_search/best_command.sh").read_text().splitlines()[1].startswith("TrainingDriver --model own.py")
+    assert Path("own_search/best_weights.pt").exists()
