@@ -347,7 +347,7 @@ class SearchConfig:
 
     def _manager_arguments(self, given: Mapping[str, Any]) -> dict[str, Any]:
         """The arguments of a trial's manager that override its options, with those that its trainer has `given`."""
-        overrides = {"output": None, "verbose": False, "report": False, "checkpoint": None, "track": ()}
+        overrides: dict[str, Any] = {"output": None, "verbose": False, "report": False, "checkpoint": None, "track": ()}
         overrides |= self.device_options
         overrides |= given
         if overrides["output"] is None:  # the name is that of the search

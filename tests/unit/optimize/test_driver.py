@@ -11,8 +11,7 @@ import pytest
 from nnlo.drivers import OptimizationDriver, TrainingDriver
 from nnlo.errors import OptionsError
 from nnlo.optimize.config import SearchConfig
-from nnlo.optimize.journal import read_trial_journal
-from nnlo.optimize.journal import TrialJournal
+from nnlo.optimize.journal import TrialJournal, read_trial_journal
 from nnlo.optimize.space_file import read_space
 from nnlo.optimize.trial import Status, Trial
 from tests.support.driving import prepare_folder
