@@ -31,7 +31,7 @@ def body_a_block_goes_on_after_trials_that_are_slow_or_hang(comm):
         return Faulty(fault)
 
     space = {"fault": ["slow", "hangs", "hangs in build", None]}
-    options = {"epochs": 20, "batch": 30, "trial_timeout": 2, "hyper_opt": "grid", "verbose": False, "comm": comm}
+    options = {"epochs": 4, "batch": 30, "trial_timeout": 2, "hyper_opt": "grid", "verbose": False, "comm": comm}
     with mock.patch.object(watchdog, "MIN_SECONDS", 2.0):
         result = nnlo.search(build_or_hang, space, TRAIN, VAL, **options)
     statuses = dict(zip(column(result, "fault"), column(result, "status"), strict=True))

@@ -33,7 +33,7 @@ class Faulty(nn.Linear):
             self.batches.append(len(x))
         if self.training and len(self.batches) > 2:
             assert self.fault != "raises", "on purpose"
-            time.sleep({"slow": 0.1, "hangs": 1000}.get(self.fault, 0))
+            time.sleep({"slow": 0.8, "hangs": 1000}.get(self.fault, 0))
         return super().forward(x)
 
 

@@ -170,10 +170,10 @@ def test_the_search_goes_on_after_trials_that_fail_are_slow_or_hang(monkeypatch)
     search(Faulty, {"fault": [None]}, TRAIN, VAL, epochs=1)  # which imports what is needed
     monkeypatch.setattr(watchdog, "MIN_SECONDS", 2.0)
     space = {"fault": ["raises", "slow", "hangs", None]}
-    result = search(Faulty, space, TRAIN, VAL, epochs=20, batch=30, trial_timeout=2, output="out")
+    result = search(Faulty, space, TRAIN, VAL, epochs=4, batch=30, trial_timeout=2, output="out")
     trials = {trial["fault"]: trial for trial in result.trials}
     assert [trials[fault]["status"] for fault in space["fault"]] == ["failed", "pruned", "failed", "done"]
-    assert "on purpose" in trials["raises"]["reason"] and 0 < trials["slow"]["epochs"] < 20
+    assert "on purpose" in trials["raises"]["reason"] and 0 < trials["slow"]["epochs"] < 4
     assert "it hangs, and was interrupted (--trial-timeout) in search_calls.py" in trials["hangs"]["reason"]
     lines = read_trial_journal(Path("out/Faulty_search")).lines
     assert any(line.parameters["fault"] == "hangs" and "has exceeded" in (line.reason or "") for line in lines)
