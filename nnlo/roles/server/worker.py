@@ -379,7 +379,7 @@ class Worker:
             self._adopt_control(await self._control_receiver.receive())
         self._share = reply.share
         if reply.flags & Flag.REASSIGN:
-            await self._engine.reassign([BatchSpan(reply.epoch, reply.first, reply.count)] if reply.count else [])
+            await self._replace_batches(reply)
         trace.add("exchange", request.began, request.header.nbytes, request.header.version, reply.version)
         return reply
 
@@ -398,6 +398,12 @@ class Worker:
                     self._wire.reply_codec.decode(self._reply_arena.payload, self._decoded_reply)
                 self._receive_weights(self._decoded_reply)
         self._accept_batches(reply)
+
+    async def _replace_batches(self, reply: Header) -> None:
+        """Drop all batches for those of a reply. The time spent on reading them ahead says nothing about speed."""
+        await self._engine.reassign([BatchSpan(reply.epoch, reply.first, reply.count)] if reply.count else [])
+        if self._work_clock:
+            self._work_clock.take_seconds()
 
     def _accept_batches(self, reply: Header) -> None:
         if reply.count and not reply.flags & Flag.REASSIGN:
