@@ -29,6 +29,10 @@ WRONG = {"--batches", "--epoch", "--checkpoint-int", "--no"}
 ELSEWHERE = {
     "--out",
     "--shapes",
+    "--problems",
+    "--seeds",
+    "--modes",
+    "--speeds",
     "--with-ft",
     "--parameters",
     "--workers",
