@@ -10,7 +10,7 @@ If the user has chosen neither optimizer nor rate, the workers step with the mod
 One batch is behind each step, so the rate has a limit, whatever n. Otherwise, and for SGD without momentum, the rate
 grows with sqrt n (Yu et al. 2019, arXiv 1807.06629; Wang and Joshi 2018, arXiv 1808.07576).
 
-The constants were chosen with a perceptron on MNIST and on the digits; benchmarks/many_workers.py checks them.
+The constants were chosen on MNIST, with a perceptron, and on the digits; benchmarks/many_workers.py checks them.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from nnlo.algos.easgd import EasgdOptions
 from nnlo.algos.gem import GemOptions
 from nnlo.algos.local import LocalOptions
 from nnlo.algos.scaling import MOST_ADAPTIVE_RATE, ROOT, Adaptation, Situation, scale_by_root
-from nnlo.algos.worker_optimizer import SGD_RATE
+from nnlo.algos.worker_optimizer import SGD_RATE, WorkerOptimizerOptions
 from nnlo.optim import OPTIMIZERS, OptimizerSpec
 
 #: The most that the rate of a worker's SGD grows: on MNIST, 8 times the default rate makes it unstable.
@@ -51,7 +51,7 @@ _LIKE_ADAM = ("adam", "adamw", "adamax", "nadam", "radam", "rmsprop", "muon")
 def scale_local(options: LocalOptions, situation: Situation) -> Adaptation:
     """The model's optimizer, and an outer momentum unless the user has set one."""
     spec = situation.optimizer
-    if spec is None or not _are_unset(options, situation, "worker_optimizer_params", "outer_lr"):
+    if spec is None or _configures_sgd(options) or not _are_unset(options, situation, "outer_lr"):
         return _scale_chosen(options, situation)
     workers = situation.busy_workers
     momentum = round(min(1 - workers ** (-1 / 3), _MOST_OUTER_MOMENTUM), 2)
@@ -64,7 +64,7 @@ def scale_local(options: LocalOptions, situation: Situation) -> Adaptation:
         outer["outer_momentum"] = momentum
         if _are_unset(options, situation, "nesterov_outer"):
             outer["nesterov_outer"] = True
-    settings = _worker_settings(spec, _MOST_INNER_MOMENTUM)
+    settings = _worker_settings(spec, _MOST_INNER_MOMENTUM) | options.worker_optimizer_params
     rate = _limit_growth(growth, spec, settings, options, situation, momentum)
     return Adaptation(rate, {"worker_optimizer": spec.name, "worker_optimizer_params": settings, **outer})
 
@@ -74,9 +74,9 @@ def scale_elastic(options: EasgdOptions, situation: Situation) -> Adaptation:
     if options.elastic_momentum:  # the default rate is already as large as a worker can bear
         return Adaptation()
     spec = situation.optimizer
-    if spec is None or not _are_unset(options, situation, "worker_optimizer_params", "elastic_lr", "elastic_momentum"):
+    if spec is None or _configures_sgd(options) or not _are_unset(options, situation, "elastic_lr", "elastic_momentum"):
         return _scale_chosen(options, situation)
-    settings = _worker_settings(spec, 1.0)
+    settings = _worker_settings(spec, 1.0) | options.worker_optimizer_params
     rate = _limit_growth(situation.busy_workers**_ASYNCHRONOUS_EXPONENT, spec, settings, options, situation)
     chosen: dict[str, Any] = {"worker_optimizer": spec.name, "worker_optimizer_params": settings}
     # If several workers pull at the same centre weights, their forces add up, and would overshoot.
@@ -109,6 +109,11 @@ def _are_unset(options: SyncEveryOptions, situation: Situation, *names: str) -> 
     """Whether neither the user nor the model file has set any of these options."""
     defaults = type(options)()
     return all(name not in situation.given and getattr(options, name) == getattr(defaults, name) for name in names)
+
+
+def _configures_sgd(options: WorkerOptimizerOptions) -> bool:
+    """Whether the workers' optimizer has settings that are meant for SGD; a weight decay suits any."""
+    return not options.worker_optimizer_params.keys() <= {"weight_decay"}
 
 
 def _is_sgd(spec: OptimizerSpec) -> bool:

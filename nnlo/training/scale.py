@@ -117,8 +117,12 @@ class AutoScale:
         return Scale(situation.workers, rate, warmup, kept).within(situation.epochs)
 
     def _unset(self, options: Mapping[str, Any]) -> dict[str, Any]:
-        """Those of these options that the mode has, and the user has left alone."""
-        return {key: value for key, value in options.items() if hasattr(self.options, key) and key not in self.given}
+        """Those of these options that the mode has and the user has left alone; the user's settings join theirs."""
+        unset = {key: value for key, value in options.items() if hasattr(self.options, key) and key not in self.given}
+        settings = "worker_optimizer_params"
+        if "worker_optimizer" in unset:
+            unset[settings] = {**options[settings], **getattr(self.options, settings)}
+        return unset
 
     def build(self, scale: Scale) -> Algorithm:
         """The algorithm with the options of `scale`. Raises OptionsError if they contradict the user's."""

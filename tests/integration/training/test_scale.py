@@ -145,8 +145,9 @@ def test_the_rate_goes_by_the_batches_of_a_step_and_the_steps_of_the_run(setting
     assert chosen(32, Algo(**settings), batches, epochs=epochs).rate == rate
 
 
-def adam(lr: float = 0.001, beta_1: float = 0.5) -> dict[str, Any]:
-    return {"worker_optimizer": "adam", "worker_optimizer_params": {"lr": lr, "beta_1": beta_1, "beta_2": 0.99}}
+def adam(lr: float = 0.001, beta_1: float = 0.5, **more: float) -> dict[str, Any]:
+    settings = {"lr": lr, "beta_1": beta_1, "beta_2": 0.99, **more}
+    return {"worker_optimizer": "adam", "worker_optimizer_params": settings}
 
 
 def sgd(**settings: float) -> dict[str, Any]:
@@ -162,6 +163,7 @@ MOMENTUM = {"optimizer": "sgd", "lr": 0.01, "momentum": 0.9}
     [
         ({}, "--mode local", 4, adam() | OUTER),
         ({"lr": 0.01}, "--mode local", 2, adam(0.01) | OUTER),
+        ({}, "--mode local --worker-optimizer-params weight_decay=0.1", 4, adam(weight_decay=0.1) | OUTER),
         ({}, "--mode local --outer-momentum 0", 4, adam()),
         ({}, "--mode local --outer-momentum 0.75", 2, adam()),
         ({"outer_momentum": 0.75}, "--mode local", 2, adam()),
@@ -275,6 +277,16 @@ def test_a_resumed_run_keeps_the_workers_optimizer(mode: str, tmp_path: Path) ->
     assert (
         learn(3, {"mode": mode, "scale": "auto"}, epochs=2, restore=tmp_path / "sgd").history["scale"]["options"] == {}
     )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "settings", [{"mode": "local", "worker_optimizer_params": {"weight_decay": 0.1}}, {"mode": "gem"}], ids=str
+)
+def test_the_workers_state_is_resumed_bit_for_bit(settings: dict[str, Any], tmp_path: Path) -> None:
+    whole = learn(3, settings, epochs=2, checkpoint=tmp_path, checkpoint_interval=1)
+    first = min(path for path in tmp_path.iterdir() if path.is_dir())
+    assert same_bits(learn(3, settings, epochs=2, restore=first).state, whole.state)
 
 
 @pytest.mark.slow
