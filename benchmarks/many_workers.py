@@ -1,12 +1,12 @@
-"""The time to an accuracy against the number of workers, with the default command of each mode, on the virtual clock.
+"""The accuracy of each mode with its defaults, and its time to a target, by the workers, on the virtual clock.
 
-    python benchmarks/many_workers.py --source ../shared/data/mnist --out many_workers.jsonl
-    python benchmarks/many_workers.py --out many_workers.jsonl --report --page docs/scaling.md
+    python benchmarks/many_workers.py --source FOLDER_WITH_MNIST --out many_workers.jsonl --docs docs
 
 Each training adds a line to --out, and those that are there already are skipped, so the command can be stopped and
-started again. One on MNIST takes a minute or two, and all of them over two hours.
+started again. A seed takes about six minutes on one core. --docs renews the tables of two pages.
 
-The second problem, on which no rule was tuned, is to imitate a random network with a perceptron (the model "mlp").
+The constants of --scale auto were chosen mainly on "pooled": a perceptron on MNIST, pooled to 14 x 14 pixels. The
+other problems check them: the convolutional network on MNIST, and a perceptron that imitates a random network.
 """
 
 from __future__ import annotations
@@ -16,15 +16,13 @@ import json
 import shlex
 import statistics
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache
-from itertools import product
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-from matplotlib.ticker import LogLocator
 from scaling_report import table
 from trainings import COSTS, VALIDATED_TOGETHER, in_memory
 
@@ -36,17 +34,31 @@ from nnlo.data.lists import read_list
 from nnlo.data.prepare import prepare
 from nnlo.model import load_model
 from nnlo.resolve.training import ResolvedConfig, build_manager
-from nnlo.training.plots.curves import add_heading
-from nnlo.training.plots.style import COLORS, open_figure
 
 EPOCHS = 5
-SEEDS = (0, 1, 2)
-MODES = ("downpour", "allreduce", "gem", "local", "easgd")
-#: Other ways to run the default mode, for comparison.
-VARIANTS = ("downpour --no-synchronous", "downpour --scale off")
-#: With these numbers of workers the final accuracy is reported too; other runs stop at the target.
-COMPARED = (2, 32)
-WORKERS = (2, 4, 8, 16, 32, 64)
+#: The problem and the number of workers of each column.
+COLUMNS = (("pooled", 2), ("pooled", 8), ("pooled", 32), ("pooled", 64), ("teacher", 32), ("mnist", 32))
+_FEW = (("pooled", 2),)
+_MANY = (("pooled", 32),)
+#: The flags of each row, and its columns.
+ROWS = {
+    "--mode downpour": COLUMNS[:-1],
+    "--mode allreduce": COLUMNS,
+    "--mode local --sync-every 4": COLUMNS,
+    "--mode easgd": COLUMNS,
+    "--mode gem": COLUMNS,
+    "--mode local": _MANY,
+    "--mode easgd --sync-every 4": _MANY,
+    "--scale off": _MANY,
+    "--mode sign": _FEW,
+    "--mode vote": _FEW,
+    "--mode dsgd": _FEW,
+    "--mode dsgt": _FEW,
+    "--mode dinno": _FEW,
+    "--mode prox-pda": _FEW,
+    "--mode next": _FEW,
+    "--mode choco --compress sign --choco-gamma 0.4": _FEW,
+}
 MARK = "<!-- many_workers.py -->"
 Row = dict[str, Any]
 Samples = tuple[np.ndarray, np.ndarray]
@@ -62,9 +74,10 @@ class Problem:
 
 
 PROBLEMS = {
-    "mnist": Problem("MNIST", "--model mnist --validate-every 300", 0.975),
+    "pooled": Problem("MLP", "--model mlp --model-params inputs=196,hidden=96,layers=2 --validate-every 100", 0.93),
+    "mnist": Problem("CNN", "--model mnist --validate-every 300", 0.975),
     "teacher": Problem(
-        "A random teacher", "--model mlp --model-params inputs=32,hidden=128,layers=2 --validate-every 100", 0.75
+        "teacher", "--model mlp --model-params inputs=32,hidden=128,layers=2 --validate-every 100", 0.75
     ),
 }
 
@@ -75,6 +88,8 @@ def samples_of(problem: str, source: Path | None) -> tuple[Samples, Samples]:
     if problem == "mnist":
         lists = prepare("mnist", source=source)
         return tuple(in_memory(tuple(read_list(part, "--source"))) for part in (lists.train_list, lists.test_list))
+    if problem == "pooled":
+        return tuple((x.reshape(-1, 14, 2, 14, 2).mean((2, 4)), y) for x, y in samples_of("mnist", source))
     rng = np.random.default_rng(0)
     x = rng.normal(size=(70_000, 32)).astype(np.float32)
     y = (np.tanh(x @ rng.normal(size=(32, 16)) / 4) @ rng.normal(size=(16, 10))).argmax(1)
@@ -101,130 +116,85 @@ class Arrival(Callback):
                 self.manager.stop("the target is reached", at_once=True)
 
 
-def measure(problem: str, mode: str, workers: int, seed: int, source: Path | None) -> Row:
-    """Train once, with validations that cost no virtual time."""
-    began = time.process_time()
+def train(problem: str, flags: str, workers: int, source: Path | None, arrival: Arrival) -> dict[str, Any]:
+    """Train once, with validations that cost no virtual time; returns the history."""
     line = command()
-    flags = f"{PROBLEMS[problem].flags} --mode {mode} --epochs {EPOCHS} --seed {seed}"
-    options = line.parse(shlex.split(flags))
-    train, val = samples_of(problem, source)
+    options = line.parse(shlex.split(f"{PROBLEMS[problem].flags} --epochs {EPOCHS} {flags}"))
+    train_set, val_set = samples_of(problem, source)
     model = load_model(options["model"])
-    resolved = ResolvedConfig(model, None, None, {}, (), train, as_data(val, VALIDATED_TOGETHER))
+    resolved = ResolvedConfig(model, None, None, {}, (), train_set, as_data(val_set, VALIDATED_TOGETHER))
     resolved = resolved.with_options(line, options)
-    arrival = Arrival(PROBLEMS[problem].target, stops=workers not in COMPARED)
     world = VirtualWorld(1 + workers, costs=COSTS)
-    history = build_manager(line, options, world, resolved, output=None, verbose=False, callbacks=[arrival]).train()
+    return build_manager(line, options, world, resolved, output=None, verbose=False, callbacks=[arrival]).train()
+
+
+def measure(problem: str, flags: str, workers: int, seed: int, source: Path | None) -> Row:
+    began = time.process_time()
+    arrival = Arrival(PROBLEMS[problem].target, stops=False)
+    history = train(problem, f"{flags} --seed {seed}", workers, source, arrival)
     return {
-        **{"problem": problem, "mode": mode, "workers": workers, "seed": seed, "scale": history.get("scale")},
+        **{"problem": problem, "flags": flags, "workers": workers, "seed": seed, "scale": history.get("scale")},
         "seconds": arrival.seconds,
-        "accuracies": [validation["val_acc"] for validation in history["validations"]],
+        "accuracy": history["epochs"][-1]["val_acc"],
         "cpu_seconds": round(time.process_time() - began, 1),
     }
-
-
-def trainings() -> list[tuple[str, str, int, int]]:
-    """Problem, mode, workers and seed of all trainings: seed by seed, and first with the `COMPARED` workers."""
-    settings = [*product(MODES, WORKERS), *product(VARIANTS, COMPARED[-1:])]
-    settings.sort(key=lambda setting: setting[1] not in COMPARED)
-    return [(problem, *setting, seed) for seed, setting, problem in product(SEEDS, settings, PROBLEMS)]
 
 
 def read(path: Path) -> list[Row]:
     return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
 
 
-def select(rows: Sequence[Row], problem: str, mode: str, workers: int) -> list[Row]:
-    return [row for row in rows if (row["problem"], row["mode"], row["workers"]) == (problem, mode, workers)]
+def select(rows: Sequence[Row], problem: str, flags: str, workers: int) -> list[Row]:
+    return [row for row in rows if (row["problem"], row["flags"], row["workers"]) == (problem, flags, workers)]
 
 
-def median_seconds(runs: Sequence[Row]) -> float:
-    """The median time to the target; infinite if half of the runs, or more, have not reached it."""
-    return statistics.median(np.inf if run["seconds"] is None else run["seconds"] for run in runs)
+def median_accuracy(runs: Sequence[Row]) -> str:
+    return f"{statistics.median(run['accuracy'] for run in runs):.3f}"
 
 
-def final_accuracy(runs: Sequence[Row]) -> str:
-    """The median accuracy of the last validations."""
-    return f"{statistics.median(run['accuracies'][-1] for run in runs):.3f}" if runs else ""
+def median_seconds(runs: Sequence[Row]) -> str:
+    """The median time to the target; "never" if half of the runs, or more, have not reached it."""
+    seconds = statistics.median(np.inf if run["seconds"] is None else run["seconds"] for run in runs)
+    return "never" if np.isinf(seconds) else f"{seconds:.2f}"
 
 
-def cell(runs: Sequence[Row]) -> str:
-    """The median seconds to the target, or in brackets the accuracy that is reached instead; a * for a missing seed."""
-    if not runs:
-        return ""
-    seconds = median_seconds(runs)
-    text = f"({final_accuracy(runs)})" if np.isinf(seconds) else f"{seconds:.2f}"
-    return text + "\\*" * (len(SEEDS) - len(runs))
+def tabulate(rows: Sequence[Row], settings: Sequence[str], cell: Callable[[Sequence[Row]], str]) -> str:
+    """A table with a line for each of these flags, and a `cell` for each of the `COLUMNS` that has runs."""
+    lines = []
+    for flags in settings:
+        runs = [select(rows, problem, flags, workers) for problem, workers in COLUMNS]
+        lines.append([f"`{flags}`", *(cell(each) if each else "" for each in runs)])
+    return table(["flags", *(f"{PROBLEMS[problem].title}, {workers}" for problem, workers in COLUMNS)], lines)
 
 
-def markdown(rows: Sequence[Row]) -> str:
-    """A table for each problem, with a `cell` for each mode and number of workers, and the final accuracies."""
-    tables = []
-    for name, problem in PROBLEMS.items():
-        lines = []
-        for mode in MODES + VARIANTS:
-            runs = {workers: select(rows, name, mode, workers) for workers in WORKERS}
-            if any(runs.values()):
-                lines.append([f"`{mode}`", *map(cell, runs.values()), *(final_accuracy(runs[n]) for n in COMPARED)])
-        head = [f"{problem.title}: seconds to {problem.target}", *map(str, WORKERS)]
-        tables += [table([*head, *(f"accuracy, {workers}" for workers in COMPARED)], lines)] if lines else []
-    return "\n\n".join(tables)
-
-
-def draw(rows: Sequence[Row], path: Path) -> None:
-    """Time against workers for each problem; what never reaches the target is marked above the panel's lines."""
-    reached = {name: one for name, one in PROBLEMS.items() if any(r["problem"] == name and r["seconds"] for r in rows)}
-    with open_figure(path, (11.5, 4.4)) as figure:
-        panels = figure.subplots(1, len(reached), squeeze=False)[0]
-        for panel, (name, problem) in zip(panels, reached.items(), strict=True):
-            for number, (mode, color) in enumerate(zip(MODES + VARIANTS, (*COLORS, "0.3"), strict=True)):
-                times = {n: median_seconds(runs) for n in WORKERS if (runs := select(rows, name, mode, n))}
-                if not times:
-                    continue
-                width = 2.6 if mode == MODES[0] else 1.2
-                panel.plot(list(times), list(times.values()), "o-", color=color, linewidth=width, label=mode)
-                missed = [n for n, seconds in times.items() if np.isinf(seconds)]
-                heights = [0.985 - 0.015 * number] * len(missed)
-                panel.plot(missed, heights, "x", color=color, transform=panel.get_xaxis_transform())
-            if runs := select(rows, name, MODES[0], WORKERS[0]):
-                ideal = [median_seconds(runs) * WORKERS[0] / workers for workers in WORKERS]
-                panel.plot(WORKERS, ideal, ":", color="0.5", label="the limit")
-            panel.set_xscale("log", base=2)
-            panel.set_yscale("log")
-            panel.margins(y=0.2)
-            panel.set_xticks(WORKERS, map(str, WORKERS))
-            panel.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
-            panel.yaxis.set_major_formatter("{x:g}")
-            panel.minorticks_off()
-            panel.set(xlabel="workers", ylabel="seconds", title=f"{problem.title}, to an accuracy of {problem.target}")
-        panel.legend(loc="upper left", bbox_to_anchor=(1.02, 1), fontsize=8)
-        add_heading(figure, "Time to accuracy", f"no rate given; virtual clock; x: not within {EPOCHS} epochs")
-
-
-def renew(rows: Sequence[Row], page: Path) -> None:
-    """Replace what the page has between two `MARK`s by the tables, and redraw its picture."""
+def renew(page: Path, text: str) -> None:
+    """Replace what the page has between two `MARK`s."""
     before, _, after = page.read_text().split(MARK)
-    page.write_text(f"{before}{MARK}\n\n{markdown(rows)}\n\n{MARK}{after}")
-    draw(rows, page.parent / "pictures" / "many_workers.png")
+    page.write_text(f"{before}{MARK}\n\n{text}\n\n{MARK}{after}")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--source", type=Path, help="folder of MNIST's IDX files")
     parser.add_argument("--out", type=Path, required=True, help="file with a result on each line")
-    parser.add_argument("--minutes", type=float, default=np.inf, help="begin no training after so much CPU time")
-    parser.add_argument("--report", action="store_true", help="train nothing, only report what is in --out")
-    parser.add_argument("--page", type=Path, help="Markdown page whose tables and picture to renew")
+    parser.add_argument("--seeds", type=int, default=1, help="trainings for each cell; the tables have their medians")
+    parser.add_argument("--docs", type=Path, help="folder of the pages whose tables to renew")
     arguments = parser.parse_args()
-    done = {(row["problem"], row["mode"], row["workers"], row["seed"]) for row in read(arguments.out)}
-    for training in () if arguments.report else trainings():
-        if training not in done and time.process_time() < 60 * arguments.minutes:
+    done = {(row["problem"], row["flags"], row["workers"], row["seed"]) for row in read(arguments.out)}
+    cells = [(problem, flags, workers) for flags, columns in ROWS.items() for problem, workers in columns]
+    for training in [(*cell, seed) for seed in range(arguments.seeds) for cell in cells]:
+        if training not in done:
             line = json.dumps(measure(*training, arguments.source))
             print(line, flush=True)
             with arguments.out.open("a") as file:
                 print(line, file=file)
-    print(markdown(read(arguments.out)))
-    if arguments.page:
-        renew(read(arguments.out), arguments.page)
+    rows = read(arguments.out)
+    accuracies = tabulate(rows, list(ROWS), median_accuracy)
+    times = tabulate(rows, [flags for flags, columns in ROWS.items() if len(columns) > 1], median_seconds)
+    print(f"{accuracies}\n\n{times}")
+    if arguments.docs:
+        renew(arguments.docs / "reference" / "modes.md", accuracies)
+        renew(arguments.docs / "scaling.md", times)
 
 
 if __name__ == "__main__":

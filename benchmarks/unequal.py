@@ -19,8 +19,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
-from many_workers import EPOCHS, Arrival, Problem, Samples, samples_of
-from many_workers import PROBLEMS as OTHER_PROBLEMS
+from many_workers import EPOCHS, PROBLEMS, Arrival, samples_of
 from scaling_report import table
 from trainings import COSTS, VALIDATED_TOGETHER
 
@@ -31,12 +30,6 @@ from nnlo.data import as_data
 from nnlo.model import load_model
 from nnlo.resolve.training import ResolvedConfig, build_manager
 
-PROBLEMS = {
-    "pooled": Problem(
-        "MNIST at 14 x 14", "--model mlp --model-params inputs=196,hidden=96,layers=2 --validate-every 100", 0.93
-    ),
-    **OTHER_PROBLEMS,
-}
 #: How many times as long each of so many workers takes, at a time on the virtual clock.
 Slowness = Callable[[int, float], Sequence[float]]
 
@@ -68,14 +61,6 @@ class Result(NamedTuple):
     accuracy: float
 
 
-@cache
-def load_samples(problem: str, source: Path | None) -> tuple[Samples, Samples]:
-    if problem != "pooled":
-        return samples_of(problem, source)
-    train, val = ((x.reshape(-1, 14, 2, 14, 2).mean((2, 4)), y) for x, y in samples_of("mnist", source))
-    return train, val
-
-
 def train(problem: str, mode: str, workers: int, slowness: Slowness, seed: int, source: Path | None) -> Result:
     """Train once, with validations that cost no virtual time."""
 
@@ -85,7 +70,7 @@ def train(problem: str, mode: str, workers: int, slowness: Slowness, seed: int, 
     world = VirtualWorld(1 + workers, costs=Costs(compute=compute, jitter=COSTS.jitter), seed=seed)
     line = command()
     options = line.parse(shlex.split(f"{PROBLEMS[problem].flags} --mode {mode} --epochs {EPOCHS} --seed {seed}"))
-    data, val = load_samples(problem, source)
+    data, val = samples_of(problem, source)
     resolved = ResolvedConfig(load_model(options["model"]), None, None, {}, (), data, as_data(val, VALIDATED_TOGETHER))
     resolved = resolved.with_options(line, options)
     arrival = Arrival(PROBLEMS[problem].target, stops=mode != "downpour")

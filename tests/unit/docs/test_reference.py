@@ -22,7 +22,7 @@ MODES_PAGE = (DOCS / "reference" / "modes.md").read_text()
 
 def settings_of_modes() -> list[str]:
     """The flags of the table of accuracies, each set of them in backquotes."""
-    table = MODES_PAGE.partition("| flags | `val_acc` |")[2].partition("\n\n")[0]
+    table = MODES_PAGE.partition("\n| flags |")[2].partition("\n\n")[0]
     rows = [line.split("|")[1] for line in table.splitlines() if line.startswith("| `--")]
     return [flags for row in rows for flags in re.findall(r"`(--[^`]*)`", row)]
 

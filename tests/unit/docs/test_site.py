@@ -28,6 +28,7 @@ WRONG = {"--batches", "--epoch", "--checkpoint-int", "--no"}
 """What pages write that is no flag: a wrong one, two that are shortened, and the beginning of `--no-NAME`."""
 ELSEWHERE = {
     "--out",
+    "--docs",
     "--shapes",
     "--problems",
     "--seeds",
@@ -39,7 +40,6 @@ ELSEWHERE = {
     "--batch-seconds",
     "--link",
     "--ranks",
-    "--page",
 }
 """Flags of the benchmarks."""
 OWN = {"--trim"}
