@@ -143,6 +143,7 @@ class EpochRecorder:
 
     def step_logs(self, position: Mapping[str, float], samples: int, sums: Sequence[float]) -> Entry:
         """The logs of a step for callbacks: the entries of `position`, and the means of `sums` over its `samples`."""
+        sums = sums[: len(self.metric_names)]  # a user's loop sends further numbers for `log_every`
         logs = WeightedLogs(self.metric_names, sums) if self._is_weighted and not self._tracker else {}
         logs.update(position)
         logs.update(self._compute_metrics(sums, samples))

@@ -47,7 +47,7 @@ def halving(optimizer):
 @contextmanager
 def running(comm=None, **options):
     """A run after which all ranks can go on: also a server, which leaves the `with` statement in `prepare`."""
-    run = nnlo.init(comm=comm, verbose=False, **options)
+    run = nnlo.init(comm=comm, **{"verbose": False, **options})
     with suppress(SystemExit):
         with run:
             yield run

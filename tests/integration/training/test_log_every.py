@@ -94,7 +94,7 @@ def test_the_option_may_change_when_a_run_resumes(tmp_path):
 
 @pytest.mark.parametrize("mode", ["allreduce", "downpour"])
 def test_a_loop_has_its_own_rate_and_numbers_also_when_it_resumes(mode, tmp_path):
-    history = run_loop(None, mode, log_every=EVERY)
+    history = run_loop(None, mode, log_every=EVERY, verbose=True)
     assert_numbers_of_loop(history, is_synchronous=True)
     options = {"log_every": EVERY, "checkpoint": tmp_path, "restore": "auto"}
     assert run_loop(None, mode, [Updates(stop_after=1)], **options) is None
