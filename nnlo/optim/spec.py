@@ -337,8 +337,9 @@ def takes_setting(optimizer: str, setting: str) -> bool:
     if isinstance(source, partial):
         source = source.func
     kind = OptimizerSpec(optimizer, {}, source=source).kind
+    example = (0.0, 0.0) if setting == "betas" else 0.0
     try:
-        _normalize_settings(optimizer, kind, {setting: 0.0})
+        _normalize_settings(optimizer, kind, {setting: example})
     except OptionsError:
         return False
     return True
