@@ -8,8 +8,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from nnlo.errors import OptionsError
-
 _MUON_SETTINGS = ("lr", "weight_decay", "momentum", "nesterov", "ns_coefficients", "eps", "ns_steps", "adjust_lr_fn")
 
 
@@ -106,12 +104,7 @@ def create_muon(module: nn.Module, params: list[Any], settings: Mapping[str, Any
     """The optimizer "muon" for `params`, which are parameters of `module` or groups of them.
 
     If all of them are matrices, it is torch's own class, with torch's defaults.
-
-    Raises:
-        OptionsError: If this version of torch has no Muon.
     """
-    if not hasattr(torch.optim, "Muon"):
-        raise OptionsError(f"optimizer 'muon' needs torch 2.9 or later, not {torch.__version__}: choose another")
     parameters = params
     if params and isinstance(params[0], Mapping):
         parameters = [parameter for group in params for parameter in group["params"]]

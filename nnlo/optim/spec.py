@@ -152,6 +152,8 @@ class OptimizerRegistry(Registry[OptimizerKind]):
 
     def __getitem__(self, name: str) -> OptimizerKind:
         if name in _TORCH_CLASSES and not super().__contains__(name):
+            if name == "muon":
+                return OptimizerKind(Muon, is_flat=False)
             return OptimizerKind(_TORCH_CLASSES[name], is_flat=False)
         return super().__getitem__(name)
 
@@ -167,7 +169,6 @@ OPTIMIZERS.register("adamw", OptimizerKind(torch.optim.AdamW))
 OPTIMIZERS.register("rmsprop", OptimizerKind(torch.optim.RMSprop))
 OPTIMIZERS.register("adadelta", OptimizerKind(torch.optim.Adadelta))
 OPTIMIZERS.register("adagrad", OptimizerKind(torch.optim.Adagrad))
-OPTIMIZERS.register("muon", OptimizerKind(Muon, is_flat=False))
 
 
 @dataclass(frozen=True)

@@ -154,7 +154,7 @@ class OptimizerArguments(Options):
 
     optimizer: str = option(
         "adam",
-        help="optimizer that updates the weights, on the master or, without one, on every worker; also any "
+        help="optimizer that updates the weights, on the master or, without one, on every worker; also muon, any "
         "other of torch.optim, or get_optimizer, which is the default if the model file has that function",
         choices=lambda: OPTIMIZERS,
     )

@@ -29,7 +29,7 @@ def steps(spec: OptimizerSpec, count: int = 20) -> torch.Tensor:
 
 
 def test_names() -> None:
-    assert tuple(OPTIMIZERS) == tuple(sorted((*NAMES, "muon")))
+    assert tuple(OPTIMIZERS) == NAMES
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64])
