@@ -85,6 +85,14 @@ def log_fatal_error(text: str) -> None:
         LOG.error("%s", text, extra=OFF_SCREEN)
 
 
+def announce(text: str, verbose: bool) -> None:
+    """Tell the user something: in the log, or else with `verbose` on stderr, since a script's log has only warnings."""
+    if LOG.isEnabledFor(logging.INFO):
+        LOG.info("%s", text)
+    elif verbose:
+        print(f"nnlo: {text}", file=sys.stderr, flush=True)
+
+
 @contextmanager
 def announce_if_slow(activity: str, rank: int, verbose: bool = False) -> Iterator[None]:
     """On rank 0, say what the body does if it takes a few seconds: in the log, or else with `verbose` on stderr."""
@@ -92,13 +100,7 @@ def announce_if_slow(activity: str, rank: int, verbose: bool = False) -> Iterato
         yield
         return
 
-    def announce() -> None:
-        if LOG.isEnabledFor(logging.INFO):
-            LOG.info("%s ...", activity)
-        else:
-            print(f"nnlo: {activity} ...", file=sys.stderr, flush=True)
-
-    timer = threading.Timer(PATIENCE_SECONDS, announce)
+    timer = threading.Timer(PATIENCE_SECONDS, announce, (f"{activity} ...", verbose))
     timer.daemon = True
     timer.start()
     try:

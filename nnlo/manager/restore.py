@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.errors import DataError, Finished, OptionsError
-from nnlo.logs import LOG
+from nnlo.logs import LOG, announce
 from nnlo.manager.outputs import ResultWriter, draw_samples, prepare_exports
 from nnlo.manager.rank_zero import RunState
 from nnlo.manager.result import load_result
@@ -125,9 +125,8 @@ def load_checkpoint(
     if files and not overwrite and restored.history.get("trial") != files.trial_name:
         files.overwrite = False
         files.check()
-    LOG.info(
-        "goes on from checkpoint %s: epoch %.4g", restored.checkpoint.folder, restored.checkpoint.manifest["epoch"]
-    )
+    epoch = restored.checkpoint.manifest["epoch"]
+    announce(f"goes on from checkpoint {restored.checkpoint.folder}: epoch {epoch:.4g}", job.config.verbose)
     return restored
 
 

@@ -131,6 +131,16 @@ def test_other_samples_are_warned_of(kind, caplog):
     assert "other training data" in caplog.text
 
 
+def test_a_script_says_that_it_resumes_unless_it_is_quiet(capsys, caplog):
+    caplog.set_level("WARNING", logger="nnlo")
+    fit((X, Y), 1)
+    fit((X, Y), 2)
+    assert "goes on" not in capsys.readouterr().err
+    model = nn.Sequential(nn.Linear(4, 2), nn.ReLU())
+    nnlo.fit(model, (X, Y), epochs=3, batch=10, checkpoint="cp", restore="auto")
+    assert "nnlo: goes on from checkpoint cp/000002: epoch 2\n" in capsys.readouterr().err
+
+
 def test_fit_notices_the_layers_and_the_loss_but_no_augmentation(caplog):
     fit(Noisy(X, Y), 1, loss=nn.CrossEntropyLoss())
     with pytest.raises(OptionsError, match=r"the layer ReLU\(\), and this one has Tanh\(\)"):
