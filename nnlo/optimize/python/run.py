@@ -45,7 +45,8 @@ class SearchResult:
         best_params: The hyperparameters of the best trial.
         best_value: Its figure of merit.
         best_model: What `build` returns for it, with the weights that `best_value` was measured with; for a
-            cross-validation, those of the first fold. None, with a warning, if they are lost.
+            cross-validation, those of the first fold. None, with a warning, if they are lost. It is not put in
+            eval mode.
         trials: A dict for each trial, in the order of their numbers, with the keys trial, status, value, spread (over
             the folds), epochs, seconds and reason (why it has failed or was pruned), and one for each hyperparameter.
     """
