@@ -11,12 +11,10 @@ import threading
 import traceback
 from collections import Counter
 from contextlib import contextmanager
-from functools import cache
 from unittest import mock
 
 import torch
 
-from nnlo.cli.training import command
 from nnlo.errors import NnloError
 from nnlo.training.io.files import OutputFiles
 from tests.combinations.oracles import check, wait_for_all
@@ -94,7 +92,7 @@ def quietly(logs=False):
     torch.set_num_threads(1)
     logging.disable(logging.NOTSET if logs else logging.ERROR)
     try:
-        with mock.patch.object(OutputFiles, "write_curves"), mock.patch("nnlo.api.command", cache(command)):
+        with mock.patch.object(OutputFiles, "write_curves"):
             yield
     finally:
         logging.disable(logging.NOTSET)
