@@ -47,7 +47,7 @@ def drawn(workers: int, period: int) -> list[float]:
 SPEEDS: dict[str, Slowness] = {
     "one 3 times as slow": lambda workers, now: some_slow(1, workers, 3.0),
     "half twice as slow": lambda workers, now: some_slow(workers // 2, workers, 2.0),
-    "a third 3 times as slow, others every 0.15 s": lambda workers, now: drawn(workers, int(now / 0.15)),
+    "a third 3 times as slow, another third every 0.15 s": lambda workers, now: drawn(workers, int(now / 0.15)),
     "one 4 times as slow": lambda workers, now: some_slow(1, workers, 4.0),
     "a third 2.5 times as slow": lambda workers, now: some_slow(workers // 3, workers, 2.5),
     "1 to 4 times as slow": lambda workers, now: [1 + 3 * number / (workers - 1) for number in range(workers)],
