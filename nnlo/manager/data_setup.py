@@ -335,8 +335,8 @@ def require_samples(index: SampleIndex, workers: int, flag: str) -> SampleIndex:
     if not index.samples:
         raise DataError(f"{flag}: the files hold no sample: list others")
     if index.samples < workers:
-        shortage = f"the files hold {index.samples} samples, fewer than the {workers} workers"
-        raise DataError(f"{flag}: {shortage}: start fewer ranks or list more files")
+        shortage = f"there are {index.samples} samples, fewer than the {workers} workers"
+        raise DataError(f"{flag}: {shortage}: start fewer ranks, or give more data")
     return index
 
 

@@ -262,7 +262,7 @@ class Neither(nnlo.Data):
     [
         (Loads(4), {}, DataError, "--train-data: no files: name a list of files, or override generate_data"),
         (Loads(4), {"files": ["3:3", "4:4"]}, DataError, "--train-data: the files hold no sample: list others"),
-        (Loads(4), {"files": ["0:1", "1:2"]}, DataError, "the files hold 2 samples, fewer than the 3 workers"),
+        (Loads(4), {"files": ["0:1", "1:2"]}, DataError, "there are 2 samples, fewer than the 3 workers"),
         (Loads(4), {"files": FILES, "val": ["3:3"]}, DataError, "--val-data: the files hold no sample"),
         (Loads(4), {"files": FILES, "val_data": Empty(1)}, DataError, "Empty yields no sample to validate on"),
         (ReadsFiles(4), {"files": FILES[:2]}, DataError, "worker 3 of 3 has no file: list at least one file a worker"),
