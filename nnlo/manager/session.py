@@ -17,7 +17,7 @@ from nnlo.comm.virtual.local import LocalWorld
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.lists import FileList, resolve_files
 from nnlo.errors import DataError, OptionsError
-from nnlo.logs import LOG, announce_if_slow
+from nnlo.logs import LOG, announce, announce_if_slow
 from nnlo.manager.check_data import check_job_data
 from nnlo.manager.data_cache import CachedFiles
 from nnlo.manager.devices import (
@@ -163,7 +163,7 @@ class Session:
             if attempts := self.state.guard.list_attempts():
                 history["attempts"] = attempts
             if job.scale:
-                LOG.info("--scale auto: %s", job.scale)
+                announce(f"--scale auto: {job.scale}", job.config.verbose)
                 history["scale"] = asdict(job.scale)
                 history["arguments"] |= {"scale": "auto", **job.scale.options}
             elif job.auto_scale and job.auto_scale.is_explicit:

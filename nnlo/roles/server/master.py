@@ -74,6 +74,7 @@ class Master(Coordinator):
         wire = self._store.wire
         self._links = open_links(transport, tree, wire, context.barrier.slots if context.barrier else {})
         self._all_links = dict(self._links)  # the update of a worker that is gone may still be pending
+        self._survivors = len(self._links)  # also those that have left, since a loss may be noticed after that
         self._link_of: dict[Waitable, WorkerLink] = {link.channel: link for link in self._links.values()}
         self._channels = list(dict.fromkeys(link.channel for link in self._links.values()))
         workers = list(self._links)
@@ -127,7 +128,7 @@ class Master(Coordinator):
         if not self.plan.may_pace or (self._restored and "unequal" not in self._restored.master):
             return None
         assert self.job.scale is not None
-        pacer = Pacer(self.transport, self.job.scale, self._scheduler)
+        pacer = Pacer(self.transport, self.job.scale, self._scheduler, self.job.config.verbose)
         if self._restored:
             pacer.speeds.are_unequal = self._restored.master["unequal"]
         return pacer
@@ -495,9 +496,12 @@ class Master(Coordinator):
         return self._replies.awaiting_reply.keys() | self._pending.keys() | self._checkpoint_barrier.paused
 
     def _on_workers_lost(self, workers: Sequence[int], lost: PeerLost) -> None:
+        was_finished = self.finished
         for peer in workers:
             self._remove_worker(peer)
-        if reason := self._failure_detector.record_lost(workers, lost, len(self._links), self.samples_done):
+        self._survivors -= len(workers)
+        reason = self._failure_detector.record_lost(workers, lost, self._survivors, self.samples_done)
+        if reason and not was_finished:
             self._fail(reason, RanksLost)
 
     def _remove_worker(self, peer: int) -> None:

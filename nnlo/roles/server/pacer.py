@@ -20,7 +20,7 @@ from nnlo.comm.base import Transport
 from nnlo.comm.messages import Header
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.data.scheduler import NO_BATCHES, BatchScheduler, BatchSpan
-from nnlo.logs import LOG
+from nnlo.logs import announce
 from nnlo.roles.server.speeds import Patience, SpeedMonitor, plan_step
 from nnlo.training.scale import Scale
 
@@ -48,18 +48,21 @@ class Pacer:
         transport: The ranks that exchange updates.
         scale: The learning rate for steps with an update of each worker.
         scheduler: Has the batches of the workers that are present.
+        verbose: Whether to say that workers differ even if the log is off.
 
     Attributes:
         speeds: The workers' speeds.
         is_active: Whether steps are paced; until then, each waits for one update of every worker.
     """
 
-    def __init__(self, transport: Transport, scale: Scale, scheduler: BatchScheduler) -> None:
+    def __init__(self, transport: Transport, scale: Scale, scheduler: BatchScheduler, verbose: bool) -> None:
         self.speeds = SpeedMonitor(_VIRTUAL_PATIENCE if isinstance(transport, VirtualTransport) else _REAL_PATIENCE)
         self.is_active = False
         self._transport = transport
         self._scale = scale
+        self._verbose = verbose
         self._scheduler = scheduler
+        self._workers = max(scale.workers, len(scheduler.assigned))  # a run keeps its rate if it resumes with more
         self._known_spans: dict[int, BatchSpan] = {}  # what each worker takes for its next batches
         self._late: dict[int, tuple[float, float]] = {}  # when the first and the last of its late updates in a row came
 
@@ -192,7 +195,7 @@ class Pacer:
         """
         scale = self._scale
         updates = batches / self._scheduler.unit
-        full = min(scale.workers, self._scheduler.pools[0].batches / self._scheduler.unit)
+        full = min(self._workers, self._scheduler.pools[0].batches / self._scheduler.unit)
         if full <= 1:
             return 1.0
         return replace(scale, rate=scale.rate ** math.log(updates, full)).factor(epoch) / scale.factor(epoch)
@@ -204,9 +207,6 @@ class Pacer:
             return
         times = self.speeds.estimate(workers)
         slowest = max(times, key=times.__getitem__)
-        LOG.info(
-            "--scale auto: workers differ, from %.1f ms a batch to %.1f ms on rank %d: steps no longer wait for all",
-            1e3 * min(times.values()),
-            1e3 * times[slowest],
-            self._transport.rank_in_job(slowest),
-        )
+        rank = self._transport.rank_in_job(slowest)
+        spread = f"from {1e3 * min(times.values()):.1f} ms a batch to {1e3 * times[slowest]:.1f} ms on rank {rank}"
+        announce(f"--scale auto: workers differ, {spread}: steps no longer wait for all", self._verbose)

@@ -119,6 +119,15 @@ def test_the_log_names_the_slow_rank_whose_batches_go_to_the_others(caplog: pyte
     assert run.last["lr"] == pytest.approx(8 * BATCH)
 
 
+@pytest.mark.parametrize("verbose", [True, False])
+def test_a_script_without_a_log_is_told_what_changes_its_results(verbose, caplog, capsys) -> None:
+    with caplog.at_level(logging.WARNING, "nnlo"):
+        nnlo.fit(Counting(), (X, Y), comm=world_of(ONE_SLOW), batch=6, loss="mae", epochs=1, verbose=verbose)
+    shown = capsys.readouterr().err
+    assert shown.count("nnlo: --scale auto: for 8 workers") == verbose
+    assert shown.count("nnlo: --scale auto: workers differ") == verbose
+
+
 @pytest.mark.parametrize("make", [VirtualWorld, on_one_host])
 def test_equal_workers_keep_the_bits_of_synchronous_steps(make: Callable[..., Any]) -> None:
     def train(**options: Any) -> Run:
@@ -169,6 +178,25 @@ def test_lost_workers_and_checkpoints_lose_no_sample(path: str, seed: int, tmp_p
     check_each_sample_counts_once(run)
     assert len(run.history["lost"]) == 2
     assert efficiency(run, MIXED) > 0.3
+
+
+def test_a_loss_that_is_noticed_after_the_last_step_is_counted_rightly_and_fails_nothing(caplog) -> None:
+    costs = Costs(compute=lambda peer, samples: ONE_SLOW[peer - 1], notice=1000.0)
+    run = count(VirtualWorld(9, costs=costs, faults=[Fault(2, 5, FaultKind.DIE)]), epochs=1, min_workers=8)
+    assert run.last["seconds"] < 1000
+    assert [message.split("; ")[-1] for message in caplog.messages if "is lost" in message] == ["workers left: 7"]
+
+
+def test_a_run_that_resumes_with_more_workers_keeps_the_rate_of_a_whole_step(tmp_path: Path) -> None:
+    def train(times: Sequence[float], epochs: int) -> torch.Tensor:
+        model = Counting()
+        options = {"optimizer": "sgd", "warmup": 0, "batch": BATCH, "loss": "mae", "epochs": epochs, "verbose": False}
+        nnlo.fit(model, (X, Y), comm=world_of(times), checkpoint=tmp_path, restore="auto", **options)
+        return model.state_dict()["w"]
+
+    first = train(ONE_SLOW, 1)
+    second = train(ONE_SLOW * 3, 2) - first
+    assert second.mean() / first.mean() == pytest.approx(1 / 3, rel=0.15)  # as for equal workers: a third of the steps
 
 
 def test_a_run_of_an_earlier_release_goes_on_waiting_for_all(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
