@@ -89,7 +89,8 @@ async def run_rank_zero(
     """
     with ExitStack() as stack:
         if job.config.tracking.track:
-            tracking = stack.enter_context(closing(TrackingCallback(job, history, reporting.files)))
+            tracking = TrackingCallback(job, history, context.provenance, reporting.files)
+            stack.enter_context(closing(tracking))
             reporting = replace(reporting, callbacks=[*reporting.callbacks, tracking])
         await _train(transport, job, context, state, reporting, exports, history)
 

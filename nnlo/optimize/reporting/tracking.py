@@ -13,6 +13,9 @@ from nnlo.runtime.status import describe_ending
 from nnlo.training.tracking.client import TrackerClient
 from nnlo.training.tracking.sender import MAIN
 
+#: Settings that serve only to notice changes when a search is resumed.
+_FINGERPRINTS = ("provenance", "--train-data", "--val-data")
+
 
 class SearchTracker:
     """Follows `search` on its rank 0. A trial's curve is its objective by epoch; the search's is the best so far."""
@@ -22,7 +25,7 @@ class SearchTracker:
         self._search = search
         self._reported: dict[int, Trial] = {}
         self._ended = 0
-        shown = {key: value for key, value in settings.items() if key != "provenance"}
+        shown = {key: value for key, value in settings.items() if key not in _FINGERPRINTS}
         shown["space"] = {one["name"]: _describe_dimension(one) for one in settings["space"]}
         client.open(MAIN, name, "search", "trials", shown | {"trials": search.searcher.trials})
 

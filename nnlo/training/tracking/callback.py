@@ -24,7 +24,7 @@ class TrackingCallback(Callback):
     retells = True
     may_stop = False
 
-    def __init__(self, job: Job, history: History, files: OutputFiles | None) -> None:
+    def __init__(self, job: Job, history: History, provenance: Mapping[str, Any], files: OutputFiles | None) -> None:
         self._history = history
         self._files = files
         source = job.config.checkpoints.source
@@ -33,6 +33,7 @@ class TrackingCallback(Callback):
         self._client = TrackerClient(job.config.tracking.track, folder, resumes)
         name = "_".join(filter(None, (history["model"], job.config.output.trial_name)))
         facts = {key: history[key] for key in ("nnlo", "ranks", "parameters", "train_samples", "val_samples")}
+        facts |= {key: provenance[key] for key in ("model", "loss")}  # for a user's objects, the options have defaults
         self._client.open(MAIN, name, "training", "samples", {**history["arguments"], **facts})
 
     def on_steps_logged(self, logs: Logs) -> None:

@@ -116,6 +116,7 @@ def test_a_job_that_dies_and_resumes_from_an_older_checkpoint_is_one_run(read, w
         assert [value for _, value in run.curves["p_1"]] == [1.0] * 3
         assert [math.isnan(value) for _, value in run.curves["p_1_"]] == [True] * 3
         assert float(run.params["optimizer.lr"]) == 0.02
+        assert (run.params["model"], run.params["loss"]) == ("Sequential", "of the step step")
         assert {"Sequential_t_history.json", "Sequential_t_weights.pt"} <= run.files
         assert int(run.notes.get("changed.epochs", run.params["epochs"])) == 3
 
