@@ -14,7 +14,7 @@ from nnlo.data.sample_weights import SampleWeights
 from nnlo.errors import OptionsError
 from nnlo.manager import MPIManager
 from nnlo.model import ModelSource
-from nnlo.model.keras.backend import is_keras
+from nnlo.model.keras.backend import is_keras, is_keras_class
 from nnlo.model.keras.module import KerasModule, as_torch_module
 from nnlo.model.keras.optimizer import CompiledOptimizer
 from nnlo.model.label_weights import spell_class_weights
@@ -76,6 +76,8 @@ def check_values(option_set: OptionSet, values: Values, origin: str = "") -> dic
     if "class_weights" in plain:
         plain["class_weights"] = spell_class_weights(plain["class_weights"])
     for name, optimizer in _pop_objects(plain, ("optimizer", "worker_optimizer")).items():
+        if isinstance(optimizer, type) and is_keras_class(optimizer, "BaseOptimizer"):
+            optimizer = optimizer()
         if is_keras(optimizer, "BaseOptimizer"):
             optimizer = CompiledOptimizer(optimizer)
         objects[name] = name_optimizer(optimizer)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -27,6 +27,14 @@ class CompiledOptimizer:
     def __init__(self, optimizer: Any) -> None:
         self.optimizer = getattr(optimizer, "inner_optimizer", optimizer)
         self.stepped: list[Tensor] = []
+
+    def switch_on(self, settings: Mapping[str, Any]) -> None:
+        """Take those of these settings that the object has as 0 or None, since they decide which state it builds."""
+        if self.optimizer.built:
+            return
+        for name in settings.keys() & {"momentum", "weight_decay"}:
+            if not getattr(self.optimizer, name, True):
+                setattr(self.optimizer, name, float(settings[name]))
 
     def __call__(self, module: nn.Module) -> KerasOptimizer:
         if not isinstance(module, KerasModule):

@@ -220,6 +220,8 @@ def _with_optimizers(job: Job, model: Any) -> Job:
     if getattr(model, "optimizer", None) is not None and job.builder.get_optimizer is None:
         job = replace(job, builder=copy.copy(job.builder))
         job.builder.get_optimizer = CompiledOptimizer(model.optimizer)
+    if job.torch_optimizer and (compiled := find_compiled_optimizer(job)):
+        compiled.switch_on(job.torch_optimizer.settings)
     if not any(variable.constraint for variable in model.trainable_weights):
         return job
     algorithm = copy.copy(job.algorithm)
