@@ -34,7 +34,7 @@ from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Condition, Dimension, Space
-from nnlo.optimize.space_file import as_space, read_space
+from nnlo.optimize.space_file import ALIASES, as_space, read_space
 from nnlo.optimize.training.cross_validation import FileFold, file_folds, fold_groups, pool_files
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import build_options, flag_of, to_plain_value, unwrap_optional
@@ -45,7 +45,7 @@ from nnlo.runtime.status import supervised_status
 from nnlo.topology import Topology
 from nnlo.training.config.applicable import drop_inapplicable
 from nnlo.training.config.checkpoint import CheckpointArguments
-from nnlo.training.config.core import OutputArguments, model_option_names, option_aliases, option_names
+from nnlo.training.config.core import OutputArguments, model_option_names, option_names
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.ranks import RanksArguments
@@ -162,7 +162,7 @@ class SearchConfig:
 
     def load_space(self) -> Space:
         """Read the search space from --search-space, or else from the model, and check it. Raises OptionsError."""
-        aliases = {alias: name for alias, name in option_aliases().items() if alias not in self.source.parameters}
+        aliases = {alias: name for alias, name in ALIASES.items() if alias not in self.source.parameters}
         self.space = Space(
             replace(
                 dimension,

@@ -8,10 +8,10 @@ from typing import Any
 
 from nnlo.errors import OptionsError
 from nnlo.optimize.space import Space, Value
+from nnlo.optimize.space_file import ALIASES
 from nnlo.options import parse_literal, parse_params
 from nnlo.text.decoding import TextError, expand_path
 from nnlo.text.yaml_reader import convert_untyped, read_yaml
-from nnlo.training.config.core import option_aliases
 
 FLAG = "--points-to-evaluate"
 
@@ -58,7 +58,7 @@ def _encode_point(given: Any, space: Space) -> dict[str, Value]:
     for key, value in given.items():
         name = str(key).replace("-", "_")
         if name not in space.names:
-            name = option_aliases().get(name, name)
+            name = ALIASES.get(name, name)
         if name not in space.names:
             raise OptionsError(f"{key} is not searched: the search is over {', '.join(space.names)}")
         point[name] = space.by_name[name].encode(value)

@@ -24,6 +24,7 @@ from nnlo.optimize.space_skopt import space_from_skopt
 from nnlo.options import to_python_number
 from nnlo.text.decoding import TextError
 from nnlo.text.yaml_reader import Unquoted, convert_untyped, read_yaml
+from nnlo.training.config.core import option_aliases
 
 KINDS: dict[str, type[Dimension]] = {kind.kind: kind for kind in (Real, Integer, Categorical)}
 #: The words of Optuna and Ray Tune for a type, and what they stand for.
@@ -34,6 +35,8 @@ OTHER_TYPES: dict[str, dict[str, Any]] = {
     "int": {"type": "integer"},
     "choice": {"type": "categorical"},
 }
+#: Second names by which a space may call options of training.
+ALIASES = {"batch_size": "batch", **option_aliases()}
 
 
 def as_space(space: Space | Mapping[str, Any] | Sequence[Any], owner: str = "the space") -> Space:

@@ -39,7 +39,7 @@ class Faulty(nn.Linear):
 
 def check_best_model(result, data=VAL):
     """The model gives the value that it was ranked with."""
-    loss = nn.functional.cross_entropy(result.best_model.eval()(data[0]), data[1])
+    loss = nn.functional.cross_entropy(result.best_model(data[0]), data[1])
     assert loss.item() == pytest.approx(result.best_value, rel=1e-5)
 
 

@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader
 
 from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.errors import OptionsError
+from nnlo.logs import LOG
 from nnlo.manager import MPIManager
 from nnlo.model import ModelSource
 from nnlo.model.keras.backend import is_keras
@@ -28,7 +29,7 @@ from nnlo.optimize.config import SearchConfig
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.python.object_state import ObjectState
 from nnlo.optimize.space import Space
-from nnlo.optimize.space_file import as_space
+from nnlo.optimize.space_file import ALIASES, as_space
 from nnlo.optimize.trial import Parameters
 from nnlo.options import build_options, to_plain_value
 from nnlo.resolve.fit import (
@@ -45,7 +46,7 @@ from nnlo.resolve.fit import (
 )
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import ResolvedConfig, training_sections
-from nnlo.training.config.core import TrainingArguments, model_option_names, option_aliases
+from nnlo.training.config.core import TrainingArguments, model_option_names
 from nnlo.training.provenance import list_layers, spell_value
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
 from nnlo.training.stopping import EarlyStopping
@@ -57,6 +58,8 @@ _FILE_OPTIONS = (
 )
 #: What the workers' optimizer takes over, in modes that have no other.
 _WORKER_SETTINGS = ("optimizer", "lr", "momentum", "weight_decay", "optimizer_params")
+#: Options that `build` cannot give effect to, unless its model brings an optimizer or the user a function for one.
+_OPTIMIZER_OPTIONS = ("optimizer", "lr", "learning_rate", "weight_decay")
 #: Where on the diagonal of the space a first model is built; the next is tried if that fails.
 _PROBE_POSITIONS = (0.0, 0.5, 1.0)
 
@@ -119,11 +122,25 @@ class PythonSearchConfig(SearchConfig):
         super().__init__(option_set, options, comm, source)
         if self.search.opt_restore and self.folder is None:
             raise OptionsError("opt_restore needs the folder of the search: give checkpoint= or output=")
+        if self.rank == 0:
+            self._warn_of_hidden_options()
+
+    def _warn_of_hidden_options(self) -> None:
+        """Say so if `build` takes a searched name that only the training can put to use."""
+        optimizer = self._options.get("optimizer")
+        has_function = isinstance(optimizer, OptimizerName) and not inspect.isclass(optimizer.source)
+        if self._is_compiled or has_function:
+            return
+        for name in self._given_space.names:
+            if name in _OPTIMIZER_OPTIONS and name in self.source.parameters:
+                LOG.warning(
+                    "%s goes to build alone, and not to the optimizer: to search that, drop it from build", name
+                )
 
     def _make_source(self, option_set: OptionSet, keywords: Mapping[str, Any]) -> ModelSource:
         name = getattr(self._build.func, "__name__", "")
         module = make_module(name if name.isidentifier() else "model", self._build, self._data, keywords)
-        options = {*OBJECT_KEYWORDS, *option_aliases(), *self._searchable_options()}
+        options = {*OBJECT_KEYWORDS, *ALIASES, *self._searchable_options()}
         source = _BuildSource(
             module, [name for name in self._given_space.names if not (name in options or "." in name)]
         )
@@ -188,6 +205,11 @@ class PythonSearchConfig(SearchConfig):
         has_callback = any(isinstance(one, EarlyStopping) or is_keras(one, "EarlyStopping") for one in callbacks)
         return has_callback or "early_stopping" in self._options or super()._stops_early(space)
 
+    def spell_as_given(self, parameters: Mapping[str, Any]) -> dict[str, Any]:
+        """Parameters by the names that the user's space has for them, such as learning_rate for lr."""
+        given = {ALIASES[name]: name for name in self._given_space.names if name not in self.space.names}
+        return {given.get(name, name): value for name, value in parameters.items()}
+
     # Trials.
 
     def build_model(self, options: Mapping[str, Any]) -> Any:
@@ -227,6 +249,9 @@ class PythonSearchConfig(SearchConfig):
 
     def _stored_options(self) -> dict[str, Any]:
         options = {name: _describe(self._options[name]) for name in super()._stored_options()}
+        for name, part in zip(("train_data", "val_data"), self._data, strict=True):
+            if isinstance(part, DataLoader):
+                options[name] = _summarize_loader(part)
         return options | {"model": self._model_summary}
 
 
@@ -273,6 +298,16 @@ def _summarize_model(model: nn.Module) -> dict[str, Any]:
         summary["the optimizer of compile()"] = _describe(getattr(model, "optimizer", None))
         summary["the loss of compile()"] = _describe(getattr(model, "loss", None))
     return summary
+
+
+def _summarize_loader(loader: DataLoader[Any]) -> dict[str, Any]:
+    """What a resumed search compares of a loader, besides its samples."""
+    batches = loader.batch_sampler
+    return {
+        "batch_size": _describe(getattr(batches, "batch_size", None)),
+        "drop_last": _describe(getattr(batches, "drop_last", None)),
+        "sampler": type(getattr(batches, "sampler", batches)).__name__,
+    }
 
 
 def _describe(value: Any) -> Any:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 import socket
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
@@ -44,9 +44,8 @@ class SearchResult:
     Attributes:
         best_params: The hyperparameters of the best trial.
         best_value: Its figure of merit.
-        best_model: What `build` returns for it, with the weights that `best_value` was measured with; for a
-            cross-validation, those of the first fold. None, with a warning, if they are lost. It is not put in
-            eval mode.
+        best_model: What `build` returns for it, in eval mode, with the weights that `best_value` was measured with;
+            for a cross-validation, those of the first fold. None, with a warning, if they are lost.
         trials: A dict for each trial, in the order of their numbers, with the keys trial, status, value, spread (over
             the folds), epochs, seconds and reason (why it has failed or was pruned), and one for each hyperparameter.
     """
@@ -130,8 +129,8 @@ async def _share_result(
     weights = (await transport.all_gather_bytes(weights or b""))[0]
     best, trials = (await all_gather_tensors(transport, search and (search.best, search.trials)))[0]
     model = await run_on_all(transport, partial(_build_best_model, config, best, weights))
-    rows = [_make_row(trials[number], config.space.names) for number in sorted(trials)]
-    return SearchResult(config.space.decode(best.parameters), best.figure, model, rows)
+    rows = [_make_row(trials[number], config) for number in sorted(trials)]
+    return SearchResult(config.spell_as_given(config.space.decode(best.parameters)), best.figure, model, rows)
 
 
 def _read_best_weights(plan: SearchPlan, search: Search | None) -> bytes:
@@ -152,14 +151,13 @@ def _read_best_weights(plan: SearchPlan, search: Search | None) -> bytes:
 def _build_best_model(config: PythonSearchConfig, best: Trial, weights: bytes) -> Any:
     if not weights:
         return None
-    built = config.build_model(config.trial_options(best.parameters))
-    module = check_model(built)
+    module = check_model(config.build_model(config.trial_options(best.parameters)))
     state = torch.load(io.BytesIO(weights), map_location="cpu", weights_only=True)
     load_stored_state(module, state, Path("best_weights.pt"))
-    return module.keras_model if isinstance(module, KerasModule) else built
+    return module.keras_model if isinstance(module, KerasModule) else module.eval()
 
 
-def _make_row(trial: Trial, names: Sequence[str]) -> dict[str, Any]:
+def _make_row(trial: Trial, config: PythonSearchConfig) -> dict[str, Any]:
     """A trial as a flat dict. As in results.csv, a parameter with the name of another column gets a prefix."""
     row = {
         "trial": trial.number,
@@ -170,4 +168,5 @@ def _make_row(trial: Trial, names: Sequence[str]) -> dict[str, Any]:
         "seconds": trial.seconds,
         "reason": trial.reason,
     }
-    return row | {f"parameter_{name}" if name in row else name: trial.parameters.get(name) for name in names}
+    parameters = config.spell_as_given({name: trial.parameters.get(name) for name in config.space.names})
+    return row | {f"parameter_{name}" if name in row else name: value for name, value in parameters.items()}

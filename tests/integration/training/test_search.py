@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler
 
 import nnlo
 from nnlo.errors import OptionsError, Preempted
+from nnlo.logs import LOG
 from nnlo.optimize.journal import read_trial_journal
 from nnlo.runtime import watchdog
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
@@ -106,8 +107,32 @@ def test_no_trial_depends_on_an_earlier_one():
     assert vars(callback) == {"epochs": []} and loss.label_smoothing == 0
 
 
-def test_names_go_to_build_if_it_takes_them():
+def test_second_names_of_options_take_effect_and_are_kept_in_the_result():
+    space = {"learning_rate": [0.1], "batch_size": [10, 20]}
+    options = {"epochs": 1, "points_to_evaluate": {"batch_size": 20}}
+    result = search(lambda **_: nn.Sequential(build(), nn.Dropout(0)), space, TRAIN, VAL, **options)
+    assert column(result, "value") == [fit_curve(lr=0.1, batch=batch, epochs=1)[0] for batch in (20, 10)]
+    assert column(result, "batch_size") == [20, 10] and list(result.best_params) == list(space)
+    assert not any(module.training for module in result.best_model.modules())
+
+
+def test_a_search_is_not_resumed_with_another_loader():
+    def resume(**settings):
+        loader = DataLoader(TensorDataset(*TRAIN), **settings)
+        search(build, {"width": [2]}, loader, VAL, epochs=1, checkpoint="base", opt_restore=True)
+
+    resume(batch_size=20)
+    resume(batch_size=20)
+    with pytest.raises(OptionsError, match=r"batch_size is 30 \(was 20\)"):
+        resume(batch_size=30)
+    with pytest.raises(OptionsError, match=r"sampler is RandomSampler \(was SequentialSampler\)"):
+        resume(batch_size=20, shuffle=True)
+
+
+def test_names_go_to_build_if_it_takes_them(monkeypatch):
     calls = []
+    warnings = []
+    monkeypatch.setattr(LOG, "warning", lambda text, *values: warnings.append(text % values))
 
     def record(lr, size, **others):
         calls.append({"lr": lr, "size": size, **others})
@@ -116,6 +141,7 @@ def test_names_go_to_build_if_it_takes_them():
     result = search(record, {"lr": [5.0], "depth": [2], "batch": [20]}, TRAIN, VAL, size=3, epochs=1)
     assert calls[-1] == {"lr": 5.0, "size": 3, "depth": 2}
     assert result.best_value == fit_curve(batch=20, epochs=1)[0]
+    assert len(warnings) == 1 and warnings[0].startswith("lr goes to build alone, and not to the optimizer")
 
 
 @pytest.mark.parametrize(
@@ -195,3 +221,26 @@ def test_a_keras_model_without_an_input_is_ranked_by_the_epoch_that_keras_restor
     assert first.figures == second.figures and result.best_value == min(first.figures) < first.figures[-1]
     assert isinstance(result.best_model, keras.Sequential)
     check_best_model(result)
+
+
+@pytest.mark.slow
+def test_classes_and_settings_of_keras_optimizers_give_the_losses_of_keras():
+    keras = pytest.importorskip("keras")
+    classes = {"SGD": keras.optimizers.SGD, "RMSprop": keras.optimizers.RMSprop}
+
+    def build_keras(optimizer=None):
+        first = keras.initializers.RandomNormal(seed=1)
+        model = keras.Sequential([keras.Input((8,)), keras.layers.Dense(2, kernel_initializer=first)])
+        model.compile(optimizer or "sgd", keras.losses.SparseCategoricalCrossentropy(from_logits=True))
+        return model
+
+    settings = {"learning_rate": 0.05, "momentum": 0.9, "weight_decay": 0.5}
+    expected = {}
+    for name, kind in classes.items():
+        history = build_keras(kind(**settings)).fit(*TRAIN, validation_data=VAL, batch_size=60, epochs=3, verbose=0)
+        expected[name] = history.history["val_loss"][-1]
+    space = {name: [value] for name, value in settings.items()}
+    run = functools.partial(search, lambda: build_keras(), train_data=TRAIN, val_data=VAL, batch=60, epochs=3)
+    assert run(space).best_value == pytest.approx(expected["SGD"], rel=1e-4)
+    result = run(space | {"optimizer": list(classes.values())})
+    assert {row["optimizer"]: row["value"] for row in result.trials} == pytest.approx(expected, rel=1e-4)
