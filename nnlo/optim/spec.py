@@ -319,7 +319,9 @@ class OptimizerSpec:
                 f"optimizer '{self.name}' returns {wrong[0] if wrong else 'an empty list'}: return one "
                 "torch.optim.Optimizer, or a list of them"
             )
-        for key, value in () if self.kind else self.settings.items():
+        own_names = {key: alias for alias, key in SETTING_ALIASES.items() if alias in optimizers[0].defaults}
+        for setting, value in () if self.kind else self.settings.items():
+            key = setting if setting in optimizers[0].defaults else own_names.get(setting, setting)
             heirs = [
                 group
                 for optimizer in optimizers

@@ -244,3 +244,7 @@ def test_classes_and_settings_of_keras_optimizers_give_the_losses_of_keras():
     assert run(space).best_value == pytest.approx(expected["SGD"], rel=1e-4)
     result = run(space | {"optimizer": list(classes.values())})
     assert {row["optimizer"]: row["value"] for row in result.trials} == pytest.approx(expected, rel=1e-4)
+    adam = build_keras(keras.optimizers.Adam(0.05, epsilon=0.5))
+    adam.fit(*TRAIN, batch_size=60, epochs=3, verbose=0)
+    result = run({"epsilon": [0.5]}, optimizer=keras.optimizers.Adam(0.05))
+    assert result.best_value == pytest.approx(adam.evaluate(*VAL, batch_size=100, verbose=0), rel=1e-4)
