@@ -63,7 +63,7 @@ def body_gloo_adds_up_as_mpi_does(comm: MPI.Intracomm) -> None:
 def body_nccl_without_gpus_is_refused_on_every_rank(comm: MPI.Intracomm) -> None:
     if torch.cuda.device_count():
         pytest.skip("there are GPUs here")
-    with pytest.raises(OptionsError, match=r"^--team-backend nccl.*: take "):
+    with pytest.raises(OptionsError, match=r"^--team-backend nccl.*: use --team-backend "):
         trained(comm, 1, 2, "downpour", backend="nccl")
 
 
