@@ -146,7 +146,8 @@ def _has_known_validation(case):
 def _check_validation(problem, model, history):
     x, y, weights = problem.rows_in_use(problem.validation)
     if problem.case.get("callback") == "anneal":  # on the virtual clock, the callback has changed a copy
-        model.gain = 1 + (len(history["epochs"]) - 1) / 2
+        ends = [epoch["samples"] for epoch in history["epochs"]]
+        model.gain = 1 + ends.index(ends[-1]) / 2  # epochs that one long round ends together have the first one's gain
     with torch.no_grad():
         losses = functional.cross_entropy(model.cpu().eval()(x), y, reduction="none")
     expected = float((losses * weights).sum() / weights.sum())
