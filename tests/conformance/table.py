@@ -121,6 +121,7 @@ TABLE = [
         digits_epochs=12,
     ),
     own("gem", {"gem_lr": 0.05, "gem_variant": "code"}),
+    own("gem", {"gem_lr": 0.005, "gem_adaptive": True}),
     Row("downpour", {"staleness": "inverse-plus-one", "max_staleness": 4}, digits={"lr": 0.3}, quadratic={"lr": 0.1}),
     Row("downpour", {"delay_compensation": 0.5}),
     Row("downpour", {"aggregate": 3}, digits={"lr": 0.3}, quadratic={"lr": 0.1}),
