@@ -1,15 +1,19 @@
-"""Bodies for test_shared_validation.py: workers compute batches, and metrics and weights keep their bits."""
+"""Bodies for test_shared_validation.py: validations that workers share, and one that is given up."""
 
 from __future__ import annotations
 
+import tempfile
+import threading
 import time
 from typing import Any
 from unittest.mock import patch
 
+import pytest
 from mpi4py import MPI
 from torch import Tensor, nn
 
-from nnlo import Algo
+from nnlo import Algo, Callback
+from nnlo.errors import Preempted
 from nnlo.roles.validation import pieces
 from tests.support.jobs import Rows, Run, labelled, same_bits, train
 
@@ -47,3 +51,25 @@ def body_the_bits_do_not_depend_on_who_validates(comm: MPI.Intracomm) -> None:
                 assert [entry[name] for entry in shared.history["epochs"]] == [
                     entry[name] for entry in alone.history["epochs"]
                 ]
+
+
+class LeavesDuringValidation(Callback):
+    changes_training = False
+
+    def on_test_begin(self, logs: dict[str, Any]) -> None:
+        self.manager.signals.caught = "SIGUSR1"
+
+
+def body_a_cancelled_validation_keeps_no_process(comm: MPI.Intracomm) -> None:
+    """All of its 2,000 batches would take 40 s."""
+    Slow.batches = 0
+    data, val = Rows(*labelled(32), 8), Rows(*labelled(2000 * 256, seed=1), 256)
+    with tempfile.TemporaryDirectory() as folder:
+        options = {"checkpoint": comm.bcast(folder), "callbacks": [LeavesDuringValidation()]}
+        with pytest.raises(Preempted):
+            train(comm, data, Algo("sgd"), Slow, epochs=9, val=val, **options)
+        for thread in threading.enumerate():
+            if "validation" in thread.name:
+                thread.join(20)
+                assert not thread.is_alive()
+        assert comm.allreduce(Slow.batches) < 1000

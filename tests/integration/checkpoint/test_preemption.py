@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import json
-import threading
-import time
 from pathlib import Path
 from typing import Any
 
 import pytest
-import torch
 from safetensors.torch import load_file
 from torch import nn
 
@@ -196,29 +193,6 @@ def test_it_does_not_wait_for_a_validation(what: str, every: int | None, samples
     again = learn(size, algo, **kept)
     assert same_bits(again.state, plain.state)
     assert same_figures(again.history, plain.history)
-
-
-class SlowlyValidated(nn.Linear):
-    """Half a second for each batch."""
-
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        if not self.training:
-            time.sleep(0.5)
-        return super().forward(x)
-
-
-def test_a_cancelled_validation_keeps_no_process(tmp_path: Path) -> None:
-    """All 80 batches of it would take 40 s."""
-    data, val = Rows(*labelled(SAMPLES), 8), Rows(*labelled(80 * 256, seed=1), 256)
-    with pytest.raises(Preempted):
-        train_here(
-            None, data, algo_of(sgd()), lambda: SlowlyValidated(8, 4), epochs=9, val=val, checkpoint=tmp_path,
-            callbacks=[Told(SAMPLES + 1)],
-        )  # fmt: skip
-    until = time.monotonic() + 20
-    while any("validation" in thread.name for thread in threading.enumerate()):
-        assert time.monotonic() < until
-        time.sleep(0.05)
 
 
 @pytest.mark.parametrize("what", ["one worker", "synchronous", "allreduce"])
