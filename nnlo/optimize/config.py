@@ -346,8 +346,9 @@ class SearchConfig:
         return build_manager(self._option_set, trial_options, comm, resolved, **self._manager_arguments(options))
 
     def _manager_arguments(self, given: Mapping[str, Any]) -> dict[str, Any]:
-        """The arguments of a trial's manager that override its options, with those that its trainer has `given`."""
+        """The arguments of `build_manager` that override a trial's options, with those that its trainer has `given`."""
         overrides: dict[str, Any] = {"output": None, "verbose": False, "report": False, "checkpoint": None, "track": ()}
+        overrides["is_batch_searched"] = "batch" in self.space.names
         overrides |= self.device_options
         overrides |= given
         if overrides["output"] is None:  # the name is that of the search

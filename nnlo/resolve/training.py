@@ -308,7 +308,12 @@ class ResolvedConfig:
 
 
 def build_manager(
-    option_set: OptionSet, user_options: Values, comm: Any, resolved: ResolvedConfig | None = None, **changes: Any
+    option_set: OptionSet,
+    user_options: Values,
+    comm: Any,
+    resolved: ResolvedConfig | None = None,
+    is_batch_searched: bool = False,
+    **changes: Any,
 ) -> MPIManager:
     """Build the manager of a training.
 
@@ -317,6 +322,7 @@ def build_manager(
         user_options: The options that the user has given.
         comm: The communicator to train on.
         resolved: The model and its data, if the options do not name them.
+        is_batch_searched: Whether this is a trial whose batch size is meant to replace that of a DataLoader.
         changes: Arguments of `MPIManager` that override the options; `callbacks` add to them.
 
     Raises:
@@ -361,7 +367,7 @@ def build_manager(
     data, val_data = resolved.readers(files)
     is_batch_chosen = any("batch" in layer for layer in layers)
     for name, source, reader in (("train_data", resolved.train_set, data), ("val_data", resolved.val_set, val_data)):
-        if reader is None:
+        if reader is None or (is_batch_searched and isinstance(source, DataLoader)):
             continue
         warning = check_batching(source, reader, name, is_batch_chosen)
         if warning and is_rank_zero:

@@ -144,6 +144,15 @@ def test_names_go_to_build_if_it_takes_them(monkeypatch):
     assert len(warnings) == 1 and warnings[0].startswith("lr goes to build alone, and not to the optimizer")
 
 
+def test_a_searched_batch_replaces_that_of_a_loader_without_a_warning(monkeypatch):
+    warnings = []
+    monkeypatch.setattr(LOG, "warning", lambda text, *values: warnings.append(text % values))
+    found = search(build, {"batch_size": [20]}, DataLoader(TensorDataset(*TRAIN), 8), VAL, epochs=1)
+    expected = search(build, {"width": [32]}, DataLoader(TensorDataset(*TRAIN), 20), VAL, epochs=1)
+    assert found.best_value == expected.best_value
+    assert not warnings
+
+
 @pytest.mark.parametrize(
     ("function", "space", "options", "message"),
     [
