@@ -83,7 +83,7 @@ CHANGING = {
     "gem_kappa": [1.0],
     "gem_clip": [1.0],
     "gem_variant": ["code"],
-    "gem_adaptive": [True],
+    "gem_adaptive": [True, False],
     "outer_lr": [0.7],
     "outer_momentum": [0.5],
     "nesterov_outer": [True],
