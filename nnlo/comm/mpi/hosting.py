@@ -61,9 +61,9 @@ class HostedCoordinator:
     def resume(self, ready: list[Waitable] | None) -> None:
         """Run it until it waits again; `ready` is the result of its last wait."""
         self.waiting = Wait([], None)
+        self._random.switch_to(COORDINATOR)
         try:
-            with self._random.use_rank(COORDINATOR):
-                self.waiting = self._coroutine.send(ready)
+            self.waiting = self._coroutine.send(ready)
         except StopIteration as stop:
             self.result = stop.value
             self.has_ended = True
@@ -71,8 +71,7 @@ class HostedCoordinator:
             if not getattr(error, "agreed", False):
                 self._abort(error)
             self.has_ended = True
-        with self._random.use_rank(FIRST_WORKER):
-            pass
+        self._random.switch_to(FIRST_WORKER)
 
 
 class HostingEngine(ProgressEngine):

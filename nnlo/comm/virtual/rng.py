@@ -66,23 +66,20 @@ class RandomStates:
         mtrand.set_bit_generator(self._generator)
         _set_states(self._outside)
 
-    @contextmanager
-    def use_rank(self, rank: int) -> Iterator[None]:
-        """A context in which the global random states are those of this rank."""
+    def switch_to(self, rank: int) -> None:
+        """Make the global random states those of this rank."""
         if rank != self._current:
             if self._current is not None:
                 self._saved[self._current] = _get_states()
             _set_states(self._saved.get(rank, self._outside))
             self._current = rank
-        yield
 
 
 class SharedRandomState(RandomStates):
     """All ranks draw from the same global random states; the caller's are restored at the end."""
 
-    @contextmanager
-    def use_rank(self, rank: int) -> Iterator[None]:
-        yield
+    def switch_to(self, rank: int) -> None:
+        pass
 
 
 @contextmanager

@@ -11,7 +11,6 @@ import itertools
 import math
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Sequence
-from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol, TypeAlias
@@ -188,21 +187,21 @@ class Scheduler:
                 process = self._paused.pop()
                 self._resume(process, (yield))
 
-    def random_state_of(self, process: VirtualProcess) -> AbstractContextManager[None]:
-        """A context in which the global random states are those of this rank."""
-        return self._random.use_rank(process.id)
+    def use_random_states(self, process: VirtualProcess) -> None:
+        """Make the global random states those of this rank."""
+        self._random.switch_to(process.id)
 
     def _resume(self, process: VirtualProcess, value: Any, error: Exception | None = None) -> None:
         if not process.alive or process.coroutine is None:
             return
         process.waiting = None
-        with self.random_state_of(process):
-            try:
-                effect = process.coroutine.throw(error) if error else process.coroutine.send(value)
-            except StopIteration as stop:
-                process.result = stop.value
-                process.alive = False
-                return
+        self.use_random_states(process)
+        try:
+            effect = process.coroutine.throw(error) if error else process.coroutine.send(value)
+        except StopIteration as stop:
+            process.result = stop.value
+            process.alive = False
+            return
         if process.alive:
             process.backlog.pay(partial(self._begin_effect, process, effect))
 

@@ -199,11 +199,11 @@ class SteppedTask(VirtualTask[T]):
     def _take_step(self, queue: deque[VirtualTask[Any]]) -> None:
         world = self._transport.world
         process = self._transport.process
+        world.use_random_states(process)
         try:
-            with world.random_state_of(process):
-                seconds = 0.0
-                while not seconds:
-                    seconds = world.costs.offload * next(self._steps)
+            seconds = 0.0
+            while not seconds:
+                seconds = world.costs.offload * next(self._steps)
         except StopIteration as end:
             self._value = end.value
         except Exception as error:

@@ -28,8 +28,8 @@ def test_each_rank_draws_what_it_would_alone() -> None:
     with RandomStates() as states:
         drawn: dict[int, list[tuple[float, ...]]] = {0: [], 1: []}
         for rank in (0, 1, 1, 0, 1, 0):
-            with states.use_rank(rank):
-                drawn[rank].append(draw())
+            states.switch_to(rank)
+            drawn[rank].append(draw())
     alone = [draw() for _ in range(3)]
     assert drawn == {0: alone, 1: alone}
 
@@ -38,8 +38,8 @@ def test_ranks_may_share_the_states_and_the_caller_keeps_its_own() -> None:
     with SharedRandomState() as states:
         drawn = []
         for rank in (0, 1, 0):
-            with states.use_rank(rank):
-                drawn.append(draw())
+            states.switch_to(rank)
+            drawn.append(draw())
     assert drawn == [draw() for _ in range(3)]
 
 
