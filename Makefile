@@ -77,11 +77,12 @@ $(VENV)/.demo $(VENV)/.test $(VENV)/.dev $(VENV)/.docs: $(VENV)/.python $(METADA
 	@echo "Installing nnlo[$(EXTRAS)] into $(VENV); the first time takes minutes"
 	@$(PIP) --editable '.[$(EXTRAS)]'
 	@$(KEEP) $(BIN)/python -c 'import nnlo.drivers.TrainingDriver'
-	@touch $@
+	@touch $@ $(INCLUDED)
 
 $(VENV)/.demo: EXTRAS := mpi,plot
 $(VENV)/.test: EXTRAS := mpi,plot,fetch,tensorboard,mlflow,wandb,hdf5plugin,monitor,optuna,export,torchmetrics,keras,test
 $(VENV)/.dev: EXTRAS := dev
+$(VENV)/.dev: INCLUDED := $(VENV)/.demo $(VENV)/.test $(VENV)/.docs
 $(VENV)/.docs: EXTRAS := docs
 
 # Open MPI stands apart, in a prefix of its own: two MPIs in one environment take each other's mpirun.

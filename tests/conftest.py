@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 from hypothesis import settings
-from PIL import Image
 
 from nnlo.runtime.threads import allowed_cores
+from tests.mpi.forked import draw_blank
 from tests.mpi.launch import IMPLEMENTATIONS, available
 from tests.support.sampling import find_left_out
 from tests.support.scheduling import Scheduling
@@ -114,12 +114,7 @@ def blank_curves(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
     """Trainings in this process leave a blank picture, unless the test is marked `curves`: drawing takes a second."""
     files = sys.modules.get("nnlo.training.io.files")
     if files and not request.node.get_closest_marker("curves"):
-        monkeypatch.setattr(files, "draw_curves", _draw_blank)
-
-
-def _draw_blank(history: object, path: Path) -> bool:
-    Image.new("1", (1, 1)).save(path, "png")
-    return True
+        monkeypatch.setattr(files, "draw_curves", draw_blank)
 
 
 @pytest.fixture(params=IMPLEMENTATIONS)

@@ -39,6 +39,8 @@ IMPORTED = (
 )
 #: The name of a variable by which a job's processes are found, and the length of its value.
 MARKER, MARK_LENGTH = "NNLO_TEST_JOB", 32
+#: Without this variable, a job leaves a blank picture in place of its learning curves, which take a second to draw.
+DRAWS_CURVES = "NNLO_TEST_CURVES"
 PR_SET_PDEATHSIG = 1
 STATUS = struct.Struct("i")
 MOST_BYTES, MOST_FILES = 1 << 17, 64
@@ -176,11 +178,20 @@ def become(told: dict[str, Any], files: list[int]) -> None:
         os.close(file)
     signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored in whatever a shell starts in the background
     os.fsync = os.fstat  # no test cuts the power
+    if DRAWS_CURVES not in os.environ:
+        sys.modules["nnlo.training.io.files"].draw_curves = draw_blank
     np.random.seed()
     excepthook.install()  # both as the import of nnlo does in a job of several ranks
     record_exit_codes()
     atexit.unregister(gc.unfreeze)  # to look for garbage at the end would copy all memory that forks have in common
     sys.argv = told["arguments"]
+
+
+def draw_blank(history: object, path: os.PathLike[str]) -> bool:
+    from PIL import Image
+
+    Image.new("1", (1, 1)).save(path, "png")
+    return True
 
 
 def join_host(process: int) -> None:

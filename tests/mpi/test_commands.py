@@ -13,6 +13,7 @@ from safetensors.torch import load_file
 
 from nnlo.data.prepare import prepare
 from nnlo.model import load_model
+from tests.mpi.forked import DRAWS_CURVES
 from tests.mpi.launch import Result, launch
 
 ROOT = Path(__file__).parents[2]
@@ -40,7 +41,7 @@ def trained(result: Result, folder: Path) -> dict:
 @pytest.mark.quick
 def test_the_literal_line_learns_the_digits_and_leaves_its_files(mpi: str, home: Path, tmp_path: Path) -> None:
     command = ["TrainingDriver", "--model", "mnist"]
-    result = launch(3, command, mpi=mpi, timeout=110, cwd=tmp_path, env={"NNLO_DATA": str(home)})
+    result = launch(3, command, mpi=mpi, timeout=110, cwd=tmp_path, env={"NNLO_DATA": str(home), DRAWS_CURVES: "1"})
     history = trained(result, tmp_path)
     assert "digits" in result.stderr  # says what it trains on
     assert history["outcome"] == "done"
@@ -55,7 +56,7 @@ def test_the_literal_line_learns_the_digits_and_leaves_its_files(mpi: str, home:
         assert (tmp_path / path).stat().st_size > 0
     check_weights(tmp_path)
     (picture,) = tmp_path.glob("*_curves.png")
-    assert picture.read_bytes().startswith(b"\x89PNG")
+    assert picture.read_bytes().startswith(b"\x89PNG") and picture.stat().st_size > 10_000
 
 
 def check_weights(folder: Path) -> None:
