@@ -111,7 +111,10 @@ class Watchdog:
     def begin(self) -> None:
         """Start to time a training batch."""
         self._since = time.monotonic()
-        self._trains = True
+        if not self._trains:
+            self._trains = True
+            if self._thread.is_alive():  # its next check comes too late if this batch never releases the GIL
+                self._set_alarm()
 
     def end(self) -> None:
         """The batch is done: stop timing it."""

@@ -143,7 +143,7 @@ def test_workers_that_hang_are_lost(transport: str, how: str) -> None:
     assert "rank 2 is lost" in result.stderr and "stalling.py" in result.stderr, "where it hung"
     assert "nothing was heard of rank 3 on " in result.stderr
     if how == "sleep":
-        assert "hangs: it has read or computed one batch for 1 s (--stall-timeout)" in result.stderr
+        assert "hangs: it has read or computed one batch for 2 s (--stall-timeout)" in result.stderr
 
 
 def test_a_suspended_master_between_is_given_up_with_the_workers_behind_it(tmp_path: Path) -> None:

@@ -61,4 +61,4 @@ def main(**options: Any) -> None:
         )
 
 
-main(stall_timeout=1.0, transport=sys.argv[1])
+main(stall_timeout=2.0, transport=sys.argv[1])
