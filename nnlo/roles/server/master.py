@@ -130,7 +130,7 @@ class Master(Coordinator):
         assert self.job.scale is not None
         pacer = Pacer(self.transport, self.job.scale, self._scheduler, self.job.config.verbose)
         if self._restored:
-            pacer.speeds.are_unequal = self._restored.master["unequal"]
+            pacer.resume(self._restored.master["unequal"])
         return pacer
 
     @property

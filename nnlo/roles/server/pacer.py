@@ -72,6 +72,12 @@ class Pacer:
         self._began = 0.0
         self._deadline = 0.0
 
+    def resume(self, are_unequal: bool) -> None:
+        """Go on as the run did that is resumed."""
+        self.speeds.are_unequal = are_unequal
+        if are_unequal:
+            announce("--scale auto: workers differed before the checkpoint: steps do not wait for all", self._verbose)
+
     # The beginning of a step.
 
     def begin_step(self, waiting: Collection[int]) -> dict[int, Assignment]:

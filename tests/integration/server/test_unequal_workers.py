@@ -119,6 +119,14 @@ def test_the_log_names_the_slow_rank_whose_batches_go_to_the_others(caplog: pyte
     assert run.last["lr"] == pytest.approx(8 * BATCH)
 
 
+def test_the_log_of_a_resumed_run_says_that_steps_still_do_not_wait(tmp_path: Path, caplog) -> None:
+    options = {"batch": 6, "loss": "mae", "checkpoint": tmp_path, "restore": "auto"}
+    nnlo.fit(Counting(), (X, Y), comm=world_of(ONE_SLOW), epochs=1, **options)
+    with caplog.at_level(logging.INFO, "nnlo"):
+        nnlo.fit(Counting(), (X, Y), comm=world_of(ONE_SLOW), epochs=2, **options)
+    assert "--scale auto: workers differed before the checkpoint: steps do not wait for all" in caplog.messages
+
+
 @pytest.mark.parametrize("verbose", [True, False])
 def test_a_script_without_a_log_is_told_what_changes_its_results(verbose, caplog, capsys) -> None:
     with caplog.at_level(logging.WARNING, "nnlo"):
