@@ -7,8 +7,9 @@ If the user has chosen neither optimizer nor rate, the workers step with the mod
     easgd   the rate grows with n^0.8, and an exchange closes 0.35 of a worker's distance to the centre.
     gem     matches Adam instead of SGD, if the model has Adam or RMSprop; the rate grows with n^0.8.
 
-One batch is behind each step, so the rate has a limit, whatever n. Otherwise, and for SGD without momentum, the rate
-grows with sqrt n (Yu et al. 2019, arXiv 1807.06629; Wang and Joshi 2018, arXiv 1808.07576).
+One batch is behind each step, so the rate has a limit, whatever n, which is lower for wide models. Otherwise, and for
+SGD without momentum, the rate grows with sqrt n (Yu et al. 2019, arXiv 1807.06629; Wang and Joshi 2018, arXiv
+1808.07576).
 
 The constants were chosen on MNIST, with a perceptron, and on the digits; benchmarks/many_workers.py checks them.
 """
@@ -24,7 +25,7 @@ from nnlo.algos.base import SyncEveryOptions
 from nnlo.algos.easgd import EasgdOptions
 from nnlo.algos.gem import GemOptions
 from nnlo.algos.local import LocalOptions
-from nnlo.algos.scaling import MOST_ADAPTIVE_RATE, ROOT, Adaptation, Situation, scale_by_root
+from nnlo.algos.scaling import ROOT, Adaptation, Situation, scale_by_root
 from nnlo.algos.worker_optimizer import SGD_RATE, WorkerOptimizerOptions
 from nnlo.optim import OPTIMIZERS, OptimizerSpec
 
@@ -160,7 +161,7 @@ def _limit_growth(
     else:
         travel = _LEAST_TRAVEL * min(1.0, _USUAL_RATE / rate)
         growth = max(growth, travel * (1 - outer_momentum) / _count_worker_steps(options, situation))
-        most_rate = min(MOST_ADAPTIVE_RATE, _MOST_COMPOUND_RATE * (1 - outer_momentum))
+        most_rate = min(situation.most_adaptive_rate, _MOST_COMPOUND_RATE * (1 - outer_momentum))
         most = min(_MOST_ADAPTIVE_GROWTH, most_rate / rate)
     return _round(max(1.0, min(growth, most)))
 

@@ -37,7 +37,9 @@ FEW_WORKERS = 2
 #: With fewer steps than this, many workers end clearly below a few.
 ENOUGH_STEPS = 40
 #: The rate of Adam and its like is the size of a weight's step; neither a short run nor local steps raise it further.
-MOST_ADAPTIVE_RATE = 0.03
+_MOST_ADAPTIVE_RATE = 0.03
+#: A layer adds up the steps of its weights, so that limit falls with its width (Yang et al. 2022, arXiv 2203.03466).
+_MOST_RATE_TIMES_WIDTH = 5.0
 
 
 class _Law(NamedTuple):
@@ -76,6 +78,7 @@ class Situation:
         rate: The learning rate of `--optimizer`; NaN if that is not known.
         optimizer: The model's own, if the workers may step with it.
         has_aggregators: Whether updates are combined on their way to the master.
+        width: That of the model's widest layer.
     """
 
     workers: int
@@ -89,11 +92,17 @@ class Situation:
     rate: float = math.nan
     optimizer: OptimizerSpec | None = None
     has_aggregators: bool = False
+    width: float = 1.0
 
     @property
     def busy_workers(self) -> float:
         """The workers that get a batch."""
         return min(self.workers, self.batches)
+
+    @property
+    def most_adaptive_rate(self) -> float:
+        """The rate to which that of Adam and its like may be raised for a short run, or for local steps."""
+        return min(_MOST_ADAPTIVE_RATE, _MOST_RATE_TIMES_WIDTH / self.width)
 
 
 @dataclass(frozen=True)
@@ -124,7 +133,7 @@ def _synchronous_growth(updates: int, options: SyncEveryOptions, situation: Situ
     if situation.is_sgd or not (is_one_small_step and situation.rate > 0):
         return growth
     steps = situation.rounds or situation.epochs
-    return max(growth, min(growth * ENOUGH_STEPS / steps, filled, MOST_ADAPTIVE_RATE / situation.rate))
+    return max(growth, min(growth * ENOUGH_STEPS / steps, filled, situation.most_adaptive_rate / situation.rate))
 
 
 def scale_by_root(options: SyncEveryOptions, situation: Situation) -> Adaptation:

@@ -143,7 +143,11 @@ class Job:
         return self.config.training.rounds
 
     def scaled(
-        self, earlier: Mapping[str, Any] | None, batches: float = math.inf, optimizer: OptimizerSpec | None = None
+        self,
+        earlier: Mapping[str, Any] | None,
+        batches: float = math.inf,
+        optimizer: OptimizerSpec | None = None,
+        width: float = 1.0,
     ) -> Job:
         """The job after `auto_scale`. Set-up calls this before it plans the data, and again once it knows them.
 
@@ -151,6 +155,7 @@ class Job:
             earlier: The fingerprint of a run that it resumes.
             batches: The batches of an epoch.
             optimizer: The model's own, if the workers may step with it.
+            width: The model's; see `Situation`.
 
         Raises:
             OptionsError: If the scale contradicts the user's options.
@@ -175,6 +180,7 @@ class Job:
             rounds=self.rounds,
             rate=self.optimizer.rate if self.optimizer else math.nan,
             optimizer=optimizer,
+            width=width,
             has_aggregators=self.topology.masters > 1,
         )
         request = replace(self.auto_scale, earlier=earlier)

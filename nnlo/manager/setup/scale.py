@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import math
+
 import torch
 from torch import nn
+from torch.nn.parameter import is_lazy
 
 from nnlo.algos.scaling import ENOUGH_STEPS, FEW_WORKERS, MANY_WORKERS
 from nnlo.data.plan import TrainingDataPlan
@@ -22,7 +25,14 @@ def fit_scale(job: Job, data: TrainingDataPlan, module: nn.Module) -> Job:
     """The job with the scale that suits its batches and its model. Raises OptionsError."""
     if job.auto_scale is None:
         return job
-    return job.scaled(job.auto_scale.earlier, data.batches, _find_model_optimizer(job, module))
+    return job.scaled(job.auto_scale.earlier, data.batches, _find_model_optimizer(job, module), _measure_width(module))
+
+
+def _measure_width(module: nn.Module) -> float:
+    """The width of the widest layer, taken to be square, since torch and Keras differ in the order of dimensions."""
+    layers = [part for part in module.modules() if not isinstance(part, nn.Embedding | nn.EmbeddingBag)]
+    sizes = [weights.numel() for layer in layers for weights in layer.parameters(recurse=False) if not is_lazy(weights)]
+    return math.sqrt(max([1, *sizes]))
 
 
 def _find_model_optimizer(job: Job, module: nn.Module) -> OptimizerSpec | None:

@@ -195,6 +195,18 @@ def test_workers_step_with_the_models_optimizer_and_keep_what_was_given(defaults
     assert (scale.rate, scale.options) == (rate, options)
 
 
+@pytest.mark.parametrize(("mode", "batches"), [("local", 30), ("easgd", 30), ("gem", 30), ("allreduce", 6)])
+def test_a_short_run_raises_the_rate_of_a_wide_model_less(mode: str, batches: int) -> None:
+    def rate(module: nn.Module) -> float:
+        job = manager_of(6, Algo("adam" if mode == "allreduce" else None, mode=mode), epochs=2).job
+        return fit_scale(job, SimpleNamespace(batches=batches), module).scale.rate
+
+    narrow = rate(nn.Linear(8, 4))
+    assert narrow > 5
+    assert rate(nn.Linear(2500, 625, device="meta")) == pytest.approx(5 / 1250 / 0.001)
+    assert rate(nn.Embedding(2500, 625, device="meta")) == narrow
+
+
 def test_a_model_in_float16_keeps_sgd() -> None:
     assert fitted(manager_of(4, Algo(mode="local")), dtype=torch.float16) == Scale(4, 2, 1.0)
 
