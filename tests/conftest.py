@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import gc
 import importlib
+import logging
 import os
 import sys
 import tempfile
@@ -13,6 +14,7 @@ from typing import Any
 import pytest
 from hypothesis import settings
 
+from nnlo.logs import LOG
 from nnlo.runtime.threads import allowed_cores
 from tests.mpi.forked import draw_blank
 from tests.mpi.launch import IMPLEMENTATIONS, available
@@ -107,6 +109,17 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Scheduling | None:
     """In place of xdist's default."""
     return Scheduling(config, log) if config.getoption("dist") == "load" else None
+
+
+@pytest.fixture(autouse=True)
+def fresh_log() -> None:
+    """As in a new process: a driver that an earlier test has run leaves its level, and a handler of a closed stream."""
+    for handler in LOG.handlers:
+        if type(handler).__module__ == "nnlo.logs":
+            handler.close()
+    LOG.handlers = []
+    LOG.propagate = True
+    LOG.setLevel(logging.NOTSET)
 
 
 @pytest.fixture(autouse=True)

@@ -6,7 +6,6 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -26,18 +25,6 @@ from tests.support.jobs import Rows, labelled, train_here
 
 LINE = re.compile(r" *\d+\.\d{3} s  (master 0|worker [1-9]\d*)  \S")
 X, Y = labelled(96)
-
-
-@pytest.fixture(autouse=True)
-def restored() -> Iterator[None]:
-    """The logger as it was."""
-    before = LOG.handlers, LOG.propagate, LOG.level
-    LOG.handlers = []
-    yield
-    for handler in LOG.handlers:
-        handler.close()
-    LOG.handlers, LOG.propagate = before[:2]
-    LOG.setLevel(before[2])
 
 
 def trained(world: Any, **options: Any) -> None:

@@ -91,8 +91,7 @@ def test_batches_count_with_the_tokens_that_the_loss_is_the_mean_over(prompt, ca
     nnlo.fit(model, DataLoader(as_texts(-100), 2), sync_every=2, **SGD)
     plain = train_plain(seeded(Language, prompt), DataLoader(as_texts(-100), 4), lambda m, batch: m(**batch)["loss"])
     torch.testing.assert_close(model.weight, plain.weight)
-    warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
-    assert "samples" not in " ".join(warnings)
+    assert "samples" not in caplog.text
 
 
 def test_a_weight_that_cannot_be_known_is_warned_of(caplog):

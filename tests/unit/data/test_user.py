@@ -14,7 +14,6 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.data import base
 from nnlo.data.base import count_rows, slice_rows
 from nnlo.errors import DataError, OptionsError, TrainingError
-from nnlo.logs import LOG
 from tests.support.jobs import Built
 
 EPOCHS = 2
@@ -415,7 +414,6 @@ def test_a_generator_that_does_not_end_gets_a_warning(monkeypatch, caplog):
                 yield np.zeros((2, 1)), np.zeros(2)
 
     monkeypatch.setattr(base, "_COUNT_WARNING_SECONDS", 0.0)
-    monkeypatch.setattr(LOG, "propagate", True)
     assert Endless(2).count_data() == 6
     (told,) = {record.getMessage() for record in caplog.records}  # pytest may catch a record twice
     assert "2 so far: it must return after one epoch" in told
@@ -435,7 +433,7 @@ def test_an_iterator_that_has_ended_trains_nothing():
 
 
 @pytest.mark.parametrize(("workers", "itself"), [(1, False), (2, False), (2, True)])
-def test_shares_of_shares_get_a_warning(workers, itself, monkeypatch, caplog):
+def test_shares_of_shares_get_a_warning(workers, itself, caplog):
     class Share(NoFiles):
         shards_itself = itself
 
@@ -443,7 +441,6 @@ def test_shares_of_shares_get_a_warning(workers, itself, monkeypatch, caplog):
             for k in range(self.worker, self.count, self.num_workers):
                 yield numbered([k] * 3)
 
-    monkeypatch.setattr(LOG, "propagate", True)
     history, _ = trained(Share(8), workers)
     told = {record.getMessage() for record in caplog.records if "self.worker" in record.getMessage()}
     assert len(told) == (history["train_samples"] < 24) == (workers > 1 and not itself)
