@@ -19,7 +19,7 @@ from nnlo.runtime.threads import allowed_cores
 from tests.mpi.forked import draw_blank
 from tests.mpi.launch import IMPLEMENTATIONS, available
 from tests.support.sampling import find_left_out
-from tests.support.scheduling import Scheduling
+from tests.support.scheduling import Scheduling, set_priority
 from tests.support.trackers import keep_trackers_offline
 
 # On a busy machine, any example may take long.
@@ -109,6 +109,12 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Scheduling | None:
     """In place of xdist's default."""
     return Scheduling(config, log) if config.getoption("dist") == "load" else None
+
+
+@pytest.hookimpl(tryfirst=True)  # before fixtures start processes
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if hasattr(item.config, "workerinput"):
+        set_priority(item.nodeid)
 
 
 @pytest.fixture(autouse=True)

@@ -5,7 +5,9 @@ Tests that launch ranks often wait, for a start or for a timeout. So one process
 
 from __future__ import annotations
 
+import os
 import re
+from contextlib import suppress
 
 from xdist.scheduler import LoadScopeScheduling
 from xdist.workermanage import WorkerController
@@ -13,6 +15,13 @@ from xdist.workermanage import WorkerController
 LAUNCHING = "tests/mpi/"
 #: The job that a test of bodies belongs to, in its name: tests/mpi/test_votes.py::test_votes[mpich-3-body_...]
 JOB = re.compile(r"\[(\w+-\d+)-body_")
+_NICENESS = os.getpriority(os.PRIO_PROCESS, 0)
+
+
+def set_priority(nodeid: str) -> None:
+    """Let tests that compute yield to ranks: while one rank waits for a core, the others spend theirs on polling."""
+    with suppress(PermissionError):  # only root may raise a priority again
+        os.setpriority(os.PRIO_PROCESS, 0, _NICENESS + (0 if nodeid.startswith(LAUNCHING) else 10))
 
 
 class Scheduling(LoadScopeScheduling):
