@@ -129,6 +129,13 @@ def fresh_log() -> None:
 
 
 @pytest.fixture(autouse=True)
+def seeded_torch() -> None:
+    """A model that a test builds has the same weights, whichever tests have run before it in this process."""
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(0)
+
+
+@pytest.fixture(autouse=True)
 def blank_curves(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Trainings in this process leave a blank picture, unless the test is marked `curves`: drawing takes a second."""
     files = sys.modules.get("nnlo.training.io.files")
