@@ -23,8 +23,8 @@ from torch.utils.data import DataLoader, TensorDataset
 from workloads import WORKLOADS
 
 import nnlo
+from nnlo.reporting.loggers import JSONLinesLogger
 from nnlo.runtime.launcher import launched_rank, launched_size
-from nnlo.training.loggers import JSONLinesLogger
 
 WORKLOAD = WORKLOADS["tiny"]
 #: The batches of an epoch, for each rank.

@@ -16,7 +16,7 @@ from nnlo.data.prepare.home import list_paths, listed_files
 from nnlo.errors import OptionsError
 from nnlo.model import load_model
 from nnlo.options import Options, build_options, option
-from nnlo.training.io.atomic import atomic_write
+from nnlo.storage.io.atomic import atomic_write
 
 PROG = "GetData"
 

@@ -9,8 +9,8 @@ import nnlo
 import nnlo.runtime.fast_import  # before anything imports torch
 from nnlo.cli.command import Command, run
 from nnlo.options import build_options
+from nnlo.reporting.plot_history import PlotHistoryArguments, write_plot_and_report
 from nnlo.runtime.launcher import check_single_process
-from nnlo.training.plot_history import PlotHistoryArguments, write_plot_and_report
 
 PROG = "PlotHistory"
 DESCRIPTION = "Plot the learning curves of one or more runs: PlotHistory a_history.json b_history.json"

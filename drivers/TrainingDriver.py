@@ -15,16 +15,16 @@ from nnlo.comm.agreement import run_on_all_sync
 from nnlo.errors import OptionsError
 from nnlo.logs import configure_logging
 from nnlo.options import build_options, flag_of
+from nnlo.reporting.loggers.run_log import log_command
 from nnlo.resolve.stored_model import StoredModel
 from nnlo.resolve.training import Values, build_manager
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.watchdog import SET_UP, Watchdog, watched
+from nnlo.text.formatting import format_metric_short, pluralize
 from nnlo.training.config.core import (
     OutputArguments,
 )
 from nnlo.training.config.faults import FaultToleranceArguments
-from nnlo.training.formatting import format_metric_short, pluralize
-from nnlo.training.loggers.run_log import log_command
 
 _UNTRAINED = {
     "refused": ("refused as inf or nan, which --check-data looks for", "update"),

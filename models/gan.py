@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from nnlo.models._adversarial import Gan, cross_entropy, descend
 from nnlo.models._checks import whole
-from nnlo.training.plots.style import COLORS
+from nnlo.reporting.plots.style import COLORS
 
 MODES = 8
 RADIUS = 2.0

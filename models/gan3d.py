@@ -20,7 +20,7 @@ from nnlo.errors import OptionsError
 from nnlo.models._adversarial import Gan, cross_entropy, descend, running_statistics
 from nnlo.models._checks import non_negative, share, whole
 from nnlo.models._shower_error import ShowerError, profiles_of
-from nnlo.training.plots.style import COLORS
+from nnlo.reporting.plots.style import COLORS
 
 PUBLISHED_SIZE = 25
 SLOPE = 0.3

@@ -23,10 +23,10 @@ from nnlo.logs import configure_logging
 from nnlo.options import Options, build_options, option
 from nnlo.resolve.training import build_manager, training_options
 from nnlo.runtime.launcher import launched_rank
+from nnlo.storage.io.files import check_writable, write_history
 from nnlo.training.config.core import DataArguments, ModelArguments, TrainingArguments, option_names
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.reading import DataLoadingArguments
-from nnlo.training.io.files import check_writable, write_history
 from nnlo.training.snapshots import list_snapshots
 from nnlo.version import __version__
 

@@ -22,11 +22,11 @@ from nnlo.prediction.setup import open_inputs, prediction_world
 from nnlo.resolve.model_params import read_model_params
 from nnlo.resolve.stored_model import make_builder
 from nnlo.resolve.training import Values, choose_dataset, resolve_layers
+from nnlo.storage.provenance import format_params
 from nnlo.training.config.core import DataArguments, ModelArguments, OutputArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.weights import WeightsArguments
-from nnlo.training.provenance import format_params
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
 
 

@@ -9,7 +9,7 @@ from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.launch import dry_run_trial
 from nnlo.optimize.search import Search
 from nnlo.optimize.space import Space
-from nnlo.training.io.atomic import merge_write_errors
+from nnlo.storage.io.atomic import merge_write_errors
 
 ONE_PROCESS = "one process (for more: mpirun -np 5 ...)"
 

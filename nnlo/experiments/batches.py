@@ -9,8 +9,8 @@ from typing import Any
 import torch
 from safetensors.torch import save_file
 
+from nnlo.storage.io.atomic import atomic_write
 from nnlo.training.callbacks import Callback, Logs
-from nnlo.training.io.atomic import atomic_write
 
 
 class UpdateLog(Callback):

@@ -19,8 +19,8 @@ from nnlo.lidar.maps import predict_density
 from nnlo.model.replica import evaluate_on_device
 from nnlo.model.step import eval_without_grad
 from nnlo.options import Options, option
+from nnlo.storage.io.weights import copy_state_dict
 from nnlo.training.callbacks import Logs
-from nnlo.training.io.weights import copy_state_dict
 from nnlo.training.job import Job
 from nnlo.training.nodes import NodeCallback, NodeView
 

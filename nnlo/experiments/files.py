@@ -31,11 +31,11 @@ from nnlo.experiments.runs import Run
 from nnlo.experiments.summary import format_csv
 from nnlo.lidar import LidarOptions, Survey
 from nnlo.model import load_model
+from nnlo.reporting.plots.style import try_drawing
+from nnlo.storage.io.atomic import atomic_write
 from nnlo.text.yaml_reader import format_yaml
 from nnlo.topology.mixing import Mixing
 from nnlo.training.config.core import ModelArguments
-from nnlo.training.io.atomic import atomic_write
-from nnlo.training.plots.style import try_drawing
 
 DATE_GLOB = "[0-9]" * 4 + "-[0-9][0-9]" * 2
 INPUTS = "inputs.json"

@@ -18,7 +18,7 @@ from nnlo.experiments.settings import parse_section
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.lidar import LidarOptions, Survey
 from nnlo.lidar.pictures import LossCurve, draw_animation, draw_losses, draw_maps, draw_plan
-from nnlo.training.plots.style import try_drawing
+from nnlo.reporting.plots.style import try_drawing
 
 #: The file of a run's maps, by the stem of the run.
 MAPS_FILE = "runs/{}.maps.pt"

@@ -14,8 +14,8 @@ import numpy as np
 from nnlo.algos import Pattern
 from nnlo.errors import DataError
 from nnlo.experiments.runs import Run
+from nnlo.storage.io.atomic import atomic_write
 from nnlo.topology import Topology
-from nnlo.training.io.atomic import atomic_write
 from nnlo.training.job import Job
 
 Point = dict[str, Any]

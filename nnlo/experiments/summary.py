@@ -8,7 +8,7 @@ from typing import Any
 
 from nnlo.experiments.results import RunResult, epoch_bytes, epoch_updates, metric_value, node_ranges
 from nnlo.landscape.comparison import columns_of
-from nnlo.training.io.csv_rows import csv_row
+from nnlo.storage.io.csv_rows import csv_row
 
 FIXED_COLUMNS = ("run", "outcome", "workers", "epochs", "updates", "seconds", "bytes")
 NODE_COLUMNS = ("least {}", "greatest {}", "{} of the mean")

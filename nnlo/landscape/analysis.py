@@ -33,6 +33,7 @@ from nnlo.manager.setup.own_model import build_model
 from nnlo.manager.sharing import all_gather_tensors, get_model_state, set_model_state
 from nnlo.model import check_fit, load_weights
 from nnlo.model.replica import batch_on_device, place_model, place_objective, try_on_device
+from nnlo.reporting.loggers.progress import QuietTqdm
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.scoped import deterministic_kernels
 from nnlo.runtime.threads import own_placement, set_threads
@@ -41,7 +42,6 @@ from nnlo.tensors.placement import HOST, on_host
 from nnlo.tensors.structure import list_arrays
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.job import Job
-from nnlo.training.loggers.progress import QuietTqdm
 
 #: A file that --weights takes, a state_dict, or a model.
 Weights: TypeAlias = str | os.PathLike[str] | Mapping[str, Any] | nn.Module

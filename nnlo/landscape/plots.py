@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 
-from nnlo.training.io.atomic import atomic_write
-from nnlo.training.plots.curves import add_heading
-from nnlo.training.plots.style import COLORS, open_figure, try_drawing, wrap_label
+from nnlo.reporting.plots.curves import add_heading
+from nnlo.reporting.plots.style import COLORS, open_figure, try_drawing, wrap_label
+from nnlo.storage.io.atomic import atomic_write
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from scipy import ndimage
 
 from nnlo.errors import DataError, OptionsError, describe_error
-from nnlo.training.plots.style import has_matplotlib
+from nnlo.reporting.plots.style import has_matplotlib
 
 #: Points (x, y) in pixels from the centre of the plan, shape (..., 2); y grows with the row.
 Points: TypeAlias = NDArray[np.float64]

@@ -10,9 +10,9 @@ import numpy as np
 
 from nnlo.lidar.floor_plan import SOLID, FloorPlan
 from nnlo.lidar.survey import Survey
-from nnlo.training.io.atomic import atomic_write
-from nnlo.training.plots.curves import add_heading
-from nnlo.training.plots.style import COLORS, open_figure, wrap_label
+from nnlo.reporting.plots.curves import add_heading
+from nnlo.reporting.plots.style import COLORS, open_figure, wrap_label
+from nnlo.storage.io.atomic import atomic_write
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

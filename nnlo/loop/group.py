@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from nnlo.comm.base import Transport
 from nnlo.errors import PeerLost, TrainingError
 from nnlo.logs import LOG
-from nnlo.training.checkpoint.serialize import Tree, deserialize, serialize
+from nnlo.storage.checkpoint.serialize import Tree, deserialize, serialize
 
 #: The calls that may meet each other between two epochs.
 NEXT_EPOCH = "goes on with the training"

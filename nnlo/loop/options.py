@@ -11,6 +11,7 @@ from nnlo.algos import MODES
 from nnlo.errors import OptionsError
 from nnlo.optim import name_optimizer
 from nnlo.optim.loop import make_cloner
+from nnlo.reporting.profiling.session import MonitoringArguments
 from nnlo.training.config.callbacks import CallbackArguments
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import (
@@ -21,7 +22,6 @@ from nnlo.training.config.core import (
     option_names,
 )
 from nnlo.training.config.tracking import TrackingArguments
-from nnlo.training.profiling.session import MonitoringArguments
 
 _SECTIONS = (CheckpointArguments, OutputArguments, MonitoringArguments, TrackingArguments, CallbackArguments)
 _TAKEN = {

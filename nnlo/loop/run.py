@@ -39,8 +39,8 @@ from nnlo.options import build_options
 from nnlo.resolve.training import ResolvedConfig, build_manager, make_algo, training_options
 from nnlo.roles.peers.sync_norm import normalize
 from nnlo.runtime.launcher import is_launched, launched_rank
+from nnlo.storage.checkpoint.serialize import SerializedTree, deserialize, serialize
 from nnlo.training.callbacks import Callback
-from nnlo.training.checkpoint.serialize import SerializedTree, deserialize, serialize
 from nnlo.training.config.core import ModelArguments, OutputArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.ranks import RanksArguments

@@ -13,7 +13,7 @@ from nnlo.comm.base import Transport
 from nnlo.data.cache import CacheSettings, RunFolder
 from nnlo.errors import NnloError
 from nnlo.logs import LOG
-from nnlo.training.formatting import pluralize
+from nnlo.text.formatting import pluralize
 from nnlo.training.job import Job
 
 

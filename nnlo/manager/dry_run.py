@@ -14,9 +14,9 @@ from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.shards.partition import norm_limit, slice_wire, slices_of
 from nnlo.roles.shards.sizing import advise_servers, least_update_seconds, server_bytes
 from nnlo.tensors.flat import Arena, Layout
+from nnlo.text.formatting import format_size, pluralize
 from nnlo.topology import Role
 from nnlo.training.callbacks import Callback, Logs
-from nnlo.training.formatting import format_size, pluralize
 from nnlo.training.history import History
 from nnlo.training.job import Job
 from nnlo.training.scale import Scale

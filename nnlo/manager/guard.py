@@ -33,9 +33,9 @@ from nnlo.runtime.status import (
     supervised_status,
 )
 from nnlo.runtime.watchdog import MIN_SECONDS, VALIDATION, Watchdog
+from nnlo.storage.io.atomic import TEMPORARY_PREFIX, unwritable_folder_error
+from nnlo.storage.io.files import OutputFiles
 from nnlo.training.config.checkpoint import CheckpointArguments
-from nnlo.training.io.atomic import TEMPORARY_PREFIX, unwritable_folder_error
-from nnlo.training.io.files import OutputFiles
 from nnlo.training.signals import SignalCatcher
 
 

@@ -34,10 +34,12 @@ from nnlo.manager.weighting import weighted_loss, weighting_of, with_label_weigh
 from nnlo.model import ModelBuilder
 from nnlo.optim import Schedule
 from nnlo.optim.schedules import Plateau, ScheduleFunction, SchedulerFunction
+from nnlo.reporting.profiling.session import ProfilingSession
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.runtime.memory import keep_freed_memory
 from nnlo.runtime.scoped import deterministic_kernels, freeze_heap, skip_compiler_import
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
+from nnlo.storage.io.files import OutputFiles, OutputSelection, write_history
 from nnlo.training.algo import Algo
 from nnlo.training.callbacks import Callback, CallbackList
 from nnlo.training.config.checkpoint import CheckpointArguments
@@ -48,9 +50,7 @@ from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.run_config import RunConfig
 from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.history import History
-from nnlo.training.io.files import OutputFiles, OutputSelection, write_history
 from nnlo.training.job import Job
-from nnlo.training.profiling.session import ProfilingSession
 from nnlo.training.recorder import EpochRecorder
 from nnlo.training.replay import ReplayArguments
 from nnlo.training.signals import SignalCatcher

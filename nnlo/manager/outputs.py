@@ -15,19 +15,19 @@ from nnlo.manager.data_probe import read_first_batch
 from nnlo.manager.data_setup import unsharded_copy
 from nnlo.manager.guard import JobGuard
 from nnlo.model.step import eval_without_grad
+from nnlo.reporting.plots.curves import add_heading
+from nnlo.reporting.plots.style import open_figure, try_drawing
+from nnlo.reporting.profiling.timeline import RankSpans, write_timeline
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.status import describe_ending
+from nnlo.storage.io.atomic import WriteError, atomic_write, try_overwrite
+from nnlo.storage.io.export import ModelExporter, export_inputs
+from nnlo.storage.io.files import OutputFiles
 from nnlo.tensors.placement import on_host
 from nnlo.training.history import PREEMPTED, History
-from nnlo.training.io.atomic import WriteError, atomic_write, try_overwrite
-from nnlo.training.io.export import ModelExporter, export_inputs
-from nnlo.training.io.files import OutputFiles
 from nnlo.training.job import Job
-from nnlo.training.plots.curves import add_heading
-from nnlo.training.plots.style import open_figure, try_drawing
-from nnlo.training.profiling.timeline import RankSpans, write_timeline
 
 _SAMPLES_INCHES = (9.2, 5.0)
 

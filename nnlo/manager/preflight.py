@@ -50,10 +50,10 @@ from nnlo.roles.shards.partition import plan_slices, without_model
 from nnlo.roles.shared_store import DeviceStoreMemory, SharedStoreMemory, StepBarrier
 from nnlo.roles.team import form_exchange_group, form_team
 from nnlo.runtime.memory import release_freed_memory
+from nnlo.storage.checkpoint.serialize import serialize
 from nnlo.tensors.flat import Arena, align_up
 from nnlo.tensors.ownership import ModelTurn
 from nnlo.topology import Role
-from nnlo.training.checkpoint.serialize import serialize
 from nnlo.training.config.devices import CPU
 from nnlo.training.job import Job
 from nnlo.training.keras.job import adapt_to_keras

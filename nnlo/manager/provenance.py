@@ -21,9 +21,9 @@ from nnlo.model import ModelBuilder, ModelPytorch
 from nnlo.roles.context import RankContext
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
-from nnlo.training.io.weights import set_provenance
+from nnlo.storage.io.weights import set_provenance
+from nnlo.storage.provenance import DataFingerprint, list_layers, spell_value, take_stable_fingerprint
 from nnlo.training.job import Job
-from nnlo.training.provenance import DataFingerprint, list_layers, spell_value, take_stable_fingerprint
 
 #: The fingerprint of files and arrays is taken at so many places, from about so many bytes at each.
 _PLACES = 16

@@ -19,25 +19,25 @@ from nnlo.manager.outputs import ResultWriter, draw_samples, record_failure
 from nnlo.manager.result import save_result, watch_all_tensors
 from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.model.local_state import LocalState
+from nnlo.reporting.loggers.learning_check import LearningCheck
+from nnlo.reporting.loggers.progress import ProgressLogger
+from nnlo.reporting.loggers.run_log import RunLogger
+from nnlo.reporting.profiling.session import ProfilingSession
+from nnlo.reporting.tracking.callback import TrackingCallback
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator, Observers
 from nnlo.roles.coordinator.checkpointer import load_callback_states
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.dispatch import make_coordinator
 from nnlo.runtime.status import describe_ending
+from nnlo.storage.checkpoint.contents import RestoredCheckpoint
+from nnlo.storage.io.atomic import merge_write_errors
+from nnlo.storage.io.export import ModelExporter
+from nnlo.storage.io.files import OutputFiles
 from nnlo.training.callbacks import Callback, CallbackList
-from nnlo.training.checkpoint.contents import RestoredCheckpoint
 from nnlo.training.history import History, describe_outcome
-from nnlo.training.io.atomic import merge_write_errors
-from nnlo.training.io.export import ModelExporter
-from nnlo.training.io.files import OutputFiles
 from nnlo.training.job import Job
-from nnlo.training.loggers.learning_check import LearningCheck
-from nnlo.training.loggers.progress import ProgressLogger
-from nnlo.training.loggers.run_log import RunLogger
-from nnlo.training.profiling.session import ProfilingSession
 from nnlo.training.recorder import EpochRecorder
-from nnlo.training.tracking.callback import TrackingCallback
 
 
 class RunState(Protocol):

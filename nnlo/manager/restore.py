@@ -15,11 +15,11 @@ from nnlo.manager.rank_zero import RunState
 from nnlo.manager.result import load_result
 from nnlo.roles.context import RankContext
 from nnlo.runtime.status import read_status
-from nnlo.training.checkpoint.contents import RestoredCheckpoint
-from nnlo.training.checkpoint.store import CheckpointStore, SavedCheckpoint
+from nnlo.storage.checkpoint.contents import RestoredCheckpoint
+from nnlo.storage.checkpoint.store import CheckpointStore, SavedCheckpoint
+from nnlo.storage.io.atomic import merge_write_errors
+from nnlo.storage.io.files import OutputFiles
 from nnlo.training.history import History
-from nnlo.training.io.atomic import merge_write_errors
-from nnlo.training.io.files import OutputFiles
 from nnlo.training.job import Job
 from nnlo.training.replay import read_recorded_run
 

@@ -17,11 +17,11 @@ from nnlo.logs import LOG
 from nnlo.model.keras.module import KerasModule
 from nnlo.model.local_state import LocalState
 from nnlo.roles.validation.model import ValidationModel
+from nnlo.storage.checkpoint.contents import RestoredCheckpoint
+from nnlo.storage.checkpoint.serialize import deserialize, serialize
+from nnlo.storage.io.atomic import atomic_write
 from nnlo.tensors.flat import Layout
-from nnlo.training.checkpoint.contents import RestoredCheckpoint
-from nnlo.training.checkpoint.serialize import deserialize, serialize
 from nnlo.training.history import History
-from nnlo.training.io.atomic import atomic_write
 
 RESULT_FILE = "result.safetensors"
 

@@ -44,11 +44,11 @@ from nnlo.roles.peers.route import choose_route
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.replay import open_message_order
 from nnlo.runtime.threads import Placement, binding_warning, has_own_core, own_placement, set_threads
+from nnlo.storage.io.weights import select_saved_tensors
 from nnlo.tensors.flat import Layout
 from nnlo.topology import Role
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.history import History, begin_history, describe_file_list
-from nnlo.training.io.weights import select_saved_tensors
 from nnlo.training.job import Job
 from nnlo.training.keras.optimizer_state import share_optimizer_state
 from nnlo.training.replay import flatten_settings

@@ -42,6 +42,7 @@ from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import ResolvedConfig, build_manager
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.status import supervised_status
+from nnlo.storage.provenance import spell_value
 from nnlo.topology import Topology
 from nnlo.training.config.applicable import drop_inapplicable
 from nnlo.training.config.checkpoint import CheckpointArguments
@@ -52,7 +53,6 @@ from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.metric_monitor import MeasuredNames, find_metric_name
-from nnlo.training.provenance import spell_value
 
 #: Options that no trial's result depends on. They are not stored, and may differ when a search is resumed.
 JOB_OPTIONS = {

@@ -17,7 +17,7 @@ from nnlo.optimize.protocol import write_packed_weights
 from nnlo.optimize.results import write_results
 from nnlo.optimize.search import Search
 from nnlo.optimize.trial import Status, Trial
-from nnlo.training.io.atomic import (
+from nnlo.storage.io.atomic import (
     WriteError,
     atomic_write,
     merge_write_errors,
@@ -25,7 +25,7 @@ from nnlo.training.io.atomic import (
     try_overwrite,
     try_write,
 )
-from nnlo.training.io.weights import WeightFiles
+from nnlo.storage.io.weights import WeightFiles
 
 COMMAND_FILE = "best_command.sh"
 CHECKPOINT_PATTERN = "trial-[0-9][0-9][0-9][0-9]*"

@@ -21,11 +21,11 @@ from typing import Any
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.optimize.trial import BusyInterval, Status, Trial
-from nnlo.training.checkpoint.store import write_all
-from nnlo.training.formatting import pluralize
-from nnlo.training.io.atomic import WriteError, catch_write_errors, fsync_path
-from nnlo.training.io.history_reader import NUMBER, matches_schema
-from nnlo.training.io.strict_json import to_json_value
+from nnlo.storage.checkpoint.store import write_all
+from nnlo.storage.io.atomic import WriteError, catch_write_errors, fsync_path
+from nnlo.storage.io.history_reader import NUMBER, matches_schema
+from nnlo.storage.io.strict_json import to_json_value
+from nnlo.text.formatting import pluralize
 
 NAME = "trials.jsonl"
 HEADER = "search"

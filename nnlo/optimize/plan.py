@@ -29,11 +29,11 @@ from nnlo.optimize.serial import SerialDispatcher
 from nnlo.optimize.training.block import BlockRunner, TrialTrainer
 from nnlo.optimize.training.callbacks import TIMED_OUT
 from nnlo.optimize.trial import Status, Trial
+from nnlo.reporting.tracking.client import TrackerClient
 from nnlo.runtime.status import STATUS_FILE, read_json, report_status
+from nnlo.storage.provenance import Provenance, find_changed_params, has_other_samples
 from nnlo.topology import Blocks, Topology
-from nnlo.training.provenance import Provenance, find_changed_params, has_other_samples
 from nnlo.training.signals import SignalCatcher
-from nnlo.training.tracking.client import TrackerClient
 
 SearchFactory = Callable[[Callable[[], float]], tuple[Search, SearchObserver]]
 

@@ -17,9 +17,9 @@ from nnlo.model.keras.module import KerasModule
 from nnlo.model.weight_files import KERAS_BUILD_KEY
 from nnlo.optimize.objective import LAST
 from nnlo.optimize.trial import Parameters, Status
-from nnlo.training.checkpoint.serialize import deserialize, serialize
-from nnlo.training.io.atomic import atomic_write
-from nnlo.training.io.weights import WeightFiles, copy_state_dict, drop_tied_tensors, pack_keras, safetensors_metadata
+from nnlo.storage.checkpoint.serialize import deserialize, serialize
+from nnlo.storage.io.atomic import atomic_write
+from nnlo.storage.io.weights import WeightFiles, copy_state_dict, drop_tied_tensors, pack_keras, safetensors_metadata
 
 
 def copy_weights(module: nn.Module) -> dict[str, Any]:

@@ -9,8 +9,8 @@ from typing import Any
 
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.trial import Status, Trial
-from nnlo.training.io.atomic import atomic_write
-from nnlo.training.io.csv_rows import csv_row
+from nnlo.storage.io.atomic import atomic_write
+from nnlo.storage.io.csv_rows import csv_row
 
 NAME = "results.csv"
 COLUMNS = ("trial", "status", "figure", "spread", "epochs", "seconds")

@@ -15,7 +15,7 @@ from nnlo.optimize.pruners.base import CostCurves
 from nnlo.optimize.results import cost_of
 from nnlo.optimize.searchers import Candidate, Observation, Searcher
 from nnlo.optimize.trial import BusyInterval, Parameters, Status, Trial
-from nnlo.training.io.atomic import WriteError
+from nnlo.storage.io.atomic import WriteError
 
 MAX_DEATHS = 2
 """A trial whose ranks have died this many times is taken to be the cause, and fails.

@@ -29,16 +29,16 @@ from nnlo.model.inputs import forward, match_input_names, split_labels
 from nnlo.model.replica import place_model
 from nnlo.model.step import eval_without_grad
 from nnlo.prediction.inputs import Chunk, DatasetInputs, FileInputs, split_into_chunks
+from nnlo.reporting.loggers.progress import QuietTqdm
 from nnlo.runtime.accelerator import use_device
 from nnlo.runtime.scoped import deterministic_kernels
 from nnlo.runtime.threads import own_placement, set_threads
+from nnlo.storage.io.atomic import atomic_write, catch_write_errors
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.ownership import BorrowedModel
 from nnlo.tensors.placement import move_attributes
 from nnlo.tensors.structure import to_device
 from nnlo.training.config.devices import DeviceArguments
-from nnlo.training.io.atomic import atomic_write, catch_write_errors
-from nnlo.training.loggers.progress import QuietTqdm
 
 PREDICTIONS = "predictions"
 #: The tensors in a model's output, by their paths in a file: "predictions", or "predictions/logits" and so on.

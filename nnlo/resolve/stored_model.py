@@ -17,12 +17,9 @@ from nnlo.model import ModelPytorch, ModelSource
 from nnlo.model.weight_files import read_provenance
 from nnlo.options import build_options
 from nnlo.runtime.launcher import launched_rank
-from nnlo.tensors.flat import Layout, StateChanges
-from nnlo.training.checkpoint.contents import MASTER_FILE, RECORD_FILE, RestoredCheckpoint, catch_malformed_checkpoint
-from nnlo.training.checkpoint.store import SavedCheckpoint, find_latest_checkpoint
-from nnlo.training.config.checkpoint import CheckpointArguments
-from nnlo.training.config.weights import FROM_CHECKPOINT, WeightsArguments
-from nnlo.training.provenance import (
+from nnlo.storage.checkpoint.contents import MASTER_FILE, RECORD_FILE, RestoredCheckpoint, catch_malformed_checkpoint
+from nnlo.storage.checkpoint.store import SavedCheckpoint, find_latest_checkpoint
+from nnlo.storage.provenance import (
     Provenance,
     find_changed_layer,
     find_changed_params,
@@ -30,6 +27,9 @@ from nnlo.training.provenance import (
     list_layers,
     read_literals,
 )
+from nnlo.tensors.flat import Layout, StateChanges
+from nnlo.training.config.checkpoint import CheckpointArguments
+from nnlo.training.config.weights import FROM_CHECKPOINT, WeightsArguments
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
 
 

@@ -23,6 +23,7 @@ from nnlo.model.keras.backend import is_keras
 from nnlo.model.manual.trial import takes_optimizers
 from nnlo.optim.spec import MODEL_OPTIMIZER, SETTING_ALIASES
 from nnlo.options import Options, build_options, flag_of
+from nnlo.reporting.profiling.session import MonitoringArguments
 from nnlo.resolve.foreign_flags import ForeignArguments
 from nnlo.resolve.model_params import read_model_params
 from nnlo.resolve.option_set import OptionSet
@@ -52,7 +53,6 @@ from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.run_config import RunConfig
 from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.config.weights import WeightsArguments
-from nnlo.training.profiling.session import MonitoringArguments
 from nnlo.training.replay import ReplayArguments
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
 

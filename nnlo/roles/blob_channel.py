@@ -13,8 +13,8 @@ from nnlo.comm import tags
 from nnlo.comm.base import SendRequest, Transport, Waitable
 from nnlo.comm.messages import Header, Kind
 from nnlo.errors import PeerLost
+from nnlo.storage.checkpoint.serialize import SerializedTree, Tree, TreeReader
 from nnlo.tensors.flat import HEADER_BYTES
-from nnlo.training.checkpoint.serialize import SerializedTree, Tree, TreeReader
 
 CHUNK_BYTES = 1 << 18
 

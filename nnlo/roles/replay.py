@@ -11,9 +11,9 @@ import torch
 from nnlo.comm.base import Channel
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.logs import LOG
+from nnlo.storage.provenance import check_provenance
 from nnlo.tensors.flat import Arena
 from nnlo.training.job import Job
-from nnlo.training.provenance import check_provenance
 from nnlo.training.replay import CHECKPOINT_CODE, LOST_WORKER_CODE, RecordedRun, RecordedRunWriter, read_recorded_run
 
 

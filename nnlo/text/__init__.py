@@ -1,1 +1,1 @@
-"""Readers of user-written text: encodings, paths with variables, YAML and JSON."""
+"""Text from and for people: encodings, paths with variables, YAML and JSON; numbers and times."""

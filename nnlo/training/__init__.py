@@ -1,1 +1,1 @@
-"""What a training needs besides the algorithm: the job, its options, history, output files and callbacks."""
+"""The description of a training: its options, job, algorithm, callbacks, stopping rules and history."""

@@ -18,7 +18,7 @@ from typing import Any, BinaryIO
 from nnlo.errors import DataError
 from nnlo.logs import LOG
 from nnlo.options import Options, option, to_plain_value
-from nnlo.training.io.atomic import catch_write_errors
+from nnlo.storage.io.atomic import catch_write_errors
 
 _FORMAT_KEY = "nnlo record"
 #: The format that is written. Format 1, which is read too, does not name the order of the samples.

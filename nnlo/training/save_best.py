@@ -10,10 +10,10 @@ from typing import Any
 
 from nnlo.errors import DataError
 from nnlo.logs import LOG
+from nnlo.reporting.loggers.base import OutputCallback
+from nnlo.storage.io.atomic import atomic_write, catch_write_errors
+from nnlo.storage.io.weights import WeightFiles, write_keras, write_weights
 from nnlo.training.callbacks import Logs
-from nnlo.training.io.atomic import atomic_write, catch_write_errors
-from nnlo.training.io.weights import WeightFiles, write_keras, write_weights
-from nnlo.training.loggers.base import OutputCallback
 from nnlo.training.metric_monitor import check_mode, make_monitor
 
 _FLAG = "--save-best"

@@ -14,11 +14,11 @@ from nnlo.compress.packing import pack, packed_bytes, unpack
 from nnlo.optim import OptimizerSpec
 from nnlo.optim.clip import Clip
 from nnlo.optim.groups import ModelGroups
+from nnlo.storage.checkpoint.serialize import deserialize, serialize
 from nnlo.tensors.draws import draw_uniform
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.missing import mark_missing
 from nnlo.tensors.ops import flag_finite
-from nnlo.training.checkpoint.serialize import deserialize, serialize
 from tests.support.codecs import codec_of
 
 CPU = torch.device("cpu")

@@ -18,7 +18,7 @@ from torch import nn
 
 from nnlo import Algo, Data, H5Data
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.training.io.strict_json import dumps
+from nnlo.storage.io.strict_json import dumps
 from tests.support.jobs import Batch, Batches, Rows, Run, cut, labelled, same_bits, train, train_here
 
 X, Y = labelled(205)

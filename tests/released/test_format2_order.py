@@ -9,7 +9,7 @@ import h5py
 import pytest
 
 from nnlo.errors import Preempted
-from nnlo.training.checkpoint.store import find_latest_checkpoint
+from nnlo.storage.checkpoint.store import find_latest_checkpoint
 from tests.released.make_format2_order import CHECKPOINTED, FORMAT2, RECORDED
 from tests.released.trainings import TRAIN_FILES, assert_close, read_expected, train
 

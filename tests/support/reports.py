@@ -6,7 +6,7 @@ import re
 from html.parser import HTMLParser
 from typing import Any
 
-from nnlo.training.report.page import render_page
+from nnlo.reporting.report.page import render_page
 from tests.support.histories import history
 
 VOID = {"meta", "link", "br", "img"}

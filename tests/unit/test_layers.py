@@ -18,7 +18,7 @@ LAYERS = (
     ("tensors", "optim", "compress", "topology"),
     ("algos",),
     ("comm", "data", "model"),
-    ("training",),
+    ("training", "storage", "reporting"),
     ("roles", "callbacks"),
     ("manager",),
     ("resolve",),

@@ -19,8 +19,8 @@ from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.logs import DETAIL, LOG, OFF_SCREEN, configure_logging, log_fatal_error
+from nnlo.reporting.loggers.progress import ProgressBar
 from nnlo.training.config.core import OutputArguments
-from nnlo.training.loggers.progress import ProgressBar
 from tests.support.jobs import Rows, labelled, train_here
 
 LINE = re.compile(r" *\d+\.\d{3} s  (master 0|worker [1-9]\d*)  \S")

@@ -12,10 +12,10 @@ from nnlo.experiments.plots.grouping import group_runs
 from nnlo.experiments.plots.lines import RunLine, assign_dashes, has_metric, is_logarithmic
 from nnlo.experiments.results import GRAPH_METRICS, RunResult, metric_value, node_ranges, with_evaluations
 from nnlo.experiments.runs import format_value
-from nnlo.training.io.atomic import atomic_write
-from nnlo.training.plots.curves import add_heading
-from nnlo.training.plots.overlay import LINE_STYLES
-from nnlo.training.plots.style import measure_width, open_figure, wrap_label
+from nnlo.reporting.plots.curves import add_heading
+from nnlo.reporting.plots.overlay import LINE_STYLES
+from nnlo.reporting.plots.style import measure_width, open_figure, wrap_label
+from nnlo.storage.io.atomic import atomic_write
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -15,9 +15,9 @@ from nnlo.experiments.file_names import METRIC_CHARACTERS, file_stems
 from nnlo.experiments.plots.comparison import draw_metric
 from nnlo.experiments.plots.lines import has_metric
 from nnlo.experiments.results import ALL_AXES, RunResult, default_axes
-from nnlo.training.io.atomic import atomic_write
-from nnlo.training.plots.curves import add_heading
-from nnlo.training.plots.style import COLORS, open_figure, try_drawing
+from nnlo.reporting.plots.curves import add_heading
+from nnlo.reporting.plots.style import COLORS, open_figure, try_drawing
+from nnlo.storage.io.atomic import atomic_write
 
 Counts = Mapping[int, int]
 

@@ -12,7 +12,7 @@ from nnlo.experiments.file_names import METRIC_CHARACTERS, file_stems, slug
 from nnlo.experiments.plots.comparison import draw_metric
 from nnlo.experiments.results import ALL_AXES, AXES, RunResult, default_axes, read_result
 from nnlo.options import Options, option
-from nnlo.training.plots.style import check_plot_path
+from nnlo.reporting.plots.style import check_plot_path
 
 PROG = "PlotResults"
 

@@ -27,10 +27,10 @@ from nnlo.model.local_state import LocalState
 from nnlo.model.replica import place_model
 from nnlo.model.state import has_lazy_tensors, initialize_lazy_modules
 from nnlo.model.step import enter_training_mode
+from nnlo.storage.checkpoint.serialize import deserialize, serialize
 from nnlo.tensors.named import named_tensors
 from nnlo.tensors.ownership import BorrowedModel
 from nnlo.tensors.placement import HOST, copy_to, device_of
-from nnlo.training.checkpoint.serialize import deserialize, serialize
 from nnlo.training.job import Job
 from nnlo.training.keras.job import make_keras_step
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything

@@ -16,8 +16,8 @@ from nnlo.optim import OptimizerSpec
 from nnlo.optim.spec import MODEL_OPTIMIZER
 from nnlo.options import build_options
 from nnlo.tensors.named import parameter_dtype
+from nnlo.text.formatting import pluralize
 from nnlo.training.config.core import OptimizerArguments, optimizer_settings, option_aliases
-from nnlo.training.formatting import pluralize
 from nnlo.training.job import Job
 
 

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.space import Categorical, Dimension, Integer, NumericRange
-from nnlo.training.plots.marks import WIDE_RANGE
-from nnlo.training.plots.ticks import choose_ticks, thin_out
+from nnlo.reporting.plots.marks import WIDE_RANGE
+from nnlo.reporting.plots.ticks import choose_ticks, thin_out
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

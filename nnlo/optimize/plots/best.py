@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 from nnlo.optimize.plots.style import INK, add_legend, draw_dots, draw_ring
 from nnlo.optimize.plots.view import View
-from nnlo.training.plots.marks import add_note
-from nnlo.training.plots.style import wrap_label
+from nnlo.reporting.plots.marks import add_note
+from nnlo.reporting.plots.style import wrap_label
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from nnlo.optimize.plots.style import INK, STATUS_STYLES, add_legend
 from nnlo.optimize.plots.view import View
 from nnlo.optimize.trial import Status
-from nnlo.training.formatting import format_percent, pluralize
+from nnlo.text.formatting import format_percent, pluralize
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

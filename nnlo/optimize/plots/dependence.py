@@ -16,7 +16,7 @@ from nnlo.optimize.plots.axes import shorten, ticks_of, trial_position
 from nnlo.optimize.plots.style import INK, add_legend, draw_dots, draw_ring
 from nnlo.optimize.plots.view import View
 from nnlo.optimize.space import Categorical, Dimension
-from nnlo.training.plots.style import wrap_label
+from nnlo.reporting.plots.style import wrap_label
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

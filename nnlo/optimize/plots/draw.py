@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from nnlo.optimize.plots import best, blocks, dependence, parallel
 from nnlo.optimize.plots.view import View
-from nnlo.training.io.atomic import atomic_write
-from nnlo.training.plots.curves import add_heading
-from nnlo.training.plots.style import open_figure, try_drawing
+from nnlo.reporting.plots.curves import add_heading
+from nnlo.reporting.plots.style import open_figure, try_drawing
+from nnlo.storage.io.atomic import atomic_write
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -8,7 +8,7 @@ from nnlo.optimize.plots.axes import Ticks, add_end_ticks, shorten, ticks_with_e
 from nnlo.optimize.plots.style import INK, STATUS_STYLES, add_legend, draw_marks
 from nnlo.optimize.plots.view import View
 from nnlo.optimize.trial import Status, Trial
-from nnlo.training.plots.style import COLORS
+from nnlo.reporting.plots.style import COLORS
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

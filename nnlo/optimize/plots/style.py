@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from nnlo.optimize.plots.view import View
 from nnlo.optimize.trial import Status, Trial
-from nnlo.training.plots.style import COLORS
+from nnlo.reporting.plots.style import COLORS
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

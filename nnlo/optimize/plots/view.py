@@ -14,8 +14,8 @@ from nnlo.optimize.results import cost_of, rank_trials
 from nnlo.optimize.space import Dimension
 from nnlo.optimize.space_file import parse_dimension
 from nnlo.optimize.trial import BusyInterval, Status, Trial
-from nnlo.training.formatting import format_duration, format_metric_short, pluralize
-from nnlo.training.plots.series import time_unit
+from nnlo.reporting.plots.series import time_unit
+from nnlo.text.formatting import format_duration, format_metric_short, pluralize
 
 
 @dataclass(frozen=True)

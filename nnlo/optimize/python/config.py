@@ -46,8 +46,8 @@ from nnlo.resolve.fit import (
 )
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import ResolvedConfig, training_sections
+from nnlo.storage.provenance import list_layers, spell_value
 from nnlo.training.config.core import TrainingArguments, model_option_names
-from nnlo.training.provenance import list_layers, spell_value
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
 from nnlo.training.stopping import EarlyStopping
 

@@ -30,9 +30,9 @@ from nnlo.optimize.search import Search
 from nnlo.optimize.trial import Trial
 from nnlo.resolve.fit import check_model
 from nnlo.runtime.status import report_success
+from nnlo.storage.io.atomic import merge_write_errors
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.ranks import RanksArguments
-from nnlo.training.io.atomic import merge_write_errors
 
 T = TypeVar("T")
 

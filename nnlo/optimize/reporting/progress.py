@@ -15,8 +15,8 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import NamedTuple, TextIO
 
-from nnlo.training.formatting import format_metric_short
-from nnlo.training.loggers.progress import LINE_SECONDS, ProgressBar, is_drawable_terminal
+from nnlo.reporting.loggers.progress import LINE_SECONDS, ProgressBar, is_drawable_terminal
+from nnlo.text.formatting import format_metric_short
 
 
 class TrialCounts(NamedTuple):

@@ -9,9 +9,9 @@ from typing import Any
 from nnlo.errors import describe_error
 from nnlo.optimize.search import Search
 from nnlo.optimize.trial import Status, Trial
+from nnlo.reporting.tracking.client import TrackerClient
+from nnlo.reporting.tracking.sender import MAIN
 from nnlo.runtime.status import describe_ending
-from nnlo.training.tracking.client import TrackerClient
-from nnlo.training.tracking.sender import MAIN
 
 #: Settings that serve only to notice changes when a search is resumed.
 _FINGERPRINTS = ("provenance", "--train-data", "--val-data")

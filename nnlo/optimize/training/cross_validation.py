@@ -31,11 +31,11 @@ from nnlo.optimize.training.trainer import TrainingRunner
 from nnlo.optimize.trial import Status
 from nnlo.roles.coordinator.checkpointer import load_callback_states
 from nnlo.runtime.watchdog import interrupt_hangs
+from nnlo.storage.checkpoint.contents import RECORD_FILE
+from nnlo.storage.checkpoint.store import find_latest_checkpoint
 from nnlo.topology import Topology
 from nnlo.topology.blocks import MIN_BLOCK_SIZE
 from nnlo.training.callbacks import Callback
-from nnlo.training.checkpoint.contents import RECORD_FILE
-from nnlo.training.checkpoint.store import find_latest_checkpoint
 
 
 @dataclass(frozen=True)

@@ -30,10 +30,10 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.loop.engine import LoopEngine
 from nnlo.roles.plan import StepKind
 from nnlo.roles.team import LEADER, Team
+from nnlo.storage.checkpoint.serialize import deserialize, serialize
 from nnlo.tensors.flat import HEADER_BYTES, Arena
 from nnlo.tensors.missing import mark_missing
 from nnlo.tensors.staging import Staging
-from nnlo.training.checkpoint.serialize import deserialize, serialize
 from nnlo.training.job import Job
 
 _DIFFERENT_BATCHES = (

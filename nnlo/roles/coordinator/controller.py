@@ -31,8 +31,8 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control
 from nnlo.roles.coordinator.model_changes import ModelFingerprint
 from nnlo.roles.plan import Backend
+from nnlo.storage.checkpoint.serialize import Tree, serialize
 from nnlo.training.callbacks import CallbackList
-from nnlo.training.checkpoint.serialize import Tree, serialize
 from nnlo.training.job import Job
 from nnlo.training.metric_monitor import MeasuredNames, known_mode
 

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from operator import add
 from typing import Any, Protocol
 
+from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.training.callbacks import CallbackList
-from nnlo.training.checkpoint.serialize import Tree
 from nnlo.training.history import History
 from nnlo.training.recorder import EpochRecorder
 

@@ -24,7 +24,7 @@ from nnlo.roles.peers.collective import CollectiveWorker
 from nnlo.roles.peers.recovery import NewGroup
 from nnlo.roles.peers.reducers import Reducer, wait_for
 from nnlo.roles.peers.stats import NO_FULL_REPORT, RoundStats, row_size
-from nnlo.training.checkpoint.serialize import deserialize, serialize
+from nnlo.storage.checkpoint.serialize import deserialize, serialize
 from nnlo.training.loop.handover import Loop
 
 #: A full report waits for the step that ends an accumulation of gradients, but at most this many rounds.

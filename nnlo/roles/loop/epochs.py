@@ -24,9 +24,9 @@ from nnlo.errors import Finished, OptionsError, PeerLost
 from nnlo.optim.loop import read_rate
 from nnlo.roles.blob_channel import BlobChannel
 from nnlo.roles.validation.model import ValidationModel
+from nnlo.storage.checkpoint.contents import RestoredCheckpoint, worker_file
+from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.flat import HEADER_BYTES, Arena, Layout
-from nnlo.training.checkpoint.contents import RestoredCheckpoint, worker_file
-from nnlo.training.checkpoint.serialize import Tree
 from nnlo.training.loop.handover import Loop, Stage, Stepping, read_logs
 from nnlo.training.seeds import set_random_state
 

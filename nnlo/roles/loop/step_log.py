@@ -23,8 +23,8 @@ from nnlo.errors import PeerLost
 from nnlo.logs import warn_once
 from nnlo.optim.loop import read_rate
 from nnlo.roles.coordinator.step_log import StepLog
+from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.flat import HEADER_BYTES
-from nnlo.training.checkpoint.serialize import Tree
 from nnlo.training.loop.handover import LOOP_SUMS, MAX_STEP_NAMES, Loop, merge_logs
 
 _RATE = len(LOOP_SUMS)

@@ -8,7 +8,7 @@ from typing import Any
 from nnlo.comm.base import Transport
 from nnlo.errors import TrainingError
 from nnlo.roles.context import RankContext
-from nnlo.roles.coordinator.validation import TrainingProgress, ValidationScheduler
+from nnlo.roles.validation.scheduler import TrainingProgress, ValidationScheduler
 from nnlo.training.job import Job
 from nnlo.training.loop.handover import merge_logs
 

@@ -28,10 +28,10 @@ from nnlo.roles.peers.neighbours import NeighbourExchange
 from nnlo.roles.peers.node_mail import Load, NodeMail, RoundReport, weights_bytes
 from nnlo.roles.peers.stats import RoundStats
 from nnlo.roles.peers.worker import PeerWorker
+from nnlo.storage.checkpoint.serialize import SerializedTree
 from nnlo.tensors.flat import HEADER_BYTES, Arena, is_all_finite
 from nnlo.tensors.ops import flag_finite
 from nnlo.topology.mixing import Mixing
-from nnlo.training.checkpoint.serialize import SerializedTree
 from nnlo.training.job import Job
 
 #: The number of its own epochs that a node has batches of, for reading ahead.

@@ -19,7 +19,7 @@ from nnlo.comm.messages import Kind
 from nnlo.errors import ProtocolError
 from nnlo.roles.blob_channel import BlobChannel, Timeout
 from nnlo.roles.peers.partition import Spans
-from nnlo.training.checkpoint.serialize import deserialize
+from nnlo.storage.checkpoint.serialize import deserialize
 
 #: The weights, counters and statistics that are the same on all workers that have completed as many rounds.
 ReplicaState: TypeAlias = "dict[str, Any]"

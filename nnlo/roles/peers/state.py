@@ -17,10 +17,10 @@ from nnlo.roles.compute.team_engine import engine_class
 from nnlo.roles.context import RankContext
 from nnlo.roles.peers.stats import RoundStats, row_size
 from nnlo.roles.sync_points import SyncPointSchedule
+from nnlo.storage.checkpoint.serialize import algorithm_state_dict, split_replicated
 from nnlo.tensors.flat import Arena
 from nnlo.tensors.placement import HOST
 from nnlo.tensors.staging import Staging
-from nnlo.training.checkpoint.serialize import algorithm_state_dict, split_replicated
 from nnlo.training.job import Job
 
 #: The rounds of a worker that has no weights yet.

@@ -35,8 +35,8 @@ from nnlo.roles.peers.reporting import StatsReporter, broadcast_decision
 from nnlo.roles.peers.state import MODEL_PARTS, LocalModel, RoundState
 from nnlo.roles.peers.stats import NO_FULL_REPORT, REQUESTED, SIGNALLED, RoundStats, StatsAllGather
 from nnlo.roles.sync_points import schedule_sync_points
+from nnlo.storage.checkpoint.serialize import load_algorithm_state
 from nnlo.tensors.flat import Arena
-from nnlo.training.checkpoint.serialize import load_algorithm_state
 from nnlo.training.job import Job
 
 

@@ -26,15 +26,15 @@ from nnlo.roles.control import Control, ControlReceiver
 from nnlo.roles.plan import Order, ReplyContent
 from nnlo.roles.server.wire import WireFormat
 from nnlo.runtime.work_clock import WorkClock
-from nnlo.tensors.flat import HEADER_BYTES, Arena, is_all_finite
-from nnlo.tensors.missing import mark_missing
-from nnlo.tensors.ops import divide_by_samples, flag_finite, samples_per_unit
-from nnlo.tensors.staging import Staging
-from nnlo.training.checkpoint.serialize import (
+from nnlo.storage.checkpoint.serialize import (
     algorithm_state_dict,
     load_algorithm_state,
     split_replicated,
 )
+from nnlo.tensors.flat import HEADER_BYTES, Arena, is_all_finite
+from nnlo.tensors.missing import mark_missing
+from nnlo.tensors.ops import divide_by_samples, flag_finite, samples_per_unit
+from nnlo.tensors.staging import Staging
 from nnlo.training.job import Job
 
 

@@ -22,8 +22,8 @@ from nnlo.roles.shards.optimizers import OptimizerStates
 from nnlo.roles.shards.orders import Command, LineReader, lost_server_error, open_order_channel, send_lines
 from nnlo.roles.shards.partition import slice_wire
 from nnlo.roles.shards.store import SliceStore
+from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.flat import Arena
-from nnlo.training.checkpoint.serialize import Tree
 from nnlo.training.job import Job
 
 

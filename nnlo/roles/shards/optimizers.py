@@ -12,8 +12,8 @@ from torch import Tensor
 from nnlo.optim import FlatOptimizer, OptimizerSpec, ParameterGroup
 from nnlo.optim.groups import ModelGroups, exclude_from_decay
 from nnlo.optim.module_optimizer import ModuleOptimizer
+from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.slices import LayoutSlice
-from nnlo.training.checkpoint.serialize import Tree
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -21,7 +21,7 @@ from nnlo.roles.server.send_buffers import SendBuffer
 from nnlo.roles.shards.links import link_to_worker
 from nnlo.roles.shards.orders import Command, LineReader, open_order_channel, send_lines
 from nnlo.roles.shards.store import SliceStore
-from nnlo.training.checkpoint.serialize import Tree
+from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.training.job import Job
 
 #: The orders that wait for their workers' updates.

@@ -1,1 +1,1 @@
-"""Evaluating a copy of the weights: on rank 0, and with the help of workers that would wait for it."""
+"""Validation: when it is due, and evaluating a copy of the weights on rank 0, with the help of waiting workers."""

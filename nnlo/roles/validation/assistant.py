@@ -19,10 +19,10 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.validation.model import SecondValidationModel
 from nnlo.roles.validation.pieces import CHECK_BATCH, compute_digest, pack_score
 from nnlo.runtime.rng import has_random_draws
+from nnlo.storage.checkpoint.serialize import serialize
 from nnlo.tensors.flat import HEADER_BYTES, Arena
 from nnlo.tensors.named import list_parts
 from nnlo.tensors.placement import HOST, copy_to, on_host
-from nnlo.training.checkpoint.serialize import serialize
 from nnlo.training.job import Job
 
 #: A worker listens for pieces only once it has waited this many seconds, so that ordinary exchanges cost no more.

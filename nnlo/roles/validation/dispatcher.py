@@ -13,8 +13,8 @@ from nnlo.logs import LOG
 from nnlo.roles.validation.model import ValidationModel
 from nnlo.roles.validation.pieces import unpack_score
 from nnlo.roles.validation.shared_pass import SharedPass
+from nnlo.storage.checkpoint.serialize import deserialize
 from nnlo.tensors.flat import HEADER_BYTES, Arena, Layout
-from nnlo.training.checkpoint.serialize import deserialize
 
 #: No worker is invited to a validation that would end within this many seconds anyway.
 _MIN_SECONDS = 0.1

@@ -20,9 +20,9 @@ from nnlo.model.batch_step import StepResult
 from nnlo.model.metrics import DatasetMetric, Metric
 from nnlo.model.step import BatchScore
 from nnlo.roles.context import RankContext
+from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.named import compute_checksum
 from nnlo.tensors.structure import list_arrays
-from nnlo.training.checkpoint.serialize import Tree
 from nnlo.training.job import Job
 
 #: Validations of fewer batches are never shared.

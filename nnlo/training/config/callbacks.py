@@ -10,8 +10,8 @@ from nnlo.errors import OptionsError
 from nnlo.model.keras.backend import is_keras_class
 from nnlo.model.user_code import load_object, user_code
 from nnlo.options import Options, option
+from nnlo.reporting.loggers import CSVLogger, JSONLinesLogger, LearningRateMonitor, TensorBoard
 from nnlo.training.callbacks import Callback
-from nnlo.training.loggers import CSVLogger, JSONLinesLogger, LearningRateMonitor, TensorBoard
 from nnlo.training.save_best import SaveBest
 from nnlo.training.snapshots import SnapshotKeeper
 

@@ -16,6 +16,8 @@ from nnlo.model.keras.backend import is_keras
 from nnlo.optim import Schedule
 from nnlo.optim.schedules import SchedulerFunction
 from nnlo.options import Options, build_options, flag_of
+from nnlo.reporting.profiling.session import MonitoringArguments
+from nnlo.storage.io.export import resolve_export_formats
 from nnlo.training.callbacks import Callback, check_callbacks
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import DataArguments, OutputArguments, ScheduleArguments, TrainingArguments
@@ -25,9 +27,7 @@ from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.config.weights import WeightsArguments
-from nnlo.training.io.export import resolve_export_formats
 from nnlo.training.keras.callbacks import wrap_keras_callbacks
-from nnlo.training.profiling.session import MonitoringArguments
 from nnlo.training.replay import ReplayArguments
 from nnlo.training.stopping import StoppingRule, make_stopping_rules
 

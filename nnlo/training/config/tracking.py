@@ -8,7 +8,7 @@ from typing import Any
 
 from nnlo.errors import OptionsError
 from nnlo.options import Options, option
-from nnlo.training.tracking.trackers import TRACKERS
+from nnlo.reporting.tracking.trackers import TRACKERS
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -8,7 +8,7 @@ from typing import Any
 
 from nnlo.errors import OptionsError
 from nnlo.options import Options, option
-from nnlo.training.io.export import FORMATS
+from nnlo.storage.io.export import FORMATS
 
 #: What --evaluate without a file stands for.
 FROM_CHECKPOINT = Path("(checkpoint)")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
 from nnlo.model.keras.optimizer import read_settings, write_settings
-from nnlo.training.checkpoint.serialize import deserialize, serialize
+from nnlo.storage.checkpoint.serialize import deserialize, serialize
 from nnlo.training.job import Job
 from nnlo.training.keras.job import find_compiled_optimizer
 

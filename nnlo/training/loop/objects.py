@@ -11,8 +11,8 @@ from torch.optim import Optimizer
 
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
-from nnlo.training.checkpoint.serialize import Tree
-from nnlo.training.provenance import find_changed_params, format_params, spell_value
+from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.provenance import find_changed_params, format_params, spell_value
 
 
 class LoopObjects:

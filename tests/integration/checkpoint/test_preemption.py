@@ -17,7 +17,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, Finished, OptionsError, Preempted, PreemptedWithoutCheckpoint, TrainingError
 from nnlo.roles.server.shm_worker import AsyncSharedMemoryWorker
 from nnlo.roles.server.worker import Worker
-from nnlo.training.checkpoint.store import CheckpointDraft
+from nnlo.storage.checkpoint.store import CheckpointDraft
 from tests.integration.checkpoint.test_resume import (
     EPOCHS,
     EXACT,

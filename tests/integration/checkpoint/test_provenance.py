@@ -21,7 +21,7 @@ from nnlo.data.h5 import H5Data
 from nnlo.data.schema import Schema
 from nnlo.errors import DataError, NnloError, OptionsError
 from nnlo.resolve.training import build_manager
-from nnlo.training.io.weights import copy_state_dict, save_safetensors, set_provenance
+from nnlo.storage.io.weights import copy_state_dict, save_safetensors, set_provenance
 from tests.support.driving import write_h5
 
 X = torch.randn(40, 4, generator=torch.Generator().manual_seed(0))

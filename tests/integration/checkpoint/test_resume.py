@@ -16,7 +16,7 @@ from nnlo import Algo
 from nnlo.comm.costs import Costs, Fault
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
-from nnlo.training.checkpoint.store import SavedCheckpoint
+from nnlo.storage.checkpoint.store import SavedCheckpoint
 from tests.integration.server.test_asynchronous import OneHot
 from tests.support.jobs import Rows, Run, labelled, on_one_host, same_bits, train_here
 

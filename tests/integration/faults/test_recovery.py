@@ -21,7 +21,7 @@ from nnlo.roles.peers import worker as peer_worker
 from nnlo.roles.peers.coordinator import PeerCoordinator
 from nnlo.roles.peers.state import NOT_BEGUN
 from nnlo.roles.peers.worker import PeerWorker
-from nnlo.training.checkpoint.store import SavedCheckpoint
+from nnlo.storage.checkpoint.store import SavedCheckpoint
 from tests.integration.checkpoint.test_resume import EXACT, algo_of, kept_in, network
 from tests.integration.server.test_asynchronous import OneHot
 from tests.support.jobs import Rows, Run, labelled, train_here

@@ -19,7 +19,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.roles.shards import worker as sharded_worker
 from nnlo.roles.shards.links import CopyingLink
-from nnlo.training.checkpoint.serialize import deserialize
+from nnlo.storage.checkpoint.serialize import deserialize
 from tests.support.jobs import Built, Rows, Run, labelled, same_bits, train_here
 
 SAMPLES, BATCH, EPOCHS = 72, 8, 2

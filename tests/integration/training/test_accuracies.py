@@ -14,7 +14,7 @@ from nnlo import Algo, Callback
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError
-from nnlo.training.plots.series import training_set_curve
+from nnlo.reporting.plots.series import training_set_curve
 from tests.support.jobs import Batches, Rows, Run, cut, labelled, train_here
 
 X, Y = labelled(100)

@@ -9,10 +9,10 @@ import torch
 
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import Preempted
-from nnlo.training.io.files import write_history
-from nnlo.training.plot_history import PlotHistoryArguments, write_plot_and_report
-from nnlo.training.plots.curves import draw_curves
-from nnlo.training.report.charts import learning_charts
+from nnlo.reporting.plot_history import PlotHistoryArguments, write_plot_and_report
+from nnlo.reporting.plots.curves import draw_curves
+from nnlo.reporting.report.charts import learning_charts
+from nnlo.storage.io.files import write_history
 from tests.support import loops
 from tests.support.jobs import on_one_host
 from tests.support.step_logs import (

@@ -17,7 +17,7 @@ import nnlo
 from nnlo.comm.costs import Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError, TrainingError
-from nnlo.training.loggers import learning_check
+from nnlo.reporting.loggers import learning_check
 
 #: Five batches of 8 and one of 4: with 4 workers, two have no batch in the second round.
 X = torch.randn(44, 3, dtype=torch.float64, generator=torch.Generator().manual_seed(0))

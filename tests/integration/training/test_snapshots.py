@@ -20,7 +20,7 @@ DATA = (torch.randn(48, 4, generator=torch.Generator().manual_seed(0)), torch.ar
 
 @pytest.fixture(autouse=True)
 def no_plots(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("nnlo.training.plots.style.has_matplotlib", lambda: False)
+    monkeypatch.setattr("nnlo.reporting.plots.style.has_matplotlib", lambda: False)
 
 
 def train(shared: bool = False, val_data: Any = DATA, **options: Any) -> tuple[dict[str, Any], Any]:

@@ -19,7 +19,7 @@ import nnlo
 from nnlo.errors import OptionsError, Preempted
 from nnlo.logs import LOG
 from nnlo.optimize.journal import read_trial_journal
-from nnlo.training.tracking import client
+from nnlo.reporting.tracking import client
 from tests.support import loops
 from tests.support.step_logs import EVERY, SAMPLES
 from tests.support.trackers import read_mlflow, read_wandb

@@ -46,7 +46,7 @@ number = 3
 
 @pytest.fixture(autouse=True)
 def mine(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("nnlo.training.io.files.draw_curves", lambda history, path: False)
+    monkeypatch.setattr("nnlo.storage.io.files.draw_curves", lambda history, path: False)
     for name in ("mine_here.py", "below/mine_there.py"):
         Path(name).parent.mkdir(exist_ok=True)
         Path(name).write_text(MINE)
@@ -94,7 +94,7 @@ def test_a_run_without_the_flags_leaves_the_usual_files_alone() -> None:
 def test_log_lr(monkeypatch: pytest.MonkeyPatch) -> None:
     said: list[str] = []
     monkeypatch.setattr(
-        "nnlo.training.loggers.learning_rate.LOG.info", lambda form, *args, **_: said.append(form % args)
+        "nnlo.reporting.loggers.learning_rate.LOG.info", lambda form, *args, **_: said.append(form % args)
     )
     trained(*VALIDATED, "--lr", "0.125", "--log-lr")
     assert "epoch 1: learning rate 0.125" in said

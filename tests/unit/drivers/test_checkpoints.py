@@ -12,7 +12,7 @@ import pytest
 
 from nnlo.drivers import TrainingDriver
 from nnlo.errors import StorageError
-from nnlo.training.checkpoint.store import CheckpointDraft
+from nnlo.storage.checkpoint.store import CheckpointDraft
 from tests.support.disks import read_outcome
 from tests.support.driving import COMMON, prepare_folder, refusal, run_driver
 

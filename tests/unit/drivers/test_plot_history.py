@@ -10,10 +10,10 @@ import pytest
 
 from nnlo.drivers import PlotHistory
 from nnlo.errors import DataError
+from nnlo.reporting.plots.overlay import models_title
 from nnlo.runtime.launcher import LAUNCHERS, RANK_VARIABLES
-from nnlo.training.io.files import write_history
-from nnlo.training.io.history_reader import label_histories, read_history
-from nnlo.training.plots.overlay import models_title
+from nnlo.storage.io.files import write_history
+from nnlo.storage.io.history_reader import label_histories, read_history
 from tests.support.histories import history
 
 
@@ -87,7 +87,7 @@ def test_it_runs_without_mpirun(monkeypatch: pytest.MonkeyPatch, capsys: pytest.
 def test_without_matplotlib_a_report_alone_is_made(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("nnlo.training.plots.style.has_matplotlib", lambda: False)
+    monkeypatch.setattr("nnlo.reporting.plots.style.has_matplotlib", lambda: False)
     assert left("a_history.json") == 2
     assert "pip install matplotlib" in capsys.readouterr().err
     assert left("a_history.json", "--report", "r.html") == 0

@@ -64,7 +64,7 @@ def cut_down(content: Any) -> Any:
 
 def run(home: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, content: Any) -> Path:
     """Run an experiment without its pictures; returns its folder."""
-    monkeypatch.setattr("nnlo.training.plots.style.has_matplotlib", lambda: False)
+    monkeypatch.setattr("nnlo.reporting.plots.style.has_matplotlib", lambda: False)
     (home / "theirs.yaml").write_text(yaml.safe_dump(content))
     code, _, err = drive(ExperimentDriver, capsys, "theirs.yaml", "--virtual", "--processes", "1")
     assert code == 0, err

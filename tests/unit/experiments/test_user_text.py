@@ -21,10 +21,10 @@ from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plots import View, draw
 from nnlo.optimize.results import write_results
 from nnlo.optimize.trial import Status, Trial
-from nnlo.training.io.csv_rows import csv_row
-from nnlo.training.io.files import OutputFiles, OutputSelection
-from nnlo.training.plots import curves
-from nnlo.training.plots.overlay import draw_overlay
+from nnlo.reporting.plots import curves
+from nnlo.reporting.plots.overlay import draw_overlay
+from nnlo.storage.io.csv_rows import csv_row
+from nnlo.storage.io.files import OutputFiles, OutputSelection
 from tests.support.histories import history
 from tests.unit.experiments.test_figures import result, words
 

@@ -15,9 +15,9 @@ from torch import nn
 from nnlo import Algo, Callback, MPIManager
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError, TrainingError
-from nnlo.training.io.atomic import atomic_write
-from nnlo.training.io.files import OutputFiles
-from nnlo.training.io.strict_json import dumps
+from nnlo.storage.io.atomic import atomic_write
+from nnlo.storage.io.files import OutputFiles
+from nnlo.storage.io.strict_json import dumps
 from tests.support.disks import small_files
 from tests.support.jobs import Built, Rows, labelled
 
@@ -255,7 +255,7 @@ def test_one_file_that_cannot_be_written_costs_no_other(tmp_path: Path, monkeypa
     def full(history: object) -> str:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("nnlo.training.report.page.render_page", full)
+    monkeypatch.setattr("nnlo.reporting.report.page.render_page", full)
     with pytest.raises(DataError, match=r"m_report\.html.*No space left"):
         manager(None, tmp_path, trial_name="m", report=True, timeline=True, export=["torch-export"]).train()
     names = {path.name.removeprefix("Built_m_") for path in tmp_path.iterdir()}

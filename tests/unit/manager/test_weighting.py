@@ -11,7 +11,7 @@ from nnlo import Algo, Callback, H5Data, MPIManager
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError
 from nnlo.model.metric_sums import weighted_sum_names
-from nnlo.training.loggers.progress import RecentMeans
+from nnlo.reporting.loggers.progress import RecentMeans
 from nnlo.training.recorder import EpochRecorder
 from tests.support.jobs import Batches, Built, labelled, on_one_host, train_here
 

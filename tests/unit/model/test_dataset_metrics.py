@@ -17,8 +17,8 @@ from nnlo.model import evaluate, get_loss, get_metrics
 from nnlo.model.label_weights import Weighting
 from nnlo.model.weighted_loss import apply_weighting
 from nnlo.optimize.objective import FigureOfMerit
+from nnlo.reporting.plots.series import find_best_point, train_val_curves
 from nnlo.training.metric_monitor import MeasuredNames, make_monitor
-from nnlo.training.plots.series import find_best_point, train_val_curves
 from nnlo.training.stopping import EarlyStopping
 from tests.support.jobs import Built, Rows
 

@@ -18,7 +18,7 @@ from nnlo.drivers import TrainingDriver
 from nnlo.errors import DataError, OptionsError
 from nnlo.model import evaluate, get_loss, get_metric, load_weights
 from nnlo.runtime.launcher import RANK_VARIABLES
-from nnlo.training.io.files import OutputFiles
+from nnlo.storage.io.files import OutputFiles
 from tests.support.jobs import Batches, Built, Rows, cut, labelled
 from tests.unit.drivers.test_bad_input import DATA, MLP, write_h5
 

@@ -21,9 +21,9 @@ from nnlo.optimize.plots.draw import PLOTS
 from nnlo.optimize.plots.style import STATUS_STYLES
 from nnlo.optimize.space_file import parse_dimension
 from nnlo.optimize.trial import BusyInterval, Status, Trial
-from nnlo.training.plots.curves import add_heading
-from nnlo.training.plots.style import open_figure
-from nnlo.training.plots.ticks import log_ticks
+from nnlo.reporting.plots.curves import add_heading
+from nnlo.reporting.plots.style import open_figure
+from nnlo.reporting.plots.ticks import log_ticks
 
 figure_module = pytest.importorskip("matplotlib.figure")
 to_hex = pytest.importorskip("matplotlib.colors").to_hex

@@ -20,7 +20,7 @@ from nnlo.optimize.training.block import DispatcherLink
 from nnlo.optimize.training.callbacks import ReportingCallback
 from nnlo.optimize.training.trainer import ManagerTrainer
 from nnlo.optimize.trial import Status
-from nnlo.training.checkpoint.serialize import deserialize
+from nnlo.storage.checkpoint.serialize import deserialize
 from tests.support.jobs import Rows, labelled, train_here
 
 

@@ -16,7 +16,7 @@ from nnlo.errors import OptionsError, Superseded
 from nnlo.runtime import reservation
 from nnlo.runtime.reservation import Reservation
 from nnlo.runtime.status import StatusFile, read_status
-from nnlo.training.checkpoint.store import CheckpointStore
+from nnlo.storage.checkpoint.store import CheckpointStore
 
 
 @pytest.fixture(autouse=True)

@@ -7,7 +7,7 @@ import math
 import time
 from types import SimpleNamespace
 
-from nnlo.training.io.strict_json import dumps
+from nnlo.storage.io.strict_json import dumps
 from nnlo.training.recorder import EpochRecorder, split_metrics
 
 

@@ -19,9 +19,9 @@ from nnlo import Algo, Callback, MPIManager
 from nnlo.callbacks import SaveBest
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
-from nnlo.training.io import files
-from nnlo.training.io.files import OutputFiles
-from nnlo.training.io.weights import WeightFiles
+from nnlo.storage.io import files
+from nnlo.storage.io.files import OutputFiles
+from nnlo.storage.io.weights import WeightFiles
 from tests.support.disks import small_files
 from tests.support.jobs import Built, Rows, labelled, same_bits
 

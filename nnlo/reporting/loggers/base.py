@@ -1,0 +1,126 @@
+"""Base classes for callbacks that write files: they choose the path and check that it is free."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection
+from io import FileIO
+from pathlib import Path
+from typing import ClassVar
+
+from nnlo.errors import OptionsError
+from nnlo.logs import LOG
+from nnlo.storage.io.atomic import WriteError, catch_write_errors
+from nnlo.storage.io.files import OutputFiles, check_writable
+from nnlo.training.callbacks import Callback, Logs
+
+
+class OutputCallback(Callback):
+    """Base of callbacks that write files, under the run's name in its output folder or elsewhere."""
+
+    may_stop = False
+
+    def reserve_output(self, ending: str) -> Path:
+        """Reserve the run's file with that ending for this callback. Raises OptionsError without an output folder."""
+        files: OutputFiles | None = self.manager.files
+        if files is None:
+            raise OptionsError(f"{type(self).__name__} has no place for its files: give the manager an output folder")
+        path = files.path_for(ending)
+        self.reserve_path(path, f"--output {files.folder}", "give another --trial-name")
+        return path
+
+    def reserve_path(self, path: Path, subject: str, advice: str) -> None:
+        """Reserve `path` for this callback.
+
+        Args:
+            path: The file or folder.
+            subject: What an error message begins with, such as the flag.
+            advice: What the message advises if the path exists.
+
+        Raises:
+            OptionsError: If it cannot be written, or has another writer.
+        """
+        check_writable(path.parent, [path], self.manager.overwrite, subject, advice)
+        files: OutputFiles | None = self.manager.files
+        if files is not None:
+            files.reserve(self, path)
+
+
+class LogFile:
+    """A file that grows during a training. It is created with the first data, so that it is never empty.
+
+    If data cannot be written, as on a full disk, an error is logged, and they are written with the next ones.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._unwritten = b""
+        self._file: FileIO | None = None
+        self._failed = False
+
+    def write(self, data: bytes) -> None:
+        self._unwritten += data
+        try:
+            with catch_write_errors(self.path):
+                self._write()
+        except WriteError as error:
+            if not self._failed:
+                LOG.error("%s", error)
+            self._failed = True
+        else:
+            self._failed = False
+
+    def _write(self) -> None:
+        if self._file is None:
+            self.path.parent.mkdir(parents=True, exist_ok=True)
+            self._file = FileIO(self.path, "a")
+        while self._unwritten:
+            self._unwritten = self._unwritten[self._file.write(self._unwritten) :]
+
+    def close(self) -> None:
+        """Close the file; if data are still missing, try to write them, and log an error if that fails again."""
+        self._failed = False
+        if self._unwritten:
+            self.write(b"")
+        if self._file is not None:
+            self._file.close()
+
+
+class LineLogger(OutputCallback):
+    """Base of callbacks that write a text file line by line; each line can be read as soon as it is written.
+
+    Args:
+        filename: None for the run's file with the class's `ending`.
+    """
+
+    ending: ClassVar[str]
+    retells = True
+
+    def __init__(self, filename: str | os.PathLike[str] | None = None) -> None:
+        self.filename = filename
+        self.path = Path()
+        self._log: LogFile | None = None
+
+    def check(self, measured: Collection[str]) -> None:
+        if self.filename is None:
+            self.path = self.reserve_output(self.ending)
+        else:
+            self.path = Path(self.filename)
+            self.reserve_path(self.path, f"{type(self).__name__} {self.path.parent}", "name another file")
+
+    def on_train_begin(self, logs: Logs) -> None:
+        """Delete an earlier run's file."""
+        with catch_write_errors(self.path):
+            if self.path.is_file():  # never a pipe, or a device such as /dev/stdout
+                self.path.unlink(missing_ok=True)
+        self._log = LogFile(self.path)
+
+    def write(self, text: str) -> None:
+        """Add `text`, which ends with a newline."""
+        assert self._log is not None
+        self._log.write(text.encode(errors="backslashreplace"))
+
+    def close(self) -> None:
+        if self._log is not None:
+            self._log.close()
+            self._log = None

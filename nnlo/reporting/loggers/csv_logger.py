@@ -1,0 +1,51 @@
+"""Logs epochs to a CSV file."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from nnlo.reporting.loggers.base import LineLogger
+from nnlo.storage.io.csv_rows import csv_row
+from nnlo.training.callbacks import Logs
+from nnlo.training.recorder import split_metrics
+
+#: The values that a row takes from the history entry unchanged.
+_COPIED_KEYS = ("epoch", "seconds", "samples", "updates", "lr", "samples_per_second")
+
+
+class CSVLogger(LineLogger):
+    """Writes a CSV file with one row per epoch, as the epochs end.
+
+    A row has the epoch's number and time in seconds, counts, learning rate, speed, staleness, bytes sent, loss, metrics
+    and val_ metrics. The first row determines the columns. Unknown values (NaN) are empty cells.
+
+    Args:
+        filename: By default `<output>/<model>_<trial>_metrics.csv`.
+    """
+
+    ending = "metrics.csv"
+
+    def on_train_begin(self, logs: Logs) -> None:
+        super().on_train_begin(logs)
+        self._columns: tuple[str, ...] = ()
+
+    def on_epoch_end(self, epoch: int, logs: Logs) -> None:
+        row = _flatten_entry(logs)
+        if not self._columns:
+            self._columns = tuple(row)
+            self.write(csv_row(self._columns))
+        self.write(csv_row(row.get(name) for name in self._columns))
+
+
+def _flatten_entry(entry: Logs) -> dict[str, Any]:
+    """A history entry as a row, without nested dictionaries."""
+    train_metrics, val_metrics = split_metrics(entry)
+    return {
+        **{name: entry[name] for name in _COPIED_KEYS},
+        "staleness_mean": entry["staleness"]["mean"],
+        "staleness_max": entry["staleness"]["max"],
+        "bytes_up": entry["bytes_up"],
+        "bytes_down": entry["bytes_down"],
+        **train_metrics,
+        **val_metrics,
+    }

@@ -1,0 +1,79 @@
+"""Logs the course of a run, for whoever has to find out what went wrong in it."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from collections.abc import Iterable, Sequence
+from itertools import groupby
+from pathlib import Path
+
+from nnlo.logs import DETAIL, LOG, OFF_SCREEN
+from nnlo.reporting.loggers.progress import metric_parts, progress_parts
+from nnlo.runtime.launcher import launched_rank
+from nnlo.training.callbacks import Callback, Logs
+from nnlo.training.history import History, package_versions
+from nnlo.training.job import Job
+from nnlo.training.recorder import split_metrics
+from nnlo.version import __version__
+
+
+class RunLogger(Callback):
+    """Logs where `job` runs and on what, its validations and epochs, and how it ended; `history` is the run's."""
+
+    may_stop = False
+
+    def __init__(self, job: Job, history: History) -> None:
+        self._job = job
+        self._history = history
+
+    def on_train_begin(self, logs: Logs) -> None:
+        job = self._job
+        history = self._history
+        for host, pairs in groupby(enumerate(history["hosts"]), key=lambda pair: pair[1]):
+            ranks = [rank for rank, _ in pairs]
+            threads = ", ".join(str(history["threads"][rank]) for rank in ranks)
+            LOG.info("%s on %s, torch threads: %s", _describe_ranks(ranks), host, threads, extra=DETAIL)
+        LOG.info("training data: %s", _describe_data(job.train_files, history["train_samples"]), extra=DETAIL)
+        LOG.info("validation data: %s", _describe_data(job.val_files, history["val_samples"]), extra=DETAIL)
+
+    def on_test_begin(self, logs: Logs) -> None:
+        LOG.debug("validation begins")
+
+    def on_test_end(self, logs: Logs) -> None:
+        LOG.debug("validation ends: %s", "  ".join(metric_parts(split_metrics(logs)[1])))
+
+    def on_epoch_end(self, epoch: int, logs: Logs) -> None:
+        train_metrics, val_metrics = split_metrics(logs)
+        parts = [
+            *progress_parts(train_metrics, logs["staleness"]["mean"], logs["samples_per_second"]),
+            *metric_parts(val_metrics),
+        ]
+        LOG.info("epoch %d/%d done  %s", epoch + 1, self._job.epochs, "  ".join(parts), extra=OFF_SCREEN)
+
+    def on_train_end(self, logs: Logs) -> None:
+        LOG.info("training ends after %.3f s: %s", self._history["seconds"], self._history["outcome"], extra=OFF_SCREEN)
+
+    def log_written(self, paths: Iterable[Path]) -> None:
+        for path in paths:
+            LOG.info("wrote %s", path, extra=OFF_SCREEN)
+
+
+def log_command() -> None:
+    """Log the command and versions on rank 0. A collective call right after it makes this the first line of the log."""
+    if launched_rank() == 0:
+        packages = ", ".join(
+            f"{name} {version}" for name, version in {"nnlo": __version__, **package_versions()}.items()
+        )
+        LOG.info("%s (%s)", shlex.join(sys.argv), packages, extra=DETAIL)
+
+
+def _describe_data(files: Sequence[str], samples: int | None) -> str:
+    """The size of a data set, as text; `samples` is None if only its generator knows how many there are."""
+    source = f"{len(files)} file{'s' * (len(files) != 1)}" if files else "no files"
+    return f"{source}, {'any number of' if samples is None else f'{samples:,}'} samples"
+
+
+def _describe_ranks(ranks: list[int]) -> str:
+    """Consecutive ranks as text: 'rank 3' or 'ranks 0 to 7'."""
+    return f"rank {ranks[0]}" if len(ranks) == 1 else f"ranks {ranks[0]} to {ranks[-1]}"

@@ -1,0 +1,108 @@
+"""The plot of one training: loss, metrics, staleness, speed and votes, below a title that describes the run."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from nnlo.reporting.plots.marks import set_up_x_axis
+from nnlo.reporting.plots.panels import (
+    draw_learning_rate,
+    draw_metrics,
+    draw_single_metric,
+    draw_speed,
+    draw_staleness,
+    draw_votes,
+)
+from nnlo.reporting.plots.series import History, choose_x_axis, metric_names, step_curve, train_val_curves, vote_shares
+from nnlo.reporting.plots.style import has_matplotlib, measure_width, open_figure
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+_INCHES = (9.2, 6.6)
+#: The height of an additional row.
+_ROW_INCHES = 3.0
+
+
+def draw_curves(
+    history: History, path: Path, quantity: str = "epochs", metric: str | None = None, name: str = ""
+) -> bool:
+    """Plot the curves of a run.
+
+    Args:
+        history: The run.
+        path: The file to write: .png, .pdf or .svg.
+        quantity: What the horizontal axis shows: epochs, seconds or samples.
+        metric: The one to draw besides the loss; None for all.
+        name: The title, instead of model and trial.
+
+    Returns:
+        False if matplotlib is not installed.
+    """
+    if not has_matplotlib():
+        return False
+    axis = choose_x_axis([history], quantity)
+    has_votes = bool(vote_shares(history, axis).levels)
+    rows = ["LM", "DS"]
+    has_rate_row = bool(metric_names(history) and step_curve(history, "lr", axis).finite_values)
+    if has_rate_row:  # without metrics, the rate has their place
+        rows.append("RR")
+    if has_votes:
+        rows.append("VV")
+    with open_figure(path, (_INCHES[0], _INCHES[1] + (len(rows) - 2) * _ROW_INCHES)) as figure:
+        panels = figure.subplot_mosaic(";".join(rows), sharex=True)
+        draw_single_metric(panels["L"], history, "loss", axis)
+        draw_metrics(panels["M"], history, axis, metric)
+        draw_staleness(panels["D"], history, axis)
+        draw_speed(panels["S"], history, axis)
+        if has_rate_row:
+            draw_learning_rate(panels["R"], history, axis)
+        if has_votes:
+            draw_votes(panels["V"], history, axis)
+        lowest = [panels[name] for name in "".join(rows[1:])]  # a wide panel has other ticks than those above it
+        losses = [*train_val_curves(history, "loss", axis), step_curve(history, "loss", axis)]
+        set_up_x_axis(list(panels.values()), lowest, losses, axis)
+        for panel in panels.values():
+            panel.tick_params(labelbottom=panel in lowest)
+        add_heading(figure, name or _run_title(history), _run_details(history))
+    return True
+
+
+def add_heading(figure: Figure, name: str, details: str) -> None:
+    """Write two lines at the top left: the name of the run, and its details. They widen a figure that is too narrow."""
+    height = figure.get_figheight()
+    lines = [
+        figure.text(0.012, 1 - 0.22 / height, name, fontsize=12, fontweight="bold", color="0.1", va="center"),
+        figure.text(0.012, 1 - 0.45 / height, details, fontsize=8.5, color="0.35", va="center"),
+    ]
+    widest = max(measure_width(line, figure) for line in lines)
+    figure.set_figwidth(max(figure.get_figwidth(), widest / 0.976))
+
+
+def _run_title(history: History) -> str:
+    """Model and trial, and the outcome if it is not "done"."""
+    outcome = str(history.get("outcome") or "done")
+    parts = [str(history[key]) for key in ("model", "trial") if history.get(key)]
+    if outcome != "done":
+        return "  ".join([*parts, f"({outcome})"])
+    return "  ".join(parts)
+
+
+def _run_details(history: History) -> str:
+    """One line: what was trained, how, on what, and how long it took."""
+    parts = [describe_mode(history.get("arguments") or {})]
+    units = {"parameters": "parameters", "train_samples": "samples", "ranks": "ranks"}
+    parts += [f"{history[key]:,} {unit}" for key, unit in units.items() if history.get(key) is not None]
+    if history.get("seconds") is not None:
+        parts.append(f"{history['seconds']:,.1f} s")
+    return "   ·   ".join(filter(None, parts))
+
+
+def describe_mode(arguments: Any) -> str:
+    """Mode, optimizer, learning rate and batch size, as far as the arguments contain them."""
+    optimizer = arguments.get("optimizer") or {}
+    rate = f"lr {optimizer['lr']:.4g}" if optimizer.get("lr") is not None else ""
+    mode = " ".join(filter(None, ("synchronous" if arguments.get("synchronous") else "", arguments.get("mode"))))
+    batch = f"batch {arguments['batch']}" if arguments.get("batch") else ""
+    return "   ·   ".join(filter(None, (mode, " ".join(filter(None, (optimizer.get("name"), rate))), batch)))

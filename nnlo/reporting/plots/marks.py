@@ -1,0 +1,159 @@
+"""Building blocks of all panels: lines, legends, scales and axes."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from nnlo.reporting.plots.series import Curve, XAxis, has_whole_ticks
+from nnlo.reporting.plots.style import COLORS
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.ticker import Locator
+
+#: Curves with at most this many points have markers.
+FEW_POINTS = 30
+
+#: Values that differ by more than this factor are drawn on a logarithmic scale.
+WIDE_RANGE = 30.0
+
+
+def draw_curve(panel: Axes, curve: Curve, color: str, style: str = "-", label: str | None = None) -> None:
+    """Draw a curve if it has any finite value; unless it is solid, its markers are hollow."""
+    if curve.finite_values:
+        fill = color if style == "-" else "white"
+        name = curve.name if label is None else label
+        panel.plot(curve.positions, curve.values, style, color=color, marker=_marker_for(curve), mfc=fill, label=name)
+
+
+def draw_step_curve(panel: Axes, curve: Curve, color: str, label: str | None = None) -> None:
+    """Draw the curve of --log-every, if there is one, thin and behind the others."""
+    if curve.finite_values:
+        marker = "." if len(curve.positions) <= FEW_POINTS else None
+        panel.plot(
+            curve.positions, curve.values, color=color, marker=marker, lw=0.9, alpha=0.55, zorder=1.8, label=label
+        )
+
+
+def draw_thin_curve(panel: Axes, curve: Curve, label: str | None) -> None:
+    """Draw one of many curves that all look the same, in thin grey."""
+    panel.plot(
+        curve.positions,
+        curve.values,
+        color="0.72",
+        linewidth=0.8,
+        marker=_marker_for(curve),
+        markersize=2.5,
+        label=label,
+    )
+
+
+def draw_heat_map(panel: Axes, positions: Sequence[float], shares: Sequence[Sequence[float]]) -> None:
+    """Draw a heat map: a row of `shares` for each integer from 0, and a column for each position; 0 is white."""
+    from matplotlib.colors import LinearSegmentedColormap
+
+    colors = LinearSegmentedColormap.from_list("shares", ["white", "#56B4E9", "#00507d"])
+    rows = [row - 0.5 for row in range(len(shares) + 1)]
+    panel.grid(False)
+    panel.plot([], [], "s", color="#56B4E9", label="updates, the darker the more")
+    panel.pcolormesh(_column_edges(positions), rows, shares, cmap=colors, vmin=0.0, vmax=1.0, rasterized=True)
+
+
+def draw_stacked_bands(panel: Axes, positions: Sequence[float], shares: Mapping[int, Sequence[float]]) -> None:
+    """Draw stacked bands: one for each key of `shares`, from blue (the lowest) to red, with a value per position."""
+    from matplotlib.colors import LinearSegmentedColormap
+
+    colors = LinearSegmentedColormap.from_list("signed", [COLORS[0], "0.93", COLORS[1]])
+    largest = max(map(abs, shares)) or 1
+    edges = _column_edges(positions)
+    panel.stackplot(
+        edges,
+        [[*values, values[-1]] for values in shares.values()],
+        step="post",
+        colors=[colors(0.5 + key / largest / 2) for key in shares],
+        labels=[f"{key:+d}" if key else "0" for key in shares],
+    )
+    panel.margins(y=0)
+
+
+def _column_edges(positions: Sequence[float]) -> list[float]:
+    """The edges of columns centred on these positions: halfway between neighbours."""
+    middles = [(left + right) / 2 for left, right in itertools.pairwise(positions)]
+    if not middles:
+        return [positions[0] - 0.2, positions[0] + 0.2]
+    return [2 * positions[0] - middles[0], *middles, 2 * positions[-1] - middles[-1]]
+
+
+def integer_locator() -> Locator:
+    from matplotlib.ticker import MaxNLocator
+
+    return MaxNLocator(integer=True, min_n_ticks=1, steps=(1, 2, 5, 10))
+
+
+def _marker_for(curve: Curve) -> str | None:
+    return "o" if len(curve.positions) <= FEW_POINTS else None
+
+
+def add_title_and_legend(panel: Axes, text: str, right: Axes | None = None) -> None:
+    """Set the title of a panel, and add a legend if anything in it has a label."""
+    panel.set_title(text)
+    handles = [line for axes in (panel, right) if axes for line in axes.get_legend_handles_labels()[0]]
+    if handles:
+        (right or panel).legend(handles=handles, loc="center right" if right else "best")
+
+
+def add_note(panel: Axes, text: str) -> None:
+    """Write a grey note in the middle of a panel that has little or nothing to show."""
+    panel.text(0.5, 0.5, text, transform=panel.transAxes, ha="center", va="center", color="0.4")
+
+
+def add_explanation(panel: Axes, text: str) -> None:
+    """Write a short explanation next to the title, for readers who do not know the term."""
+    panel.set_title(text, loc="right", fontsize=8, fontweight="normal", color="0.4")
+
+
+def start_at_zero(panel: Axes, at_least: float = 0.0) -> None:
+    """Start the vertical axis slightly below zero, so that a curve at zero is visible."""
+    highest = float(panel.dataLim.y1)
+    top = max(at_least, highest if math.isfinite(highest) else 0.0) or 1.0
+    panel.set_ylim(-0.03 * top, 1.08 * top)
+
+
+#: From so many on, a logarithmic axis has room for powers of ten alone.
+_MANY_DECADES = 4
+
+
+def choose_scale(panel: Axes, curves: Sequence[Curve]) -> None:
+    """Use a logarithmic scale for a wide range; start at zero if all curves are single points, which span no range."""
+    from matplotlib.ticker import LogLocator
+
+    values = [value for curve in curves for value in curve.finite_values]
+    if values and 0 < min(values) < max(values) / WIDE_RANGE:
+        panel.set_yscale("log")
+        decades = math.log10(max(values) / min(values))
+        panel.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if decades < _MANY_DECADES else (1,)))
+        panel.yaxis.set_major_formatter("{x:g}")
+        panel.yaxis.set_minor_formatter("")
+    elif values and min(values) >= 0 and all(len(curve.finite_values) < 2 for curve in curves):
+        start_at_zero(panel)
+
+
+def set_up_x_axis(panels: Sequence[Axes], lowest: Sequence[Axes], curves: Sequence[Curve], axis: XAxis) -> None:
+    """Set up the horizontal axis: the same range for all `panels`, with the title below the `lowest` ones."""
+    from matplotlib.ticker import EngFormatter, MaxNLocator
+
+    positions = [position for curve in curves for position in curve.positions if math.isfinite(position)] or [1.0]
+    last = max(positions)
+    is_epochs = has_whole_ticks(axis, min(positions), last)
+    first = min(positions) if is_epochs else 0.0
+    margin = max(0.3 if is_epochs else 0.0, 0.03 * (last - first))
+    for panel in panels:
+        panel.set_xlim(first - margin, last + margin)
+        panel.xaxis.set_major_locator(MaxNLocator(integer=is_epochs, min_n_ticks=1, steps=(1, 2, 5, 10)))
+        if axis.key == "samples":
+            panel.xaxis.set_major_formatter(EngFormatter(sep=""))
+    for panel in lowest:
+        panel.set_xlabel(axis.title)

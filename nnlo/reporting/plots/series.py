@@ -1,0 +1,248 @@
+"""Extracts curves over epochs, seconds or samples from a history."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from nnlo.text.formatting import is_finite_number
+from nnlo.training.metric_monitor import known_mode
+from nnlo.training.recorder import split_metrics
+
+History = Mapping[str, Any]
+Entry = Mapping[str, Any]
+EntryReader = Callable[[Entry], Any]
+
+#: The choices for the horizontal axis.
+X_QUANTITIES = ("epochs", "seconds", "samples")
+
+#: Units of time, as (the shortest time that is shown in this unit, its length, its name), in seconds.
+_TIME_UNITS = ((7200.0, 3600.0, "hours"), (300.0, 60.0, "minutes"), (0.0, 1.0, "seconds"))
+
+_TITLES = {
+    "loss": "Loss",
+    "acc": "Accuracy",
+    "binary_acc": "Binary accuracy",
+    "top5": "Top-5 accuracy",
+    "mae": "Mean absolute error",
+    "mse": "Mean squared error",
+}
+
+
+#: The most columns of a heat map; if there are more epochs, several share a column.
+_MAX_COLUMNS = 75
+
+
+class XAxis(NamedTuple):
+    """A horizontal axis: the key that it shows of an entry, the value that makes one unit, and the title."""
+
+    key: str
+    unit: float
+    title: str
+
+
+EPOCHS = XAxis("epoch", 1.0, "epoch")
+
+
+class VoteShares(NamedTuple):
+    """The distribution of votes over `levels`: `shares` has a row for each level and a column for each position."""
+
+    levels: list[int]
+    positions: list[float]
+    shares: list[list[float]]
+
+
+class Curve(NamedTuple):
+    """Values at positions on the horizontal axis; NaN is a gap. `mode` is that of a user's metric."""
+
+    name: str
+    positions: list[float]
+    values: list[float]
+    mode: str | None = None
+
+    @property
+    def finite_values(self) -> list[float]:
+        return [value for value in self.values if math.isfinite(value)]
+
+
+def metric_title(name: str) -> str:
+    """The title of a loss or metric, or its name if it has none."""
+    return _TITLES.get(name, name)
+
+
+def read_number(entry: Entry, read: EntryReader) -> float:
+    """What `read` returns for an entry; NaN unless that is a finite number."""
+    try:
+        value = read(entry)
+    except (KeyError, TypeError, AttributeError):
+        return math.nan
+    return float(value) if is_finite_number(value) else math.nan
+
+
+def choose_x_axis(histories: Sequence[History], quantity: str) -> XAxis:
+    """The horizontal axis for all these histories; `quantity` is one of ALONG."""
+    if quantity == "epochs":
+        return EPOCHS
+    if quantity == "samples":
+        return XAxis("samples", 1.0, "samples trained")
+    kinds = ("epochs", "validations", "steps")
+    entries = [entry for history in histories for kind in kinds for entry in history.get(kind) or ()]
+    longest = max(
+        (value for entry in entries if (value := _position_of(entry, XAxis(quantity, 1.0, ""))) == value), default=0.0
+    )
+    unit, name = time_unit(longest)
+    return XAxis(quantity, unit, f"{name} of training")
+
+
+def has_whole_ticks(axis: XAxis, first: float, last: float) -> bool:
+    """Whether an axis for these positions shows whole epochs alone, and not what lies within a few of them."""
+    return axis == EPOCHS and (first >= 1 or last > 2)
+
+
+def time_unit(longest: float) -> tuple[float, str]:
+    """The unit for times of up to `longest` seconds, as (its length in seconds, its name)."""
+    return next((unit, name) for least, unit, name in _TIME_UNITS if longest >= least)
+
+
+def _position_of(entry: Entry, axis: XAxis) -> float:
+    """The position of an epoch's entry or of a validation on the horizontal axis."""
+    return read_number(entry, lambda entry: entry[axis.key]) / axis.unit
+
+
+def epoch_curve(history: History, name: str, read: EntryReader, axis: XAxis = EPOCHS) -> Curve:
+    """The curve of what `read` returns for each epoch's entry."""
+    return _read_curve(history["epochs"], name, read, axis)
+
+
+def _read_curve(entries: Sequence[Entry], name: str, read: EntryReader, axis: XAxis) -> Curve:
+    positions = [_position_of(entry, axis) for entry in entries]
+    return Curve(name, positions, [read_number(entry, read) for entry in entries])
+
+
+def metric_curve(history: History, name: str, axis: XAxis = EPOCHS) -> Curve:
+    """The curve of a loss or metric, by its name in the entries."""
+    return epoch_curve(history, name, lambda entry: entry[name], axis)
+
+
+def train_val_curves(history: History, name: str, axis: XAxis = EPOCHS) -> tuple[Curve, Curve]:
+    """A loss or metric in training and in validation; the latter at every validation if there are more than epochs."""
+    mode = (history.get("arguments") or {}).get("metric_modes", {}).get(name)
+    train_curve = metric_curve(history, name, axis)._replace(mode=mode)
+    key = f"val_{name}"
+    points = history.get("validations") or ()
+    if len(points) <= len(history["epochs"]):
+        return train_curve, metric_curve(history, key, axis)._replace(mode=mode)
+    values = [read_number(point, lambda point: point[key]) for point in points]
+    return train_curve, Curve(key, [_position_of(point, axis) for point in points], values, mode)
+
+
+def step_curve(history: History, name: str, axis: XAxis = EPOCHS) -> Curve:
+    """A loss, a metric or the learning rate within the epochs; empty without --log-every."""
+    return _read_curve(history.get("steps") or (), f"{name} by step", lambda entry: entry[name], axis)
+
+
+def finest_curve(history: History, name: str, axis: XAxis = EPOCHS) -> Curve:
+    """A value of training by epoch or, if that gives more points, by step."""
+    curves = (metric_curve(history, name, axis), step_curve(history, name, axis))
+    return max(curves, key=lambda curve: len(curve.finite_values))
+
+
+def training_set_curve(history: History, name: str, axis: XAxis = EPOCHS) -> Curve:
+    """A loss or metric on all training samples, at the ends of epochs and at the validations that have measured it."""
+    ends = {entry.get("samples") for entry in history["epochs"]}
+    measured = [point for point in history.get("validations") or () if point.get("training_set")]
+    entries = [*history["epochs"], *(point for point in measured if point.get("samples") not in ends)]
+    entries.sort(key=lambda entry: entry["epoch"])
+    return _read_curve(entries, f"training set {name}", lambda entry: entry["training_set"][name], axis)
+
+
+def metric_names(history: History) -> list[str]:
+    """The names of all metrics, including those that only validations have, in the order in which they first occur."""
+    splits = [split_metrics(entry) for entry in history["epochs"] or history.get("steps") or ()]
+    names = [
+        name.removeprefix("val_") for train_metrics, val_metrics in splits for name in (*train_metrics, *val_metrics)
+    ]
+    return [name for name in dict.fromkeys(names) if name != "loss"]
+
+
+def find_best_point(curve: Curve) -> tuple[float, float] | None:
+    """The position and the value at which a curve is best, for unknown metrics the lowest; None if it has no values."""
+    sign = -1 if (curve.mode or known_mode(curve.name)) == "max" else 1
+    candidates = [
+        (sign * value, x, value) for x, value in zip(curve.positions, curve.values, strict=True) if value == value
+    ]
+    return min(candidates)[1:] if candidates else None
+
+
+def worker_rates(history: History, axis: XAxis = EPOCHS) -> list[Curve]:
+    """Samples per second of each worker, in the order of their numbers."""
+    ranks = {rank for entry in history["epochs"] for rank in (entry.get("ranks") or ())}
+    return [epoch_curve(history, rank, _rate_reader(rank), axis) for rank in sorted(ranks, key=rank_sort_key)]
+
+
+def training_seconds(history: History) -> float:
+    """The time from the beginning of training to the end of its last epoch; NaN if it is unknown."""
+    return next(iter(metric_curve(history, "seconds").finite_values[-1:]), math.nan)
+
+
+def overall_rate(history: History) -> float:
+    """The mean samples per second that went into the weights, until the end of the last epoch."""
+    ranks = [rank for entry in history["epochs"] for rank in (entry.get("ranks") or {}).values()]
+    samples = [read_number(rank, lambda rank: rank["samples"]) for rank in ranks]
+    counts = [count for count in samples if math.isfinite(count)]
+    return sum(counts) / training_seconds(history) if counts and training_seconds(history) > 0 else math.nan
+
+
+def _rate_reader(rank: str) -> EntryReader:
+    return lambda entry: entry["ranks"][rank]["samples_per_second"]
+
+
+def rank_sort_key(name: str) -> tuple[int, str]:
+    """A sort key that puts rank 10 after rank 9."""
+    return (int(name) if name.isdecimal() else 0, name)
+
+
+def _staleness_histogram(entry: Entry) -> Sequence[int]:
+    """The staleness histogram of an entry: the number of updates for each delay, from 0."""
+    return [count or 0 for count in (entry.get("staleness") or {}).get("histogram") or ()]
+
+
+def staleness_heat_map(history: History, axis: XAxis = EPOCHS) -> tuple[list[float], list[list[float]]]:
+    """The positions, and the shares of updates by delay: a row for every delay from 0, with a column for each position.
+
+    If there are many epochs, several are combined into one column.
+    """
+    entries = [entry for entry in history["epochs"] if math.isfinite(_position_of(entry, axis))]
+    width = math.ceil(len(entries) / _MAX_COLUMNS) or 1
+    groups = [entries[first : first + width] for first in range(0, len(entries), width)]
+    columns = [total_staleness_histogram(group) for group in groups]
+    positions = [sum(_position_of(entry, axis) for entry in group) / len(group) for group in groups]
+    totals = [max(1, sum(column)) for column in columns]
+    pairs = list(zip(columns, totals, strict=True))
+    rows = range(max(map(len, columns), default=0))
+    return positions, [[column[row] / total if row < len(column) else 0.0 for column, total in pairs] for row in rows]
+
+
+def mean_staleness(counts: Sequence[int]) -> float:
+    """The mean of a staleness histogram; NaN if it is empty."""
+    updates = sum(counts)
+    return sum(delay * count for delay, count in enumerate(counts)) / updates if updates else math.nan
+
+
+def total_staleness_histogram(entries: Sequence[Entry]) -> list[int]:
+    """The sum of the entries' staleness histograms."""
+    return [sum(counts) for counts in itertools.zip_longest(*map(_staleness_histogram, entries), fillvalue=0)]
+
+
+def vote_shares(history: History, axis: XAxis = EPOCHS) -> VoteShares:
+    """The distribution of votes in each epoch in which they were counted."""
+    entries = [entry for entry in history["epochs"] if entry.get("usages") and math.isfinite(_position_of(entry, axis))]
+    levels = sorted({int(level) for entry in entries for level in entry["usages"]})
+    columns = [[entry["usages"].get(str(level)) or 0 for level in levels] for entry in entries]
+    totals = [sum(column) or 1 for column in columns]
+    shares = [
+        [column[row] / total for column, total in zip(columns, totals, strict=True)] for row in range(len(levels))
+    ]
+    return VoteShares(levels, [_position_of(entry, axis) for entry in entries], shares)

@@ -1,0 +1,107 @@
+"""A timeline of all ranks in Chrome's trace event format, which ui.perfetto.dev and chrome://tracing show."""
+
+from __future__ import annotations
+
+import json
+import socket
+import zlib
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from nnlo.comm.base import Transport
+from nnlo.comm.clock_sync import estimate_offset, time_barriers
+from nnlo.comm.trace import BACKGROUND_FIELDS, SPAN_FIELDS, RecordingTrace, Span
+from nnlo.storage.io.atomic import atomic_write
+
+Event = dict[str, Any]
+
+_MAIN_ROW = "training"
+
+
+@dataclass(frozen=True)
+class RankSpans:
+    """What one rank did, in whole nanoseconds of rank 0's clock; all times may be off by up to `error` seconds."""
+
+    rank: int
+    host: str
+    spans: list[Span]
+    dropped: int
+    error: float
+
+
+async def gather_spans(transport: Transport, trace: RecordingTrace) -> list[RankSpans]:
+    """The spans of all ranks on rank 0, an empty list elsewhere; every rank has to call this.
+
+    The clocks are compared here, at the end of the run, since the newest spans are the ones kept if some are dropped.
+    """
+    meetings = await time_barriers(transport)
+    spans, dropped = trace.export_spans()
+    payload = [transport.id, socket.gethostname(), dropped, meetings, spans]
+    gathered = await transport.all_gather_bytes(zlib.compress(json.dumps(payload, separators=(",", ":")).encode(), 1))
+    if transport.rank:
+        return []
+    return [_align_spans(meetings, *json.loads(zlib.decompress(data))) for data in gathered]
+
+
+def _align_spans(reference: Any, rank: int, host: str, dropped: int, meetings: Any, spans: list[Any]) -> RankSpans:
+    """A rank's spans, converted to the reference's clock."""
+    shift, error = estimate_offset(reference, meetings)
+    shifted = [
+        (name, _to_nanoseconds(start + shift), _to_nanoseconds(end + shift), *values)
+        for name, start, end, *values in spans
+    ]
+    return RankSpans(rank, host, shifted, dropped, error)
+
+
+def _to_nanoseconds(seconds: float) -> int:
+    return round(1e9 * seconds)
+
+
+def write_timeline(path: Path, ranks: Sequence[RankSpans]) -> Path:
+    """Write one event per line, with times from 0; returns the path. Raises DataError if the file cannot be written."""
+    zero = min((start for rank_spans in ranks for _, start, *_ in rank_spans.spans), default=0)
+    notes = {
+        "dropped_spans": {str(rank_spans.rank): rank_spans.dropped for rank_spans in ranks},
+        "clock_error_us": {str(rank_spans.rank): round(1e6 * rank_spans.error, 3) for rank_spans in ranks[1:]},
+    }
+    with atomic_write(path) as temporary, open(temporary, "w", encoding="utf-8") as file:
+        file.write(f'{{"displayTimeUnit": "ms", "otherData": {json.dumps(notes)}, "traceEvents": [')
+        separator = "\n"
+        for rank_spans in ranks:
+            for event in _rank_events(rank_spans, min(0, zero)):
+                file.write(separator + json.dumps(event, separators=(",", ":")))
+                separator = ",\n"
+        file.write("\n]}\n")
+    return path
+
+
+def _rank_events(rank_spans: RankSpans, zero: int) -> Iterator[Event]:
+    """A rank's events: the rank is a process, and each of its threads a row. `zero` is the nanosecond of time 0."""
+    role = "worker" if any(span[0] == "compute" for span in rank_spans.spans) else "master"
+    name = f"rank {rank_spans.rank} {role} {rank_spans.host}"
+    yield _metadata_event("process_name", rank_spans.rank, 0, name=name)
+    yield _metadata_event("process_sort_index", rank_spans.rank, 0, sort_index=rank_spans.rank)
+    rows = {_MAIN_ROW: 0}
+    for span in rank_spans.spans:
+        row = _MAIN_ROW if span[0] in SPAN_FIELDS else span[0]
+        yield _span_event(span, rank_spans.rank, rows.setdefault(row, len(rows)), zero)
+    for row, number in rows.items():
+        yield _metadata_event("thread_name", rank_spans.rank, number, name=row)
+
+
+def _metadata_event(kind: str, rank: int, row: int, **values: Any) -> Event:
+    return {"ph": "M", "name": kind, "pid": rank, "tid": row, "ts": 0, "args": values}
+
+
+def _span_event(span: Span, rank: int, row: int, zero: int) -> Event:
+    """A span as an event of the kind "complete", in microseconds."""
+    name, start, end, *values = span
+    if name in SPAN_FIELDS:
+        keys, shown = (SPAN_FIELDS[name], values)
+    else:
+        keys, shown = (BACKGROUND_FIELDS, [value for value in values if value])
+    args = {"args": dict(zip(keys, shown, strict=False))} if shown else {}
+    timing = {"ts": (start - zero) / 1e3, "dur": (end - start) / 1e3}
+    return {"ph": "X", "name": name, "pid": rank, "tid": row, **timing, **args}

@@ -1,0 +1,163 @@
+"""The top of a report: its headline and the key numbers of the run."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import NamedTuple
+
+from nnlo.reporting.plots.curves import describe_mode
+from nnlo.reporting.plots.series import (
+    Curve,
+    History,
+    epoch_curve,
+    find_best_point,
+    mean_staleness,
+    metric_names,
+    metric_title,
+    overall_rate,
+    read_number,
+    total_staleness_histogram,
+    train_val_curves,
+    training_seconds,
+    training_set_curve,
+    worker_rates,
+)
+from nnlo.text.formatting import (
+    DASH,
+    format_count,
+    format_duration,
+    format_metric,
+    format_rate,
+    is_finite_number,
+    pluralize,
+)
+from nnlo.topology import Topology
+
+
+class Tile(NamedTuple):
+    """A key number: its name, its value, and a remark beside it."""
+
+    name: str
+    value: str
+    remark: str = ""
+
+
+def headline(history: History) -> dict[str, str]:
+    """Model, trial, outcome, the reason for stopping early if there is one, and one line of details."""
+    parts = [describe_mode(history.get("arguments") or {}), _describe_workers(history), _format_start_time(history)]
+    outcome = str(history.get("outcome") or "unknown")
+    kind = {"done": "good", "stopped": "plain"}.get(outcome, "bad")
+    trial = str(history.get("trial") or "")
+    details = "   ·   ".join(filter(None, parts))
+    return {
+        "model": str(history.get("model", "run")),
+        "trial": trial,
+        "outcome": outcome,
+        "kind": kind,
+        "reason": str(history.get("stop_reason") or ""),
+        "details": details,
+    }
+
+
+def _describe_workers(history: History) -> str:
+    ranks = history.get("ranks")
+    if not isinstance(ranks, int) or ranks < 2:
+        return ""
+    hosts = len(set(map(str, history.get("hosts") or ())))
+    arguments = history.get("arguments") or {}
+    topology = Topology.of_arguments(ranks, arguments)
+    masters = pluralize(topology.masters, "master") if topology.masters > 1 else "master"
+    masters = pluralize(topology.servers, "server") if topology.servers > 1 else masters
+    team = f" of {topology.processes} ranks" if topology.processes > 1 else ""
+    where = f" on {pluralize(hosts, 'host')}" if hosts else ""
+    return f"{masters} and {pluralize(topology.workers, 'worker')}{team}{where}"
+
+
+def _format_start_time(history: History) -> str:
+    try:
+        return f"{datetime.fromisoformat(str(history['started'])):%d %B %Y, %H:%M %Z}".lstrip("0").strip()
+    except (KeyError, ValueError):
+        return ""
+
+
+def summary_tiles(history: History) -> list[Tile]:
+    names = ["loss", *metric_names(history)]
+    by_metric = [tile for name in names for tile in _metric_tiles(history, name)]
+    refused = sum(epoch_curve(history, "refused", lambda entry: entry["refused"]).finite_values)
+    late = sum(epoch_curve(history, "late", lambda entry: entry["late"]).finite_values)
+    all_tiles = [
+        *(tile for tile in by_metric if tile.name.startswith("Validation")),
+        *(tile for tile in by_metric if not tile.name.startswith("Validation")),
+        _speed_tile(history),
+        _time_tile(history),
+        _staleness_tile(history),
+    ]
+    if refused:
+        all_tiles.append(Tile("Refused updates", format_count(refused), "they held values that were not finite"))
+    if late:
+        all_tiles.append(Tile("Late updates", format_count(late), "they came too late and were not applied"))
+    if skipped := sum(epoch_curve(history, "skipped", lambda entry: entry.get("skipped", 0)).finite_values):
+        all_tiles.append(Tile("Skipped batches", format_count(skipped), "they could not be read"))
+    if lost := history.get("lost"):
+        losses = ", ".join(f"rank {event.get('rank')} after {format_duration(event.get('seconds'))}" for event in lost)
+        all_tiles.append(Tile("Lost workers", format_count(len(lost)), losses))
+    if restored := history.get("restored"):
+        restarts = ", ".join(f"after {format_duration(event.get('seconds'))}" for event in restored)
+        all_tiles.append(Tile("Restored", f"{format_count(len(restored))} time{'s' * (len(restored) != 1)}", restarts))
+    return all_tiles
+
+
+def _metric_tiles(history: History, name: str) -> list[Tile]:
+    """The last values of a loss or metric in training and in validation.
+
+    Beside them are the best values, and the value on the whole training set if it was measured.
+    """
+    title = metric_title(name)[0].lower() + metric_title(name)[1:] if metric_title(name) != name else name
+    train_curve, val_curve = train_val_curves(history, name)
+    remark = "; ".join(
+        filter(None, (_describe_best(train_curve), _describe_training_set(training_set_curve(history, name))))
+    )
+    variants = (train_curve, "Training", remark), (val_curve, "Validation", _describe_best(val_curve))
+    return [
+        Tile(f"{where} {title}", format_metric(line.finite_values[-1]), text)
+        for line, where, text in variants
+        if line.finite_values
+    ]
+
+
+def _describe_best(curve: Curve) -> str:
+    best_point = find_best_point(curve)
+    if len(curve.finite_values) < 2 or best_point is None:
+        return ""
+    if best_point[1] == curve.finite_values[-1]:
+        return "its best value"
+    return f"best {format_metric(best_point[1])} at epoch {best_point[0]:.3g}"
+
+
+def _describe_training_set(train_set_curve: Curve) -> str:
+    if train_set_curve.finite_values:
+        return f"{format_metric(train_set_curve.finite_values[-1])} on the training set at the end"
+    return ""
+
+
+def _speed_tile(history: History) -> Tile:
+    workers = len(worker_rates(history))
+    overall = overall_rate(history)
+    each = f"{format_rate(overall / workers)} a worker" if workers > 1 and is_finite_number(overall) else ""
+    return Tile("Samples per second", format_rate(overall), each)
+
+
+def _time_tile(history: History) -> Tile:
+    """The time until the last epoch ended, and beside it the total, which includes the last validation."""
+    epochs = training_seconds(history)
+    total = read_number(history, lambda history: history["seconds"])
+    parts = [pluralize(len(history["epochs"]), "epoch")]
+    parts += [f"{format_duration(total)} in all"] if is_finite_number(total) else []
+    return Tile("Time", format_duration(epochs), "; ".join(parts))
+
+
+def _staleness_tile(history: History) -> Tile:
+    counts = total_staleness_histogram(history["epochs"])
+    mean = mean_staleness(counts)
+    largest = f"largest {len(counts) - 1}" if counts else ""
+    return Tile("Mean staleness", f"{mean:.3g}" if is_finite_number(mean) else DASH, largest)

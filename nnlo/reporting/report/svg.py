@@ -1,0 +1,196 @@
+"""SVG charts with their scales and ticks. They take their colors from the page's style sheet."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from markupsafe import Markup, escape
+
+from nnlo.reporting.plots.marks import FEW_POINTS, WIDE_RANGE
+from nnlo.reporting.plots.series import EPOCHS, Curve, XAxis, has_whole_ticks
+from nnlo.reporting.plots.ticks import choose_ticks
+
+_MOST_LOG_TICKS = 8
+
+
+@dataclass(frozen=True)
+class PixelScale:
+    """An axis from `low` to `high`, drawn from pixel `start` to pixel `end`."""
+
+    low: float
+    high: float
+    start: float
+    end: float
+    logarithmic: bool = False
+
+    def __call__(self, value: float) -> float:
+        low, high, at = (math.log(x) if self.logarithmic else x for x in (self.low, self.high, value))
+        return self.start + (self.end - self.start) * (at - low) / (high - low)
+
+    def ticks(self, about: int = 5, whole: bool = False) -> Sequence[float]:
+        """Round values within the range, not many more than `about` on a linear scale; `whole`: only integers."""
+        most = _MOST_LOG_TICKS if self.logarithmic else about
+        return choose_ticks(self.low, self.high, most, self.logarithmic, whole)
+
+
+def _padded_range(values: Sequence[float], zero: bool) -> tuple[float, float]:
+    """A range that contains the finite `values` with some margin, and that includes 0 if `zero` is set."""
+    low = min(values)
+    high = max(values)
+    if zero:
+        return min(0.0, low), high * 1.06 if high > 0 else 1.0
+    room = 0.06 * (high - low) or 0.1 * abs(high) or 1.0
+    return low - room, high + room
+
+
+_WIDTH = 480
+_HEIGHT = 230
+_LEFT = 50
+_RIGHT = 470
+_TOP = 10
+#: The edges of the plot area, in pixels.
+_BOTTOM = 196
+
+#: The most bars in a chart; if there are more values, several share a bar.
+_MAX_BARS = 100
+
+
+def line_chart(
+    curves: Sequence[tuple[Curve, str]],
+    title: str,
+    zero: bool = False,
+    axis: XAxis = EPOCHS,
+    edges: tuple[Curve, Curve] | None = None,
+) -> Markup:
+    """A chart of curves; empty if they have no finite values.
+
+    Args:
+        curves: Each with its CSS class.
+        title: The description for screen readers.
+        zero: Whether the vertical axis includes 0.
+        axis: The horizontal axis.
+        edges: Two curves between which the area is shaded.
+    """
+    everything = [*(edges or ()), *(curve for curve, _ in curves)]
+    if not any(curve.finite_values for curve in everything):
+        return Markup()
+    x_scale, y_scale = _choose_scales(everything, zero, axis)
+    elements = [_area_element(edges[0], edges[1], x_scale, y_scale)] if edges else []
+    elements += [_curve_element(curve, kind, x_scale, y_scale, axis.title) for curve, kind in curves]
+    positions = [position for curve in everything for position in curve.positions]
+    whole = has_whole_ticks(axis, min(positions), max(positions))
+    return _svg_element(title, [*_axis_elements(x_scale, y_scale, whole=whole), _axis_title(axis.title), *elements])
+
+
+def _choose_scales(curves: Sequence[Curve], zero: bool, axis: XAxis) -> tuple[PixelScale, PixelScale]:
+    """The horizontal and vertical scale for these curves; the vertical one is logarithmic if values vary widely."""
+    values = [value for curve in curves for value in curve.finite_values]
+    wide = not zero and 0 < min(values) < max(values) / WIDE_RANGE
+    low, high = (min(values) / 1.1, min(max(values) * 1.1, sys.float_info.max)) if wide else _padded_range(values, zero)
+    positions = [position for curve in curves for position in curve.positions]
+    last = max(positions)
+    whole = has_whole_ticks(axis, min(positions), last)
+    first = min(positions) if whole else 0.0
+    margin = max(0.3 if whole else 0.0, 0.02 * (last - first)) or 1.0
+    return PixelScale(first - margin, last + margin, _LEFT, _RIGHT), PixelScale(low, high, _BOTTOM, _TOP, wide)
+
+
+def _area_element(low: Curve, high: Curve, x_scale: PixelScale, y_scale: PixelScale) -> Markup:
+    """The area between two curves at the same positions."""
+    points = [
+        *zip(low.positions, low.values, strict=True),
+        *reversed(list(zip(high.positions, high.values, strict=True))),
+    ]
+    path = "L".join(f"{x_scale(position):.1f} {y_scale(value):.1f}" for position, value in points)
+    return Markup('<path class="band" d="M{}Z"/>').format(path)
+
+
+def bar_chart(counts: Sequence[int], title: str, axis: str) -> Markup:
+    """A histogram of how often each integer from 0 occurred, in percent; if there are many, several share a bar."""
+    width = math.ceil(len(counts) / _MAX_BARS) or 1
+    heights = [sum(counts[first : first + width]) for first in range(0, len(counts), width)]
+    total = max(1, sum(heights))
+    x_scale = PixelScale(-0.5, len(heights) * width - 0.5, _LEFT, _RIGHT)
+    y_scale = PixelScale(*_padded_range([100 * height / total for height in heights], zero=True), _BOTTOM, _TOP)
+    elements = []
+    for number, height in enumerate(heights):
+        left = x_scale(number * width - 0.45)
+        right = x_scale((number + 1) * width - 0.55)
+        name = _format_span(number * width, min((number + 1) * width, len(counts)) - 1)
+        tooltip = f"{axis} {name}: {height:,} ({100 * height / total:.1f} %)"
+        elements.append(_bar_element(left, max(right - left, 0.5), y_scale(100 * height / total), tooltip))
+    return _svg_element(title, [*_axis_elements(x_scale, y_scale, " %"), _axis_title(axis), *elements])
+
+
+def _bar_element(left: float, width: float, top: float, tooltip: str) -> Markup:
+    template = '<rect class="bar" x="{:.1f}" y="{:.1f}" width="{:.1f}" height="{:.1f}"><title>{}</title></rect>'
+    return Markup(template).format(left, top, width, _BOTTOM - top, tooltip)
+
+
+def _format_span(first: int, last: int) -> str:
+    return f"{first}" if first == last else f"{first} to {last}"
+
+
+def _curve_element(
+    curve: Curve, css_class: str, x_scale: PixelScale, y_scale: PixelScale, axis_name: str = "epoch"
+) -> Markup:
+    """A path with a gap at each NaN, and with dots if there are few points or for a point between two gaps."""
+    points = [
+        (x_scale(position), y_scale(value), position, value) if math.isfinite(value) else None
+        for position, value in zip(curve.positions, curve.values, strict=True)
+    ]
+    path = []
+    pen = "M"
+    for point in points:
+        path.append(f"{pen}{point[0]:.1f} {point[1]:.1f}" if point else "")
+        pen = "L" if point else "M"
+    elements = Markup('<path class="{}" d="{}"/>').format(css_class, "".join(path))
+    few = len(points) <= FEW_POINTS
+    for point, before, after in zip(points, [None, *points], [*points[1:], None], strict=False):
+        if point and (few or not (before or after)):
+            elements += _dot_element(
+                point, f"{css_class} dot", f"{curve.name}, {axis_name} {point[2]:g}: {point[3]:.6g}"
+            )
+    return elements
+
+
+def _dot_element(point: tuple[float, ...], css_class: str, text: str) -> Markup:
+    template = '<circle class="{}" cx="{:.1f}" cy="{:.1f}" r="3"><title>{}</title></circle>'
+    return Markup(template).format(css_class, point[0], point[1], text)
+
+
+def _axis_elements(x_scale: PixelScale, y_scale: PixelScale, unit: str = "", whole: bool = True) -> list[Markup]:
+    """The grid, and the numbers along both axes."""
+    rows = [
+        Markup('<path class="grid" d="M{} {:.1f}H{}"/><text x="{}" y="{:.1f}" class="end">{}</text>').format(
+            _LEFT, y_scale(tick), _RIGHT, _LEFT - 7, y_scale(tick) + 4, _format_tick(tick) + unit
+        )
+        for tick in y_scale.ticks()
+    ]
+    columns = [
+        Markup('<text x="{:.1f}" y="{}" class="mid">{}</text>').format(x_scale(tick), _BOTTOM + 16, _format_tick(tick))
+        for tick in x_scale.ticks(8, whole=whole)
+    ]
+    return [*rows, *columns, Markup('<path class="axis" d="M{} {}H{}"/>').format(_LEFT, _BOTTOM, _RIGHT)]
+
+
+def _axis_title(text: str) -> Markup:
+    return Markup('<text x="{}" y="{}" class="mid title">{}</text>').format((_LEFT + _RIGHT) / 2, _HEIGHT - 3, text)
+
+
+def _format_tick(value: float) -> str:
+    """The label of a tick: 0.25, 2.5k, 12M."""
+    if abs(value) >= 1e12:
+        return f"{value:.0e}"
+    for size, unit in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
+        if abs(value) >= size:
+            return f"{value / size:g}{unit}"
+    return f"{value:.10g}"
+
+
+def _svg_element(title: str, parts: Sequence[Markup]) -> Markup:
+    frame = Markup('<svg viewBox="0 0 {} {}" role="img" aria-label="{}">{}</svg>')
+    return frame.format(_WIDTH, _HEIGHT, escape(title), Markup().join(parts))

@@ -1,0 +1,162 @@
+"""A job's end of its trackers: it starts a sender for each, and appends to a file that they read.
+
+Nothing here waits for a tracker or fails because of one, except that `close` waits a little for the last delivery.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import pickle
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from nnlo.logs import LOG
+from nnlo.reporting.tracking import sender
+from nnlo.reporting.tracking.trackers import RunDescription
+from nnlo.runtime.status import ATTEMPT_VARIABLES
+from nnlo.storage.io.atomic import remove_if_possible
+from nnlo.storage.io.strict_json import to_json_value
+
+#: At the end, a job waits so many seconds for a tracker that works, and for one that has just been in trouble.
+_WAIT_SECONDS = 30.0
+_WAIT_SECONDS_IN_TROUBLE = 2.0
+
+
+class SenderProcess:
+    """The sender of one tracker, and the file that it reads. Raises OSError if it cannot be started."""
+
+    def __init__(self, tracker: str, ledger: Path | None) -> None:
+        self.tracker = tracker
+        self.borrowed = _find_open_run(tracker)
+        self._is_in_trouble = False
+        self._has_warned = False
+        self._unwritten = b""
+        self._file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
+        environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
+        for name in ATTEMPT_VARIABLES:  # by which `nnlo supervise` would kill it before it has delivered
+            environment.pop(name, None)
+        if self.borrowed is None:
+            environment.pop("WANDB_SERVICE", None)  # which would end with this process
+        arguments = [tracker, str(os.getpid()), str(ledger or ""), sys.argv[0]]
+        self._process = subprocess.Popen(
+            [sys.executable, "-P", "-m", sender.__name__, *arguments],
+            stdin=self._file,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,  # mpirun would wait for a process that has its own
+            env=environment,
+            start_new_session=True,  # so that it outlives a job that is killed
+        )
+        self._listener = threading.Thread(target=self._listen, name=f"nnlo {tracker}", daemon=True)
+        self._listener.start()
+
+    def send(self, *message: Any) -> None:
+        """Append a message; if the disk is full, it goes with a later one."""
+        self._unwritten += json.dumps(message).encode() + b"\n"
+        try:
+            while self._unwritten:
+                self._unwritten = self._unwritten[self._file.write(self._unwritten) :]
+        except OSError as error:
+            self._warn(f"cannot write to {tempfile.gettempdir()} ({error.strerror}): make room there")
+
+    def _listen(self) -> None:
+        assert self._process.stdout is not None
+        with self._process.stdout as replies:
+            for kind, text in map(json.loads, replies):
+                self._is_in_trouble = kind == "trouble"
+                if kind == "location":
+                    LOG.info("--track %s: %s", self.tracker, text)
+                elif kind == "trouble":
+                    self._warn(f"{text}; the job does not wait: the tracker gets what it lacks if it answers in time")
+        if code := self._process.wait():
+            self._warn(f"its process has ended with code {code}; the job goes on without it")
+
+    def _warn(self, text: str) -> None:
+        if not self._has_warned:
+            LOG.warning("--track %s: %s", self.tracker, text)
+        self._has_warned = True
+
+    def wait(self, since: float) -> None:
+        """Wait for the sender, which was told to close at that time. It finishes by itself if it takes too long."""
+        self._file.close()
+        self._listener.join(since + _WAIT_SECONDS_IN_TROUBLE - time.monotonic())
+        while self._listener.is_alive() and not self._is_in_trouble and time.monotonic() < since + _WAIT_SECONDS:
+            self._listener.join(0.1)
+        if self._listener.is_alive():
+            self._warn(f"it is slow: process {self._process.pid} sends the rest in the background")
+
+
+class TrackerClient:
+    """Records the runs of one job in these trackers. Runs have keys: `sender.MAIN` is the job's own, others are trials.
+
+    Args:
+        trackers: Their names.
+        folder: Where the job keeps what it resumes from; None if it cannot be resumed.
+        resumes: Whether the job continues the runs of the last one in that folder.
+    """
+
+    def __init__(self, trackers: Sequence[str], folder: Path | None, resumes: bool) -> None:
+        self._senders: list[SenderProcess] = []
+        for tracker in dict.fromkeys(trackers):
+            ledger = folder and folder.absolute() / f"{tracker}.json"
+            if ledger and not resumes:
+                remove_if_possible(ledger)
+            try:
+                self._senders.append(SenderProcess(tracker, ledger))
+            except OSError as error:
+                LOG.warning("--track %s: its process cannot start (%s); the job goes on without it", tracker, error)
+
+    def open(self, key: str, name: str, role: str, axis: str, params: Mapping[str, Any]) -> None:
+        """Begin or continue a run; see `RunDescription`."""
+        flat = flatten(to_json_value(params))
+        for process in self._senders:
+            borrowed = process.borrowed if key == sender.MAIN else None
+            process.send("open", key, RunDescription(name, flat, axis, time.time(), role, borrowed))
+
+    def log(self, key: str, step: int, metrics: Mapping[str, float]) -> None:
+        """Add to the curves of a run; a value is left out if its metric has one at this step or a later one."""
+        for process in self._senders:
+            process.send("log", key, step, time.time(), {name: float(value) for name, value in metrics.items()})
+
+    def end(self, key: str, state: str, notes: Mapping[str, Any], files: Iterable[Path] = ()) -> None:
+        """End a run, with its files; see `TrackedRun.end`."""
+        paths = [str(path.absolute()) for path in files]
+        for process in self._senders:
+            process.send("end", key, time.time(), state, flatten(to_json_value(notes)), paths)
+
+    def close(self) -> None:
+        """Have the senders deliver the rest, and wait for them, but not for long."""
+        for process in self._senders:
+            process.send("close")
+        since = time.monotonic()
+        for process in self._senders:
+            process.wait(since)
+        self._senders = []
+
+
+def flatten(values: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Nested values by names such as "optimizer.lr", without those that are empty."""
+    flat: dict[str, Any] = {}
+    for name, value in values.items():
+        if isinstance(value, Mapping):
+            flat |= flatten(value, f"{prefix}{name}.")
+        elif value is not None and value != []:
+            flat[prefix + name] = value
+    return flat
+
+
+def _find_open_run(tracker: str) -> str | None:
+    """What gives the sender the run that the user's script has opened, if it has."""
+    library = sys.modules.get(tracker)
+    if library is None:
+        return None
+    if tracker == "wandb":
+        return pickle.dumps(library.run).hex() if library.run else None
+    run = library.active_run()
+    return str(run.info.run_id) if run else None

@@ -1,0 +1,388 @@
+"""Validation at sync points: a background thread evaluates a copy of the weights while training goes on."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Protocol, TypeAlias
+
+from torch import Tensor
+
+from nnlo.comm.background import run_now
+from nnlo.comm.base import Task, Transport, Waitable
+from nnlo.comm.virtual.transport import VirtualTransport
+from nnlo.data.loader import GeneratorLoader
+from nnlo.logs import LOG
+from nnlo.model.keras.module import KerasModule
+from nnlo.optim.groups import ModelGroups
+from nnlo.roles.context import RankContext
+from nnlo.roles.coordinator.controller import TrainingController
+from nnlo.roles.sync_points import SnapshotSchedule, schedule_sync_points
+from nnlo.roles.validation.dispatcher import PieceDispatcher
+from nnlo.roles.validation.model import ValidationModel
+from nnlo.roles.validation.pieces import list_assistants
+from nnlo.roles.validation.validator import Sharing, Validator
+from nnlo.runtime.accelerator import has_streams
+from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.tensors.flat import Arena
+from nnlo.tensors.placement import HOST
+from nnlo.training.callbacks import CallbackList
+from nnlo.training.history import History
+from nnlo.training.job import Job
+from nnlo.training.recorder import EpochRecorder
+from nnlo.training.snapshots import SnapshotKeeper
+
+#: An epoch or a validation in the history.
+Entry: TypeAlias = "dict[str, Any]"
+
+#: The keys of a validation that say when it was.
+_POSITION_KEYS = ("samples", "epoch", "seconds")
+#: While waiting for a validation: seconds between two checks whether the job is preempted.
+_PREEMPTION_POLL_SECONDS = 1.0
+
+
+class StopRequest(Protocol):
+    """The object on which callbacks request a stop: at the next sync point, or at once."""
+
+    stop_training: bool
+    stop_at_once: bool
+
+
+class TrainingProgress(Protocol):
+    """What a sync point needs to know of the run; see `Coordinator`."""
+
+    samples_done: int
+    batches_done: int
+
+    @property
+    def arena(self) -> Arena: ...
+    @property
+    def finished(self) -> bool: ...
+    @property
+    def learning_rate(self) -> float: ...
+    def algorithm_report(self) -> dict[str, Any]: ...
+
+
+@dataclass
+class PendingValidation:
+    """A validation in progress: the entry of the epoch that it ends (None within one), and when it was due."""
+
+    task: Task[dict[str, Any]]
+    entry: Entry | None
+    samples: int
+    seconds: float
+
+
+class ValidationScheduler:
+    """Closes epochs and starts validations at sync points, and reports both to the history and to callbacks.
+
+    Only one validation runs at a time, and no end of an epoch is skipped: each sync point waits for the validation of
+    the previous one. If that makes a callback stop training, it takes effect here, however far training has gone.
+    If a scheduler or a callback may change the training, a sync point also waits for its own validation.
+
+    Attributes:
+        sync_points: When sync points are due.
+        model: The model that is validated.
+        dispatcher: Shares a validation with the workers while training waits for it.
+        announced_epoch: The last epoch, from 0, for which `on_epoch_begin` was called.
+        on_finished: Called once, when the validation under way has ended.
+        is_awaited: Whether rank 0 is blocked until the validation ends, and cannot even save a checkpoint.
+    """
+
+    is_awaited = False
+
+    def __init__(
+        self,
+        transport: Transport,
+        job: Job,
+        context: RankContext,
+        recorder: EpochRecorder,
+        callbacks: CallbackList,
+        stop_request: StopRequest,
+        history: History,
+        controller: TrainingController,
+    ) -> None:
+        self._transport = transport
+        self._controller = controller
+        self._recorder = recorder
+        self._callbacks = callbacks
+        self._stop_request = stop_request
+        self._history = history
+        self._evaluates_training_set = job.config.training.model_accuracy
+        self.epoch_samples = context.train_data.samples
+        self._job = job
+        self._locator = context.train_data.locator
+        self.sync_points = schedule_sync_points(job, self.epoch_samples)
+        centre = _find_centre_to_validate(transport, job, context, callbacks)
+        self._validates_centre = centre is not None
+        self.model = ValidationModel(context.module, context.layout, centre)
+        dtype = context.layout.input_dtype
+        val_loader = context.val_data.make_loader(dtype) if context.val_data else None
+        train_loader = None
+        if job.config.training.model_accuracy:
+            train_loader = context.train_data.accuracy_batches.make_loader(dtype)
+        is_generated = isinstance(val_loader, GeneratorLoader) and job.loss.step.validation is None
+        sample = None
+        if is_generated and context.train_data.sample:
+            sample = context.train_data.sample.to_batch(dtype)
+        self.validator = Validator(
+            context.module, job.loss, job.metrics, val_loader, train_loader, context.turn is not None, job.seed, sample
+        )
+        workers = list_assistants(transport, job, context)
+        val_batches = context.val_data.batches if context.val_data else 0
+        self.dispatcher = PieceDispatcher(transport, workers, val_batches, context.layout)
+        self.on_finished: Callable[[], None] | None = None
+        allows_one_thread = context.device != HOST and not has_streams(context.device)
+        self._needs_main_thread = allows_one_thread and job.config.devices.master_gpu
+        steps_module = isinstance(context.groups, ModelGroups) and context.groups.steps_module
+        if steps_module and job.optimizer is not None and not isinstance(transport, VirtualTransport):
+            self.validator.is_exclusive = True
+            self._needs_main_thread = True  # where the master's optimizer steps, with the same parameters
+        self._has_val_data = val_loader is not None
+        self._validates_within_epochs = self._has_val_data and job.validate_every is not None
+        self._val_samples = 0
+        if context.val_data:
+            self._val_samples = context.val_data.samples or 0
+        self._pending: PendingValidation | None = None
+        self._latest = _latest_validation(context.restored.history["validations"] if context.restored else [])
+        self._warned = False
+        self.announced_epoch = context.restored.num_epochs if context.restored else 0
+
+    @property
+    def is_running(self) -> bool:
+        return self._pending is not None
+
+    def sources(self) -> list[Waitable]:
+        """What becomes ready when `collect` has something to do."""
+        return [self._pending.task] if self._pending else []
+
+    async def run_sync_point(self, progress: TrainingProgress, is_preempted: Callable[[], bool] | None = None) -> bool:
+        """Pass a sync point that is due; before the final one, close all epochs whose ends a single step has passed.
+
+        Args:
+            progress: The run.
+            is_preempted: If this turns true while the previous validation is running, the sync point stays due, unless
+                it is the final one.
+
+        Returns:
+            Whether training is to stop here.
+        """
+        finished = progress.finished
+        if not finished and self._pending:
+            await self._wait_unless_preempted(self._pending.task, is_preempted)
+            if self.is_running:
+                return False
+        if isinstance(self.sync_points, SnapshotSchedule) and not await self._keep_snapshot(self.sync_points, progress):
+            return False
+        while finished and self.sync_points.has_skipped_epoch(progress.samples_done):
+            await self._advance(progress, False)
+        await self._advance(progress, finished)
+        stop = self._stop_request.stop_training  # so that a stop comes at the same point with and without the wait
+        if (self._controller.awaits_validation or self._validates_centre) and self._pending and not finished:
+            can_preempt = is_preempted if self._pending.entry else None
+            await self._wait_unless_preempted(self._pending.task, can_preempt)
+        return stop
+
+    async def _keep_snapshot(self, schedule: SnapshotSchedule, progress: TrainingProgress) -> bool:
+        """Write a snapshot if one is due or training ends; returns whether a validation is due as well."""
+        await self.wait()
+        position = (progress.samples_done, progress.batches_done, progress.finished)
+        validates = schedule.is_validation_due(*position)
+        is_last = progress.finished or (validates and self._stop_request.stop_training)
+        epoch: float | None
+        if is_last:
+            epoch = progress.samples_done / self.epoch_samples
+        else:
+            epoch = schedule.due_snapshot(progress.samples_done)
+        for keeper in self._callbacks.callbacks:
+            if epoch is not None and isinstance(keeper, SnapshotKeeper):
+                with self._controller.replacing_weights():
+                    self.model.copy_from(progress.arena)
+                keeper.keep(epoch)
+        if not validates:
+            schedule.advance(*position)
+        return validates
+
+    async def _wait_unless_preempted(self, task: Task[Any], is_preempted: Callable[[], bool] | None) -> None:
+        began = self._transport.trace.now()
+        self.is_awaited = is_preempted is None
+        while not (task.ready or (is_preempted and is_preempted())):
+            await self.dispatcher.wait([task], self._transport.clock() + _PREEMPTION_POLL_SECONDS)
+        self.is_awaited = False
+        self._transport.trace.add("validation wait", began)
+        self.collect()
+
+    async def _advance(self, progress: TrainingProgress, finished: bool) -> None:
+        await self.wait()
+        self._controller.check_callbacks()
+        entry = None
+        if self.sync_points.advance(progress.samples_done, progress.batches_done, finished):
+            entry = self._close_epoch(self.sync_points.epochs_closed, progress)
+            self._controller.end_epoch()
+        self.model.copy_from(progress.arena)
+        self._start(entry, progress.samples_done)
+
+    def _close_epoch(self, epoch: int, progress: TrainingProgress) -> Entry:
+        entry = self._recorder.close_epoch(epoch, progress.samples_done, progress.learning_rate)
+        entry.update(progress.algorithm_report())
+        return entry
+
+    def close_partial_epoch(self, progress: TrainingProgress) -> None:
+        """Close the epoch within which training was stopped, if it has begun; its last validation is taken for it.
+
+        Called at the very end: a checkpoint keeps the epoch open, for a run that resumes from there.
+        """
+        if not self._recorder.has_steps:
+            return
+        entry = self._close_epoch(self.sync_points.epochs_closed + 1, progress)
+        validated_at, results = self._latest
+        if validated_at > max((epoch["samples"] for epoch in self._history["epochs"]), default=0):
+            entry.update(results)
+        self._publish(entry)
+
+    def _start(self, entry: Entry | None, samples: int) -> None:
+        """Start to validate `model`; `entry` is that of the epoch that ends here, if one does."""
+        with_training_set = entry is not None or self._validates_within_epochs
+        validated_at, results = self._latest
+        if entry is not None and samples == validated_at and not self._evaluates_training_set:
+            entry.update(results)  # the end of a user's generator is known only after its last batch
+            self._publish(entry)
+            return
+        if not self.validator.has_data(with_training_set):
+            self._publish(entry)
+            return
+        if self._has_val_data:
+            with self._controller.follow_callbacks():
+                self._callbacks.on_test_begin({})
+        seconds = entry["seconds"] if entry else self._recorder.seconds()
+        self.validator.locate = partial(self._locator.at, self._job.schedule_epoch(samples, self.epoch_samples))
+        self.is_awaited = True  # it may run on this thread
+        self._pending = PendingValidation(self._offload(with_training_set), entry, samples, seconds)
+        self.is_awaited = False
+
+    def _offload(self, with_training_set: bool) -> Task[dict[str, Any]]:
+        validator = self.validator
+        cost = self._val_samples
+        if with_training_set and self._evaluates_training_set:
+            cost += self.epoch_samples
+        validator.copy_objects()
+        has_new_attributes = bool(self._controller.control.attributes)  # which waiting workers may not have yet
+        if self.dispatcher.begin(validator.can_share and not has_new_attributes):
+            sharing = Sharing(self.dispatcher.begin_pass, self.model, self.epoch_samples)
+            return self._transport.offload_steps(
+                validator.evaluate_in_steps(with_training_set, sharing), "validation", cost
+            )
+        work = partial(validator.evaluate, with_training_set)
+        if self._needs_main_thread:
+            return run_now(self._transport.trace.wrap(work, "validation", cost))
+        if validator.is_exclusive:
+            return self._transport.run_exclusive(work, "validation", cost)
+        return self._transport.offload(work, "validation", cost)
+
+    @property
+    def can_defer(self) -> bool:
+        """Whether a validation reads nothing but `model`, so that it can be started over."""
+        return self.validator.extra_models is None
+
+    def defer(self) -> Tree | None:
+        """Cancel the validation under way; returns what `resume` needs to start it over, None if it goes on."""
+        pending = self._pending
+        if pending is None or (pending.task.ready and not self._controller.awaits_validation) or not self.can_defer:
+            return None
+        self._pending = None
+        self.validator.cancelled = True
+        return {"entry": pending.entry, "samples": pending.samples, "weights": self.model.state_dict()}
+
+    async def resume(self, deferred: Tree | None) -> None:
+        """Start over a validation that was deferred, if there is one."""
+        if deferred is not None:
+            self.model.load_state_dict(deferred["weights"])
+            self._start(deferred["entry"], deferred["samples"])
+            if self._controller.awaits_validation:
+                await self.wait()
+
+    async def wait(self) -> None:
+        """Wait for the validation under way, if there is one, and process its result."""
+        if self._pending:
+            began = self._transport.trace.now()
+            self.is_awaited = True
+            await self.dispatcher.wait([self._pending.task])
+            self.is_awaited = False
+            self._transport.trace.add("validation wait", began)
+            self.collect()
+
+    def collect(self) -> None:
+        """Process the result of the validation under way, if it has ended."""
+        ended = self._pending
+        if ended is None or not ended.task.ready:
+            return
+        self._pending = None
+        results = ended.task.result()
+        if ended.entry is not None:
+            ended.entry.update(results)
+        with self._controller.follow_callbacks():
+            if self._has_val_data:
+                validation = dict(results)
+                if not self._validates_within_epochs:  # the epochs have all these results
+                    validation.pop("training_set", None)
+                self._publish_validation(validation, ended)
+            self._publish_epoch(ended.entry)
+        if on_finished := self.on_finished:
+            self.on_finished = None
+            on_finished()
+
+    def _publish_validation(self, results: Entry, ended: PendingValidation) -> None:
+        position = {"samples": ended.samples, "epoch": ended.samples / self.epoch_samples, "seconds": ended.seconds}
+        validation = {**position, **results}
+        self._history["validations"].append(validation)
+        self._latest = (ended.samples, results)
+        if not (self._warned or math.isfinite(validation["val_loss"])):
+            self._warned = True
+            LOG.warning("val_loss is %g: if loss is not, look at the data with --check-data", validation["val_loss"])
+        self._callbacks.on_test_end(validation)
+
+    def _publish(self, entry: Entry | None) -> None:
+        """Pass a sync point that needs no validation."""
+        with self._controller.follow_callbacks():
+            self._publish_epoch(entry)
+
+    def _publish_epoch(self, entry: Entry | None) -> None:
+        """Add an epoch's finished entry, if any, to the history, and call the callbacks."""
+        if entry is None:
+            return
+        self._history["epochs"].append(entry)
+        self._controller.report_epoch(entry)
+        if entry["epoch"] - 1 != self.announced_epoch:  # training went on to its end, though it was asked to stop
+            self._callbacks.on_epoch_begin(entry["epoch"] - 1, {})
+        self._callbacks.on_epoch_end(entry["epoch"] - 1, entry)
+        if entry["epoch"] < self.sync_points.epochs and not self._stop_request.stop_training:
+            self.announced_epoch = entry["epoch"]
+            self._callbacks.on_epoch_begin(self.announced_epoch, {})
+
+
+def _find_centre_to_validate(
+    transport: Transport, job: Job, context: RankContext, callbacks: CallbackList
+) -> Tensor | None:
+    """The centre weights, if they can be validated in place; None if the validation needs a copy.
+
+    One process does not train while it validates. It still needs a copy if the validated weights may differ from the
+    centre's, or if callbacks look at the model between two sync points.
+    """
+    if not transport.is_one_process or context.shared is None or context.device != HOST or context.plan.is_in_place:
+        return None
+    is_deferred = context.restored is not None and context.restored.master.get("validation") is not None
+    if is_deferred or job.config.ema is not None or context.layout.mutated or isinstance(context.module, KerasModule):
+        return None
+    if callbacks.may_change_training:
+        return None
+    return Arena(context.layout, len(job.sum_names), context.shared.weights).vector
+
+
+def _latest_validation(validations: Sequence[Entry]) -> tuple[int, Entry]:
+    """The samples done at the last validation, and its results; -1 if there is none."""
+    if not validations:
+        return -1, {}
+    last = validations[-1]
+    return last["samples"], {name: value for name, value in last.items() if name not in _POSITION_KEYS}

@@ -1,0 +1,1 @@
+"""What a training stores and reads again: checkpoints, output files, and their provenance."""

@@ -1,0 +1,219 @@
+"""The contents of a checkpoint, and whether a job can resume from it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from nnlo.algos import Pattern
+from nnlo.compress import CodecSpec
+from nnlo.errors import DataError, OptionsError
+from nnlo.logs import LOG
+from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.checkpoint.store import SavedCheckpoint, find_latest_checkpoint
+from nnlo.storage.provenance import check_provenance
+from nnlo.tensors.flat import Layout
+from nnlo.tensors.structure import map_tensors
+from nnlo.training.job import Job
+
+MASTER_FILE = "master.safetensors"
+RECORD_FILE = "record.safetensors"
+
+#: The parts of the fingerprint, which must be the same when a job resumes, and what error messages call them.
+_FINGERPRINT_LABELS = {
+    "digest": "another model",
+    "mode": "--mode {}",
+    "optimizer": "--optimizer {}",
+    "samples": "{} training samples",
+    "split": "{}",
+    "batch": "--batch {}",
+    "grain": "another --shuffle-buffer ({} batches)",
+    "seed": "--seed {}",
+    "compress": "--compress {}",
+    "compress_down": "--compress-down {}",
+    "worker_optimizer": "--worker-optimizer {}",
+    "amp": "--amp {}",
+    "pipeline": "pipeline: {}",
+    "synchronous": "synchronous: {}",
+    "feedback": "error feedback: {}",
+    "elastic": "elastic momentum: {}",
+    "gem_adaptive": "--gem-adaptive: {}",
+    "exchange": "exchanges by way of {}",
+    "graph": "the graph {}",
+}
+
+
+def worker_file(number: int) -> str:
+    return f"worker-{number}.safetensors"
+
+
+def fingerprint(
+    job: Job, layout: Layout, samples: int, grain: int, files: str | None, order: str | None
+) -> dict[str, Any]:
+    """The properties that a job must share with the one whose checkpoint it resumes from.
+
+    Args:
+        job: The job.
+        layout: The layout of its model's parameters.
+        samples: The number of training samples.
+        grain: The batches in a shuffle buffer.
+        files: Identifies the training files; a difference gives only a warning.
+        order: The sample order, which a job takes over from its checkpoint (see `nnlo.manager.setup.sample_order`).
+    """
+    algorithm = job.algorithm
+    server = job.algorithm.pattern is Pattern.SERVER
+    classes = job.config.data_loading.classes or "all"
+    return {
+        **_codec_fingerprint(algorithm.codec, "compress"),
+        **_codec_fingerprint(getattr(algorithm, "down", None), "compress_down"),
+        "worker_optimizer": getattr(getattr(algorithm, "options", None), "worker_optimizer", None),
+        "amp": job.amp and str(job.amp).removeprefix("torch."),
+        "pipeline": server and job.server.pipelined,
+        "synchronous": algorithm.synchronous,
+        "feedback": algorithm.codec is not None and algorithm.feedback,
+        "elastic": bool(getattr(getattr(algorithm, "options", None), "elastic_momentum", False)),
+        "exchange": algorithm.pattern.value,
+        "graph": algorithm.pattern is Pattern.GOSSIP and job.gossip.is_tied_to_graph and str(job.gossip.graph),
+        "digest": layout.digest,
+        "mode": type(job.algorithm).__name__.lower(),
+        "optimizer": job.optimizer and job.optimizer.name,
+        "samples": samples,
+        "split": f"data_split: {job.data_split or 'as the mode says'}, classes: {classes}",
+        "batch": job.data.requested_batch,
+        "grain": grain,
+        "seed": job.seed,
+        **({"earlier_fits": job.earlier_fits} if job.earlier_fits else {}),
+        "files": files,
+        "order": order,
+        **({"gem_adaptive": True} if getattr(getattr(algorithm, "options", None), "gem_adaptive", False) else {}),
+        **({"scale": asdict(job.scale)} if job.scale else {}),
+    }
+
+
+def _codec_fingerprint(codec: CodecSpec | None, key: str) -> dict[str, str]:
+    return {key: "none" if codec is None else f"{codec.name}:{codec.settings.recorded()}"}
+
+
+@dataclass(frozen=True)
+class RestoredCheckpoint:
+    """A checkpoint to resume from: `master` is rank 0's training state, `record` its history and callbacks' states."""
+
+    checkpoint: SavedCheckpoint
+    master: Tree
+    record: Tree
+
+    @classmethod
+    def load(cls, base: Path, job_fingerprint: Mapping[str, Any], fresh: bool) -> RestoredCheckpoint | None:
+        """Load the latest intact checkpoint in `base`.
+
+        Args:
+            base: A folder of checkpoints, or a checkpoint.
+            job_fingerprint: The fingerprint of the job that resumes.
+            fresh: Whether a new run may begin if there is no checkpoint at all; None is returned then.
+
+        Raises:
+            DataError: If there is no checkpoint that can be read.
+            OptionsError: If it is that of another job.
+        """
+        saved = find_latest_checkpoint(base)
+        if saved is None and fresh:
+            return None
+        if saved is None:
+            raise DataError(f"--restore {base}: no checkpoint there: name another folder, or train without --restore")
+        with catch_malformed_checkpoint(saved.folder):
+            _check_fingerprint(base, saved.manifest["job"], job_fingerprint)
+            return cls(saved, saved.read_tree(MASTER_FILE), saved.read_tree(RECORD_FILE))
+
+    @property
+    def history(self) -> dict[str, Any]:
+        history: dict[str, Any] = self.record["history"]
+        return history
+
+    @property
+    def resumed_history(self) -> dict[str, Any]:
+        """The entries with which the history continues."""
+        earlier = self.history
+        restart = {
+            "checkpoint": str(self.checkpoint.folder),
+            "samples": self.master["clock"],
+            "seconds": self.master["seconds"],
+        }
+        entries = {name: earlier[name] for name in ("epochs", "validations", "lost")}
+        if "steps" in earlier:
+            entries["steps"] = earlier["steps"]
+        return {**entries, "restored": [*earlier.get("restored", []), {**restart, "ranks": earlier["ranks"]}]}
+
+    @property
+    def num_epochs(self) -> int:
+        """The number of epochs in the history."""
+        return len(self.history["epochs"])
+
+    @property
+    def epochs_closed(self) -> int:
+        """The number of epochs trained, including one whose validation was postponed."""
+        closed: int = self.master["marks"]["epochs_closed"]
+        return closed
+
+    @property
+    def last_started_epoch(self) -> int:
+        """The last epoch, from 1, of which batches were assigned."""
+        scheduler = self.master.get("dealer")
+        if scheduler is None:
+            return self.epochs_closed + 1
+        spans = [span for granted in scheduler["granted"].values() for span in granted]
+        spans += [span for pool in scheduler["pools"] for span in pool["returned"]]
+        pools = [pool["epoch"] + 1 for pool in scheduler["pools"] if pool["next"]]
+        return max([*pools, *(span[0] + 1 for span in spans)], default=0)
+
+    def finished_reason(self, job: Job, rules: Collection[str]) -> str | None:
+        """Why nothing is left to train with the job's epochs or rounds and its stopping rules; None if something is."""
+        epochs = job.epochs
+        if job.rounds is not None:
+            if job.is_last_step(self.checkpoint.manifest["rounds"]):
+                return f"all {job.rounds} rounds are done: ask for more --rounds to go on"
+        elif self.epochs_closed >= epochs:
+            return f"all {epochs} epochs are done: ask for more --epochs to go on"
+        elif self.last_started_epoch > epochs:
+            return f"some of epoch {self.last_started_epoch} is done already: ask for more --epochs to go on"
+        reason: str = self.record["stop"] or ""
+        stopped = self.record["stopping"] and self.checkpoint.manifest["over"]
+        if stopped and reason.startswith(tuple(f"{rule}: " for rule in rules)):
+            return f"it was stopped ({reason}): drop that rule to go on"
+        return None
+
+    def has_worker(self, number: int) -> bool:
+        """Whether the checkpoint has the state of worker `number`."""
+        return worker_file(number) in self.checkpoint.manifest["files"]
+
+    def read_worker(self, number: int) -> Tree:
+        """Read the state of worker `number`. Raises DataError if it is damaged."""
+        return self.checkpoint.read_tree(worker_file(number))
+
+    def drop_tensors(self) -> None:
+        """Let go of the tensors of `master`, once they have been restored."""
+        self.master.update(map_tensors(self.master, lambda tensor: None))
+
+
+@contextmanager
+def catch_malformed_checkpoint(folder: Path) -> Iterator[None]:
+    """Raises DataError if the body fails because the checkpoint in `folder` does not contain what is expected."""
+    try:
+        yield
+    except (KeyError, IndexError, TypeError, ValueError, AttributeError, RuntimeError) as error:
+        raise DataError(
+            f"{folder}: not a checkpoint of this job as this version writes them ({type(error).__name__}: {error})"
+        ) from error
+
+
+def _check_fingerprint(base: Path, saved: Mapping[str, Any], current: Mapping[str, Any]) -> None:
+    for name, template in _FINGERPRINT_LABELS.items():
+        if name in saved and saved[name] != current.get(name, False):
+            old, new = (template.format(value) for value in (saved[name], current.get(name, False)))
+            difference = f"its run had {old}, and this one has {new}" if old != new else f"its run trained {old}"
+            raise OptionsError(f"--restore {base}: {difference}: give the same, or train without --restore")
+    check_provenance(f"--restore {base}", saved.get("provenance", {}), current.get("provenance", {}))
+    if saved.get("files", current["files"]) != current["files"]:
+        LOG.warning("--restore %s: other training files or another order: samples of this epoch may count twice", base)

@@ -1,0 +1,396 @@
+"""A folder of checkpoints, each of which is a folder that is either complete or does not exist.
+
+    BASE/000012/manifest.json         what the checkpoint holds, with the size and the SHA-256 of each file
+    BASE/000012/master.safetensors    one file for each rank that has something to keep
+    BASE/000012/worker-1.safetensors
+    BASE/000012/history.jsonl         the epochs and validations (see `history_log`); in format 1 the record has them
+    BASE/best                         the name of the best checkpoint, if one is to be kept
+    BASE/status.json                  how the run is doing, or how it ended (see `nnlo.runtime.status`)
+    BASE/lock                         reserves the folder for one job (see `nnlo.runtime.reservation`)
+
+A checkpoint is written under a temporary name, and renamed once all of it is on disk. One that is to be deleted gets a
+temporary name first.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+import shutil
+import tempfile
+import uuid
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from nnlo.errors import DataError, StorageError
+from nnlo.logs import LOG
+from nnlo.runtime.status import ATTEMPTS_FILE
+from nnlo.storage.checkpoint.serialize import PIECE_BYTES, Tree, TreeReader
+from nnlo.storage.io.atomic import (
+    TEMPORARY_PREFIX,
+    atomic_write,
+    fsync_path,
+    remove_if_possible,
+    unwritable_folder_error,
+)
+
+#: The format that is written. Format 1, which is read too, does not name the order of the samples.
+FORMAT = 2
+MANIFEST_FILE = "manifest.json"
+BEST_FILE = "best"
+_NAME_PATTERN = re.compile(r"\d{6,}")
+#: How the names of checkpoints begin while they are written or deleted.
+UNFINISHED_PREFIX = ".unfinished-"
+HISTORY_FILE = "history.jsonl"
+
+
+class CheckpointDraft:
+    """A checkpoint that is being written to a temporary folder in `base`, one file after another.
+
+    After an error of the operating system all further writes are ignored, and `finish` raises it.
+
+    Attributes:
+        folder: The temporary folder.
+        error: The message of that error, or None.
+        final_folder: The folder of the complete checkpoint, or None.
+    """
+
+    def __init__(self, base: Path) -> None:
+        self._base = base
+        self.folder = base / f"{UNFINISHED_PREFIX}{uuid.uuid4().hex}"
+        self.error: str | None = None
+        self.final_folder: Path | None = None
+        self._files: dict[str, dict[str, Any]] = {}
+        self._descriptor: int | None = None  # of the open file, like the next three
+        self._name = ""
+        self._digest = hashlib.sha256()
+        self._size = 0
+        self._attempt(lambda: self.folder.mkdir(parents=True))
+
+    def open_file(self, name: str) -> None:
+        """Open a new file."""
+
+        def create() -> None:
+            self._descriptor = _create_file(self.folder / name)
+            self._name = name
+            self._digest = hashlib.sha256()
+            self._size = 0
+
+        self._attempt(create)
+
+    def write(self, data: bytes | memoryview) -> None:
+        """Append to the open file."""
+
+        def write() -> None:
+            assert self._descriptor is not None
+            write_all(self._descriptor, data)
+            self._digest.update(data)
+            self._size += len(data)
+
+        self._attempt(write)
+
+    def close_file(self) -> None:
+        """Close the open file, which is complete."""
+        self._attempt(self._close)
+        self._files[self._name] = {"bytes": self._size, "sha256": self._digest.hexdigest()}
+
+    def _close(self) -> None:
+        descriptor = self._descriptor
+        self._descriptor = None
+        if descriptor is not None:
+            os.close(descriptor)
+
+    def link(self, source: Path) -> bool:
+        """Take over a file of another checkpoint by a hard link, so that it can be continued.
+
+        Args:
+            source: The file, which keeps its name.
+
+        Returns:
+            False if it is gone or read-only, or if the file system has no hard links.
+        """
+        try:
+            if not os.access(source, os.W_OK):
+                return False
+            os.link(source, self.folder / source.name)
+        except OSError:
+            return False
+        return True
+
+    def append(self, name: str, data: bytes, file_info: Mapping[str, Any]) -> None:
+        """Append to a file, which is created unless it was linked.
+
+        Args:
+            name: The name of the file.
+            data: What it lacks.
+            file_info: Its entry in the manifest, with the size and the hash of the whole file.
+        """
+
+        def append() -> None:
+            with open(self.folder / name, "ab", buffering=0) as file:
+                write_all(file.fileno(), data)
+            self._files[name] = dict(file_info)
+
+        self._attempt(append)
+
+    def drop_file(self, name: str) -> None:
+        """Close the file if it is open, and delete it."""
+        self._attempt(self._close)
+        self._attempt(lambda: (self.folder / name).unlink(missing_ok=True))
+
+    def finish(self, metadata: Mapping[str, Any], name: str) -> Path:
+        """Write the manifest, sync all files to disk and give the checkpoint its name.
+
+        Args:
+            metadata: What the manifest says besides the format and the files.
+            name: The name of its folder.
+
+        Returns:
+            The folder.
+
+        Raises:
+            StorageError: If this or an earlier write failed; the unfinished checkpoint is then deleted.
+        """
+        try:
+            if self.error is not None:
+                raise StorageError(self.error)
+            self._write_manifest(metadata)
+            for file in (*self._files, MANIFEST_FILE):
+                fsync_path(self.folder / file)
+            fsync_path(self.folder)
+            os.rename(self.folder, self._base / name)
+            fsync_path(self._base)
+        except OSError as error:
+            raise StorageError(_describe_write_error(self._base, error)) from error
+        finally:
+            self.discard()
+        self.final_folder = self._base / name
+        return self.final_folder
+
+    def _write_manifest(self, metadata: Mapping[str, Any]) -> None:
+        content = {"format": FORMAT, **metadata, "files": self._files}
+        text = json.dumps(content)
+        envelope = {"content": text, "sha256": hashlib.sha256(text.encode()).hexdigest()}
+        descriptor = _create_file(self.folder / MANIFEST_FILE)
+        try:
+            write_all(descriptor, json.dumps(envelope).encode())
+        finally:
+            os.close(descriptor)
+
+    def discard(self) -> None:
+        """Delete the checkpoint unless it is finished."""
+        with suppress(OSError):  # of a full disk, which has been reported already
+            self._close()
+        shutil.rmtree(self.folder, ignore_errors=True)
+
+    def _attempt(self, work: Callable[[], object]) -> None:
+        if self.error is not None:
+            return
+        try:
+            work()
+        except OSError as error:
+            self.error = _describe_write_error(self._base, error)
+
+
+class CheckpointStore:
+    """The checkpoints in the folder `base`, of which the last `keep` and the best one are to be kept."""
+
+    def __init__(self, base: Path, keep: int = 2) -> None:
+        self.base = base
+        self._keep = keep
+
+    def list_names(self) -> list[str]:
+        """The names of the checkpoints, oldest first. Raises DataError if the folder cannot be read."""
+        try:
+            names = [entry.name for entry in os.scandir(self.base) if _NAME_PATTERN.fullmatch(entry.name)]
+        except FileNotFoundError:
+            return []
+        except OSError as error:
+            raise DataError(f"{self.base}: cannot read ({error.strerror}): name a folder of checkpoints") from None
+        return sorted(names, key=int)
+
+    def open(self) -> None:
+        """Create the folder, and clean up after killed processes. Raises OptionsError if it is not writable."""
+        try:
+            self.base.mkdir(parents=True, exist_ok=True)
+            with tempfile.TemporaryFile(dir=self.base):
+                pass
+        except OSError as error:
+            raise unwritable_folder_error(f"--checkpoint {self.base}", error, "name another folder") from None
+        for leftover in list(self.base.glob(f"{UNFINISHED_PREFIX}*")):
+            self._remove(leftover.name)  # by renaming it first, so that a job that was cut off cannot commit it
+        for leftover in self.base.glob(f"{TEMPORARY_PREFIX}*"):
+            if leftover.suffix != ".lock":  # the results may be written here too
+                remove_if_possible(leftover)
+        with suppress(DataError):  # a job may have been killed between finishing its best checkpoint and marking it
+            for name in self.list_names()[-1:]:
+                if _read_manifest(self.base / name).get("is_best"):
+                    self.mark_best(name)
+
+    def next_name(self) -> str:
+        """The name for the next checkpoint."""
+        names = self.list_names()
+        return f"{int(names[-1]) + 1 if names else 1:06d}"
+
+    def create_draft(self) -> CheckpointDraft:
+        return CheckpointDraft(self.base)
+
+    def prune(self) -> None:
+        """Delete all checkpoints but the last ones and the best."""
+        best = self.best_name()
+        for name in self.list_names()[: -self._keep]:
+            if name != best:
+                self._remove(name)
+
+    def clear(self) -> None:
+        """Delete all checkpoints."""
+        (self.base / BEST_FILE).unlink(missing_ok=True)
+        (self.base / ATTEMPTS_FILE).unlink(missing_ok=True)
+        for name in self.list_names():
+            self._remove(name)
+
+    def _remove(self, name: str) -> None:
+        doomed = self.base / f"{UNFINISHED_PREFIX}{uuid.uuid4().hex}"
+        try:
+            os.rename(self.base / name, doomed)
+        except OSError as error:
+            LOG.warning("%s: cannot remove (%s)", self.base / name, error.strerror)
+        else:
+            shutil.rmtree(doomed, ignore_errors=True)
+
+    def best_name(self) -> str | None:
+        """The name of the best checkpoint; None if none is marked."""
+        try:
+            name = (self.base / BEST_FILE).read_text(encoding="utf-8").strip()
+        except (OSError, UnicodeDecodeError):
+            return None
+        return name if _NAME_PATTERN.fullmatch(name) else None
+
+    def mark_best(self, name: str) -> None:
+        with atomic_write(self.base / BEST_FILE) as scratch:
+            scratch.write_text(name + "\n", encoding="utf-8")
+
+
+class SavedCheckpoint:
+    """A checkpoint on disk, with the content of its manifest. Raises DataError if the manifest is damaged."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.manifest = _read_manifest(folder)
+
+    @staticmethod
+    def is_checkpoint(path: Path) -> bool:
+        """Whether `path` is a checkpoint itself, not a folder of checkpoints."""
+        return (path / MANIFEST_FILE).exists()
+
+    def verify(self) -> None:
+        """Read all files. Raises DataError if one of them is damaged or missing."""
+        for name in self.manifest["files"]:
+            self.read(name, lambda piece: None)
+
+    def read(self, name: str, consume: Callable[[bytes], object]) -> None:
+        """Pass the content of a file to `consume` in pieces. Raises DataError if it is damaged or cannot be read."""
+        file_info = self.manifest["files"][name]
+        digest = hashlib.sha256()
+        left = file_info["bytes"]
+        try:
+            with open(self.folder / name, "rb") as file:
+                while piece := file.read(min(left, PIECE_BYTES)):
+                    digest.update(piece)
+                    consume(piece)
+                    left -= len(piece)
+                is_longer = "part_of" not in file_info and file.read(1)  # later checkpoints may append to such a part
+        except OSError as error:
+            raise DataError(f"{self.folder / name}: cannot read ({error.strerror})") from None
+        if left or is_longer or digest.hexdigest() != file_info["sha256"]:
+            raise DataError(f"{self.folder / name}: damaged: it is not as it was written")
+
+    def read_bytes(self, name: str) -> bytes:
+        """The content of a file. Raises DataError if it is damaged or cannot be read."""
+        pieces: list[bytes] = []
+        self.read(name, pieces.append)
+        return b"".join(pieces)
+
+    def read_tree(self, name: str) -> Tree:
+        """The state in a file; that of the record includes the whole history. Raises DataError if it is damaged."""
+        reader = TreeReader(str(self.folder / name))
+        self.read(name, reader.feed)
+        tree = reader.result()
+        if self.manifest["files"].get(HISTORY_FILE, {}).get("part_of") == name:
+            for line in self.read_bytes(HISTORY_FILE).splitlines():
+                ((kind, entry),) = json.loads(line).items()
+                tree["history"][kind].append(entry)
+        return tree
+
+
+def _read_manifest(folder: Path) -> dict[str, Any]:
+    path = folder / MANIFEST_FILE
+    try:
+        envelope = json.loads(path.read_bytes())
+        text = envelope["content"]
+        digest = envelope["sha256"]
+        if hashlib.sha256(text.encode()).hexdigest() != digest:
+            raise ValueError
+        content: dict[str, Any] = json.loads(text)
+    except OSError as error:
+        raise DataError(f"{path}: cannot read ({error.strerror})") from None
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+        raise DataError(f"{path}: damaged: it is not as it was written") from None
+    if not isinstance(content, dict) or content.get("format") not in (1, FORMAT):
+        raise DataError(f"{folder}: a checkpoint of another version: use the nnlo of its run")
+    return content
+
+
+def find_latest_checkpoint(base: Path) -> SavedCheckpoint | None:
+    """Find the checkpoint to resume from; damaged ones are skipped with a warning.
+
+    Args:
+        base: A folder of checkpoints, or a checkpoint.
+
+    Returns:
+        The latest that is intact; None if there are none.
+
+    Raises:
+        DataError: If all are damaged.
+    """
+    if SavedCheckpoint.is_checkpoint(base):
+        return _open_verified(base)
+    names = CheckpointStore(base).list_names()
+    errors = []
+    for name in reversed(names):
+        try:
+            saved = _open_verified(base / name)
+        except DataError as error:
+            errors.append(str(error))
+            continue
+        for message in errors:
+            LOG.warning("%s; restoring %s, the one before", message, saved.folder)
+        return saved
+    if errors:
+        raise DataError(f"{errors[0]}, and {base} has no other: name another folder, or train anew without --restore")
+    return None
+
+
+def _open_verified(folder: Path) -> SavedCheckpoint:
+    saved = SavedCheckpoint(folder)
+    saved.verify()
+    return saved
+
+
+def _create_file(path: Path) -> int:
+    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666)
+
+
+def write_all(descriptor: int, data: bytes | memoryview) -> None:
+    """Write all of `data`; a single call of `os.write` may write only a part of it."""
+    rest = memoryview(data)
+    while rest:
+        rest = rest[os.write(descriptor, rest) :]
+
+
+def _describe_write_error(base: Path, error: OSError) -> str:
+    return f"--checkpoint {base}: cannot write there ({error.strerror or error})"

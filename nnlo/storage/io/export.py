@@ -1,0 +1,197 @@
+"""Exports the trained model to formats that can be used without its source code: ONNX, TorchScript, torch.export."""
+
+from __future__ import annotations
+
+import copy
+import importlib.util
+import io
+import logging
+import sys
+import tempfile
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, redirect_stderr
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import torch
+from torch import Tensor, nn
+
+from nnlo.errors import OptionsError, describe_with_location
+from nnlo.model.inputs import LABEL_NAMES, as_positional, split_labels
+from nnlo.model.step import eval_without_grad
+from nnlo.options import split_words
+from nnlo.registry import Registry
+from nnlo.storage.io.atomic import atomic_write, merge_write_errors, try_write
+
+Inputs = tuple[Tensor, ...]
+
+
+@dataclass(frozen=True)
+class ExportFormat:
+    """An export format: the ending of its file names, how to write it, and the packages it needs besides torch.
+
+    `write(module, inputs, path)` gets the module in eval mode and its positional arguments with two samples each; the
+    exported model accepts any number of samples.
+    """
+
+    ending: str
+    write: Callable[[nn.Module, Inputs, Path], None]
+    packages: tuple[str, ...] = ()
+
+
+def _write_onnx(module: nn.Module, inputs: Inputs, path: Path) -> None:
+    sizes = _dynamic_batch_shapes(inputs)
+    torch.onnx.export(module, inputs, path, dynamo=True, dynamic_shapes=sizes, external_data=False, verbose=False)
+
+
+def _write_torch_export(module: nn.Module, inputs: Inputs, path: Path) -> None:
+    program = torch.export.export(module, inputs, dynamic_shapes=_dynamic_batch_shapes(inputs))
+    _write_buffered(path, lambda buffer: torch.export.save(program, buffer))
+
+
+def _write_torchscript(module: nn.Module, inputs: Inputs, path: Path) -> None:
+    traced = torch.jit.trace(module, inputs)  # type: ignore[no-untyped-call]
+    _write_buffered(path, lambda buffer: torch.jit.save(traced, buffer))
+
+
+def _write_buffered(path: Path, save: Callable[[BinaryIO], None]) -> None:
+    """Save to memory first and then write the file: a full disk then raises OSError, while torch would abort."""
+    buffer = io.BytesIO()
+    save(buffer)
+    path.write_bytes(buffer.getbuffer())
+
+
+def _dynamic_batch_shapes(inputs: Inputs) -> tuple[dict[int, torch.export.Dim], ...]:
+    """Dynamic shapes for the exporters: the first axis of all inputs is a batch of any size."""
+    batch = torch.export.Dim("batch")
+    return ({0: batch},) * len(inputs)
+
+
+FORMATS: Registry[ExportFormat] = Registry("export format")
+FORMATS.register("onnx", ExportFormat("model.onnx", _write_onnx, ("onnx", "onnxscript")))
+FORMATS.register("torchscript", ExportFormat("model.torchscript.pt", _write_torchscript))
+FORMATS.register("torch-export", ExportFormat("model.pt2", _write_torch_export))
+
+
+def resolve_export_formats(names: str | Sequence[str]) -> tuple[str, ...]:
+    """The formats' canonical names, without duplicates. Raises OptionsError for one that cannot be written here."""
+    names = split_words(names) if isinstance(names, str) else names
+    try:
+        canonical_names = tuple(dict.fromkeys(map(FORMATS.canonical, names)))
+    except OptionsError as error:
+        raise OptionsError(f"--export: {error}") from None
+    for name in canonical_names:
+        packages = FORMATS[name].packages
+        if not all(importlib.util.find_spec(package) for package in packages):
+            raise OptionsError(f"--export {name} needs {' and '.join(packages)}: pip install {' '.join(packages)}")
+    return canonical_names
+
+
+def export_inputs(module: nn.Module, x: Any, y: Any) -> list[Tensor]:
+    """The positional arguments to trace the model with, of the pair (x, y) or the batch x. Raises OptionsError."""
+    if y is None:
+        x, _ = split_labels(module, x)
+    if isinstance(x, Mapping):
+        x = {name: value for name, value in x.items() if name not in LABEL_NAMES}
+    inputs = as_positional(module, x)
+    if inputs is None:
+        raise OptionsError("--export needs inputs that are tensors for the first parameters of forward(): drop it")
+    return inputs
+
+
+class ModelExporter:
+    """Exports a model to the files of a run.
+
+    Args:
+        paths: The file of each format.
+        inputs: Positional arguments to trace the model with.
+    """
+
+    def __init__(self, paths: Mapping[str, Path], inputs: Sequence[Tensor]) -> None:
+        self.paths = dict(paths)
+        self._inputs = tuple(_two_samples(value) for value in inputs)
+
+    def check(self, module: nn.Module) -> None:
+        """Try every format. Raises OptionsError if the model cannot be exported to one of them."""
+        with tempfile.TemporaryDirectory(prefix="nnlo-export-") as temporary:
+            for name, path in self.paths.items():
+                self._write(name, module, Path(temporary) / path.name)
+
+    def write(self, module: nn.Module) -> tuple[Path, ...]:
+        """Write every file atomically, even if another one cannot be written. Raises WriteError."""
+        if write_error := merge_write_errors(try_write(partial(self._replace, name, module)) for name in self.paths):
+            raise write_error
+        return tuple(self.paths.values())
+
+    def _replace(self, name: str, module: nn.Module) -> None:
+        with atomic_write(self.paths[name]) as temporary:
+            self._write(name, module, temporary)
+
+    def _write(self, name: str, module: nn.Module, path: Path) -> None:
+        try:
+            with _silence_exporters(), torch.random.fork_rng(devices=[]):
+                clone = _clone_unshared(module)
+                with eval_without_grad(clone):
+                    FORMATS[name].write(clone, self._inputs, path)
+        except OSError:
+            raise
+        except Exception as error:
+            raise OptionsError(
+                f"--export {name}: the model cannot be exported ({_describe_root_cause(error)}): drop it"
+            ) from error
+
+
+def _describe_root_cause(error: BaseException) -> str:
+    """The first cause of an error, with the line of the model where it is known."""
+    while error.__cause__ is not None:
+        error = error.__cause__
+    return describe_with_location(error)
+
+
+def _two_samples(value: Tensor) -> Tensor:
+    """Two samples of a batch, since the exporters would treat a batch size of one as a constant."""
+    return torch.cat([value, value])[:2]
+
+
+def _clone_unshared(module: nn.Module) -> nn.Module:
+    """A copy on the CPU with no parameter or buffer that is a view of a larger tensor, which would be saved whole."""
+    clone = copy.deepcopy(module).cpu()
+    for submodule in clone.modules():
+        for name, buffer in list(submodule.named_buffers(recurse=False, remove_duplicate=False)):
+            setattr(submodule, name, buffer.clone())
+    return clone
+
+
+#: Loggers whose warnings are for developers of torch.
+_NOISY_LOGGERS = ("torch.onnx", "torch.fx.experimental.symbolic_shapes")
+#: Warnings about a model's inputs named after axes, outputs in a list, and the weights of recurrent layers.
+_HARMLESS_WARNINGS = (
+    "# The axis name",
+    "Encountering a list at the output",
+    r"The tensor attributes? self\..*_flat_weights",
+)
+
+
+@contextmanager
+def _silence_exporters() -> Iterator[None]:
+    """Silence the exporters' warnings for developers, but not the one that a trace may be wrong.
+
+    If the export fails, what they have printed until then is dropped, too.
+    """
+    levels = {logger: logger.level for logger in map(logging.getLogger, _NOISY_LOGGERS)}
+    for logger in levels:
+        logger.setLevel(logging.ERROR)
+    try:
+        with redirect_stderr(io.StringIO()) as captured, warnings.catch_warnings():
+            warnings.simplefilter("ignore", DeprecationWarning)
+            warnings.simplefilter("ignore", FutureWarning)
+            for harmless in _HARMLESS_WARNINGS:
+                warnings.filterwarnings("ignore", harmless)
+            yield
+        sys.stderr.write(captured.getvalue())
+    finally:
+        for logger, level in levels.items():
+            logger.setLevel(level)

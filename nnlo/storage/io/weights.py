@@ -1,0 +1,179 @@
+"""Writes a model's weights to files."""
+
+from __future__ import annotations
+
+import json
+from collections import OrderedDict
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+import torch
+from safetensors import SafetensorError
+from safetensors.torch import save_file
+from torch import Tensor, nn
+
+from nnlo.errors import describe_error
+from nnlo.logs import LOG
+from nnlo.model.keras.module import KerasModule
+from nnlo.model.weight_files import PROVENANCE_KEY
+from nnlo.storage.io.atomic import atomic_write, merge_write_errors, try_write
+from nnlo.tensors.named import OMITTED_KEY, compute_checksum, memory_key, saved_name, split_for_safetensors, view_bytes
+
+#: Smaller tensors are always copied before they are saved.
+_LARGE_BYTES = 1 << 16
+#: Where the JSON of a safetensors file begins.
+_HEADER_START = 8
+#: For models whose files leave out what was not trained: the checksums of those tensors before training.
+_UNTRAINED: WeakKeyDictionary[nn.Module, dict[str, int]] = WeakKeyDictionary()
+#: The provenance of each model that is trained, as JSON.
+_PROVENANCE: WeakKeyDictionary[nn.Module, str] = WeakKeyDictionary()
+
+
+class WeightFiles(NamedTuple):
+    """The paths of two files with the same weights: for safetensors' load_model, and for torch's load_state_dict."""
+
+    safetensors: Path
+    pt: Path
+
+    @property
+    def keras(self) -> Path:
+        """The path for the whole model beside them, if that is one of Keras."""
+        return self.pt.with_suffix(".keras")
+
+
+def select_saved_tensors(module: nn.Module, trainable_only: bool) -> None:
+    """Before training, choose whether the model's files leave out frozen tensors that stay as they are."""
+    tensors = module.state_dict(keep_vars=True) if trainable_only else {}
+    _UNTRAINED[module] = {
+        saved_name(name): compute_checksum(value)
+        for name, value in tensors.items()
+        if isinstance(value, Tensor) and not value.requires_grad
+    }
+
+
+def set_provenance(module: nn.Module, provenance: Mapping[str, Any]) -> None:
+    """Have the files of a model's weights say what they were trained with."""
+    _PROVENANCE[module] = json.dumps(provenance)
+
+
+def write_weights(paths: WeightFiles, module: nn.Module) -> None:
+    """Write the parameters and buffers of `copy_state_dict` as CPU tensors; tied ones are stored once and stay tied.
+
+    Each file is replaced atomically, even if the other cannot be written. Raises WriteError.
+    """
+    state = copy_state_dict(module, borrows=True)
+
+    def write_safetensors() -> None:
+        with atomic_write(paths.safetensors) as temporary, _catch_disk_errors():
+            save_safetensors(state, temporary)
+
+    def write_pt() -> None:
+        with atomic_write(paths.pt) as temporary, open(temporary, "wb") as file, _catch_disk_errors():
+            torch.save(state, file)
+
+    if error := merge_write_errors(map(try_write, (write_safetensors, write_pt))):
+        raise error
+
+
+def save_safetensors(state: Mapping[str, Any], path: Path) -> None:
+    """Write a result of `copy_state_dict`; the same state gives the same bytes."""
+    metadata = safetensors_metadata(state)
+    save_file(drop_tied_tensors(state), path, metadata=metadata)
+    # safetensors writes the entries of the metadata in a random order.
+    ordered = json.dumps({"__metadata__": metadata}, separators=(",", ":")).encode()[:-1]
+    with open(path, "r+b") as file:
+        file.seek(_HEADER_START)
+        if sorted(file.read(len(ordered))) == sorted(ordered):
+            file.seek(_HEADER_START)
+            file.write(ordered)
+
+
+def pack_keras(module: nn.Module) -> bytes:
+    """The content of a .keras file; empty for a torch model and, with a warning, if Keras cannot save the model."""
+    try:
+        return module.to_archive() if isinstance(module, KerasModule) else b""
+    except Exception as error:
+        fix = "" if isinstance(error, OSError) else ": give the model's classes a get_config()"
+        LOG.warning("no .keras file is written (%s)%s", describe_error(error), fix)
+        return b""
+
+
+def write_keras(path: Path, module: nn.Module) -> bool:
+    """Write what `pack_keras` gives; False if that is nothing. Raises WriteError."""
+    if content := pack_keras(module):
+        with atomic_write(path) as temporary:
+            temporary.write_bytes(content)
+    return bool(content)
+
+
+@contextmanager
+def _catch_disk_errors() -> Iterator[None]:
+    """Raise an OSError where safetensors and torch report a full disk in other ways."""
+    try:
+        yield
+    except (SafetensorError, RuntimeError) as error:
+        cause = error.__context__
+        raise cause if isinstance(cause, OSError) else OSError(str(error).partition("\n")[0]) from error
+
+
+def copy_state_dict(module: nn.Module, borrows: bool = False) -> dict[str, Any]:
+    """The module's state_dict on the CPU, with every tensor in memory of its own; tied tensors remain tied.
+
+    Parameters that are views of one large tensor would otherwise each be saved with all of it. Names are those of the
+    model without torch.compile. The checksums of tensors that `select_saved_tensors` leaves out are in the metadata.
+    With `borrows`, large tensors only seem to have memory of their own, and change with the module's.
+    """
+    original = module.state_dict()
+    untrained = _UNTRAINED.get(module, {})
+    state: OrderedDict[str, Any] = OrderedDict()
+    omitted = {}
+    borrowed: set[int] = set()
+    copies: dict[tuple[object, ...], Tensor] = {}
+    for name, value in zip(map(saved_name, original), original.values(), strict=True):
+        if name in untrained and compute_checksum(value) == untrained[name]:
+            omitted[name] = untrained[name]
+        elif isinstance(value, Tensor):
+            key = memory_key(name, value)
+            if key not in copies and borrows and _can_borrow(value) and value.data_ptr() not in borrowed:
+                borrowed.add(value.data_ptr())
+                copies[key] = torch.from_numpy(view_bytes(value.detach()).numpy()).view(value.dtype).view(value.shape)
+            elif key not in copies:
+                copy = value.detach().to("cpu", copy=True)
+                copies[key] = copy.contiguous() if copy.layout is torch.strided else copy
+            state[name] = copies[key]
+        else:
+            state[name] = value
+    metadata = OrderedDict((saved_name(name), entry) for name, entry in getattr(original, "_metadata", {}).items())
+    if module in _PROVENANCE:
+        metadata[PROVENANCE_KEY] = {"json": _PROVENANCE[module]}
+    vars(state)["_metadata"] = metadata | ({OMITTED_KEY: omitted} if omitted else {})
+    return state
+
+
+def _can_borrow(value: Tensor) -> bool:
+    if type(value) is not Tensor or value.layout is not torch.strided or not value.is_floating_point():
+        return False
+    return value.is_cpu and value.is_contiguous() and value.nbytes >= _LARGE_BYTES
+
+
+def safetensors_metadata(state: Mapping[str, Any]) -> dict[str, str]:
+    """The metadata of the safetensors file for a result of `copy_state_dict`."""
+    entries = getattr(state, "_metadata", {})
+    metadata = {"format": "pt"}
+    if OMITTED_KEY in entries:
+        metadata[OMITTED_KEY] = json.dumps(entries[OMITTED_KEY])
+    if PROVENANCE_KEY in entries:
+        metadata[PROVENANCE_KEY] = entries[PROVENANCE_KEY]["json"]
+    return metadata
+
+
+def drop_tied_tensors(state: Mapping[str, Any]) -> dict[str, Tensor]:
+    """Each tensor once, under the first of its names in alphabetical order, as in safetensors; without other values."""
+    names: dict[int, str] = {}
+    for name in sorted(state):
+        if isinstance(state[name], Tensor):
+            names.setdefault(id(state[name]), name)
+    return {key: part for name in names.values() for key, part in split_for_safetensors(name, state[name]).items()}
