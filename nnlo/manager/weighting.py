@@ -26,10 +26,10 @@ from nnlo.model import Loss
 from nnlo.model.batch_step import Step, StepResult
 from nnlo.model.checks import check_result, run_step, with_input_names
 from nnlo.model.inputs import split_labels
+from nnlo.model.inspect.state import preserve_state
 from nnlo.model.label_weights import BALANCED, LabelForm, Weighting, balanced_class_weights
 from nnlo.model.own_loss import find_label_name
 from nnlo.model.replica import batch_on_device, place_objective, try_on_device
-from nnlo.model.state import preserve_state
 from nnlo.model.step import eval_mode
 from nnlo.model.weighted_loss import LabelWeightedLoss, OutputScale, apply_weighting
 from nnlo.tensors.named import parameter_dtype

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from nnlo.errors import NnloError, OptionsError, describe_with_location
 from nnlo.model.batch_step import StepResult
 from nnlo.model.inputs import forward, match_input_names
+from nnlo.model.inspect.state import preserve_state
 from nnlo.model.labels import (
     LABELS_ADVICE,
     ClassLabels,
@@ -28,7 +29,6 @@ from nnlo.model.labels import (
 from nnlo.model.losses import LOSSES, Loss
 from nnlo.model.metrics import CustomMetric, Metric, batch_metrics, format_other_metrics
 from nnlo.model.scores.dataset_metrics import MetricAccumulators
-from nnlo.model.state import preserve_state
 from nnlo.model.step import eval_mode, eval_without_grad, training_mode
 from nnlo.model.weighted_loss import WeightedLoss
 from nnlo.tensors.structure import list_arrays, map_tensors

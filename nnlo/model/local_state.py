@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.logs import LOG
-from nnlo.model.state import DECLARATION
+from nnlo.model.inspect.state import DECLARATION
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.named import as_bytes, compute_checksum, find_owner, named_tensors
 

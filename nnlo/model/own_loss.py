@@ -14,7 +14,7 @@ from torch.overrides import TorchFunctionMode
 
 from nnlo.model.batch_step import IGNORED_LABEL, BatchWeight, Step, StepResult
 from nnlo.model.inputs import list_label_keywords
-from nnlo.model.state import preserve_state
+from nnlo.model.inspect.state import preserve_state
 from nnlo.model.step import eval_without_grad
 from nnlo.tensors.structure import map_tensors
 

@@ -12,12 +12,12 @@ from torch import Tensor, nn
 from nnlo.errors import DataError
 from nnlo.logs import LOG
 from nnlo.model.batch_step import BatchWeight, StepResult, check_same_entries
+from nnlo.model.inspect.state import preserve_state
 from nnlo.model.labels import ClassLabels, first_tensor, pair_outputs
 from nnlo.model.losses import Loss, get_loss
 from nnlo.model.metric_sums import compute_means, weighted_sum_names
 from nnlo.model.metrics import Metric, batch_metrics
 from nnlo.model.scores.dataset_metrics import MetricAccumulators
-from nnlo.model.state import preserve_state
 from nnlo.model.weighted_loss import WeightedLoss
 from nnlo.tensors.placement import HOST, host_values, read_on_host, sum_dtype
 from nnlo.tensors.structure import count_samples, map_tensors

@@ -10,7 +10,7 @@ from torch import nn
 from nnlo.comm.agreement import raise_on_all
 from nnlo.comm.base import Transport
 from nnlo.manager.setup.probe import ModelFacts
-from nnlo.model.state import list_declared
+from nnlo.model.inspect.state import list_declared
 from nnlo.roles.context import RankContext
 from nnlo.roles.loop.epochs import EpochAnnouncer, EpochFollower
 from nnlo.tensors.flat import StateChanges, is_all_finite

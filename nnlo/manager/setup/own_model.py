@@ -22,10 +22,10 @@ from nnlo.manager.data_probe import read_first_batch
 from nnlo.manager.data_setup import unsharded_copy
 from nnlo.manager.setup.probe import run_forward
 from nnlo.model import user_code
+from nnlo.model.inspect.state import has_lazy_tensors, initialize_lazy_modules
 from nnlo.model.keras.module import KerasModule, as_torch_module
 from nnlo.model.local_state import LocalState
 from nnlo.model.replica import place_model
-from nnlo.model.state import has_lazy_tensors, initialize_lazy_modules
 from nnlo.model.step import enter_training_mode
 from nnlo.storage.checkpoint.serialize import deserialize, serialize
 from nnlo.tensors.named import named_tensors

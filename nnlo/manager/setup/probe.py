@@ -16,11 +16,11 @@ from nnlo.manager.data_probe import SAMPLE_ROWS, add_data_hint
 from nnlo.model import GradientStep, Loss, check_amp
 from nnlo.model.batch_step import BatchWeight, Step, StepResult
 from nnlo.model.checks import check_result, require_gradient, run_step, trial_mode, with_input_names
+from nnlo.model.inspect.state import find_state_changes, preserve_state
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.metrics import batch_metrics, make_lenient
 from nnlo.model.own_loss import find_label_name, find_loss_weight
 from nnlo.model.replica import batch_on_device, try_on_device
-from nnlo.model.state import find_state_changes, preserve_state
 from nnlo.model.step import eval_mode
 from nnlo.tensors.flat import StateChanges
 from nnlo.tensors.named import parameter_dtype

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
-from nnlo.model.state import preserve_state
+from nnlo.model.inspect.state import preserve_state
 from nnlo.optim.optimizer_set import as_list, describe_unfrozen
 
 

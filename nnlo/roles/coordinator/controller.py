@@ -23,13 +23,13 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from nnlo.errors import OptionsError, TrainingError, describe_error
 from nnlo.logs import LOG
+from nnlo.model.inspect.fingerprint import ModelFingerprint
 from nnlo.model.user_code import user_code
 from nnlo.optim.loop import Groups
 from nnlo.optim.schedules import Plateau
 from nnlo.roles.attributes import AttributeWatcher
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control
-from nnlo.roles.coordinator.model_changes import ModelFingerprint
 from nnlo.roles.plan import Backend
 from nnlo.storage.checkpoint.serialize import Tree, serialize
 from nnlo.training.callbacks import CallbackList

@@ -16,9 +16,9 @@ from nnlo.comm.base import run_steps
 from nnlo.data.loader import Batch, BatchLoader
 from nnlo.logs import LOG
 from nnlo.model import Loss, Metric
+from nnlo.model.inspect.state import preserve_state
 from nnlo.model.metrics import DatasetMetric
 from nnlo.model.replica import evaluate_on_device
-from nnlo.model.state import preserve_state
 from nnlo.roles.validation.model import ValidationModel
 from nnlo.roles.validation.shared_pass import SharedPass
 from nnlo.runtime.rng import has_random_draws, isolated_rng

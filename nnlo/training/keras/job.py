@@ -16,6 +16,7 @@ from nnlo.logs import LOG
 from nnlo.model import LOSSES, METRICS, Loss, Metric, get_metrics
 from nnlo.model.batch_step import Step, StepResult
 from nnlo.model.checks import run_step, with_input_names
+from nnlo.model.inspect.state import preserve_state
 from nnlo.model.keras.backend import import_keras, is_keras
 from nnlo.model.keras.metrics import KerasMetrics
 from nnlo.model.keras.module import KerasModule, name_outputs
@@ -24,7 +25,6 @@ from nnlo.model.keras.step import KerasStep, find_ignored_class
 from nnlo.model.label_weights import BALANCED, Weighting
 from nnlo.model.metrics import CustomMetric, ObjectMetric
 from nnlo.model.replica import batch_on_device
-from nnlo.model.state import preserve_state
 from nnlo.model.step import eval_mode
 from nnlo.optim.spec import MODEL_OPTIMIZER
 from nnlo.runtime.rng import isolated_rng

@@ -14,7 +14,7 @@ from nnlo.comm.costs import Host
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError
 from nnlo.model import load_weights
-from nnlo.model.state import find_state_changes, preserve_state
+from nnlo.model.inspect.state import find_state_changes, preserve_state
 from nnlo.tensors.flat import Layout
 from tests.support.jobs import Batches, Built, cut, labelled
 

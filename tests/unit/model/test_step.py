@@ -11,9 +11,9 @@ from torch import nn
 from nnlo import Algo, MPIManager
 from nnlo.errors import DataError, OptionsError
 from nnlo.model.checks import check_fit, check_gradient
+from nnlo.model.inspect.state import find_state_changes
 from nnlo.model.losses import Loss, get_loss
 from nnlo.model.metrics import get_metric, get_metrics
-from nnlo.model.state import find_state_changes
 from nnlo.model.step import GradientStep, evaluate
 from tests.support.jobs import Built, Rows
 
