@@ -22,6 +22,11 @@ from tests.support.sampling import find_left_out
 from tests.support.scheduling import Scheduling, set_priority
 from tests.support.trackers import keep_trackers_offline
 
+# Failed assertions of shared helpers show their values too.
+for helpers in (Path(__file__).parent / "support").glob("*.py"):
+    if f"tests.support.{helpers.stem}" not in sys.modules:
+        pytest.register_assert_rewrite(f"tests.support.{helpers.stem}")
+
 # On a busy machine, any example may take long.
 settings.register_profile("patient", settings(), deadline=None)
 settings.load_profile("patient")

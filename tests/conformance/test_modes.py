@@ -15,8 +15,6 @@ from sklearn.datasets import load_digits
 from torch import Tensor, nn
 
 from nnlo.algos import MODES
-from nnlo.comm.costs import Costs, Host
-from nnlo.comm.virtual import VirtualWorld
 from nnlo.compress import CODECS, Reduction
 from nnlo.compress.options import CompressOptions
 from nnlo.errors import OptionsError
@@ -24,7 +22,8 @@ from nnlo.options import fields_of
 from nnlo.topology.graphs import GraphOptions
 from tests.conformance.ranks import Ranks
 from tests.conformance.table import SHARDED, TABLE, Row
-from tests.support.jobs import Batch, Rows, Run, on_one_host, same_bits, train_here
+from tests.support.jobs import Batch, Rows, Run, same_bits, train_here
+from tests.support.quadratic import linear, quadratic, world
 
 each_row = pytest.mark.parametrize("row", TABLE, ids=lambda row: row.id)
 each_training = pytest.mark.parametrize("row", TABLE + SHARDED, ids=lambda row: row.id)
@@ -64,25 +63,6 @@ def test_every_option_of_a_mode_is_in_a_row() -> None:
 
 
 # Convergence.
-
-
-def quadratic(samples: int = 192) -> Batch:
-    """A linear map to be found, without noise: the mean square error is a quadratic with its minimum at 0."""
-    rng = np.random.default_rng(2)
-    x = rng.normal(size=(samples, 5)).astype("float32")
-    return x, x @ rng.normal(size=(5, 3)).astype("float32")
-
-
-def linear(dtype: torch.dtype = torch.float32) -> nn.Module:
-    return nn.Linear(5, 3, dtype=dtype)
-
-
-def world(row: Row, workers: int = 3) -> VirtualWorld:
-    ranks, costs = tuple(range(workers + row.servers)), Costs(compute=1e-3, jitter=0.2)
-    if row.direct:
-        return on_one_host(len(ranks), costs=costs)
-    hosts = [Host(ranks, cores=len(ranks))] if row.together else [Host((rank,)) for rank in ranks]
-    return VirtualWorld(len(ranks), hosts=hosts, costs=costs)
 
 
 def on_quadratic(row: Row, workers: int = 3, epochs: int | None = None, make: Callable[[], nn.Module] = linear) -> Run:

@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from tests.conformance.table import SHARDED, TABLE
-from tests.conformance.test_modes import linear, quadratic, world
 from tests.support.jobs import Rows, train_here
+from tests.support.quadratic import linear, quadratic, world
 
 #: Workers on devices send messages instead of stepping in shared memory, so their updates come in another order.
 ROWS = [row for row in TABLE + SHARDED if not (row.direct or row.together)]

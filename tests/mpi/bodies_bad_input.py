@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 import math
-import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
-import h5py
 import numpy as np
 from mpi4py import MPI
 from torch import nn
@@ -17,37 +13,13 @@ from torch import nn
 from nnlo import Algo, Data, H5Data, MPIManager
 from nnlo.errors import DataError, NnloError, OptionsError, TrainingError
 from tests.support.jobs import Batches, Built, Rows, cut, labelled
+from tests.support.rank_files import on_rank_0, shared_folder, write_h5
 
 Make = Callable[[], nn.Module]
 
 
 def linear(classes: int = 4, inputs: int = 8) -> Make:
     return lambda: nn.Linear(inputs, classes)
-
-
-@contextmanager
-def shared_folder(comm: MPI.Comm) -> Iterator[Path]:
-    """One folder for all ranks, gone in the end."""
-    made = tempfile.TemporaryDirectory() if comm.rank == 0 else None
-    try:
-        yield Path(comm.bcast(made and made.name))
-        comm.Barrier()
-    finally:
-        if made:
-            made.cleanup()
-
-
-def on_rank_0(comm: MPI.Comm, work: Callable[[], Any]) -> None:
-    if comm.rank == 0:
-        work()
-    comm.Barrier()
-
-
-def write_h5(path: Path, rows: int = 60, missing: int = 0, names: tuple[str, str] = ("features", "labels")) -> None:
-    """A file of `rows` features and `missing` labels fewer."""
-    x, y = labelled(rows)
-    with h5py.File(path, "w") as file:
-        file[names[0]], file[names[1]] = x, y[: rows - missing]
 
 
 def refused(comm: MPI.Comm, kind: type[NnloError], make: Callable[[], MPIManager]) -> str:

@@ -11,8 +11,7 @@ from torch import nn
 
 from nnlo import Algo
 from nnlo.comm.shm import group as shared_group
-from tests.integration.peers.test_collective_training import PARTS, SAME, allreduce, local
-from tests.integration.server.test_synchronous import integers, linear, one_process
+from tests.support.dyadic import PARTS, SAME, allreduce, integers, linear, local, one_process
 from tests.support.jobs import Batches, Rows, cut, same_bits, train
 
 

@@ -15,7 +15,7 @@ import torch
 from mpi4py import MPI
 
 from nnlo.drivers import OptimizationDriver, TrainingDriver
-from tests.mpi.bodies_bad_input import on_rank_0, shared_folder, write_h5
+from tests.support.rank_files import on_rank_0, shared_folder, write_h5
 
 TRAINING = "TrainingDriver"
 SMALL = ("--model", "mlp", "--model-params", "inputs=8,hidden=4,classes=4", "--batch", "5", "--epochs", "50")

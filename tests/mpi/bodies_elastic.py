@@ -8,8 +8,8 @@ from mpi4py import MPI
 
 from nnlo import Algo
 from nnlo.comm.virtual import VirtualWorld
-from tests.mpi.bodies_training import check_equal, network
 from tests.support.jobs import Rows, Run, labelled, train
+from tests.support.real_and_virtual import check_equal, network
 
 X, Y = labelled(105)
 VX, VY = labelled(30, seed=1)

@@ -16,9 +16,9 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from nnlo.logs import LOG
 from tests.integration.models import workloads
-from tests.mpi.bodies_master_trains import shared_folder
 from tests.support import loops, step_logs
 from tests.support.loops import Alone, batches, network, running, train
+from tests.support.rank_files import shared_folder
 
 
 def assert_close(state, expected, label=""):

@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
-
 import pytest
 import torch
 from mpi4py import MPI
@@ -14,6 +10,7 @@ from torch import nn
 import nnlo
 from nnlo.errors import OptionsError
 from tests.support.jobs import labelled, same_bits
+from tests.support.rank_files import shared_folder
 
 DATA = labelled(105)
 VAL = labelled(200, seed=1)
@@ -41,13 +38,6 @@ def fit(comm, **options):
         given = {"epochs": 2, "batch": 10, "seed": 3, "callbacks": [Drawing()], "output": output, **options}
         history = nnlo.fit(model, DATA, VAL, comm=comm, verbose=False, **given)
     return model.state_dict(), [entry["val_loss"] for entry in history["epochs"]]
-
-
-@contextmanager
-def shared_folder(comm) -> Iterator[str]:
-    with tempfile.TemporaryDirectory() as folder:
-        yield comm.bcast(folder)
-        comm.Barrier()
 
 
 def on_two_ranks(comm, **options):

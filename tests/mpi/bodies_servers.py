@@ -13,9 +13,9 @@ from torch import nn
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.roles.shards.links import DirectLink
-from tests.integration.server.test_several_servers import SGD, Network
-from tests.mpi.bodies_teams import algo
+from tests.support.hierarchies import algo
 from tests.support.jobs import Rows, Run, labelled, same_bits, train, train_here
+from tests.support.sliced_model import SGD, Network
 
 X, Y = labelled(65)
 SERVERS = 2

@@ -5,13 +5,11 @@ from __future__ import annotations
 import json
 import os
 import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 from types import NoneType
 from typing import Any
 
 import h5py
-import numpy as np
 import torch
 from mpi4py import MPI
 from torch import nn
@@ -20,15 +18,9 @@ from nnlo import Algo, Data, H5Data
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.storage.io.strict_json import dumps
 from tests.support.jobs import Batch, Batches, Rows, Run, cut, labelled, same_bits, train, train_here
+from tests.support.real_and_virtual import Uneven, X, Y, check_equal, network
 
-X, Y = labelled(205)
 VX, VY = labelled(70, seed=1)
-FIGURES = ("epoch", "samples", "updates", "refused", "loss", "acc", "val_loss", "val_acc", "staleness", "lr")
-FIGURES_OF_RANKS = ("samples", "updates", "refused", "loss", "acc")
-
-
-def network() -> nn.Module:
-    return nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.ReLU(), nn.Dropout(0.2), nn.Linear(16, 4))
 
 
 def plain() -> nn.Module:
@@ -37,19 +29,6 @@ def plain() -> nn.Module:
 
 def workers(comm: MPI.Intracomm) -> int:
     return max(1, comm.size - 1)
-
-
-def check_equal(real: Run, virtual: Run) -> None:
-    assert same_bits(real.state, virtual.state)
-    assert len(real.history["epochs"]) == len(virtual.history["epochs"])
-    for mine, theirs in zip(real.history["epochs"], virtual.history["epochs"], strict=True):
-        for name in FIGURES:
-            assert mine[name] == theirs[name], (name, mine[name], theirs[name])
-        assert mine["ranks"].keys() == theirs["ranks"].keys()
-        for rank in mine["ranks"]:
-            for name in FIGURES_OF_RANKS:
-                assert mine["ranks"][rank][name] == theirs["ranks"][rank][name], (rank, name)
-    assert real.delays == virtual.delays
 
 
 def equals_virtual(comm: MPI.Intracomm, data: Data, **options: Any) -> None:
@@ -133,18 +112,6 @@ def body_batch_norm_validates_as_in_one_process(comm: MPI.Intracomm) -> None:
     with torch.no_grad():
         expected = nn.functional.cross_entropy(module(torch.from_numpy(vx)), torch.from_numpy(VY)).item()
     assert abs(run.last["val_loss"] - expected) <= (0.0 if m == 1 else 1e-11)
-
-
-class Uneven(Data):
-    """Worker i has a generator of its own, with 3 + 4 i batches of unlike sizes."""
-
-    shards_itself = True
-
-    def generate_data(self) -> Iterator[Batch]:
-        rng = np.random.default_rng(self.worker)
-        for _ in range(3 + 4 * self.worker):
-            rows = rng.integers(0, len(Y), rng.integers(1, 9))
-            yield X[rows], Y[rows]
 
 
 def body_uneven_batches_never_hang(comm: MPI.Intracomm) -> None:

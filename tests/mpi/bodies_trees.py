@@ -7,9 +7,9 @@ from torch import nn
 
 from nnlo import Algo
 from nnlo.topology import Topology
-from tests.mpi.bodies_teams import algo, equals_virtual
-from tests.mpi.bodies_training import Uneven
+from tests.support.hierarchies import algo, equals_virtual
 from tests.support.jobs import Rows, labelled, train
+from tests.support.real_and_virtual import Uneven
 
 X, Y = labelled(105)
 TREE, TREE_OF_TEAMS = (3, 1), (3, 2)

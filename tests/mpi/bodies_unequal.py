@@ -7,7 +7,7 @@ import time
 
 from mpi4py import MPI
 
-from tests.integration.server.test_unequal_workers import EPOCHS, Counting, check_each_sample_counts_once, count, steps
+from tests.support.counting import EPOCHS, Counting, check_each_sample_counts_once, count, steps
 from tests.support.jobs import meet
 
 

@@ -15,9 +15,9 @@ import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError
 from nnlo.logs import LOG
-from tests.integration.models import test_habits as habits
-from tests.integration.models.test_no_guesses import NORM_CASES, check_sync_batch_norm
-from tests.unit.data.test_samplers import LOADERS, ROWS, SAMPLES, X, Y, entropy, make_model
+from tests.support import habits
+from tests.support.plain_steps import NORM_CASES, check_sync_batch_norm
+from tests.support.samplers import LOADERS, ROWS, SAMPLES, X, Y, entropy, make_model
 
 
 def fit(comm, data, **options) -> torch.Tensor:

@@ -11,10 +11,9 @@ import pytest
 import torch
 
 from nnlo.comm.virtual import VirtualWorld
-from tests.integration.checkpoint.test_replay import repeatable
-from tests.integration.checkpoint.test_resume import SAMPLES, sgd
 from tests.mpi.launch import Result, launch
 from tests.support.jobs import same_bits, train_here
+from tests.support.resuming import SAMPLES, repeatable, sgd
 
 SCRIPT = Path(__file__).parent / "scripts" / "stopping.py"
 EPOCHS = 4

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import pytest
 
 from nnlo.drivers import ExperimentDriver
 from tests.mpi.launch import available, launch
+from tests.support.experiments import results
 
 SMALL = """
 experiment: {workers: 3, model: mlp, batch: 50, epochs: 2, seed: 4, data_split: label}
@@ -16,16 +16,6 @@ runs:
   - {name: graph, mode: dsgt, lr: [0.05, 0.1]}
   - {name: collective, mode: allreduce, lr: 0.01}
 """
-
-
-def results(folder: Path) -> dict[str, list[dict[str, float]]]:
-    """{run: its points without their seconds}."""
-    (made,) = folder.iterdir()
-    found = {}
-    for path in sorted((made / "runs").glob("*.json")):
-        points = json.loads(path.read_text())["points"]
-        found[path.stem] = [{name: value for name, value in point.items() if name != "seconds"} for point in points]
-    return found
 
 
 @pytest.mark.parametrize("mpi", available())

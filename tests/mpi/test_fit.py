@@ -12,10 +12,10 @@ import pytest
 import torch
 
 from nnlo.model import load_model
-from tests.integration.models.test_fit import MODEL_FILE
 from tests.mpi.bodies import bodies_test
 from tests.mpi.launch import environment, launch
 from tests.support.driving import write_h5
+from tests.support.model_files import MODEL_FILE
 
 pytestmark = pytest.mark.slow
 

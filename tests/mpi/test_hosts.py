@@ -18,7 +18,7 @@ from benchmarks.hosts import SUBNET, Hosts, missing
 from nnlo.data.prepare import prepare
 from nnlo.drivers import ExperimentDriver
 from tests.mpi.launch import IMPLEMENTATIONS, MARKER, available, environment_of, forking, forking_prefix, processes_of
-from tests.mpi.test_experiments import results
+from tests.support.experiments import results
 
 SECONDS = 200
 pytestmark = pytest.mark.timeout(600)

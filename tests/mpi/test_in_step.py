@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 
 PROGRAM = """
 from nnlo.comm import world_comm
-from tests.integration.training import test_closure as closure, test_manual_step as manual
+from tests.support import closures as closure, manual_steps as manual
 
 for transport in ("auto", "mpi"):
     options = {"comm": world_comm(), "mode": "allreduce", "transport": transport}

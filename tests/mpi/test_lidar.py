@@ -10,7 +10,7 @@ import torch
 
 from nnlo.experiments.runner import train_run
 from tests.mpi.launch import launch
-from tests.unit.lidar.test_mapping import planner_of
+from tests.support.lidar import planner_of
 
 
 @pytest.mark.sampled(mpi="mpich")

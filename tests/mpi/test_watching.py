@@ -11,7 +11,7 @@ import pytest
 
 from nnlo.data.prepare import prepare
 from tests.mpi.launch import launch
-from tests.unit.reporting.test_timeline import assert_nested, by_row, spans_in
+from tests.support.timelines import assert_nested, by_row, spans_in
 
 LINE = re.compile(r" *\d+\.\d{3} s  (master 0|worker 1|worker 2)  \S")
 

@@ -18,7 +18,10 @@ from nnlo.errors import DataError, Finished, OptionsError, Preempted, PreemptedW
 from nnlo.roles.server.shm_worker import AsyncSharedMemoryWorker
 from nnlo.roles.server.worker import Worker
 from nnlo.storage.checkpoint.store import CheckpointDraft
-from tests.integration.checkpoint.test_resume import (
+from tests.support.callbacks import Told
+from tests.support.disks import read_outcome
+from tests.support.jobs import Batches, Built, Rows, Run, labelled, on_one_host, same_bits, train_here
+from tests.support.resuming import (
     EPOCHS,
     EXACT,
     SAMPLES,
@@ -29,21 +32,6 @@ from tests.integration.checkpoint.test_resume import (
     same_figures,
     sgd,
 )
-from tests.support.disks import read_outcome
-from tests.support.jobs import Batches, Built, Rows, Run, labelled, on_one_host, same_bits, train_here
-
-
-class Told(Callback):
-    """The job is told to leave once the clock has passed so many samples."""
-
-    changes_training = False
-
-    def __init__(self, samples: int) -> None:
-        self.samples = samples
-
-    def on_train_batch_end(self, batch: int, logs: dict[str, Any]) -> None:
-        if logs["samples"] >= self.samples and self.manager.signals.caught is None:
-            self.manager.signals.caught = "SIGUSR1"
 
 
 @pytest.mark.sampled

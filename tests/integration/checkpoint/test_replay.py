@@ -12,9 +12,9 @@ from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.training.replay import RecordedRunWriter, read_recorded_run
-from tests.integration.checkpoint.test_preemption import Told
-from tests.integration.checkpoint.test_resume import BATCH, SAMPLES, algo_of, network, same_figures, sgd
+from tests.support.callbacks import Told
 from tests.support.jobs import Rows, Run, labelled, same_bits, train_here
+from tests.support.resuming import BATCH, SAMPLES, algo_of, network, same_figures, sgd
 
 WAYS = {
     "downpour": sgd(),
@@ -25,11 +25,6 @@ WAYS = {
     "gem": {"mode": "gem"},
     "backup": sgd(synchronous=True, backup_workers=1),
 }
-
-
-def repeatable() -> dict[str, Any]:
-    """What a job over ranks trains, too."""
-    return {"data": Rows(*labelled(SAMPLES), BATCH), "algo": algo_of(sgd()), "make": network, "epochs": 4, "seed": 5}
 
 
 def learn(speed: int, options: dict[str, Any], size: int = 4, epochs: int = 2, **more: Any) -> Run:

@@ -11,9 +11,9 @@ from nnlo import Algo
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError
-from tests.integration.checkpoint.test_resume import EXACT, algo_of, network, sgd
-from tests.integration.server.test_asynchronous import OneHot
+from tests.support.counting import OneHot
 from tests.support.jobs import Batch, Rows, Run, labelled, train_here
+from tests.support.resuming import EXACT, algo_of, network, sgd
 
 SAMPLES, BATCH, PART = 96, 8, 24
 FILES = [f"{start}:{start + PART}" for start in range(0, SAMPLES, PART)]

@@ -9,26 +9,15 @@ from typing import Any
 import numpy as np
 import pytest
 
-from nnlo import Algo, Callback
+from nnlo import Algo
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError, TrainingError
-from tests.integration.server.test_synchronous import LR, integers, linear, one_process
+from tests.support.callbacks import Steps
+from tests.support.dyadic import LR, integers, linear, one_process
 from tests.support.jobs import Batches, Rows, Run, cut, same_bits, train_here
 
 BATCH, STEPS = 4, 12
-
-
-class Steps(Callback):
-    """How many steps there were."""
-
-    changes_training = False
-
-    def __init__(self) -> None:
-        self.count = 0
-
-    def on_train_batch_end(self, batch: int, logs: dict[str, Any]) -> None:
-        self.count += 1
 
 
 MODES = pytest.mark.parametrize(

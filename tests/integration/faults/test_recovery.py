@@ -22,9 +22,9 @@ from nnlo.roles.peers.coordinator import PeerCoordinator
 from nnlo.roles.peers.state import NOT_BEGUN
 from nnlo.roles.peers.worker import PeerWorker
 from nnlo.storage.checkpoint.store import SavedCheckpoint
-from tests.integration.checkpoint.test_resume import EXACT, algo_of, kept_in, network
-from tests.integration.server.test_asynchronous import OneHot
+from tests.support.counting import OneHot
 from tests.support.jobs import Rows, Run, labelled, train_here
+from tests.support.resuming import EXACT, algo_of, kept_in, network
 
 SAMPLES, BATCH = 96, 8
 SGD = {"optimizer": "sgd", "lr": 1.0, "mode": "allreduce"}

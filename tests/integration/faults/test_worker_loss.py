@@ -15,7 +15,7 @@ from nnlo.comm.costs import Costs, Fault, FaultInjected, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.errors import TrainingError
-from tests.integration.server.test_asynchronous import OneHot
+from tests.support.counting import OneHot
 from tests.support.jobs import Rows, Run, train_here
 
 SAMPLES, BATCH = 96, 8

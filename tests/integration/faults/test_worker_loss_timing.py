@@ -11,7 +11,7 @@ import torch
 from nnlo import Algo, Callback
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
-from tests.integration.server.test_asynchronous import OneHot
+from tests.support.counting import OneHot
 from tests.support.jobs import Rows, train_here
 
 SAMPLES, BATCH, WORKERS, EPOCHS = 48, 4, 4, 2

@@ -18,20 +18,11 @@ from nnlo.drivers import ExperimentDriver
 from nnlo.errors import OptionsError
 from nnlo.resolve.training import build_manager
 from tests.support.driving import write_h5
+from tests.support.model_files import MODEL_FILE
 
 X = torch.randn(12, 5, generator=torch.Generator().manual_seed(0))
 Y = X[:, :3].argmax(1)
 QUIET = {"optimizer": "sgd", "lr": 0.1, "epochs": 2, "verbose": False}
-MODEL_FILE = """
-import torch
-
-def get_model():
-    return torch.nn.Linear(5, 3)
-
-def get_datasets():
-    x = torch.randn(30, 5)
-    return torch.utils.data.random_split(torch.utils.data.TensorDataset(x, x[:, :3].argmax(1)), [20, 10])
-"""
 
 
 @pytest.fixture(autouse=True)

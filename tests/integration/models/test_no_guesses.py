@@ -12,25 +12,18 @@ import nnlo
 from nnlo.comm.costs import Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
+from tests.support.plain_steps import (
+    NORM_CASES,
+    SGD,
+    X,
+    Y,
+    check_sync_batch_norm,
+    normalised,
+    seeded,
+    train_plain,
+)
 
-X = torch.randn(29, 4, generator=torch.Generator().manual_seed(0))
-Y = X[:, :3].argmax(1)
 TOKENS = torch.randint(1, 7, (4, 6), generator=torch.Generator().manual_seed(1))
-SGD = {"optimizer": "sgd", "lr": 0.5, "epochs": 1, "verbose": False}
-
-
-def train_plain(model, batches, step):
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
-    for batch in batches:
-        optimizer.zero_grad()
-        step(model, batch).backward()
-        optimizer.step()
-    return model
-
-
-def seeded(make, *arguments):
-    torch.manual_seed(0)
-    return make(*arguments)
 
 
 class Smoothed(nn.Linear):
@@ -133,41 +126,6 @@ def test_a_metric_that_nobody_asked_for_is_left_out():
         with pytest.raises(OptionsError, match="metric 'acc'"):
             nnlo.fit(nn.Linear(4, outputs), (X, labels), (X, val_labels), loss=loss, metrics=["acc"], **SGD)
     nnlo.fit(nn.Linear(4, 3), DataLoader(TensorDataset(X, several), 4), **SGD)  # only its last batch has several
-
-
-def normalised(kind):
-    layers = [nn.Unflatten(1, (2, 2)), kind(2, momentum=None), nn.Flatten(), nn.Linear(4, 5), kind(5), nn.Tanh()]
-    return nn.Sequential(*layers, nn.Linear(5, 3))
-
-
-def entropy(model, batch):
-    return F.cross_entropy(model(batch[0]), batch[1], torch.tensor([1.0, 5.0, 0.2]))
-
-
-def plain_entropy(model, batch):
-    return F.cross_entropy(model(batch[0]), batch[1])
-
-
-def manual_step(model, batch, optimizers):
-    optimizers[0].zero_grad()
-    plain_entropy(model, batch).backward()
-    optimizers[0].step()
-
-
-NORM_CASES = [
-    (plain_entropy, {}),
-    (entropy, {"loss": nn.CrossEntropyLoss(torch.tensor([1.0, 5.0, 0.2]))}),
-    (plain_entropy, {"step": manual_step, "optimizer": lambda model: [torch.optim.SGD(model.parameters(), 0.5)]}),
-]
-
-
-def check_sync_batch_norm(comm, workers, step, options):
-    """With 2 workers the last step has batches of 4 and 1; with 3 also a worker without one."""
-    model = seeded(normalised, nn.SyncBatchNorm)
-    nnlo.fit(model, DataLoader(TensorDataset(X, Y), 4), mode="allreduce", comm=comm, **{**SGD, **options})
-    plain = train_plain(seeded(normalised, nn.BatchNorm1d), DataLoader(TensorDataset(X, Y), 4 * workers), step)
-    torch.testing.assert_close(model.state_dict(), plain.state_dict(), atol=1e-5, rtol=1e-4)
-    assert "forward" not in vars(model[1])
 
 
 @pytest.mark.parametrize(("step", "options"), NORM_CASES)

@@ -17,27 +17,14 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.errors import TrainingError
 from nnlo.roles.peers.reducers import BucketedAllReduce
-from tests.integration.faults.test_bad_updates import Steps
-from tests.integration.server.test_synchronous import LR, check_dyadic, integers, linear, one_process
+from tests.support.callbacks import Steps
+from tests.support.dyadic import LR, PARTS, SAME, WHOLE, allreduce, check_dyadic, integers, linear, local, one_process
 from tests.support.jobs import Batch, Batches, Rows, Run, cut, labelled, same_bits, train_here
-
-WHOLE, PARTS = {"bucket_mib": 0}, {"bucket_mib": 1e-6}
 
 
 def world(workers: int) -> VirtualWorld:
     """Workers of unlike speeds, on a network."""
     return VirtualWorld(workers + 1, costs=Costs(compute=lambda peer, samples: 1e-3 * samples * (1 + peer % 3)))
-
-
-def allreduce(**options: Any) -> Algo:
-    return Algo("sgd", mode="allreduce", loss="mse", lr=LR, fused=False, **options)
-
-
-def local(**options: Any) -> Algo:
-    return Algo(None, mode="local", loss="mse", worker_optimizer_params={"lr": LR}, **options)
-
-
-SAME = {"whole": allreduce(**WHOLE), "parts": allreduce(**PARTS), "local": local()}
 
 
 @pytest.mark.parametrize("name", SAME)

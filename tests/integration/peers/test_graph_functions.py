@@ -18,7 +18,7 @@ from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.roles.peers.gossip import GossipWorker
-from tests.integration.peers.test_gossip_training import MODES, NODES, Own, algo_of, batches, gradient, linear
+from tests.support.gossip_jobs import MODES, NODES, Own, algo_of, batches, gradient, linear
 from tests.support.jobs import Run, labelled, same_bits, train_here
 
 ROUNDS = 10

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from tests.integration.peers.test_gossip_maths import Matrix, N, Nodes
+from tests.support.gossip_nodes import Matrix, N, Nodes
 
 PAIR = [0.0, 4.0]
 CYCLE = (1 + np.arange(10) / 9, np.arange(10.0))

@@ -15,7 +15,7 @@ from nnlo import Algo
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
-from tests.integration.server.test_synchronous import LR, integers, linear, one_process
+from tests.support.dyadic import LR, integers, linear, one_process
 from tests.support.jobs import Batch, Batches, Rows, Run, cut, on_one_host, same_bits, train_here
 
 each_backend = pytest.mark.parametrize("direct", [False, True], ids=["messages", "shared"])

@@ -6,7 +6,7 @@ Features are small integers, weights and rates powers of two, and shares of batc
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any
 
@@ -24,8 +24,9 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.roles.server.aggregator import select_messages
 from nnlo.roles.server.send_buffers import SendBufferPool
 from nnlo.topology import Topology
-from tests.integration.server.test_synchronous import LR, integers, linear
-from tests.support.jobs import Batch, Batches, Rows, Run, cut, labelled, same_bits, train_here
+from tests.support.dyadic import LR, integers, linear
+from tests.support.jobs import Batches, Rows, Run, cut, labelled, same_bits, train_here
+from tests.support.uneven_data import Spoiled, Uneven
 
 SYNCHRONOUS: list[tuple[str, dict[str, Any]]] = [
     ("downpour", {"synchronous": True}),
@@ -231,28 +232,6 @@ def test_a_message_combines_one_version_where_that_matters(synchronous: bool, ba
     plan = SimpleNamespace(is_synchronous=synchronous, backup_workers=backups)
     pending = {4: told(Kind.HELLO, 0, 64), 3: told(Kind.UPDATE, 5, 256), 2: told(Kind.UPDATE, 4, 256)}
     assert list(select_messages(plan, [2, 3, 4], pending)) == chosen
-
-
-class Uneven(Data):
-    """Worker i has a generator of its own, with 3 + 4 i batches; each second one holds a nan."""
-
-    shards_itself = True
-    spoiled = False
-
-    def __init__(self) -> None:
-        super().__init__(4)
-        self.x, self.y = integers(64)
-
-    def generate_data(self) -> Iterator[Batch]:
-        for k in range(3 + 4 * self.worker):
-            x = self.x[4 * (k % 16) : 4 * (k % 16) + 4].copy()
-            if self.spoiled and k % 2:
-                x[0, 0] = np.nan
-            yield x, self.y[4 * (k % 16) : 4 * (k % 16) + 4]
-
-
-class Spoiled(Uneven):
-    spoiled = True
 
 
 SOME = [*SYNCHRONOUS[:2], *SYNCHRONOUS[4:6], *SYNCHRONOUS[7:9], *ASYNCHRONOUS]

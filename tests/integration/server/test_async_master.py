@@ -14,9 +14,9 @@ from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import Preempted, TrainingError
 from nnlo.roles.server.master import Master
-from tests.integration.checkpoint.test_preemption import Told
-from tests.integration.checkpoint.test_resume import algo_of, kept_in, network, sgd
+from tests.support.callbacks import Told
 from tests.support.jobs import Batches, Delays, Rows, labelled, train_here
+from tests.support.resuming import algo_of, kept_in, network, sgd
 
 
 class Stops(Callback):

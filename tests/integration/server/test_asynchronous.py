@@ -12,6 +12,7 @@ from torch import nn
 from nnlo import Algo
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
+from tests.support.counting import OneHot
 from tests.support.jobs import Batches, Rows, cut, labelled, on_one_host, train_here
 
 
@@ -70,17 +71,6 @@ def test_two_workers_in_turn_follow_the_equations(world: Callable[[int], Virtual
     torch.testing.assert_close(
         nn.utils.parameters_to_vector(run.model.parameters()).detach(), w, rtol=1e-12, atol=1e-14
     )
-
-
-class OneHot(nn.Module):
-    """Output n is w[n] for sample n, so that the gradient of the mean tells who was in the batch."""
-
-    def __init__(self, samples: int) -> None:
-        super().__init__()
-        self.w = nn.Parameter(torch.zeros(samples, dtype=torch.float64))
-
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        return self.w[x[:, 0].long()].unsqueeze(1)
 
 
 def test_each_sample_counts_once_an_epoch() -> None:

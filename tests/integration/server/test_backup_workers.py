@@ -16,7 +16,7 @@ from nnlo import Algo
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
-from tests.integration.server.test_synchronous import LR, check_dyadic, integers, linear, one_process
+from tests.support.dyadic import LR, check_dyadic, integers, linear, one_process
 from tests.support.jobs import Batches, Rows, Run, cut, same_bits, train_here
 
 BATCH = 4

@@ -14,10 +14,8 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.roles.server.store import MasterStore
 from nnlo.roles.server.worker import Worker
 from nnlo.tensors.flat import HEADER_BYTES, align_up
-from tests.integration.server.test_aggregators import Spoiled
-from tests.integration.server.test_synchronous import LR as DYADIC
-from tests.integration.server.test_synchronous import integers, linear
-from tests.integration.training.test_compression import (
+from tests.support.codecs import tensors
+from tests.support.compressed_jobs import (
     ALL,
     CODECS,
     LR,
@@ -28,10 +26,12 @@ from tests.integration.training.test_compression import (
     layout,
     normalised,
     perceptron,
-    tensors,
     trained,
 )
+from tests.support.dyadic import LR as DYADIC
+from tests.support.dyadic import integers, linear
 from tests.support.jobs import Batches, Run, cut, same_bits, train_here
+from tests.support.uneven_data import Spoiled
 
 DETERMINISTIC = [text for text in CODECS if not text.startswith("qsgd")]
 STEPS = 3

@@ -5,46 +5,18 @@ Features are small integers, weights and settings dyadic, so that every product 
 
 from __future__ import annotations
 
-from typing import Any
-
-import numpy as np
 import pytest
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
-from nnlo import Algo
-from nnlo.comm.virtual import VirtualWorld
-from tests.support.jobs import Batch, Batches, Run, cut, train_here
-
-INPUTS = 3
-
-
-def batches(sizes: list[int]) -> list[Batch]:
-    rng = np.random.default_rng(3)
-    x = rng.integers(-2, 3, (sum(sizes), INPUTS)).astype("float64")
-    return cut(x, rng.integers(-2, 3, (sum(sizes), 1)) * 1.0, sizes)
-
-
-def linear() -> nn.Module:
-    module = nn.Linear(INPUTS, 1, bias=False, dtype=torch.float64)
-    with torch.no_grad():
-        module.weight.copy_(torch.tensor([[1.0, -0.5, 2.0]]))
-    return module
+from tests.support.elastic_jobs import batches, final, linear, trained
+from tests.support.jobs import Batch
 
 
 def gradient(w: Tensor, batch: Batch) -> Tensor:
     """That of the mean square error at w, shape (INPUTS,)."""
     x, y = map(torch.from_numpy, batch)
     return 2 * ((x @ w - y[:, 0])[:, None] * x).mean(0)
-
-
-def trained(workers: int, data: list[Batch], epochs: int = 1, **options: Any) -> Run:
-    algo = Algo(None, loss="mse", metrics=(), **options)
-    return train_here(VirtualWorld(workers + 1), Batches(data), algo, linear, epochs=epochs)
-
-
-def final(run: Run) -> Tensor:
-    return run.state["weight"][0]
 
 
 def own_steps(x: Tensor, v: Tensor, group: list[Batch], eta: float, delta: float, order: str) -> tuple[Tensor, ...]:

@@ -17,7 +17,7 @@ from nnlo.comm.messages import Header, Kind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.roles.server.links import WorkerLink
 from nnlo.roles.server.replies import Reply, ReplyQueue
-from tests.integration.server.test_elastic import batches, final, linear, trained
+from tests.support.elastic_jobs import batches, final, linear, trained
 from tests.support.jobs import Batches, Rows, Run, cut, labelled, same_bits, train_here
 
 # Rates, warnings, and gradients that are no numbers.

@@ -17,7 +17,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.roles.shared_store import JOURNAL_POLL_SECONDS
 from nnlo.tensors.flat import HEADER_BYTES
-from tests.integration.server.test_synchronous import LR, check_dyadic, integers, linear, one_process
+from tests.support.dyadic import LR, check_dyadic, integers, linear, one_process
 from tests.support.jobs import Batches, Rows, Run, cut, labelled, same_bits, train_here
 
 STEPS, ROWS = 4, 4

@@ -13,7 +13,7 @@ from nnlo import Algo
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
-from tests.integration.server.test_synchronous import LR, check_dyadic, integers, linear
+from tests.support.dyadic import LR, check_dyadic, integers, linear
 from tests.support.jobs import Batches, Rows, Run, cut, labelled, same_bits, train_here
 
 STEPS, ROWS = 6, 4

@@ -21,22 +21,9 @@ from nnlo.roles.shards import worker as sharded_worker
 from nnlo.roles.shards.links import CopyingLink
 from nnlo.storage.checkpoint.serialize import deserialize
 from tests.support.jobs import Built, Rows, Run, labelled, same_bits, train_here
+from tests.support.sliced_model import SGD, Network
 
 SAMPLES, BATCH, EPOCHS = 72, 8, 2
-
-
-class Network(nn.Module):
-    """With statistics, random choices, and a layer that only some batches use; slices end within its tensors."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.first = nn.Sequential(nn.Linear(8, 12), nn.BatchNorm1d(12), nn.Dropout(0.3))
-        self.rare = nn.Linear(12, 12)
-        self.last = nn.Linear(12, 4)
-
-    def forward(self, x: Tensor) -> Tensor:
-        hidden = self.first(x)
-        return self.last(self.rare(hidden) if x[0, 0] > 0.5 else hidden)
 
 
 def grouped(model: nn.Module) -> torch.optim.Optimizer:
@@ -63,7 +50,6 @@ def assert_close(first: Run, second: Run) -> None:
     torch.testing.assert_close(first.state, second.state, rtol=1e-5, atol=1e-6)
 
 
-SGD = {"optimizer": "sgd", "lr": 0.05, "momentum": 0.9, "weight_decay": 0.01}
 TOGETHER = {**SGD, "synchronous": True}
 #: The number of workers, and the algorithm. One asynchronous worker is as repeatable as several synchronous ones.
 #: torch's fused steps round the last few elements of a range differently, which shows where slices move these.

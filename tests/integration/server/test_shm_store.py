@@ -18,7 +18,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.optim import Schedule
 from nnlo.roles import shared_store
 from nnlo.roles.server import shm_master
-from tests.integration.server.test_asynchronous import OneHot
+from tests.support.counting import OneHot
 from tests.support.jobs import Rows, Run, labelled, on_one_host, same_bits, train_here
 
 SAMPLES, BATCH, EPOCHS = 96, 8, 3

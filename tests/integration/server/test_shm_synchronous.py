@@ -17,7 +17,7 @@ from nnlo.roles.server.shm_master import SharedMemoryMaster
 from nnlo.roles.server.shm_worker import SyncSharedMemoryWorker
 from nnlo.roles.server.store import MasterStore
 from nnlo.roles.shared_store import SharedStoreMemory, StepBarrier
-from tests.integration.server.test_asynchronous import OneHot
+from tests.support.counting import OneHot
 from tests.support.jobs import Rows, Run, labelled, on_one_host, same_bits, train_here
 
 X, Y = labelled(205)

@@ -16,39 +16,8 @@ from torch import nn
 from nnlo import Algo
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
-from tests.support.jobs import Batch, Batches, Rows, cut, labelled, same_bits, train_here
-
-LR = 2.0**-5
-INPUTS, OUTPUTS = 4, 2
-
-
-def integers(samples: int) -> Batch:
-    rng = np.random.default_rng(3)
-    return rng.integers(-3, 4, (samples, INPUTS)).astype("float64"), rng.integers(-2, 3, (samples, OUTPUTS)) * 1.0
-
-
-def linear() -> nn.Module:
-    module = nn.Linear(INPUTS, OUTPUTS, dtype=torch.float64)
-    with torch.no_grad():
-        for k, parameter in enumerate(module.parameters()):
-            parameter.copy_(torch.arange(parameter.numel()).view(parameter.shape).sub(3 + k) / 8)
-    return module
-
-
-def one_process(data: Sequence[Batch]) -> nn.Module:
-    module = linear()
-    optimizer = torch.optim.SGD(module.parameters(), lr=LR, foreach=False)
-    for x, y in data:
-        optimizer.zero_grad()
-        nn.functional.mse_loss(module(torch.from_numpy(x)), torch.from_numpy(y)).backward()
-        optimizer.step()
-    return module
-
-
-def check_dyadic(module: nn.Module) -> None:
-    """The weights are far from the end of their mantissas, so nothing was rounded on the way."""
-    for value in module.parameters():
-        assert torch.equal(value * 2.0**44, (value * 2.0**44).round())
+from tests.support.dyadic import LR, check_dyadic, integers, linear, one_process
+from tests.support.jobs import Batches, Rows, cut, labelled, same_bits, train_here
 
 
 def synchronous(workers: int, sizes: Sequence[int], x: np.ndarray, y: np.ndarray, unlike: bool = False) -> nn.Module:

@@ -25,30 +25,22 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import Preempted
 from nnlo.roles.server.master import Master
 from nnlo.roles.server.speeds import Patience, SpeedMonitor, plan_step
-from tests.integration.checkpoint.test_preemption import Told
-from tests.integration.server.test_asynchronous import OneHot
-from tests.support.jobs import Batches, Delays, Rows, Run, cut, labelled, on_one_host, same_bits, train_here
+from tests.support.callbacks import Told
+from tests.support.counting import (
+    BATCH,
+    BATCHES,
+    EPOCHS,
+    Counting,
+    X,
+    Y,
+    check_each_sample_counts_once,
+    count,
+    steps,
+)
+from tests.support.jobs import Batches, Rows, Run, cut, labelled, on_one_host, same_bits, train_here
 
-BATCH = 2
-BATCHES = 96
-SAMPLES = BATCH * BATCHES
-EPOCHS = 3
-X = np.arange(SAMPLES, dtype="float64")[:, None]
-Y = np.full((SAMPLES, 1), -1000.0)
 ONE_SLOW = (4, 1, 1, 1, 1, 1, 1, 1)
 MIXED = (1, 2.1, 2.1, 2.1, 2.1, 2.1, 5, 30)  # the first computes two batches in a step, and the last two none
-
-
-class Counting(OneHot):
-    """Also has a buffer that counts a worker's batches: in the mean of a step, it grows by at least 1."""
-
-    def __init__(self) -> None:
-        super().__init__(SAMPLES)
-        self.register_buffer("batches", torch.zeros((), dtype=torch.float64))
-
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        self.batches += self.training
-        return super().forward(x)
 
 
 def world_of(times: Sequence[float], first: int = 1, make: Callable[..., Any] = VirtualWorld, **options: Any) -> Any:
@@ -57,31 +49,9 @@ def world_of(times: Sequence[float], first: int = 1, make: Callable[..., Any] = 
     return make(first + len(times), costs=costs, **options)
 
 
-def count(comm: Any, model: Counting | None = None, **options: Any) -> Run:
-    """Train `Counting` with the default steps."""
-    model = model or Counting()
-    delays = Delays()
-    callbacks = [delays, *options.pop("callbacks", ())]
-    options = {"optimizer": "sgd", "lr": BATCH * options.get("sync_every", 1), "scale": "auto", "warmup": 0, **options}
-    options = {"epochs": EPOCHS, "batch": BATCH, "loss": "mae", **options}
-    history = nnlo.fit(model, (X, Y), comm=comm, callbacks=callbacks, verbose=False, **options)
-    return Run(model.state_dict(), history, delays.seen, model)
-
-
-def check_each_sample_counts_once(run: Run, tolerance: float = 1e-9) -> None:
-    assert (run.state["w"] + EPOCHS).abs().max() < tolerance
-    for number, entry in enumerate(run.history["epochs"], 1):
-        assert entry["samples"] == number * SAMPLES
-        assert sum(rank["samples"] for rank in entry["ranks"].values()) == SAMPLES
-
-
 def efficiency(run: Run, times: Sequence[float]) -> float:
     """The fraction of the workers' summed speed that the last epoch has used."""
     return run.last["samples_per_second"] / sum(BATCH / seconds for seconds in times)
-
-
-def steps(run: Run) -> list[int]:
-    return [entry["updates"] for entry in run.history["epochs"]]
 
 
 #: A function from the workers' times to a world, and options.

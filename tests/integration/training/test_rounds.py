@@ -11,8 +11,8 @@ from nnlo import Algo, Callback
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import Finished, OptionsError
-from tests.integration.checkpoint.test_resume import BATCH, EXACT, SAMPLES, algo_of, learn, network, same_figures, sgd
 from tests.support.jobs import Rows, Run, labelled, on_one_host, same_bits, train_here
+from tests.support.resuming import BATCH, EXACT, SAMPLES, algo_of, learn, network, same_figures, sgd
 
 GOSSIP = {mode: (4, {"mode": mode, "lr": 0.05}) for mode in ("dsgd", "dsgt", "dinno", "choco")}
 ASYNCHRONOUS = {

@@ -24,7 +24,7 @@ from nnlo.model import ModelSource, load_model
 from nnlo.optim import Schedule
 from nnlo.resolve.training import ResolvedConfig, build_manager
 from nnlo.training.scale import Scale
-from tests.integration.server.test_synchronous import integers, linear
+from tests.support.dyadic import integers, linear
 from tests.support.jobs import Batches, Built, Rows, Run, cut, labelled, on_one_host, same_bits, train_here
 
 SYNCHRONOUS = {"synchronous": True}

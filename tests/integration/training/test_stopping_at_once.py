@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from nnlo import Callback
-from tests.integration.checkpoint.test_resume import EXACT, SAMPLES, algo_of, kept_in, learn, same_figures
 from tests.support.jobs import same_bits
+from tests.support.resuming import EXACT, SAMPLES, algo_of, kept_in, learn, same_figures
 
 WHAT = ["one worker", "one worker, pipeline", "one worker, gem", "synchronous", "vote", "allreduce", "local"]
 

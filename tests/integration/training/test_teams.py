@@ -21,7 +21,7 @@ from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError
 from nnlo.training.seeds import seed_everything
-from tests.integration.server.test_synchronous import LR, integers, linear
+from tests.support.dyadic import LR, integers, linear
 from tests.support.jobs import Batch, Batches, Built, Rows, Run, cut, labelled, same_bits, train_here
 
 CASES: list[tuple[str, dict[str, Any]]] = [

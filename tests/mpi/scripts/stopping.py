@@ -20,9 +20,8 @@ from torch import Tensor, nn
 sys.path.insert(0, str(Path(__file__).parents[3]))
 
 from nnlo.errors import Preempted
-from tests.integration.checkpoint.test_replay import repeatable
-from tests.integration.checkpoint.test_resume import algo_of, network
 from tests.support.jobs import Run, same_bits, train
+from tests.support.resuming import algo_of, network, repeatable
 
 COMM = MPI.COMM_WORLD
 FOLDER, WHATS, MODE = Path(sys.argv[1]), sys.argv[2].split(","), json.loads(sys.argv[3])

@@ -7,7 +7,7 @@ import pytest
 from nnlo.cli.experiment import TrainingRunFactory
 from nnlo.drivers import OptimizationDriver, TrainingDriver
 from nnlo.errors import OptionsError
-from tests.unit.drivers.test_bad_input import OK, folder, history, trained
+from tests.support.driver_inputs import OK, folder, history, trained
 
 __all__ = ["folder"]
 

@@ -10,7 +10,7 @@ import pytest
 
 from nnlo.comm.mpi.ft_allgather import FaultTolerantAllGather, pack_parts, unpack_parts
 from nnlo.comm.mpi.progress import ProgressEngine
-from tests.unit.comm.test_liveness import Failed, Known
+from tests.support.dead_ranks import Failed, Known
 
 
 @pytest.mark.parametrize("parts", [[], [b""], [b"a", b"", b"bc"], [bytes(range(256))] * 3], ids=len)

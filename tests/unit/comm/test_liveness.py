@@ -9,20 +9,7 @@ import pytest
 from nnlo.comm.liveness import GRACE, INTERVAL, LivenessMonitor
 from nnlo.comm.mpi.progress import MpiRequest, ProgressEngine
 from nnlo.errors import LauncherLost, StrandedError
-
-
-class Known:
-    """What an MPI that survives knows."""
-
-    error = ValueError
-
-    def __init__(self) -> None:
-        self.dead: list[int] = []
-        self.asked = 0
-
-    def dead_ranks(self) -> list[int]:
-        self.asked += 1
-        return self.dead
+from tests.support.dead_ranks import Failed, Known
 
 
 class Clock:
@@ -75,22 +62,6 @@ def test_a_rank_whose_launcher_is_gone_ends(clock: Clock, monkeypatch: pytest.Mo
     clock.now += INTERVAL
     with pytest.raises(LauncherLost, match="launcher"):
         liveness.check()
-
-
-class Failed:
-    """A request to a rank that has died: it fails once, and is over then."""
-
-    def __init__(self) -> None:
-        self.failed = False
-
-    def Testsome(self, requests: list[Failed]) -> None:
-        raise ValueError
-
-    def Test(self) -> bool:
-        if not self.failed:
-            self.failed = True
-            raise ValueError
-        return True
 
 
 class Comm:

@@ -15,7 +15,7 @@ from nnlo.data.index import SampleIndex
 from nnlo.data.split import SplitSet
 from nnlo.errors import DataError, OptionsError
 from nnlo.training.seeds import SeedPurpose, derive_seed
-from tests.unit.data.test_split import Numbers, rows, trained
+from tests.support.numbered_samples import Numbers, rows, trained
 
 COUNTS = st.lists(st.integers(0, 200), min_size=1, max_size=8)
 FOLDS = st.integers(2, 12)

@@ -13,6 +13,7 @@ from nnlo.data.base import as_list
 from nnlo.data.hdf5 import arrays as stored
 from nnlo.data.hdf5.unwritten import find_unwritten
 from nnlo.errors import DataError, OptionsError
+from tests.support.hdf5 import compound, write
 
 ROWS = 30
 RANDOM = np.random.default_rng(0)
@@ -31,19 +32,6 @@ PICKED = np.concatenate([np.arange(*span) for span in SPANS])
 @pytest.fixture(autouse=True)
 def in_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-
-
-def write(file="a.h5", attrs=None, **arrays):
-    with h5py.File(file, "w") as handle:
-        for name, array in arrays.items():
-            handle[name] = array
-        for name, values in (attrs or {}).items():
-            handle[name].attrs.update(values)
-    return file
-
-
-def compound(columns):
-    return np.rec.fromarrays(list(columns.values()), dtype=[(name, one.dtype) for name, one in columns.items()])
 
 
 def write_compound(handle, columns):

@@ -2,65 +2,20 @@
 
 from __future__ import annotations
 
-import random
 from collections import Counter
-from itertools import islice
 
 import pytest
 import torch
-from torch import nn
 from torch.utils import data as torch_data
-from torch.utils.data import BatchSampler, DataLoader, Dataset, DistributedSampler, IterableDataset, TensorDataset
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
 
 import nnlo
 from nnlo.comm.costs import Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError
+from tests.support.samplers import LOADERS, ROWS, SAMPLES, Uneven, X, Y, entropy, make_model
 
-SAMPLES = 30
-X = torch.arange(float(SAMPLES))[:, None]
-Y = torch.arange(SAMPLES) % 3
-ROWS = TensorDataset(X, Y)
 EPOCHS = 3
-
-
-class Uneven:
-    """Has no length, and each epoch has other numbers of batches and of samples."""
-
-    def set_epoch(self, epoch):
-        self.epoch = epoch
-
-    def __iter__(self):
-        rng = random.Random(self.epoch)
-        rows = iter(rng.sample(range(SAMPLES), (12, 30, 19)[self.epoch]))
-        while batch := list(islice(rows, rng.randint(1, 5))):
-            yield batch
-
-
-class ByName(Dataset):
-    def __getitem__(self, name):
-        return ROWS[int(name)]
-
-
-def weighted():
-    return torch_data.WeightedRandomSampler(1 + Y, 22, generator=torch.Generator().manual_seed(3))
-
-
-LOADERS = {
-    "uneven": lambda: DataLoader(ROWS, batch_sampler=Uneven()),
-    "weighted, with a generator": lambda: DataLoader(ROWS, 4, sampler=weighted()),
-    "keys that are no numbers": lambda: DataLoader(ByName(), batch_sampler=[["3", "1"], ["7"], ["2", "9", "4"]]),
-    "indexed by batches": lambda: DataLoader(ROWS, None, sampler=BatchSampler(weighted(), 5, True)),
-}
-
-
-def make_model():
-    torch.manual_seed(0)
-    return nn.Linear(1, 3)
-
-
-def entropy(model, batch):
-    return nn.functional.cross_entropy(model(batch[0] / SAMPLES), batch[1])
 
 
 def fit(data, workers, val_data=None, faults=(), **options):

@@ -17,8 +17,8 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, NnloError, OptionsError
 from nnlo.logs import LOG
 from tests.support.driving import prepare_folder, run_driver
+from tests.support.hdf5 import compound, write
 from tests.support.jobs import Built, labelled
-from tests.unit.data.test_formats import compound, write
 
 X, Y = labelled(40)
 LINEAR = partial(nn.Linear, 8, 4)

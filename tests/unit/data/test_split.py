@@ -21,15 +21,10 @@ from nnlo.data.shuffle import SequentialOrder
 from nnlo.data.split import RUNS, split_index
 from nnlo.errors import DataError, OptionsError
 from nnlo.training.seeds import SeedPurpose, derive_seed
-from tests.support.jobs import Algo, Built, Data, MPIManager, Rows, nn, train_here
+from tests.support.jobs import Algo, Built, MPIManager, Rows, nn, train_here
+from tests.support.numbered_samples import Numbers, rows, trained
 
 COUNTS = st.lists(st.integers(0, 300), min_size=1, max_size=8)
-
-
-def rows(share, counts):
-    """The numbers, through all files, of a share's samples in its order."""
-    begins = dict(zip(share.files, np.cumsum([0, *counts]), strict=False))
-    return [begins[file] + row for file, a, b in share.parts(0, share.samples) for row in range(a, b)]
 
 
 def halves(counts, fraction, seed=0):
@@ -75,40 +70,6 @@ def test_a_file_is_read_in_few_pieces():
 
 def test_seeds_differ():
     assert rows(halves([500], 0.8, 1)[1], [500]) != rows(halves([500], 0.8, 2)[1], [500])
-
-
-class Noted(nn.Module):
-    """Notes the numbers, the first feature, of what it is trained and validated on."""
-
-    def __init__(self, notes):
-        super().__init__()
-        self.notes, self.linear = notes, nn.Linear(1, 1)
-
-    def forward(self, x):
-        numbers = x[:, 0].round().int().tolist()
-        output = self.linear(x * 1e-3)
-        if not self.training:
-            self.notes[False].append(numbers)
-        elif output.requires_grad:  # without a backward pass, the model is only tried
-            output.register_hook(lambda _: self.notes[True].append(numbers))
-        return output
-
-
-class Numbers(Data):
-    loads = 0
-
-    def load_data(self, file):
-        self.loads += 1
-        column = np.arange(*map(int, file.split(":")), dtype=np.float32)[:, None]
-        return column, column * 1e-3
-
-
-def trained(comm, data, files, epochs=2, **options):
-    notes: dict[bool, list[list[int]]] = {True: [], False: []}
-    algo = Algo("sgd", lr=0.01, loss="mse", metrics=())
-    manager = MPIManager(comm, data, algo, Built(lambda: Noted(notes)), epochs, files, None, output=None, **options)
-    history = manager.train()
-    return history, [sorted(one for batch in notes[mode] for one in batch) for mode in (True, False)]
 
 
 @pytest.mark.parametrize("ranks", [None, 3])

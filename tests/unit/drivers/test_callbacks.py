@@ -9,10 +9,12 @@ from typing import Any
 import pytest
 
 from nnlo.callbacks import Callback, CSVLogger, load_callback
+from nnlo.drivers import TrainingDriver
 from nnlo.errors import OptionsError
-from tests.unit.drivers import test_bad_input as test_driver
+from tests.support.driver_inputs import OK, folder, history, refused, trained
 
-OK, folder, refused, trained = test_driver.OK, test_driver.folder, test_driver.refused, test_driver.trained
+__all__ = ["folder", "refused"]
+
 VALIDATED = [*OK, "--val-data", "train.list", "--trial-name", "t"]
 
 MINE = """
@@ -79,7 +81,7 @@ def test_each_flag_leaves_its_files(
 def test_the_history_holds_the_flags() -> None:
     flags = {"csv": True, "jsonl": False, "save_best": ["val_acc", "max"], "callback": ["mine_here:Mine"]}
     trained(*VALIDATED, "--csv", "--save-best", "val_acc,max", "--callback", "mine_here:Mine")
-    arguments = test_driver.history("mlp_t_history.json")["arguments"]
+    arguments = history("mlp_t_history.json")["arguments"]
     assert {name: arguments[name] for name in flags} == flags
 
 
@@ -148,7 +150,7 @@ def test_the_best_validation_needs_one(refused: Any) -> None:
 
 def test_a_callback_that_raises_is_named() -> None:
     with pytest.raises(LookupError) as caught:
-        test_driver.TrainingDriver.main([*VALIDATED, "--callback", "mine_here:Fails"])
+        TrainingDriver.main([*VALIDATED, "--callback", "mine_here:Fails"])
     assert caught.value.__notes__ == ["raised by callback Fails, on_epoch_end"]
 
 
@@ -158,7 +160,7 @@ def test_a_callback_that_cannot_write_is_one_line_and_a_failure(capsys: pytest.C
         "class Full(Callback):\n    def on_epoch_end(self, epoch, logs):\n        raise DataError('a.txt: no room')\n"
     )
     with pytest.raises(SystemExit) as left:
-        test_driver.TrainingDriver.main([*VALIDATED, "--overwrite", "--callback", "full.py:Full"])
+        TrainingDriver.main([*VALIDATED, "--overwrite", "--callback", "full.py:Full"])
     assert left.value.code == 1
     assert "TrainingDriver: callback Full, on_epoch_end: a.txt: no room" in capsys.readouterr().err
 

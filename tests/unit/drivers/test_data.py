@@ -10,7 +10,7 @@ import pytest
 
 from nnlo.drivers import TrainingDriver
 from nnlo.training.config.reading import DataLoadingArguments
-from tests.unit.drivers.test_bad_input import OK, Driver, folder, history, refused, trained
+from tests.support.driver_inputs import OK, Driver, folder, history, refused, trained
 
 __all__ = ["folder", "refused"]
 

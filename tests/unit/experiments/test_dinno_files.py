@@ -22,8 +22,8 @@ from nnlo.errors import OptionsError
 from nnlo.experiments.fiedler import disk_graph, fiedler_value
 from nnlo.experiments.files import ExperimentFiles
 from nnlo.model import load_model
-from tests.unit.experiments.test_dinno_import import experimenter, published
-from tests.unit.experiments.test_experiments import drive
+from tests.support.dinno_files import experimenter, published
+from tests.support.experiments import drive
 
 PUBLIC = Path(os.environ.get("NNLO_TEST_DINNO") or Path(__file__).parents[3] / "../shared/data/nn_distributed_training")
 NAMES = ("dense_v2", "mnist_PAPER", "mnist_anim", "mnist_scaling", "online_dense_PAPER", "online_dense_anim")

@@ -38,6 +38,7 @@ from nnlo.experiments.results import (
 from nnlo.experiments.runs import expand_grid
 from nnlo.experiments.summary import format_csv, format_table
 from nnlo.experiments.yaml_document import YamlDocument
+from tests.support.experiments import drive
 
 SMALL = """
 experiment:
@@ -520,13 +521,6 @@ def test_the_baseline_of_votes_has_a_rate_for_gradients(tmp_path: Path) -> None:
 
 
 # The drivers.
-
-
-def drive(driver: Any, capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]:
-    with pytest.raises(SystemExit) as ended:
-        driver.main([str(word) for word in words])
-    said = capsys.readouterr()
-    return int(ended.value.code or 0), said.out, said.err
 
 
 SHOWN, STRAGGLER = "[val_acc, consensus]", "{kind: straggler, mean: 0.2}"

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import math
-import re
-from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import networkx as nx
 import pytest
@@ -17,24 +14,11 @@ from nnlo.experiments.plots.comparison import axis_end, draw_metric
 from nnlo.experiments.plots.figures import common_label, draw_all, draw_graph
 from nnlo.experiments.plots.grouping import group_runs
 from nnlo.experiments.plots.lines import RunLine, assign_dashes
-from nnlo.experiments.results import RunResult, result_from_history
+from nnlo.experiments.results import result_from_history
 from nnlo.experiments.runs import Run
+from tests.support.experiments import result, words
 
 LONG = "a run whose name is much longer than others, as it says that momentum=%s is what it has beside them"
-
-
-def result(name: str, values: Sequence[float], pace: float = 1.0, **more: Any) -> RunResult:
-    points = [
-        {"epoch": k / 2, "samples": 50 * k, "updates": k, "seconds": pace * k, "bytes": 1e6 * k, "val_acc": value}
-        for k, value in enumerate(values, 1)
-    ]
-    known = {"name": name, "options": {}, "outcome": "done", "seconds": 1.0, "workers": 2, "epochs": []}
-    return RunResult(**{**known, "points": points, **more})
-
-
-def words(picture: Path) -> list[str]:
-    """All texts in an .svg."""
-    return re.findall(r"<text[^>]*>([^<]*)</text>", picture.read_text())
 
 
 def test_nodes_have_the_numbers_of_the_file(tmp_path: Path) -> None:

@@ -25,8 +25,8 @@ from nnlo.reporting.plots import curves
 from nnlo.reporting.plots.overlay import draw_overlay
 from nnlo.storage.io.csv_rows import csv_row
 from nnlo.storage.io.files import OutputFiles, OutputSelection
+from tests.support.experiments import result, words
 from tests.support.histories import history
-from tests.unit.experiments.test_figures import result, words
 
 NAMES = ["$x_$", "_hidden", r"a\$b", "<i>&", "実験"]
 

@@ -11,31 +11,14 @@ import numpy as np
 import pytest
 import torch
 
-from nnlo.cli.experiment import ExperimentArguments, load_planner
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.drivers import ExperimentDriver
 from nnlo.errors import OptionsError
-from nnlo.experiments.planner import ExperimentPlanner
 from nnlo.experiments.runner import train_run
 from nnlo.lidar import Drive
 from nnlo.manager.data_setup import plan_training_data
-from tests.unit.experiments.test_experiments import drive
-
-#: A robot has 10 scans of 8 samples, in windows of 4, 4 and 2 scans.
-SMALL = """
-experiment:
-  lidar: {robots: 3, width: 48, height: 40, rooms: 2, clearance: 2, stops: 3, scans: 10, window: 4, beams: 4,
-          beam_samples: 2, validation_scans: 5}
-  model_params: {shape: [2, 8, 1]}
-  batch: 8
-  rounds: 6
-runs:
-"""
-
-
-def planner_of(tmp_path: Path, runs: str, text: str = SMALL) -> ExperimentPlanner:
-    (path := tmp_path / "small.yaml").write_text(text + runs)
-    return load_planner(ExperimentArguments(file=path, virtual=True))
+from tests.support.experiments import drive
+from tests.support.lidar import SMALL, planner_of
 
 
 def test_a_robot_learns_window_by_window_and_stands_at_its_end(tmp_path: Path) -> None:

@@ -19,8 +19,9 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.model import evaluate, get_loss, get_metric, load_weights
 from nnlo.runtime.launcher import RANK_VARIABLES
 from nnlo.storage.io.files import OutputFiles
+from tests.support.driver_inputs import DATA, MLP
+from tests.support.driving import write_h5
 from tests.support.jobs import Batches, Built, Rows, cut, labelled
-from tests.unit.drivers.test_bad_input import DATA, MLP, write_h5
 
 torch.set_num_threads(1)
 

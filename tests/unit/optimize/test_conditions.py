@@ -25,8 +25,8 @@ from nnlo.optimize.searchers.simple import GridSearcher
 from nnlo.optimize.space import Categorical, Integer, Real
 from nnlo.optimize.space_file import as_space, read_space, space_from_json
 from nnlo.optimize.trial import Status, Trial
+from tests.support.search_plots import figure_of, lines_of
 from tests.support.searching import SEARCHER_CASES, make_searcher, points, search
-from tests.unit.optimize.test_plots import figure_of, lines_of
 
 TREE = as_space(
     {

@@ -24,8 +24,8 @@ from nnlo.optimize.trial import BusyInterval, Status, Trial
 from nnlo.reporting.plots.curves import add_heading
 from nnlo.reporting.plots.style import open_figure
 from nnlo.reporting.plots.ticks import log_ticks
+from tests.support.search_plots import figure_of, lines_of
 
-figure_module = pytest.importorskip("matplotlib.figure")
 to_hex = pytest.importorskip("matplotlib.colors").to_hex
 
 LOSS, ACCURACY = FigureOfMerit.of("val_loss,min"), FigureOfMerit.of("val_acc,max")
@@ -71,17 +71,6 @@ def view_of(
 MIXED = view_of(
     (DONE, 0.5), (PRUNED, 0.75), (FAILED, None), (DONE, 0.25), (RESTING, 0.125), (DONE, math.nan), (DONE, 1.0)
 )
-
-
-def figure_of(name: str, view: View) -> Any:
-    figure = figure_module.Figure(figsize=PLOTS[name].inches(view))
-    PLOTS[name].draw(figure, view)
-    return figure
-
-
-def lines_of(panel: Any) -> dict[str, list[tuple[float, float]]]:
-    """What is drawn in a panel, by its label."""
-    return {line.get_label(): list(zip(*map(list, line.get_data()), strict=True)) for line in panel.lines}
 
 
 def markers_of(panel: Any) -> dict[str, str]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import logging
-from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -25,10 +24,10 @@ from nnlo.logs import LOG
 from nnlo.reporting.profiling.session import MonitoringArguments, ProfilingSession
 from nnlo.storage.io import files
 from tests.support.jobs import Built, Rows, labelled
+from tests.support.timelines import Event, assert_nested, by_row, spans_in
 
 X, Y = labelled(320)
 COSTS = Costs(compute=lambda peer, samples: samples * 1e-4 * peer, jitter=0.3, offload=1e-5, notice=0.02)
-Event = dict[str, Any]
 
 
 @pytest.fixture(autouse=True)
@@ -55,33 +54,6 @@ def traced(comm: Any, folder: Path, **options: Any) -> tuple[dict[str, Any], lis
     history = made.train()
     assert history is not None and made.files is not None
     return history, spans_in(made.files.timeline)
-
-
-def spans_in(path: Path) -> list[Event]:
-    document = json.loads(path.read_text())
-    for event in document["traceEvents"]:
-        assert event["ph"] in "XM" and isinstance(event["name"], str)
-        assert all(isinstance(event[key], int) for key in ("pid", "tid"))
-        assert event["ts"] >= 0 and event.get("dur", 0) >= 0
-    return [event for event in document["traceEvents"] if event["ph"] == "X"]
-
-
-def by_row(spans: list[Event]) -> dict[tuple[int, int], list[tuple[int, int]]]:
-    """Beginnings and ends, in nanoseconds, of the spans of each thread."""
-    rows: dict[tuple[int, int], list[tuple[int, int]]] = defaultdict(list)
-    for span in spans:
-        began = round(1e3 * span["ts"])
-        rows[span["pid"], span["tid"]].append((began, began + round(1e3 * span["dur"])))
-    return rows
-
-
-def assert_nested(spans: list[tuple[int, int]]) -> None:
-    around: list[int] = []
-    for began, ended in sorted(spans, key=lambda span: (span[0], -span[1])):
-        while around and around[-1] <= began:
-            around.pop()
-        assert not around or ended <= around[-1]
-        around.append(ended)
 
 
 @pytest.mark.parametrize("options", [{}, {"synchronous": True}, {"sync_every": 3}])

@@ -16,9 +16,9 @@ from nnlo.storage.checkpoint.contents import RECORD_FILE
 from nnlo.storage.checkpoint.history_log import HistoryLog
 from nnlo.storage.checkpoint.serialize import serialize
 from nnlo.storage.checkpoint.store import HISTORY_FILE, CheckpointStore, SavedCheckpoint, find_latest_checkpoint
-from tests.integration.checkpoint.test_resume import network
 from tests.support.histories import history
 from tests.support.jobs import Rows, labelled, train_here
+from tests.support.resuming import network
 
 
 class Writer:
