@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
-from types import ModuleType, TracebackType
+from types import TracebackType
 from typing import Any, Self, overload
 
 import torch
@@ -31,9 +31,10 @@ from nnlo.manager import MPIManager
 from nnlo.manager.checks import choose_world, make_topology
 from nnlo.manager.devices import options_for_algorithm
 from nnlo.manager.sharing import broadcast_model
-from nnlo.model import ModelSource, user_code
+from nnlo.model import user_code
 from nnlo.model.keras.backend import is_keras
 from nnlo.model.replica import place_model
+from nnlo.model.spec import ModelSpec
 from nnlo.optim.loop import GroupSettings, LoopOptimizer
 from nnlo.options import build_options
 from nnlo.resolve.training import ResolvedConfig, build_manager, make_algo, training_options
@@ -272,10 +273,10 @@ class Run:
         loop.logs_steps = "log_every" in self._options
         options = self._options | describe_optimizer(self._options["mode"], objects.optimizers[0], module)
         options |= {"epochs": epochs, "scale": "off"}
-        hooks = ModuleType(type(objects.split_modules()[0][0]).__name__)
-        vars(hooks).update(get_model=lambda: module, get_datasets=lambda: (self._loader, None))
+        name = type(objects.split_modules()[0][0]).__name__
+        source = ModelSpec(name, "nnlo.init()", lambda: module, get_datasets=lambda: (self._loader, None))
         option_set = training_options()
-        resolved = ResolvedConfig.of(option_set, options, ModelSource(hooks, hooks.__name__, "nnlo.init()"))
+        resolved = ResolvedConfig.of(option_set, options, source)
         changes = {"output": options.get("output"), **self._keywords}
         manager = build_manager(option_set, options, self._world, resolved, **changes)
         manager.job = replace(manager.job, loop=loop, metrics=())

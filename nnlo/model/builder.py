@@ -10,7 +10,8 @@ from typing import Any
 from torch import nn
 
 from nnlo.errors import OptionsError
-from nnlo.model.source import HOOKS, ModelSource, load_keras_file, load_model
+from nnlo.model.source import load_keras_file, load_model
+from nnlo.model.spec import HOOKS, ModelSpec
 from nnlo.model.weight_files import load_weights
 
 
@@ -88,12 +89,12 @@ class ModelPytorch(ModelBuilder):
     def __init__(
         self,
         comm: object,
-        source: str | os.PathLike[str] | ModelSource,
+        source: str | os.PathLike[str] | ModelSpec,
         weights: str | os.PathLike[str] | None = None,
         **params: Any,
     ) -> None:
         super().__init__(comm)
-        self.source = source if isinstance(source, ModelSource) else load_model(source)
+        self.source = source if isinstance(source, ModelSpec) else load_model(source)
         self.weights = None if weights is None else Path(weights)
         self.params = params
         self.name = self.source.name
@@ -101,7 +102,7 @@ class ModelPytorch(ModelBuilder):
         self.draw_samples = self.draw_samples or self.source.draw
         for hook in HOOKS:
             if getattr(self, hook) is None:  # a method of a subclass wins over the file
-                setattr(self, hook, self.source.get_hook(hook))
+                setattr(self, hook, getattr(self.source, hook))
 
     def build_model(self) -> nn.Module:
         model = self.source.get_model(**self.params)

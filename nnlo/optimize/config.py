@@ -21,8 +21,8 @@ from nnlo.logs import LOG, configure_logging
 from nnlo.manager import MPIManager
 from nnlo.manager.checks import check_split
 from nnlo.manager.provenance import fingerprint_data
-from nnlo.model import ModelSource
 from nnlo.model.manual.trial import takes_optimizers
+from nnlo.model.spec import ModelSpec
 from nnlo.optim.spec import is_torch_setting, takes_setting
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments, check_searcher_options
 from nnlo.optimize.command import build_command
@@ -97,7 +97,7 @@ class SearchConfig:
     space: Space
 
     def __init__(
-        self, option_set: OptionSet, user_options: Mapping[str, Any], comm: Any, source: ModelSource | None = None
+        self, option_set: OptionSet, user_options: Mapping[str, Any], comm: Any, source: ModelSpec | None = None
     ) -> None:
         self._option_set = option_set
         self.rank: int = getattr(comm, "rank", 0)
@@ -128,7 +128,7 @@ class SearchConfig:
         self.objective = self._choose_objective()
         self._check_folds()
 
-    def _resolve_shared(self, source: ModelSource | None) -> ResolvedConfig:
+    def _resolve_shared(self, source: ModelSpec | None) -> ResolvedConfig:
         """Load the model and find its data, with the options that all trials share. Raises OptionsError."""
         return ResolvedConfig.of(self._option_set, self._options, source)
 
@@ -140,7 +140,7 @@ class SearchConfig:
         objective = FigureOfMerit.of(self.search.figure_of_merit if is_given or not of_model else of_model, measured)
         if find_metric_name(objective.name, measured) or not self._may_measure_more():
             objective.check(measured)
-        if takes_optimizers(self.source.get_hook("training_step")) and objective.name.endswith("loss"):
+        if takes_optimizers(self.source.training_step) and objective.name.endswith("loss"):
             problem = f"{objective.name} says little of networks that train against each other"
             if of_model and objective.name != of_model.partition(",")[0]:
                 raise OptionsError(f"--figure-of-merit {problem}: drop it, to search by {of_model}")
@@ -150,7 +150,7 @@ class SearchConfig:
 
     def _may_measure_more(self) -> bool:
         """Whether only a trial can tell what is measured: with a step of the user's, or a model's own metrics."""
-        if any(map(self.source.get_hook, ("training_step", "validation_step"))):
+        if self.source.training_step or self.source.validation_step:
             return True
         with suppress(OptionsError):  # which a trial, or the check of the space, reports
             space = self.load_space()

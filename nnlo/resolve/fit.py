@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from dataclasses import replace
-from types import ModuleType
 from typing import Any
 
 from torch import nn
@@ -13,11 +12,11 @@ from nnlo.algos import MODES
 from nnlo.data.sample_weights import SampleWeights
 from nnlo.errors import OptionsError
 from nnlo.manager import MPIManager
-from nnlo.model import ModelSource
 from nnlo.model.keras.backend import is_keras, is_keras_class
 from nnlo.model.keras.module import KerasModule, as_torch_module
 from nnlo.model.keras.optimizer import CompiledOptimizer
 from nnlo.model.label_weights import spell_class_weights
+from nnlo.model.spec import ModelSpec
 from nnlo.optim import name_optimizer
 from nnlo.optim.spec import MODEL_OPTIMIZER
 from nnlo.options import build_options
@@ -91,19 +90,7 @@ def plain_options(values: Values) -> dict[str, Any]:
     return options
 
 
-def make_module(name: str, get_model: Callable[..., Any], data: tuple[Any, Any], options: Values) -> ModuleType:
-    """What a model file would define for this model, its training and validation `data`, and the steps in `options`."""
-    module = ModuleType(name)
-    vars(module).update(
-        get_model=get_model,
-        get_datasets=lambda: data,
-        training_step=options.get("step"),
-        validation_step=options.get("validation_step"),
-    )
-    return module
-
-
-def resolve_fit(option_set: OptionSet, options: Values, source: ModelSource, is_compiled: bool) -> ResolvedConfig:
+def resolve_fit(option_set: OptionSet, options: Values, source: ModelSpec, is_compiled: bool) -> ResolvedConfig:
     """Resolve checked options; `is_compiled`: whether the model has an optimizer of Keras. Raises OptionsError."""
     plain = plain_options(options)
     if is_compiled:
@@ -134,8 +121,8 @@ def build_fit_manager(
     Raises:
         OptionsError: If the options cannot work.
     """
-    module = make_module(type(model).__name__, lambda: model, data, options)
-    source = ModelSource(module, module.__name__, "fit()")
+    steps: Values = {"training_step": options.get("step"), "validation_step": options.get("validation_step")}
+    source = ModelSpec(type(model).__name__, "fit()", lambda: model, get_datasets=lambda: data, **steps)
     resolved = resolve_fit(option_set, options, source, has_compiled_optimizer(model))
     arguments = _select_objects(options, _MANAGER_OBJECTS)
     arguments |= {name: options.get(name) for name in ("output", "scheduler")}

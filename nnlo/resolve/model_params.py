@@ -8,19 +8,20 @@ from typing import Any
 from nnlo.data.hdf5.files import open_file
 from nnlo.data.lists import resolve_files
 from nnlo.errors import DataError
-from nnlo.model import ModelSource
+from nnlo.model import user_code
+from nnlo.model.spec import ModelSpec
 from nnlo.training.config.reading import DataLoadingArguments
 
 
 def read_model_params(
-    source: ModelSource, files: Any, features_name: str, labels_name: str, reading: DataLoadingArguments
+    source: ModelSpec, files: Any, features_name: str, labels_name: str, reading: DataLoadingArguments
 ) -> dict[str, Any]:
     """What the model's `params_from_data` makes of the first of `files`.
 
     It is not asked if the stored shapes are not those of the samples, if the list can be read only once, or if the
     file cannot be read, which the checks before training report.
     """
-    if not source.takes_params_from_data or reading.sample_axis == "last" or reading.feature_columns:
+    if source.get_params is None or reading.sample_axis == "last" or reading.feature_columns:
         return {}
     is_path = isinstance(files, (str, Path)) and not Path(files).is_fifo()
     if not (is_path or isinstance(files, (list, tuple))):
@@ -28,6 +29,10 @@ def read_model_params(
     try:
         with open_file(resolve_files(files, "--train-data")[0]) as file:
             labels = None if reading.label_columns else file.get(labels_name)
-            return source.params_from_data(file[features_name], labels) if features_name in file else {}
+            if features_name not in file:
+                return {}
+            features = file[features_name]
+            with user_code(source.what, source.file):
+                return dict(source.get_params(features, labels))
     except (DataError, OSError, IndexError):
         return {}

@@ -13,7 +13,8 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.provenance import describe_params
 from nnlo.manager.result import load_result
-from nnlo.model import ModelPytorch, ModelSource
+from nnlo.model import ModelPytorch
+from nnlo.model.spec import ModelSpec
 from nnlo.model.weight_files import read_provenance
 from nnlo.options import build_options
 from nnlo.runtime.launcher import launched_rank
@@ -64,7 +65,7 @@ class StoredModel(ModelPytorch):
         return model
 
 
-def make_builder(comm: Any, source: ModelSource, options: Mapping[str, Any], params: Mapping[str, Any]) -> StoredModel:
+def make_builder(comm: Any, source: ModelSpec, options: Mapping[str, Any], params: Mapping[str, Any]) -> StoredModel:
     """The builder of the model that the user's options ask for.
 
     Args:

@@ -18,9 +18,10 @@ from nnlo.data.sources import add_sample_weights, check_batching, has_own_batche
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG, announce_if_slow
 from nnlo.manager import MPIManager
-from nnlo.model import ModelSource, load_model
+from nnlo.model import load_model
 from nnlo.model.keras.backend import is_keras
 from nnlo.model.manual.trial import takes_optimizers
+from nnlo.model.spec import ModelSpec
 from nnlo.optim.spec import MODEL_OPTIMIZER, SETTING_ALIASES
 from nnlo.options import Options, build_options, flag_of
 from nnlo.reporting.profiling.session import MonitoringArguments
@@ -93,13 +94,13 @@ def training_options() -> OptionSet:
     return OptionSet(training_sections(), "TrainingDriver --help-all")
 
 
-def model_defaults(option_set: OptionSet, source: ModelSource) -> Values:
+def model_defaults(option_set: OptionSet, source: ModelSpec) -> Values:
     """The model's default options. Raises OptionsError for one that models may not set, such as the output folder."""
     origin = f"get_model.defaults of model '{source.name}'"
     defaults = option_set.checked(source.defaults, origin)
     if forbidden := sorted(defaults.keys() - model_option_names()):
         raise OptionsError(f"{origin}: {flag_of(forbidden[0])} is for the command line alone: drop it there")
-    if source.get_hook("get_optimizer") is None:
+    if source.get_optimizer is None:
         return defaults
     unread = (*_OPTIMIZER_SETTINGS, "weight_decay", "worker_optimizer_params", "elastic_lr", "elastic_momentum")
     kept = {name: value for name, value in defaults.items() if name not in unread}
@@ -115,18 +116,18 @@ def drop_other_optimizer_defaults(defaults: Values, chosen: Values) -> Values:
 
 
 def resolve_layers(
-    option_set: OptionSet, source: ModelSource, dataset_defaults: Values, user_options: Values
+    option_set: OptionSet, source: ModelSpec, dataset_defaults: Values, user_options: Values
 ) -> tuple[Values, ...]:
     """The given options, then the defaults of the mode, of the data set and of the model.
 
     Defaults that the given options replace in --optimizer-params, contradict or leave without effect, are dropped.
     Raises OptionsError.
     """
-    if user_options.get("loss") == DUMMY_LOSS and source.get_hook("training_step"):
+    if user_options.get("loss") == DUMMY_LOSS and source.training_step:
         user_options = {name: value for name, value in user_options.items() if name != "loss"}
     of_model = model_defaults(option_set, source)
     mode = build_options(TrainingArguments, user_options, dataset_defaults, of_model).mode
-    own_optimizer = {"optimizer": MODEL_OPTIMIZER} if source.get_hook("get_optimizer") else {}
+    own_optimizer = {"optimizer": MODEL_OPTIMIZER} if source.get_optimizer else {}
     of_mode = mode_defaults(mode, {**own_optimizer, **user_options})
     of_model = drop_other_optimizer_defaults(of_model, {**of_mode, **user_options})
     of_model = {**of_model, **_replacement_rate(option_set, source, user_options)}
@@ -138,12 +139,12 @@ def resolve_layers(
     return user_options, *({name: applicable[name] for name in layer if name in applicable} for layer in layers)
 
 
-def _replacement_rate(option_set: OptionSet, source: ModelSource, user_options: Values) -> Values:
+def _replacement_rate(option_set: OptionSet, source: ModelSpec, user_options: Values) -> Values:
     """The model's default `lr` for a class that the user puts in the place of the optimizers of its manual step.
 
     torch's own rates would not do: that of RMSprop is ten times what a GAN can take.
     """
-    if "lr" not in source.defaults or not takes_optimizers(source.get_hook("training_step")):
+    if "lr" not in source.defaults or not takes_optimizers(source.training_step):
         return {}
     rate = option_set.checked({"lr": source.defaults["lr"]})
     if user_options.get("worker_optimizer", MODEL_OPTIMIZER) != MODEL_OPTIMIZER:
@@ -163,9 +164,7 @@ def mode_defaults(mode: str, user_options: Values) -> Values:
     return defaults
 
 
-def _find_data_lists(
-    data: DataArguments, source: ModelSource, splits: bool, evaluates: bool
-) -> tuple[Any, Any, Values]:
+def _find_data_lists(data: DataArguments, source: ModelSpec, splits: bool, evaluates: bool) -> tuple[Any, Any, Values]:
     """The training list, the validation list and, for a ready-made data set, its default options.
 
     The lists are those of the data set in --data, else those given, else the model's own, else those of a data set that
@@ -208,19 +207,19 @@ def _find_data_lists(
     return lists.train_list, val_list, preparers[name].suits
 
 
-def _find_datasets(data: DataArguments, source: ModelSource, seed: int) -> tuple[Any, Any] | None:
+def _find_datasets(data: DataArguments, source: ModelSpec, seed: int) -> tuple[Any, Any] | None:
     """The training and validation data of get_datasets(); None without it, or if the options name training data.
 
     All ranks call it with the same random numbers, so that they agree on a random split.
     """
-    if data.data is not None or data.train_data is not None or source.get_hook("get_datasets") is None:
+    if data.data is not None or data.train_data is not None or source.get_datasets is None:
         return None
     seed_everything(derive_seed(seed, SeedPurpose.SPLIT))
     train, val = source.datasets
     return train, data.val_data or val
 
 
-def _no_data_error(source: ModelSource) -> OptionsError:
+def _no_data_error(source: ModelSpec) -> OptionsError:
     """The error if no training data were given and none are at hand for the model."""
     names = source.data_sets
     if not names:
@@ -246,7 +245,7 @@ class ResolvedConfig:
         sample_weights: The weights of the training samples, if they are in no file.
     """
 
-    source: ModelSource
+    source: ModelSpec
     train_list: Any
     val_list: Any
     dataset_defaults: Values
@@ -257,7 +256,7 @@ class ResolvedConfig:
     sample_weights: SampleWeights | None = None
 
     @classmethod
-    def of(cls, option_set: OptionSet, user_options: Values, source: ModelSource | None = None) -> ResolvedConfig:
+    def of(cls, option_set: OptionSet, user_options: Values, source: ModelSpec | None = None) -> ResolvedConfig:
         """Load the model unless it is given, find its data, and add their defaults. Raises OptionsError."""
         source = source or load_model(build_options(ModelArguments, user_options).model)
         evaluates = build_options(WeightsArguments, user_options).evaluate is not None
@@ -409,7 +408,7 @@ def make_algo(
 
 
 def make_data(
-    data: DataArguments, reading: DataLoadingArguments, source: ModelSource, user_options: Values, warns: bool
+    data: DataArguments, reading: DataLoadingArguments, source: ModelSpec, user_options: Values, warns: bool
 ) -> H5Data:
     """The reader of the files. `warns`: whether this rank logs that a function of the model file is not used."""
     return H5Data(

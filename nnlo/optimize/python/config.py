@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import numpy as np
@@ -19,10 +18,10 @@ from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager
-from nnlo.model import ModelSource
 from nnlo.model.keras.backend import is_keras
 from nnlo.model.keras.module import KerasModule
 from nnlo.model.keras.optimizer import CompiledOptimizer
+from nnlo.model.spec import ModelSpec
 from nnlo.optim.spec import OptimizerName, name_optimizer
 from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.config import SearchConfig
@@ -39,7 +38,6 @@ from nnlo.resolve.fit import (
     check_model,
     check_values,
     has_compiled_optimizer,
-    make_module,
     optimizes_on_workers,
     plain_options,
     resolve_fit,
@@ -62,23 +60,6 @@ _WORKER_SETTINGS = ("optimizer", "lr", "momentum", "weight_decay", "optimizer_pa
 _OPTIMIZER_OPTIONS = ("optimizer", "lr", "learning_rate", "weight_decay")
 #: Where on the diagonal of the space a first model is built; the next is tried if that fails.
 _PROBE_POSITIONS = (0.0, 0.5, 1.0)
-
-
-class _BuildSource(ModelSource):
-    """A function that builds a model; of the `names` that are no options, its **kwargs take those that it lacks."""
-
-    def __init__(self, module: ModuleType, names: Collection[str]) -> None:
-        super().__init__(module, module.__name__, "build")
-        named = super().parameters
-        self._parameters = named + [name for name in names if name not in named and self._takes_any(module)]
-
-    @staticmethod
-    def _takes_any(module: ModuleType) -> bool:
-        return any(one.kind is one.VAR_KEYWORD for one in inspect.signature(module.get_model).parameters.values())
-
-    @property
-    def parameters(self) -> list[str]:
-        return self._parameters
 
 
 class PythonSearchConfig(SearchConfig):
@@ -111,7 +92,7 @@ class PythonSearchConfig(SearchConfig):
         if twice := [name for name in self._given_space.names if keywords.get(name) is not None]:
             raise OptionsError(f"{twice[0]} is both in the space and a keyword: drop one")
         self._build = partial(build, **fixed)
-        source = self._make_source(option_set, keywords)
+        source = self._make_source(keywords)
         self._look_at_model(source)
         keywords = {name: value for name, value in keywords.items() if name not in fixed}
         options = check_keywords(option_set, _translate_keywords(keywords, trials), "search()", self._is_of_keras)
@@ -137,12 +118,17 @@ class PythonSearchConfig(SearchConfig):
                     "%s goes to build alone, and not to the optimizer: to search that, drop it from build", name
                 )
 
-    def _make_source(self, option_set: OptionSet, keywords: Mapping[str, Any]) -> ModelSource:
+    def _make_source(self, keywords: Mapping[str, Any]) -> ModelSpec:
         name = getattr(self._build.func, "__name__", "")
-        module = make_module(name if name.isidentifier() else "model", self._build, self._data, keywords)
         options = {*OBJECT_KEYWORDS, *ALIASES, *self._searchable_options()}
-        source = _BuildSource(
-            module, [name for name in self._given_space.names if not (name in options or "." in name)]
+        source = ModelSpec(
+            name if name.isidentifier() else "model",
+            "build",
+            self._build,
+            keywords=[name for name in self._given_space.names if not (name in options or "." in name)],
+            get_datasets=lambda: self._data,
+            training_step=keywords.get("step"),
+            validation_step=keywords.get("validation_step"),
         )
         searched = {name: None for name in self._given_space.names if name in source.parameters}
         try:
@@ -151,7 +137,7 @@ class PythonSearchConfig(SearchConfig):
             raise OptionsError(f"build: {error}: put it into the space, or give it a default") from None
         return source
 
-    def _look_at_model(self, source: ModelSource) -> None:
+    def _look_at_model(self, source: ModelSpec) -> None:
         """Build a first model, to learn what kind trials will have. If none can be built, they will report why."""
         self._is_of_keras = False
         self._is_compiled = False
@@ -189,7 +175,7 @@ class PythonSearchConfig(SearchConfig):
             kept |= super()._drop_unread(settings, searched)
         return {name: value for name, value in options.items() if name not in plain} | kept
 
-    def _resolve_shared(self, source: ModelSource | None) -> ResolvedConfig:
+    def _resolve_shared(self, source: ModelSpec | None) -> ResolvedConfig:
         assert source is not None
         return resolve_fit(self._option_set, self._options, source, self._is_compiled)
 
