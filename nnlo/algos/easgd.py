@@ -31,6 +31,7 @@ from nnlo.compress.options import CompressOptions
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.optim import FlatOptimizer
+from nnlo.optim.spec import optimizer_name
 from nnlo.options import option
 from nnlo.tensors.fused import run_fused
 from nnlo.tensors.ops import iter_blocks
@@ -189,7 +190,7 @@ class Easgd(ServerAlgorithm):
     def __init__(self, options: EasgdOptions) -> None:
         self.options = options
         self.rate = options.worker_rate
-        if options.worker_optimizer != "sgd":
+        if optimizer_name(options.worker_optimizer) != "sgd":
             self.rate_flag = "--worker-optimizer-params lr=..."
         self.worker_optimizer = None if options.elastic_momentum else options.worker_spec
         self.keeps_missing = not options.elastic_momentum

@@ -8,8 +8,10 @@ from typing import Any
 
 import torch
 
+from nnlo.compatibility import Facts, describe_option
 from nnlo.errors import OptionsError
 from nnlo.optim import OPTIMIZERS, FlatOptimizer, OptimizerSpec
+from nnlo.optim.spec import GivenOptimizer, optimizer_name
 from nnlo.options import Options, option
 
 #: Default learning rate of a worker's SGD without momentum: ten times what suits SGD with a momentum of 0.9.
@@ -20,10 +22,11 @@ SGD_RATE = 0.1
 class WorkerOptimizerOptions(Options):
     """Worker optimizer (--mode easgd, local)."""
 
-    worker_optimizer: str = option(
+    worker_optimizer: GivenOptimizer = option(
         "sgd",
         help="optimizer for the steps that a worker takes between two exchanges; also any other of torch.optim",
         choices=lambda: OPTIMIZERS,
+        or_function=True,
     )
     worker_optimizer_params: dict[str, Any] = option(
         {},
@@ -36,14 +39,17 @@ class WorkerOptimizerOptions(Options):
         super().check()
         _ = self.worker_spec
 
+    def facts(self) -> Facts:
+        return super().facts() | describe_option("worker_optimizer", optimizer_name(self.worker_optimizer), "sgd")
+
     def recorded(self) -> dict[str, Any]:
-        return {**super().recorded(), "worker_optimizer": str(self.worker_optimizer)}
+        return {**super().recorded(), "worker_optimizer": optimizer_name(self.worker_optimizer)}
 
     @property
     def worker_settings(self) -> dict[str, Any]:
         """The settings of the worker's optimizer; a mode that has flags for some of them adds those."""
         given = self.worker_optimizer_params
-        plain = self.worker_optimizer == "sgd" and not given.keys() & {"learning_rate", "momentum"}
+        plain = optimizer_name(self.worker_optimizer) == "sgd" and not given.keys() & {"learning_rate", "momentum"}
         return {"lr": SGD_RATE, **given} if plain else dict(given)
 
     @property

@@ -9,7 +9,6 @@ from torch.optim import Optimizer
 
 from nnlo.algos import MODES
 from nnlo.errors import OptionsError
-from nnlo.optim import name_optimizer
 from nnlo.optim.loop import make_cloner
 from nnlo.reporting.profiling.session import MonitoringArguments
 from nnlo.training.config.callbacks import CallbackArguments
@@ -57,11 +56,11 @@ def check_options(options: dict[str, Any]) -> None:
 
 def describe_optimizer(mode: str, optimizer: Optimizer, module: torch.nn.Module) -> dict[str, Any]:
     """The options that stand for the loop's optimizer in this mode. Raises OptionsError if the mode cannot use it."""
-    name = name_optimizer(make_cloner(optimizer, module))
+    clone = make_cloner(optimizer, module)
     if MODES[mode].needs_optimizer:
-        return {"optimizer": name}
+        return {"optimizer": clone}
     if "worker_optimizer" in option_names(MODES[mode].options):
-        return {"worker_optimizer": name}
+        return {"worker_optimizer": clone}
     group, *others = optimizer.param_groups
     is_plain = type(optimizer) is torch.optim.SGD and not others
     if not is_plain or any(group[key] for key in ("momentum", "weight_decay", "maximize")):

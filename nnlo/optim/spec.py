@@ -25,6 +25,8 @@ from nnlo.options import flag_of, to_python_number
 from nnlo.registry import Registry
 from nnlo.runtime.scoped import skip_compiler_import
 
+#: An optimizer as users give it: a name, a class, or a function from the model to an optimizer.
+GivenOptimizer = str | Callable[..., Any]
 #: Arguments that say how torch runs a step; users cannot set them.
 _INTERNAL_ARGUMENTS = {"foreach", "fused", "capturable", "differentiable", "maximize"}
 SETTING_ALIASES = {"learning_rate": "lr", "epsilon": "eps"}
@@ -106,29 +108,22 @@ class OptimizerKind:
         return vector.tolist()
 
 
-class OptimizerName(str):
-    """The name of an optimizer that was given as `source`, a class or a function: options can hold it as a text."""
-
-    source: Callable[..., Any]
-
-
-def name_optimizer(optimizer: str | Callable[..., Any]) -> str:
-    """A name that stands for an optimizer's class or function, wherever names are accepted; a name stays as it is.
-
-    Raises:
-        OptionsError: for anything else.
-    """
-    if isinstance(optimizer, str):
-        return optimizer
-    if not callable(optimizer):
+def check_optimizer(optimizer: GivenOptimizer) -> GivenOptimizer:
+    """Return a name, a class or a function as it is. Raises OptionsError for anything else."""
+    if not (isinstance(optimizer, str) or callable(optimizer)):
         raise OptionsError(
             f"optimizer must be a name, a class or a function of the model, not {type(optimizer).__name__}: give, for "
             "example, lambda model: torch.optim.Adam(model.parameters())"
         )
+    return optimizer
+
+
+def optimizer_name(optimizer: GivenOptimizer) -> str:
+    """What histories, checkpoints and messages call an optimizer."""
+    if isinstance(optimizer, str):
+        return optimizer
     named = optimizer.func if isinstance(optimizer, partial) else optimizer
-    name = OptimizerName(getattr(named, "__name__", type(named).__name__).lower())
-    name.source = optimizer
-    return name
+    return getattr(named, "__name__", type(named).__name__).lower()
 
 
 #: The optimizers of torch, by their names in lower case.
@@ -140,12 +135,10 @@ _TORCH_CLASSES: Mapping[str, type[torch.optim.Optimizer]] = {
 
 
 class OptimizerRegistry(Registry[OptimizerKind]):
-    """Lists the registered optimizers, and also accepts all others of torch, the model's, and `OptimizerName`s."""
+    """Lists the registered optimizers, and also accepts all others of torch, and the model's."""
 
     def __contains__(self, name: object) -> bool:
-        return (
-            super().__contains__(name) or name in (*_TORCH_CLASSES, MODEL_OPTIMIZER) or isinstance(name, OptimizerName)
-        )
+        return super().__contains__(name) or name in (*_TORCH_CLASSES, MODEL_OPTIMIZER)
 
     def canonical(self, name: str) -> str:
         return name if name in (*_TORCH_CLASSES, MODEL_OPTIMIZER) else super().canonical(name)
@@ -185,11 +178,13 @@ class OptimizerSpec:
     source: Callable[..., Any] | None = None
 
     @classmethod
-    def of(cls, name: str, settings: Mapping[str, Any], fused: bool = True, clip: Clip = NO_CLIP) -> OptimizerSpec:
+    def of(
+        cls, name: GivenOptimizer, settings: Mapping[str, Any], fused: bool = True, clip: Clip = NO_CLIP
+    ) -> OptimizerSpec:
         """Check an optimizer's name and settings.
 
         Args:
-            name: a name in OPTIMIZERS, in any case, or one from `name_optimizer`.
+            name: a name in OPTIMIZERS, in any case, a class, or a function of the model.
             settings: arguments of torch's class: `lr` or `learning_rate`, `momentum`, ...
             fused: whether to use torch's fused step where there is one.
             clip: the clipping before each step.
@@ -197,8 +192,8 @@ class OptimizerSpec:
         Raises:
             OptionsError: for an unknown name, or an unknown or invalid setting.
         """
-        source = name.source if isinstance(name, OptimizerName) else None
-        name = name.lower() if source else OPTIMIZERS.canonical(name.lower())
+        source = None if isinstance(name, str) else name
+        name = OPTIMIZERS.canonical(name.lower()) if isinstance(name, str) else optimizer_name(name)
         if isinstance(source, partial) and _is_optimizer_class(source.func) and not source.args:
             settings = {**source.keywords, **settings}
             source = source.func
@@ -334,15 +329,15 @@ class OptimizerSpec:
                 group[key] = value
 
 
-def takes_setting(optimizer: str, setting: str) -> bool:
+def takes_setting(optimizer: GivenOptimizer, setting: str) -> bool:
     """Whether an optimizer has a setting of this name; True for a function, which tells only when it is called."""
-    source = optimizer.source if isinstance(optimizer, OptimizerName) else None
+    source = None if isinstance(optimizer, str) else optimizer
     if isinstance(source, partial):
         source = source.func
-    kind = OptimizerSpec(optimizer, {}, source=source).kind
+    spec = OptimizerSpec(optimizer_name(optimizer), {}, source=source)
     example = (0.0, 0.0) if setting == "betas" else 0.0
     try:
-        _normalize_settings(optimizer, kind, {setting: example})
+        _normalize_settings(spec.name, spec.kind, {setting: example})
     except OptionsError:
         return False
     return True

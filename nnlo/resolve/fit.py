@@ -17,8 +17,7 @@ from nnlo.model.keras.module import KerasModule, as_torch_module
 from nnlo.model.keras.optimizer import CompiledOptimizer
 from nnlo.model.label_weights import spell_class_weights
 from nnlo.model.spec import ModelSpec
-from nnlo.optim import name_optimizer
-from nnlo.optim.spec import MODEL_OPTIMIZER
+from nnlo.optim.spec import MODEL_OPTIMIZER, check_optimizer
 from nnlo.options import build_options
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import ResolvedConfig, Values, build_manager
@@ -65,7 +64,7 @@ def check_keywords(option_set: OptionSet, keywords: Values, function: str, is_of
 
 
 def check_values(option_set: OptionSet, values: Values, origin: str = "") -> dict[str, Any]:
-    """Convert and check options. Objects stay as they are, but optimizers get names that stand for them.
+    """Convert and check options. Objects stay as they are, but an optimizer of Keras becomes a function.
 
     Raises:
         OptionsError: Whose message begins with `origin`.
@@ -79,7 +78,7 @@ def check_values(option_set: OptionSet, values: Values, origin: str = "") -> dic
             optimizer = optimizer()
         if is_keras(optimizer, "BaseOptimizer"):
             optimizer = CompiledOptimizer(optimizer)
-        objects[name] = name_optimizer(optimizer)
+        objects[name] = check_optimizer(optimizer)
     return option_set.checked(plain, origin) | objects
 
 

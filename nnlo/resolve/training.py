@@ -22,7 +22,7 @@ from nnlo.model import load_model
 from nnlo.model.keras.backend import is_keras
 from nnlo.model.manual.trial import takes_optimizers
 from nnlo.model.spec import ModelSpec
-from nnlo.optim.spec import MODEL_OPTIMIZER, SETTING_ALIASES
+from nnlo.optim.spec import MODEL_OPTIMIZER, SETTING_ALIASES, optimizer_name
 from nnlo.options import Options, build_options, flag_of
 from nnlo.reporting.profiling.session import MonitoringArguments
 from nnlo.resolve.foreign_flags import ForeignArguments
@@ -100,6 +100,8 @@ def model_defaults(option_set: OptionSet, source: ModelSpec) -> Values:
     defaults = option_set.checked(source.defaults, origin)
     if forbidden := sorted(defaults.keys() - model_option_names()):
         raise OptionsError(f"{origin}: {flag_of(forbidden[0])} is for the command line alone: drop it there")
+    if callable(defaults.get("optimizer")) or callable(defaults.get("worker_optimizer")):
+        raise OptionsError(f"{origin}: an optimizer must be a name there: give its name, or define get_optimizer()")
     if source.get_optimizer is None:
         return defaults
     unread = (*_OPTIMIZER_SETTINGS, "weight_decay", "worker_optimizer_params", "elastic_lr", "elastic_momentum")
@@ -158,7 +160,7 @@ def mode_defaults(mode: str, user_options: Values) -> Values:
     """The mode's default options, which override those of the model; see `nnlo.algos.Mode`."""
     defaults = dict(MODES[mode].defaults)
     chosen = user_options.get("optimizer", defaults.get("optimizer"))
-    if "optimizer" in defaults and (chosen != defaults["optimizer"] or brings_rate(chosen)):
+    if "optimizer" in defaults and (optimizer_name(chosen) != defaults["optimizer"] or brings_rate(chosen)):
         for name in ("optimizer", *_OPTIMIZER_SETTINGS):
             defaults.pop(name, None)
     return defaults

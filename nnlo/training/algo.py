@@ -18,7 +18,12 @@ from nnlo.model.batch_step import StepFunction
 from nnlo.model.label_weights import Weighting
 from nnlo.model.losses import DEFAULT_LOSS
 from nnlo.optim import OPTIMIZERS, Clip, OptimizerSpec
-from nnlo.optim.spec import MODEL_OPTIMIZER, OptimizerName, name_optimizer
+from nnlo.optim.spec import (
+    MODEL_OPTIMIZER,
+    GivenOptimizer,
+    check_optimizer,
+    optimizer_name,
+)
 from nnlo.options import Options, fields_of, flag_of
 from nnlo.training.config.core import OptimizerArguments, ScheduleArguments, TrainingArguments
 from nnlo.training.legacy_algo import read_legacy_arguments
@@ -106,10 +111,10 @@ class Algo:
         is_unset = optimizer is DEFAULT_OPTIMIZER or optimizer is None
         self._has_default_optimizer = is_unset and "worker_optimizer" not in options
         self.is_optimizer_chosen = not self._has_default_optimizer or "worker_optimizer" in self.chosen
-        optimizer = None if optimizer is None else name_optimizer(optimizer)
+        optimizer = None if optimizer is None else check_optimizer(optimizer)
         if "worker_optimizer" in options:
-            options["worker_optimizer"] = name_optimizer(options["worker_optimizer"])
-        elif isinstance(optimizer, OptimizerName) and "worker_optimizer" in names and mode_options is None:
+            check_optimizer(options["worker_optimizer"])
+        elif callable(optimizer) and "worker_optimizer" in names and mode_options is None:
             given = {name: options.pop(name) for name in list(options) if name not in names}
             given |= options.get("worker_optimizer_params", {})
             options |= {"worker_optimizer": optimizer, "worker_optimizer_params": given}
@@ -132,11 +137,11 @@ class Algo:
         self.amp = get_amp(amp)
         clip = self._clip = Clip(clip_norm, clip_value)
         self._given_settings = options
-        self._optimizer_name = optimizer
+        self._given_optimizer = optimizer
         settings = {**_optimizer_defaults(mode_spec, optimizer, options), **options}
         self.optimizer = self._make_optimizer(optimizer, settings, fused, clip) if mode_spec.needs_optimizer else None
-        if not mode_spec.needs_optimizer and optimizer not in (None, DEFAULT_OPTIMIZER):
-            raise OptionsError(f"--optimizer {optimizer} is not read by --mode {self.mode}: drop it")
+        if not mode_spec.needs_optimizer and optimizer is not None and optimizer_name(optimizer) != DEFAULT_OPTIMIZER:
+            raise OptionsError(f"--optimizer {optimizer_name(optimizer)} is not read by --mode {self.mode}: drop it")
         check_rules(self.facts())
         if options and not mode_spec.needs_optimizer:
             raise OptionsError(f"--mode {self.mode} has no setting '{min(options)}': it has {_join_flags(names)}")
@@ -147,14 +152,15 @@ class Algo:
         conflict = None
         if isinstance(self.algorithm, ServerAlgorithm):
             conflict = self.algorithm.slicing_conflict(clips_norm=self._clip.norm is not None)
+        of_mode = self.mode_options.facts()
         return {
-            **self.mode_options.facts(),
+            **of_mode,
             **describe_option("mode", self.mode, None),
             "--clip-norm": self._clip.norm is not None,
             "--clip-value": self._clip.value is not None,
             "--amp": self.amp is not None,
             "--scale auto": self._scale == "auto",
-            "optimizer": self.optimizer.name if self.optimizer else getattr(self.mode_options, "worker_optimizer", ""),
+            "optimizer": self.optimizer.name if self.optimizer else of_mode.get("worker_optimizer", ""),
             "slicing_conflict": conflict,
             terms.UNSLICEABLE: conflict is not None,
             terms.OPTIMIZER: mode.needs_optimizer,
@@ -195,7 +201,7 @@ class Algo:
             return self
         algo = copy.copy(self)
         if self.optimizer is not None:
-            algo._optimizer_name = MODEL_OPTIMIZER
+            algo._given_optimizer = MODEL_OPTIMIZER
             algo.optimizer = OptimizerSpec.of(MODEL_OPTIMIZER, self._given_settings, clip=self.optimizer.clip)
         elif isinstance(self.mode_options, WorkerOptimizerOptions):
             algo.mode_options = replace(self.mode_options, worker_optimizer=MODEL_OPTIMIZER)
@@ -209,15 +215,17 @@ class Algo:
 
     def auto_scale(self, has_scheduler: bool, has_warmup: bool) -> AutoScale | None:
         """The request to scale a run, which may have a scheduler or a warm-up of the user's; None if it is off."""
-        name = getattr(self.mode_options, "worker_optimizer", self._optimizer_name)
+        name = getattr(self.mode_options, "worker_optimizer", self._given_optimizer)
         gives_rate = has_rate(self.chosen) or has_scheduler or brings_rate(name)
         if self._scale == "off" or (gives_rate and not self._scale):
             return None
         given = {name for name, value in self.chosen.items() if value is not None}
         return AutoScale(MODES[self.mode], self.mode_options, given, self._scale == "auto", not has_warmup)
 
-    def _make_optimizer(self, name: str | None, settings: dict[str, Any], fused: bool, clip: Clip) -> OptimizerSpec:
-        if not isinstance(name, str):
+    def _make_optimizer(
+        self, name: GivenOptimizer | None, settings: dict[str, Any], fused: bool, clip: Clip
+    ) -> OptimizerSpec:
+        if name is None:
             raise OptionsError(f"--mode {self.mode} needs an optimizer: choose one of {', '.join(OPTIMIZERS)}")
         try:
             return OptimizerSpec.of(name, settings, fused, clip)
@@ -242,11 +250,11 @@ class Algo:
         }
 
 
-def brings_rate(optimizer: str | None) -> bool:
+def brings_rate(optimizer: GivenOptimizer | None) -> bool:
     """Whether an optimizer is a function of the user's, or a class other than torch's, and so has its own rate."""
-    if not isinstance(optimizer, OptimizerName):
+    if not callable(optimizer):
         return optimizer == MODEL_OPTIMIZER
-    return not (isinstance(optimizer.source, type) and optimizer.source.__module__.startswith("torch.optim."))
+    return not (isinstance(optimizer, type) and optimizer.__module__.startswith("torch.optim."))
 
 
 def _changed_options(options: Options | None) -> dict[str, Any]:
@@ -257,11 +265,15 @@ def _changed_options(options: Options | None) -> dict[str, Any]:
     return {field.name: value for field, value in values if value not in (field.default, {})}
 
 
-def _optimizer_defaults(mode_spec: Mode, optimizer: str | None, settings: Mapping[str, Any]) -> dict[str, Any]:
+def _optimizer_defaults(
+    mode_spec: Mode, optimizer: GivenOptimizer | None, settings: Mapping[str, Any]
+) -> dict[str, Any]:
     """The mode's defaults for `lr` and `momentum`; none for another optimizer, or if `learning_rate` is given."""
-    if isinstance(optimizer, OptimizerName):
-        return {}
-    if str(optimizer).lower() != mode_spec.defaults.get("optimizer") or "learning_rate" in settings:
+    if (
+        callable(optimizer)
+        or str(optimizer).lower() != mode_spec.defaults.get("optimizer")
+        or "learning_rate" in settings
+    ):
         return {}
     return {name: value for name, value in mode_spec.defaults.items() if name in ("lr", "momentum")}
 

@@ -22,7 +22,6 @@ from nnlo.model.keras.backend import is_keras
 from nnlo.model.keras.module import KerasModule
 from nnlo.model.keras.optimizer import CompiledOptimizer
 from nnlo.model.spec import ModelSpec
-from nnlo.optim.spec import OptimizerName, name_optimizer
 from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.config import SearchConfig
 from nnlo.optimize.files import SearchFiles
@@ -109,7 +108,7 @@ class PythonSearchConfig(SearchConfig):
     def _warn_of_hidden_options(self) -> None:
         """Say so if `build` takes a searched name that only the training can put to use."""
         optimizer = self._options.get("optimizer")
-        has_function = isinstance(optimizer, OptimizerName) and not inspect.isclass(optimizer.source)
+        has_function = callable(optimizer) and not inspect.isclass(optimizer)
         if self._is_compiled or has_function:
             return
         for name in self._given_space.names:
@@ -268,12 +267,11 @@ def _as_list(value: Any) -> list[Any]:
     return list(value) if isinstance(value, list | tuple) else [value]
 
 
-def _renew_keras_optimizer(name: str | None) -> str | None:
+def _renew_keras_optimizer(given: Any) -> Any:
     """For an optimizer of Keras, which can serve one model only, a new one with its settings."""
-    if isinstance(name, OptimizerName) and isinstance(name.source, CompiledOptimizer):
-        optimizer = name.source.optimizer
-        return name_optimizer(CompiledOptimizer(type(optimizer).from_config(optimizer.get_config())))
-    return name
+    if isinstance(given, CompiledOptimizer):
+        return CompiledOptimizer(type(given.optimizer).from_config(given.optimizer.get_config()))
+    return given
 
 
 def _summarize_model(model: nn.Module) -> dict[str, Any]:
@@ -298,8 +296,6 @@ def _summarize_loader(loader: DataLoader[Any]) -> dict[str, Any]:
 
 def _describe(value: Any) -> Any:
     """An option for the journal. An object stands there as its name, with the plain arguments that it was made with."""
-    if isinstance(value, OptimizerName):
-        return _describe(value.source)
     if isinstance(value, CompiledOptimizer):
         return _describe(value.optimizer)
     if value is None or isinstance(value, int | float | str | Path):

@@ -12,6 +12,7 @@ from nnlo.algos import Pattern
 from nnlo.compress import CodecSpec
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
+from nnlo.optim.spec import optimizer_name
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.storage.checkpoint.store import SavedCheckpoint, find_latest_checkpoint
 from nnlo.storage.provenance import check_provenance
@@ -65,11 +66,12 @@ def fingerprint(
     """
     algorithm = job.algorithm
     server = job.algorithm.pattern is Pattern.SERVER
+    worker_optimizer = getattr(getattr(algorithm, "options", None), "worker_optimizer", None)
     classes = job.config.data_loading.classes or "all"
     return {
         **_codec_fingerprint(algorithm.codec, "compress"),
         **_codec_fingerprint(getattr(algorithm, "down", None), "compress_down"),
-        "worker_optimizer": getattr(getattr(algorithm, "options", None), "worker_optimizer", None),
+        "worker_optimizer": worker_optimizer and optimizer_name(worker_optimizer),
         "amp": job.amp and str(job.amp).removeprefix("torch."),
         "pipeline": server and job.server.pipelined,
         "synchronous": algorithm.synchronous,

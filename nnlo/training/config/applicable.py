@@ -11,7 +11,7 @@ from nnlo.algos import MODES
 from nnlo.errors import OptionsError
 from nnlo.optim import OPTIMIZERS
 from nnlo.optim.schedules import schedule_parameters, schedules_with_parameter
-from nnlo.optim.spec import SETTINGS_WITH_FLAG, OptimizerName, takes_setting
+from nnlo.optim.spec import SETTINGS_WITH_FLAG, takes_setting
 from nnlo.options import build_options, fields_of
 from nnlo.topology.graphs import DEFAULT_GRAPH, GRAPH_OF_OPTION
 from nnlo.training.config.core import ScheduleArguments, TrainingArguments, modes_with_option, optimizer_names
@@ -62,10 +62,10 @@ def _find_unread(options: Mapping[str, Any]) -> Iterator[tuple[str, str, Any]]:
     unused = set[str]() if MODES[mode].needs_optimizer else optimizer_names()
     unused |= set() if MODES[mode].clips else {"clip_norm", "clip_value"}
     optimizer = options.get("optimizer")
-    if not isinstance(optimizer, OptimizerName):
+    if not callable(optimizer):
         optimizer = str(optimizer).lower()
     missing = set[str]()
-    if optimizer in OPTIMIZERS:
+    if callable(optimizer) or optimizer in OPTIMIZERS:
         missing = {name for name in SETTINGS_WITH_FLAG if not takes_setting(optimizer, name)}
     graph = options.get("graph", DEFAULT_GRAPH)
     known = schedule_parameters(options.get("schedule", ScheduleArguments.schedule))

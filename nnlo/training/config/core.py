@@ -13,6 +13,7 @@ from nnlo.data.prepare import preparers
 from nnlo.errors import OptionsError
 from nnlo.model import AMP, ready_made
 from nnlo.optim import OPTIMIZERS, SCHEDULES
+from nnlo.optim.spec import GivenOptimizer
 from nnlo.options import Options, fields_of, flag_of, option
 
 _LOG_LEVELS = ("debug", "info", "warning", "warn", "error")
@@ -152,11 +153,12 @@ class TrainingArguments(Options):
 class OptimizerArguments(Options):
     """Optimizer"""
 
-    optimizer: str = option(
+    optimizer: GivenOptimizer = option(
         "adam",
         help="optimizer that updates the weights, on the master or, without one, on every worker; also muon, any "
         "other of torch.optim, or get_optimizer, which is the default if the model file has that function",
         choices=lambda: OPTIMIZERS,
+        or_function=True,
     )
     lr: float | None = option(
         None,
