@@ -68,16 +68,24 @@ _THIRD = {
     """,
 }
 
+_FOURTH_TRAINING = "gem-adaptive no-gem-adaptive master-trains no-master-trains track"
+_FOURTH = {
+    "TrainingDriver": f"{_FOURTH_TRAINING} log-every",
+    "OptimizationDriver": f"{_FOURTH_TRAINING} points-to-evaluate rank-by trial-timeout",
+    "MPIGDriver": f"{_FOURTH_TRAINING} log-every",
+    "nnlo supervise": "checkpoint hosts max-restarts requeue no-requeue host-timeout ssh",
+}
+
 
 def _list_releases(command: str) -> list[frozenset[str]]:
     """All flags of a command in each release that has changed them, with their leading dashes."""
     names = _GENERAL.split()
     releases = []
-    for added in (_FIRST, _SECOND, _THIRD):
+    for added in (_FIRST, _SECOND, _THIRD, _FOURTH):
         if command in added:
             names += added[command].split()
             releases.append(frozenset(f"--{name}" for name in names))
     return releases
 
 
-RELEASED_FLAGS = {command: _list_releases(command) for command in _FIRST | _THIRD}
+RELEASED_FLAGS = {command: _list_releases(command) for command in _FIRST | _THIRD | _FOURTH}

@@ -2,6 +2,7 @@
 
 import dis
 import inspect
+import json
 from dataclasses import MISSING
 from enum import Enum
 from functools import cache
@@ -20,7 +21,25 @@ COMMANDS = {
     "MPIGDriver": "nnlo.drivers.MPIGDriver",
     "nnlo doctor": "nnlo.doctor.command",
     "nnlo landscape": "nnlo.cli.landscape",
+    "nnlo supervise": "nnlo.supervisor.command",
 }
+
+
+def read_names(folders):
+    """The public names of the releases in these folders, each as the last release describes it."""
+    names = {}
+    for folder in folders:
+        names |= json.loads((folder / "names.json").read_text())
+    return names
+
+
+def read_flags(folders):
+    """By command, the flags of the releases in these folders."""
+    flags = {command: {} for command in COMMANDS}
+    for folder in folders:
+        for command, added in json.loads((folder / "flags.json").read_text()).items():
+            flags[command] |= added
+    return flags
 
 
 @cache

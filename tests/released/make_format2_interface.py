@@ -24,17 +24,26 @@ def changed(now, before):
     return {key: value for key, value in json.loads(json.dumps(now)).items() if before.get(key) != value}
 
 
-if __name__ == "__main__":
-    check_release(RELEASE)
+def add_names():
     make_interface.EXPORTING += " nnlo.landscape nnlo.lidar"
     make_interface.NAMES |= NEW_NAMES
     make_interface.ALL_MEMBERS += " ModelFromJson FloorPlan Lidar Navigator Scans Survey Drive"
-    names = changed(make_interface.describe_names(), json.loads((FORMAT1 / "names.json").read_text()))
-    (FORMAT2 / "names.json").write_text(make_interface.as_lines(names) + "\n")
-    before = json.loads((FORMAT1 / "flags.json").read_text())
+
+
+def store_changes(names, earlier_folders, folder):
+    """Write the names and flags that the earlier releases lack, or describe otherwise."""
+    names = changed(names, interface.read_names(earlier_folders))
+    (folder / "names.json").write_text(make_interface.as_lines(names) + "\n")
     flags = [
         f'"{command}": {make_interface.as_lines(new)}'
-        for command in interface.COMMANDS
-        if (new := changed(interface.describe_flags(command), before.get(command, {})))
+        for command, before in interface.read_flags(earlier_folders).items()
+        if (new := changed(interface.describe_flags(command), before))
     ]
-    (FORMAT2 / "flags.json").write_text("{\n" + ",\n".join(flags) + "\n}\n")
+    (folder / "flags.json").write_text("{\n" + ",\n".join(flags) + "\n}\n")
+
+
+if __name__ == "__main__":
+    check_release(RELEASE)
+    del interface.COMMANDS["nnlo supervise"]  # which came later
+    add_names()
+    store_changes(make_interface.describe_names(), [FORMAT1], FORMAT2)

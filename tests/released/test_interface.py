@@ -12,11 +12,10 @@ from nnlo.errors import OptionsError
 from tests.released import interface
 from tests.released.trainings import FORMAT1
 
-NAMES = json.loads((FORMAT1 / "names.json").read_text())
+RELEASES = [FORMAT1, FORMAT1.with_name("format2"), FORMAT1.with_name("format2") / "release3"]
+NAMES = interface.read_names(RELEASES)
 FLAGS = json.loads((FORMAT1 / "flags.json").read_text())
-NAMES |= json.loads((FORMAT1.with_name("format2") / "names.json").read_text())
-LATER_FLAGS = json.loads((FORMAT1.with_name("format2") / "flags.json").read_text())
-ALL_FLAGS = {command: FLAGS.get(command, {}) | LATER_FLAGS.get(command, {}) for command in interface.COMMANDS}
+ALL_FLAGS = interface.read_flags(RELEASES)
 
 
 def resolve(path):

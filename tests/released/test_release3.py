@@ -1,0 +1,46 @@
+"""Trainings, searches and loops that commit 88aec3ff left within an epoch resume to that commit's results."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.mpi.launch import available
+from tests.released import release3
+from tests.released.trainings import assert_close, unpack
+
+pytestmark = pytest.mark.usefixtures("inputs")
+
+
+def read_expected(kind, name):
+    return json.loads((release3.FOLDER / f"{kind}.json").read_text())[name]
+
+
+@pytest.mark.parametrize("name", release3.FITS)
+def test_fit_resumes_to_the_released_result(name):
+    unpack("fits", name, "stored", release3.FOLDER)
+    assert_close(release3.fit(name), read_expected("fits", name))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", release3.SEARCHES)
+def test_search_resumes_to_the_released_result(name):
+    unpack("searches", name, "stored", release3.FOLDER)
+    journal = Path("stored/trials.jsonl")
+    stored_lines = len(journal.read_text().splitlines())
+    points, result = release3.search(name)
+    expected_points, expected = read_expected("searches", name)
+    assert points == [{key: pytest.approx(value) for key, value in point.items()} for point in expected_points]
+    assert_close(result, expected)
+    added = [json.loads(line) for line in journal.read_text().splitlines()[stored_lines:]]
+    assert {line["number"] for line in added} == {1, 2, 3}, "the finished trial must not be repeated"
+
+
+@pytest.mark.slow
+@pytest.mark.skipif("mpich" not in available(), reason="MPICH is not installed here")
+@pytest.mark.parametrize("name", release3.LOOPS)
+def test_loop_resumes_to_the_released_result(name):
+    unpack("loops", name, "stored", release3.FOLDER)
+    job = release3.launch_loop(name)
+    assert job.code == 0, job
+    assert_close(release3.read_loop_result(), read_expected("loops", name))
