@@ -58,6 +58,8 @@ DIVISORS: dict[str, Callable[[int], int]] = {
     "inverse": lambda delay: max(1, delay),
     "inverse-plus-one": lambda delay: delay + 1,
 }
+#: The options with which a user asks for asynchronous steps.
+ASYNCHRONOUS_OPTIONS = ("aggregate", "staleness", "max_staleness", "delay_compensation", "pipeline", "hogwild")
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -47,6 +47,7 @@ class Hogwild(ServerAlgorithm):
     in_place = reply_is_weights = gradient_is_update = keeps_missing = True
 
     def __init__(self, options: DownpourOptions) -> None:
+        self.options = options
         self.sync_every = options.sync_every
 
     def wire(self, layout: Layout) -> Codec[Any]:

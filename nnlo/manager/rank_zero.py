@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Protocol
 
+import torch
 from torch import nn
 
 from nnlo.comm.agreement import all_gather_object, raise_on_all
@@ -35,6 +35,7 @@ from nnlo.storage.io.atomic import merge_write_errors
 from nnlo.storage.io.export import ModelExporter
 from nnlo.storage.io.files import OutputFiles
 from nnlo.training.callbacks import Callback, CallbackList
+from nnlo.training.hazards import estimate_staleness, warn_of_coarse_codec, warn_of_stale_momentum
 from nnlo.training.history import History, describe_outcome
 from nnlo.training.job import Job
 from nnlo.training.recorder import EpochRecorder
@@ -107,16 +108,14 @@ async def _train(
     files = reporting.files
     log = RunLogger(job, history)
     progress = [ProgressLogger(job.epochs, context.train_data.samples)] if job.config.verbose else []
-
-    def get_first_loss() -> float:
-        return state.recorder.first_loss if state.recorder else math.nan
-
-    check = LearningCheck(job, get_first_loss)
+    _warn_of_hazards(job, context, history)
+    check = LearningCheck(job, is_resumed=context.restored is not None)
     callbacks = CallbackList([*reporting.callbacks, log, check, *progress])
     coordinator = make_coordinator(job, context, Observers(callbacks, state, history))
     model = coordinator.validation.model.module
     state.model = model
     state.recorder = coordinator.recorder
+    coordinator.recorder.trend = check.trend
     state.restored = context.restored is not None
     state.controller = coordinator.controller
     with coordinator.controller.follow_callbacks():
@@ -156,6 +155,18 @@ async def _train(
     log.log_written(files.written if files else ())
     await raise_on_all(transport, coordinator.failure or write_error)
     state.recorder = None
+
+
+def _warn_of_hazards(job: Job, context: RankContext, history: History) -> None:
+    """Warn of settings that train badly, unless the run only repeats or continues one that has had the warning."""
+    restored = context.restored
+    if job.config.replay.replay or (restored and restored.history["ranks"] >= history["ranks"]):
+        return
+    warn_of_coarse_codec(job)
+    if job.optimizer and estimate_staleness(job):
+        vector = torch.empty(context.layout.numel, dtype=context.layout.dtype)
+        group = job.optimizer.build(vector, context.groups).optimizer.param_groups[0]
+        warn_of_stale_momentum(job, group, is_resumed=restored is not None)
 
 
 def _restore_callbacks(restored: RestoredCheckpoint, callbacks: Sequence[Callback], state: RunState) -> None:

@@ -72,6 +72,7 @@ class Step:
         weight: What gives a training batch its weight.
         names: The further numbers of the training step.
         validation_names: Those of validation.
+        classes: The number of classes, if the loss is that of a classifier; else 0.
         tracker: Reads the metrics that the model keeps itself, if it has any.
         loss_scale: The first factor for the loss, if the model computes in float16 by itself.
     """
@@ -85,6 +86,7 @@ class Step:
     weight: BatchWeight = BatchWeight.SAMPLES
     names: tuple[str, ...] = ()
     validation_names: tuple[str, ...] = ()
+    classes: int = 0
     tracker: MetricTracker | None = None
     loss_scale: float | None = None
 

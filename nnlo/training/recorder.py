@@ -10,6 +10,7 @@ from typing import Any
 
 from nnlo.model.metric_sums import compute_means, has_weights, with_unit_weights
 from nnlo.model.tracker import MetricTracker
+from nnlo.training.loss_trend import LossTrend
 
 Entry = dict[str, Any]
 
@@ -54,11 +55,11 @@ class EpochRecorder:
         tracker: Computes the model's own metrics from the last of the sums.
 
     Attributes:
-        first_loss: The loss of the run's first step; NaN before that, and in a resumed run.
+        trend: Is given the loss of each step; None if nobody follows it.
         total_steps: The steps of all epochs.
     """
 
-    first_loss = math.nan
+    trend: LossTrend | None = None
     total_steps = 0
 
     def __init__(
@@ -70,6 +71,8 @@ class EpochRecorder:
         self.seconds = clock
         self._indices = range(len(self.metric_names))
         self._is_weighted = has_weights(self.metric_names)
+        self._step_loss = 0.0
+        self._step_samples = 0
         self._reset()
 
     def _reset(self) -> None:
@@ -138,6 +141,11 @@ class EpochRecorder:
         totals = tally.sums
         for index in self._indices:
             totals[index] += sums[index]
+        if self._is_weighted:
+            self._step_loss += samples * compute_means(self.metric_names, sums, samples)["loss"]
+        else:
+            self._step_loss += sums[0]
+        self._step_samples += samples
         delays = self._staleness_counts
         delays[delay] = delays.get(delay, 0) + 1
 
@@ -165,6 +173,10 @@ class EpochRecorder:
         """Count a step of the centre weights, which combines one or more updates."""
         self._steps += 1
         self.total_steps += 1
+        if self.trend and self._step_samples:
+            self.trend.add(self._step_loss / self._step_samples)
+        self._step_loss = 0.0
+        self._step_samples = 0
 
     def record_refused(self, worker: int, samples: int) -> None:
         """Count an update of `worker` that was not applied because it, or its sum with others, was not finite.

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar
 
-from torch import nn
+from torch import Tensor, nn
 
 from nnlo.data.loader import Batch
 from nnlo.data.plan import ProbeBatch
@@ -17,6 +17,8 @@ from nnlo.model import GradientStep, Loss, check_amp
 from nnlo.model.batch_step import BatchWeight, Step, StepResult
 from nnlo.model.checks import check_result, require_gradient, run_step, trial_mode, with_input_names
 from nnlo.model.inspect.state import find_state_changes, preserve_state
+from nnlo.model.labels import ClassLabels
+from nnlo.model.losses import name_torch_loss
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.metrics import batch_metrics, make_lenient
 from nnlo.model.own_loss import find_label_name, find_loss_weight
@@ -33,7 +35,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class StepFacts:
-    """What a first batch shows of a step, as plain values; the first four are those of `Step`.
+    """What a first batch shows of a step, as plain values; the first five are those of `Step`.
 
     Attributes:
         is_weight_known: False if `weight` may not be what the model's own loss is the mean over.
@@ -45,6 +47,7 @@ class StepFacts:
     label_name: str = ""
     weight: BatchWeight = BatchWeight.SAMPLES
     names: Collection[str] = ()
+    classes: int = 0
     is_weight_known: bool = True
     fits_default_metrics: bool = False
     unused: Collection[str] = ()
@@ -172,7 +175,7 @@ def run_forward(job: Job, module: nn.Module, sample: ProbeBatch) -> None:
 def adapt_job(job: Job, facts: StepFacts) -> Job:
     """The job with the step that `facts` describe, and without default metrics that do not apply."""
     step = replace(job.loss.step, input_names=tuple(facts.input_names), names=tuple(facts.names))
-    step = replace(step, label_name=facts.label_name, weight=BatchWeight(facts.weight))
+    step = replace(step, label_name=facts.label_name, weight=BatchWeight(facts.weight), classes=facts.classes)
     if job.has_default_metrics:
         metrics = tuple(map(make_lenient, job.metrics)) if facts.fits_default_metrics else ()
         job = replace(job, metrics=metrics)
@@ -197,11 +200,28 @@ def _fits_default_metrics(job: Job, loss: Loss, result: StepResult) -> bool:
     return True
 
 
+def _count_classes(loss: Loss, result: StepResult) -> int:
+    """The number of classes that the model tells apart; 0 if its loss is not known to be that of a classifier."""
+    output = getattr(result.output, "logits", result.output)
+    labels = result.labels
+    if not (isinstance(output, Tensor) and isinstance(labels, Tensor) and labels.numel()):
+        return 0
+    loss = name_torch_loss(loss)
+    if loss.step.training or not loss.classifies:
+        return 0
+    if output.numel() > labels.numel():
+        return output.numel() // labels.numel()
+    if result.loss is not None:  # the model's own loss may be that of a regression
+        return 0
+    is_one_hot = isinstance(loss.labels, ClassLabels) and output.dim() > 1
+    return output.shape[1] if is_one_hot else 2
+
+
 def _read_result(
     job: Job, module: nn.Module, loss: Loss, result: StepResult, batch: Batch, validates: bool = False
 ) -> StepFacts:
     step = loss.step.adapted_to(module, result, batch.samples)
-    facts = StepFacts(step.input_names, step.label_name, step.weight, step.names)
+    facts = StepFacts(step.input_names, step.label_name, step.weight, step.names, _count_classes(loss, result))
     facts = replace(facts, fits_default_metrics=_fits_default_metrics(job, loss, result))
     if result.loss is not None and type(step) is Step and not step.function(validates):
         run_again = partial(run_step, module, *batch_on_device(batch, module), loss, validates)

@@ -1,72 +1,71 @@
-"""Warns if a run with many workers does not learn."""
+"""Warns if a run does not learn."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable
-
-from nnlo.algos.scaling import MANY_WORKERS
 from nnlo.logs import LOG
 from nnlo.model.manual.trial import TrialStep
 from nnlo.training.callbacks import Callback, Logs
+from nnlo.training.hazards import advise_synchronous, estimate_staleness
 from nnlo.training.job import Job
+from nnlo.training.loss_trend import LossTrend
 
-#: A loss has fallen if it is below the first by this share of it.
-_LEAST_GAIN = 0.05
-#: The batches that a run may take for that.
+#: A run is judged before its end once it has had so many batches, and this share of its epochs.
 _GRACE_BATCHES = 500
-#: A shorter run still learns if its last epoch lowers the loss by this share.
-_LEAST_EPOCH_GAIN = 0.001
-#: A run of fewer rounds tells nothing.
+_GRACE_SHARE = 0.25
+#: A run tells nothing unless it has so many batches, and each worker so many updates.
+_LEAST_BATCHES = 40
 _LEAST_ROUNDS = 5
 
 
 class LearningCheck(Callback):
-    """Warns once if the loss of an epoch is hardly below `first_loss()`, that of the first step, or NaN if unknown.
+    """Warns once if the loss does not fall, or returns to its start.
 
-    The first epoch counts only if it is the last too, since it holds the warm-up. A short run is judged at its end.
+    It leaves alone a resumed run, whose start it has not seen, and several optimizers, which may be adversaries.
+
+    Attributes:
+        trend: Has to be given the loss of each step.
     """
 
     may_stop = False
 
-    def __init__(self, job: Job, first_loss: Callable[[], float]) -> None:
+    def __init__(self, job: Job, is_resumed: bool) -> None:
+        self.trend = LossTrend()
         self._job = job
-        self._first_loss = first_loss
-        self._last_loss = math.inf
-        is_manual = isinstance(job.loss.step.training, TrialStep)  # as that of a GAN, whose loss need not fall
-        self._is_watching = job.topology.workers >= MANY_WORKERS and not (is_manual or job.data.is_full_batch)
+        self._losses: list[float] = []
+        self._batches = 0.0
+        is_manual = isinstance(job.loss.step.training, TrialStep)
+        has_several_optimizers = job.loop is not None and len(job.loop.objects.optimizers) > 1
+        self._is_watching = not (is_resumed or is_manual or has_several_optimizers)
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
-        if self._is_watching and self._has_stalled(epoch + 1, logs):
-            self._is_watching = False
-            LOG.warning(
-                "%d workers do not seem to learn: the loss began at %.3g and is %.3g in epoch %d: %s",
-                self._job.topology.workers, self._first_loss(), logs["loss"], epoch + 1, _advice(self._job),
-            )  # fmt: skip
-        self._last_loss = logs["loss"]
+        self._losses.append(logs["loss"])
+        self._batches = max(self.trend.steps, logs["samples"] / self._job.data.batch_size)
+        if epoch >= _GRACE_SHARE * self._job.epochs and self._batches >= _GRACE_BATCHES:
+            self._judge()
 
-    def _has_stalled(self, epochs_done: int, logs: Logs) -> bool:
+    def on_train_end(self, logs: Logs) -> None:
         job = self._job
-        first = self._first_loss()
-        is_last = epochs_done == job.epochs
-        batches = logs["samples"] / job.data.batch_size
-        if batches >= _GRACE_BATCHES:
-            return (epochs_done > 1 or is_last) and _is_hardly_below(logs["loss"], first, _LEAST_GAIN)
-        rounds = max(epochs_done, batches / (job.topology.workers * job.algorithm.sync_every))
-        if not is_last or rounds < _LEAST_ROUNDS or not _is_hardly_below(logs["loss"], first, _LEAST_GAIN):
-            return False
-        return _is_hardly_below(logs["loss"], min(first, self._last_loss), _LEAST_EPOCH_GAIN)
+        rounds = max(len(self._losses), self._batches / (job.topology.workers * job.algorithm.sync_every))
+        if self._batches >= _LEAST_BATCHES and rounds >= _LEAST_ROUNDS:
+            self._judge()
+
+    def _judge(self) -> None:
+        if not self._is_watching:
+            return
+        job = self._job
+        is_pretrained = bool(job.earlier_fits or job.config.arguments.get("weights"))
+        if course := self.trend.describe_failure(self._losses, job.loss.step.classes, is_pretrained):
+            self._is_watching = False
+            subject = f"{job.topology.workers} workers do" if job.topology.workers > 1 else "the model does"
+            LOG.warning(
+                "%s not seem to learn: the loss %s in epoch %d: %s", subject, course, len(self._losses), _advise(job)
+            )
 
 
-def _is_hardly_below(loss: float, earlier: float, share: float) -> bool:
-    """False if either is NaN."""
-    return loss > earlier - share * abs(earlier)
-
-
-def _advice(job: Job) -> str:
-    algorithm = job.algorithm
-    if job.scale:
-        return f"give --scale off and a lower {algorithm.rate_flag}, or start fewer workers"
-    if algorithm.sends_gradient and not algorithm.synchronous:
-        return "their gradients are too stale: give --scale auto or --synchronous"
-    return f"try another {algorithm.rate_flag}, or start fewer workers"
+def _advise(job: Job) -> str:
+    rate = "learning rate" if job.loop else job.algorithm.rate_flag
+    if job.scale and job.scale.rate > 1:
+        return f"give a lower {rate} without --scale auto, or start fewer workers"
+    if estimate_staleness(job):
+        return f"their gradients may be too stale: {advise_synchronous(job)}"
+    return f"try another {rate}, and check the inputs and the labels"

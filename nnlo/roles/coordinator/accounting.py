@@ -56,8 +56,6 @@ class StepRecorder:
         self._recorder.record_step()
         if self.step_log:
             self.step_log.end_step(step + 1)
-        if not step:
-            self._recorder.first_loss = self._logs(updates, samples_done)["loss"]
         if self._callbacks.has_batch_hooks:
             with self.around_hooks():
                 self._callbacks.on_train_batch_end(step, self._logs(updates, samples_done))
