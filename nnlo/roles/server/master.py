@@ -14,7 +14,7 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.control import ControlSender
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.coordinator.base import Coordinator, Observers
-from nnlo.roles.plan import Backend, ExchangePlan, ReplyContent
+from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.server.checkpoint_barrier import CheckpointBarrier
 from nnlo.roles.server.device_store import DeviceStore
 from nnlo.roles.server.links import WorkerLink, open_links
@@ -106,7 +106,6 @@ class Master(Coordinator):
         self._loop_settings = job.loop.settings if job.loop and job.loop.stepping is Stepping.SENT else None
         self._signalled = False
         self._stopping = False
-        self._has_fast_path = self._supports_fast_path(context)
         self._restore()
 
     def _make_store(self, transport: Transport, job: Job, context: RankContext) -> MasterStore:
@@ -176,7 +175,8 @@ class Master(Coordinator):
                 link = self._link_of.get(source)
                 if link is None:
                     self.validation.collect()
-                elif self._receive(link):
+                elif link.workers:  # another server may have reported their loss meanwhile
+                    self._receive(link)
                     await self._step_and_reply()
                     link.stash()
             if not ready and self._pacer and self._pacer.stop_waiting_if_overdue():
@@ -222,17 +222,15 @@ class Master(Coordinator):
             await self._run_sync_point()
             self._begin_checkpoint_if_due()
 
-    def _receive(self, link: WorkerLink) -> bool:
-        """Receive a message, or the loss of its sender; returns False if nothing is left to do about it."""
+    def _receive(self, link: WorkerLink) -> None:
+        """Receive a message, or the loss of its sender."""
         try:
             message = link.channel.recv_header()
         except PeerLost as lost:
             self._message_order.on_peer_lost(link.channel)
             self._on_workers_lost(list(link.workers), lost)
-            return True
+            return
         self._message_order.on_message(link.channel)
-        if self._has_fast_path and self._try_fast_path(link, message):
-            return False
         headers = link.unpack(message)
         for peer, header in headers.items():
             if header.kind is not Kind.BYE:  # the bytes of a combined message count for its first worker
@@ -240,7 +238,6 @@ class Master(Coordinator):
                 break
         for peer, header in headers.items():
             self._on_message(peer, header)
-        return True
 
     def _on_message(self, peer: int, header: Header) -> None:
         self._failure_detector.on_message(peer)
@@ -289,63 +286,6 @@ class Master(Coordinator):
         self.recorder.record_late(peer, 0, header.busy_us * 1e-6)
         self._links[peer].release(peer)
         self._replies.awaiting_reply[peer] = self._replies.after_step
-
-    # The fast path.
-
-    def _supports_fast_path(self, context: RankContext) -> bool:
-        """Whether each message brings one worker's update, for a step of its own, whose reply is the centre."""
-        plan = self.plan
-        job = self.job
-        if plan.is_synchronous or not plan.refreshes_idle_workers:
-            return False
-        if plan.backend is not Backend.MESSAGES or job.topology.masters > 1 or job.config.replay.replay:
-            return False
-        return plan.replies_delta or (plan.reply is ReplyContent.WEIGHTS and not job.server.reply_wire(context.layout))
-
-    def _try_fast_path(self, link: WorkerLink, header: Header) -> bool:
-        """Apply and answer a routine update and return True; otherwise change nothing and return False.
-
-        Nearly all updates are routine: they are applied as they are, their worker has further batches, and nothing else
-        is due. Such an update bypasses the queues of updates and replies, and is recorded only after its reply has
-        left. The result is that of the general path, about 4 % sooner with `--transport mpi` on the benchmark "tiny".
-        """
-        if header.kind is not Kind.UPDATE or header.flags or not header.samples or self.controller.is_stepwise:
-            return False
-        peer = link.channel.peer
-        store = self._store
-        outstanding = self._scheduler.outstanding(peer) - header.count
-        info = store.describe(peer, header)
-        if outstanding <= 0 or self._is_anything_due(header) or not store.is_fresh(info):
-            return False
-
-        updates = (ReceivedUpdate(info, header, link.arena(peer), link.sums(peer)),)
-        began = self.transport.trace.now()
-        self._begin_step(self._lr_samples(), updates)
-        store.apply(updates, len(self._links), replies=1)
-        self.samples_done += header.samples
-        self.batches_done += header.count
-        self._trace_step(updates, began)
-        link.channel.post_recv()
-        self._replies.send_at_once(peer, outstanding, self._lr_samples())
-
-        self._failure_detector.on_message(peer)
-        self._scheduler.mark_done(peer, BatchSpan(header.epoch, header.first, header.count))
-        self._update_filter.record_finite()
-        self.recorder.record_received(peer, header.nbytes)
-        self._step_recorder.record(updates, store.version - 1, self.samples_done)
-        return True
-
-    def _is_anything_due(self, header: Header) -> bool:
-        """Whether the step with this update would reach a sync point, a checkpoint or the end."""
-        return (
-            self._stopping
-            or self._stop_request.stop_at_once
-            or self._replies.requests_state
-            or self.job.is_last_step(self._store.version + 1)
-            or self._sync_points.is_due(self.samples_done + header.samples, self.batches_done + header.count, False)
-            or self._sync_points.is_runaway(self.samples_done)
-            or self.checkpointer.is_due(False, self._preemption_requested())
-        )
 
     # Steps.
 

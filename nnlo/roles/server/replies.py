@@ -194,13 +194,6 @@ class ReplyQueue:
             header = replace(self._header(peer, reply, flags, lr_samples, span or NO_BATCHES), share=share)
             self._send(self._links[peer], reply, {peer: header}, Flag.NONE)
 
-    def send_at_once(self, peer: int, outstanding: int, lr_samples: int) -> None:
-        """Send `after_step` to a directly linked worker that has `outstanding` batches, bypassing the queue."""
-        span = self._assign_batches(peer, outstanding) or NO_BATCHES
-        header = self._header(peer, self.after_step, Flag.NONE, lr_samples, span)
-        self._store.send_weights(self._links[peer].channel, header, (peer,), restart=False)
-        self._recorder.record_sent(peer, header.nbytes)
-
     def _awaits_request(self, pending: Container[int]) -> bool:
         """Whether a worker has yet to ask for its share of an epoch: shares go by rank, not by who asks first."""
         return any(

@@ -11,7 +11,6 @@ from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import PeerLost
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
-from nnlo.roles.server.links import WorkerLink
 from nnlo.roles.server.master import Master
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.shards.lead_store import LeadStore
@@ -67,29 +66,15 @@ class ShardedMaster(Master):
 
     # Steps.
 
-    def _receive(self, link: WorkerLink) -> bool:
-        return bool(link.workers) and super()._receive(link)  # another server may have reported its loss meanwhile
-
     def _on_update(self, peer: int, header: Header) -> None:
         if header.has_payload:
-            self._record_other_slices(peer, header)
+            self.recorder.record_received(peer, self._update_bytes - header.nbytes)  # the other slices
         super()._on_update(peer, header)
 
     def _discard_update(self, peer: int, header: Header) -> None:
         if header.has_payload:
             self._store.order(Command.DISCARD, [peer])
         super()._discard_update(peer, header)
-
-    def _supports_fast_path(self, context: RankContext) -> bool:
-        return super()._supports_fast_path(context) and not self._sends_norm
-
-    def _try_fast_path(self, link: WorkerLink, header: Header) -> bool:
-        if is_done := super()._try_fast_path(link, header):
-            self._record_other_slices(link.channel.peer, header)
-        return is_done
-
-    def _record_other_slices(self, peer: int, header: Header) -> None:
-        self.recorder.record_received(peer, self._update_bytes - header.nbytes)
 
     async def _take_step(self, senders: Sequence[int]) -> None:
         store = self._store
