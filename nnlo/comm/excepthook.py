@@ -11,17 +11,26 @@ import sys
 from types import TracebackType
 
 from nnlo.errors import Finished, NnloError, Preempted
+from nnlo.runtime.forks import reset_in_children
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.status import report_error
+
+#: False in a forked child, which cannot remove the hook: another library's hook may call it.
+_is_active = False
 
 
 def install() -> None:
     """Install the hook, which calls the previous one first; does nothing if it is the current hook."""
+    global _is_active
+    _is_active = True
     if getattr(sys.excepthook, "__module__", None) == __name__:
         return
     previous = sys.excepthook
 
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        if not _is_active:
+            previous(kind, error, trace)
+            return
         report_error(error)
         if isinstance(error, (Preempted, Finished)) and not (sys.flags.inspect or hasattr(sys, "ps1")):
             if launched_rank() == 0:
@@ -44,3 +53,11 @@ def _has_other_ranks() -> bool:
     """Whether MPI is running with more than one rank."""
     mpi = sys.modules.get("mpi4py.MPI")
     return mpi is not None and mpi.Is_initialized() and not mpi.Is_finalized() and mpi.COMM_WORLD.size > 1
+
+
+def _deactivate() -> None:
+    global _is_active
+    _is_active = False
+
+
+reset_in_children(_deactivate)

@@ -15,6 +15,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NoReturn
 
+from nnlo.runtime.forks import exit_code_of
+
 #: Set by Open MPI's `mpirun --with-ft ulfm`.
 ULFM_VARIABLE = "OMPI_MCA_mpi_ft_enable"
 
@@ -45,13 +47,8 @@ def record_exit_codes() -> None:
 
 def _recording_exit(status: Any = None) -> NoReturn:
     """Replaces `sys.exit`."""
-    _codes[:] = [_exit_code(status)]
+    _codes[:] = [exit_code_of(status)]
     _exit(status)
-
-
-def _exit_code(status: Any) -> int:
-    """The exit code that Python derives from the argument of `sys.exit`."""
-    return status if isinstance(status, int) else int(status is not None)
 
 
 def _flush_files() -> None:

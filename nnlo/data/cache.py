@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import IO
 
 from nnlo.errors import DataError, OptionsError
+from nnlo.runtime.forks import ParentOnly
 
 #: Environment variables that are used where the options are not given.
 _FOLDER_VARIABLE = "DATA_CACHE"
@@ -128,6 +129,7 @@ class RunFolder:
         except OSError:  # without its lock, nobody would ever remove the folder
             shutil.rmtree(path, ignore_errors=True)
             raise
+        self._parent_only = ParentOnly(self._lock.close)
 
     @classmethod
     def make(cls, settings: CacheSettings, run: str) -> RunFolder | None:
@@ -150,6 +152,7 @@ class RunFolder:
 
     def remove(self) -> None:
         shutil.rmtree(self.path, ignore_errors=True)
+        self._parent_only.release()
         self._lock.close()
 
 

@@ -20,6 +20,7 @@ from nnlo.manager import MPIManager
 from nnlo.manager.devices import take_devices
 from nnlo.manager.session import Session
 from nnlo.manager.sharing import all_gather_tensors, broadcast_model
+from nnlo.runtime.forks import ParentOnly
 from nnlo.topology import Topology
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.history import History
@@ -66,6 +67,7 @@ class RoleDriver:
         self.history: History | None = None
         self.is_open = True
         self.is_running = False
+        self._parent_only = ParentOnly(self._detach)
         self._roles = world.start(self._run_rank)
         self._send(None)
 
@@ -122,9 +124,14 @@ class RoleDriver:
         finally:
             self.is_running = False
 
-    def _release(self, error: BaseException | None = None) -> None:
+    def _detach(self) -> None:
+        """From now on, the script's calls find a training that has ended, and do not reach the roles."""
         self.is_open = False
         self._loop.stage = Stage.DONE
+
+    def _release(self, error: BaseException | None = None) -> None:
+        self._parent_only.release()
+        self._detach()
         if error is None:
             self._contexts.close()
         else:

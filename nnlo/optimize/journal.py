@@ -15,12 +15,14 @@ import math
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.optimize.trial import BusyInterval, Status, Trial
+from nnlo.runtime.forks import ParentOnly
 from nnlo.storage.checkpoint.store import write_all
 from nnlo.storage.io.atomic import WriteError, catch_write_errors, fsync_path
 from nnlo.storage.io.history_reader import NUMBER, matches_schema
@@ -65,6 +67,7 @@ class TrialJournal:
             except (OSError, OptionsError):
                 os.close(self._file)
                 raise
+        self._parent_only = ParentOnly(partial(os.close, self._file))
 
     @classmethod
     def create(cls, folder: Path, settings: Mapping[str, Any]) -> TrialJournal:
@@ -87,6 +90,7 @@ class TrialJournal:
     def close(self) -> None:
         if self._pending:
             self._try_write()
+        self._parent_only.release()
         os.close(self._file)
 
     def _try_write(self) -> None:

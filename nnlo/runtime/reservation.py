@@ -14,10 +14,12 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from nnlo.errors import OptionsError, Superseded
+from nnlo.runtime.forks import ParentOnly
 from nnlo.runtime.status import read_json
 
 #: The name of that file in a checkpoint folder.
@@ -65,6 +67,7 @@ class Reservation:
                 where = f" (process {other['pid']} on {other['host']})" if "pid" in other else ""
                 raise OptionsError(f"{subject}: another job is writing there{where}: end it, or {advice}")
             time.sleep(_POLL_SECONDS)
+        self._parent_only = ParentOnly(partial(os.close, self._file))
         self._heartbeat = threading.Thread(target=self._beat, name="heartbeat", daemon=True)
         self._heartbeat.start()
 
@@ -131,7 +134,8 @@ class Reservation:
                 if remove:
                     self._path.unlink()
         with suppress(OSError):
-            fcntl.flock(self._file, fcntl.LOCK_UN)  # forked processes share the lock, so closing is not enough
+            fcntl.flock(self._file, fcntl.LOCK_UN)  # a child that was just forked may still share the lock
+        self._parent_only.release()
         os.close(self._file)
 
 

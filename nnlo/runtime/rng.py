@@ -14,9 +14,11 @@ from contextlib import contextmanager
 import numpy as np
 
 from nnlo.runtime.accelerator import global_generators
+from nnlo.runtime.forks import reset_in_children
 
 #: Held while the global generators are swapped. A background thread holds it to draw from the stream of training.
 RNG_LOCK = threading.RLock()
+reset_in_children(RNG_LOCK._at_fork_reinit)  # type: ignore[attr-defined]
 #: Unlikely to be a seed that the probed code sets itself.
 _PROBE_SEED = 0x5EED_0F_9A0BE
 

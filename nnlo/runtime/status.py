@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.errors import Cause, Finished, NnloError, Preempted, describe_with_location
+from nnlo.runtime.forks import reset_in_children
 from nnlo.runtime.launcher import launched_rank
 
 STATUS_FILE = "status.json"
@@ -73,6 +74,14 @@ class StatusFile:
             with suppress(OSError):
                 temporary.unlink()
             _overwrite(path, text.encode())
+
+
+def _forget_training() -> None:
+    StatusFile.current = None
+    StatusFile._lock = threading.RLock()
+
+
+reset_in_children(_forget_training)
 
 
 def _note_results(status: dict[str, Any]) -> dict[str, Any]:

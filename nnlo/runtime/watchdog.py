@@ -18,12 +18,14 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import NoReturn, TypeVar
 
 import psutil
 
 from nnlo.errors import Cause
 from nnlo.logs import log_fatal_error
+from nnlo.runtime.forks import ParentOnly, reset_in_children
 from nnlo.runtime.status import report_status
 
 T = TypeVar("T")
@@ -73,6 +75,8 @@ class Watchdog:
     current: Watchdog | None = None
     #: The time limit of `interrupt_hangs`; None outside of it.
     trial_limit: float | None = None
+    #: False in the fork of a watched process, where faulthandler would wait for ever for its parent's thread.
+    has_faulthandler = True
 
     def __init__(self, seconds: float = 0.0, name: str = "") -> None:
         self._flag = "--stall-timeout"
@@ -106,7 +110,8 @@ class Watchdog:
         if is_running:
             Watchdog.current = None
             self._thread.join()
-            faulthandler.cancel_dump_traceback_later()
+            if self.has_faulthandler:
+                faulthandler.cancel_dump_traceback_later()
 
     def begin(self) -> None:
         """Start to time a training batch."""
@@ -159,7 +164,7 @@ class Watchdog:
                 on_check(work.activity, now - work.since)
 
     def _set_alarm(self) -> None:
-        if os.isatty(STDIN):  # faulthandler would take a pause by Ctrl-Z for a stall
+        if os.isatty(STDIN) or not self.has_faulthandler:  # faulthandler would take a pause by Ctrl-Z for a stall
             return
         seconds = self._seconds if self._trains else self._other_seconds
         faulthandler.dump_traceback_later(FAULTHANDLER_FACTOR * seconds, exit=True, file=STDERR)
@@ -182,6 +187,15 @@ class Watchdog:
         os.kill(os.getpid(), signal.SIGKILL)
 
 
+def _forget_watchdog() -> None:
+    Watchdog.has_faulthandler &= Watchdog.current is None
+    Watchdog.current = None
+    Watchdog.trial_limit = None
+
+
+reset_in_children(_forget_watchdog)
+
+
 @contextmanager
 def interrupt_hangs(seconds: float) -> Iterator[None]:
     """Give the watchdogs that the body creates a limit of at most `seconds` plus MIN_SECONDS.
@@ -198,7 +212,9 @@ def interrupt_hangs(seconds: float) -> Iterator[None]:
             stack.callback(setattr, Watchdog, "trial_limit", None)
         if seconds < math.inf and threading.current_thread() is threading.main_thread():
             previous = signal.signal(signal.SIGUSR2, raise_hung)
-            stack.callback(signal.signal, signal.SIGUSR2, previous or signal.SIG_DFL)
+            restore = partial(signal.signal, signal.SIGUSR2, previous or signal.SIG_DFL)
+            stack.callback(restore)
+            stack.callback(ParentOnly(restore).release)
         yield
 
 

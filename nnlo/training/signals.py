@@ -9,6 +9,7 @@ import threading
 from types import FrameType, TracebackType
 from typing import Any
 
+from nnlo.runtime.forks import ParentOnly
 from nnlo.runtime.status import supervised_status
 
 PREEMPTION_SIGNALS = (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT)
@@ -28,6 +29,7 @@ class SignalCatcher:
         self._caught: str | None = None
         self._parent = parent
         self._previous_handlers: dict[signal.Signals, Any] = {}
+        self._parent_only: ParentOnly | None = None
 
     @property
     def caught(self) -> str | None:
@@ -42,12 +44,21 @@ class SignalCatcher:
         if self._parent is None and threading.current_thread() is threading.main_thread():
             watched = [number for number in PREEMPTION_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
             self._previous_handlers = {number: signal.signal(number, self._handle) for number in watched}
+            self._parent_only = ParentOnly(self._give_up)
         return self
 
     def __exit__(self, *_: type[BaseException] | BaseException | TracebackType | None) -> None:
+        if self._parent_only is not None:
+            self._parent_only.release()
         for number, handler in self._previous_handlers.items():
             signal.signal(number, signal.SIG_DFL if handler is None else handler)  # None: not set by Python
         self._previous_handlers = {}
+
+    def _give_up(self) -> None:
+        """A forked child gets the earlier handlers, but survives the SIGUSR1 that a launcher sends to all processes."""
+        self.__exit__()
+        if signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
+            signal.signal(signal.SIGUSR1, signal.SIG_IGN)
 
     def _handle(self, number: int, _: FrameType | None) -> None:
         if self.caught is None:

@@ -16,6 +16,7 @@ from typing import NoReturn
 
 from nnlo.comm.shutdown import ULFM_VARIABLE
 from nnlo.errors import MpiFault
+from nnlo.runtime.forks import ParentOnly
 from nnlo.runtime.launcher import detach_from_srun_shell
 from nnlo.runtime.mpi_library import (
     MpiLibrary,
@@ -90,6 +91,7 @@ if not MPI.Is_initialized():
     with warnings.catch_warnings():  # check_world_size() detects the launcher of another MPI more reliably
         warnings.simplefilter("ignore", RuntimeWarning)
         _init_mpi()
+ParentOnly()  # MPI itself, which a forked child must not finalise
 
 
 def check_world_size() -> None:

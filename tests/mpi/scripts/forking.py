@@ -1,0 +1,91 @@
+"""Forks children of every kind within a training, and prints how they have ended.
+
+python forking.py FOLDER loop|callback|step|search|afterwards
+"""
+
+import json
+import multiprocessing
+import os
+import sys
+import time
+from pathlib import Path
+
+import torch
+from torch.nn.functional import cross_entropy
+from torch.utils.data import DataLoader, TensorDataset
+
+import nnlo
+
+FOLDER = Path(sys.argv[1])
+FORK = multiprocessing.get_context("fork")
+DATA = TensorDataset(torch.linspace(-1, 1, 32).view(16, 2), torch.arange(16) % 2)
+OPTIONS = {"epochs": 2, "checkpoint": FOLDER, "verbose": False}
+
+
+def exit_code_after(error):
+    child = os.fork()
+    if child == 0:
+        raise error
+    return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+
+
+def list_open_locks():
+    names = [path.resolve().name for path in Path("/proc/self/fd").iterdir()]
+    return [name for name in names if name.endswith(("lock", "trials.jsonl"))]
+
+
+def fork_children():
+    codes = [exit_code_after(error) for error in (SystemExit(), SystemExit(3), ValueError("the child's fault"))]
+    sleeper = FORK.Process(target=time.sleep, args=(20,))
+    sleeper.start()
+    sleeper.terminate()
+    sleeper.join()
+    with FORK.Pool(1) as pool:
+        locks = pool.apply(list_open_locks)
+    batches = len(list(DataLoader(DATA, 8, num_workers=1)))
+    report = {"codes": [*codes, sleeper.exitcode], "locks": locks, "batches": batches}
+    os.write(1, f"{json.dumps(report)}\n".encode())
+
+
+class Forking(nnlo.Callback):
+    def on_epoch_end(self, epoch, logs):
+        fork_children()
+
+
+def forking_step(model, batch):
+    fork_children()
+    return cross_entropy(model(batch[0]), batch[1])
+
+
+def build():
+    return torch.nn.Linear(2, 2)
+
+
+def train_in_loop():
+    model = build()
+    with nnlo.init(**OPTIONS) as run:
+        model, optimizer, loader = run.prepare(model, torch.optim.SGD(model.parameters(), 0.1), DataLoader(DATA, 8))
+        val_loader = run.prepare(DataLoader(DATA, 4, num_workers=1, persistent_workers=True))
+        for _ in run.epochs():
+            for x, y in loader:
+                run.backward(cross_entropy(model(x), y))
+                fork_children()
+                optimizer.step()
+            assert len(run.gather(torch.cat([y for _, y in val_loader]))) == len(DATA)
+    assert len(run.finish()["epochs"]) == 2
+
+
+match sys.argv[2]:
+    case "loop":
+        train_in_loop()
+    case "callback":
+        nnlo.fit(build(), DATA, batch=8, callbacks=[Forking()], **OPTIONS)
+    case "step":
+        nnlo.fit(build(), DATA, batch=16, step=forking_step, **OPTIONS)
+    case "search":
+        search = {"trials": 1, "trial_timeout": 100, "block_size": 2}
+        nnlo.search(build, {"lr": [0.1, 0.2]}, DATA, DATA, batch=8, callbacks=[Forking()], **search, **OPTIONS)
+    case "afterwards":
+        nnlo.fit(build(), DATA, batch=8, **OPTIONS)
+        fork_children()
+        nnlo.predict(build(), DATA)
