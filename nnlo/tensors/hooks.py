@@ -18,6 +18,11 @@ def list_hook_tables(module: nn.Module, recurse: bool = True) -> list[dict[int, 
     return tables
 
 
+def list_users_hooks(module: nn.Module) -> list[Any]:
+    """The user's hooks on a module and on its own parameters."""
+    return [hook for table in list_hook_tables(module, recurse=False) for hook in table.values() if is_users_hook(hook)]
+
+
 def is_users_hook(hook: Any) -> bool:
     """Whether a hook is none of those that nnlo adds during training."""
     function = getattr(hook, "func", hook)

@@ -1,15 +1,15 @@
-"""Finds the changes that callbacks make to rank 0's copy of the model, which the workers would never see."""
+"""Records the state of a model, to find out whether callbacks or forward passes change it."""
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Sequence
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
-from nnlo.tensors.hooks import is_users_hook, list_hook_tables
+from nnlo.model.inspect.walker import CONTAINERS, list_members, walk
+from nnlo.tensors.hooks import list_users_hooks
+from nnlo.tensors.named import compute_checksum, named_tensors
 
 
 class ModelFingerprint:
@@ -21,11 +21,10 @@ class ModelFingerprint:
         for path, part in module.named_modules():
             prefix = f"{path}." if path else ""
             self._modes[f"{prefix}training"] = part.training
-            tables = list_hook_tables(part, recurse=False)
             self._parts[path] = id(part)
-            self._parts[f"{prefix}hooks"] = [key for table in tables for key in table if is_users_hook(table[key])]
-        for name, tensor in (*module.named_parameters(), *module.named_buffers()):
-            self._parts[name] = _checksum(tensor)
+            self._parts[f"{prefix}hooks"] = list_users_hooks(part)
+        for name, tensor in named_tensors(module).items():
+            self._parts[name] = compute_checksum(tensor)
 
     def find_change(self, before: ModelFingerprint, names: Sequence[str] | None = None) -> str | None:
         """The name of something that has changed since `before`, among `names` if they are given; None if nothing has.
@@ -39,7 +38,15 @@ class ModelFingerprint:
         return next((name for name, own in self._modes.items() if own not in (mode, before._modes[name])), None)
 
 
-def _checksum(tensor: Tensor) -> int:
-    values = tensor.detach().cpu()
-    values = values.dequantize() if values.is_quantized else values.to_dense()
-    return zlib.crc32(values.resolve_conj().contiguous().view(-1).view(torch.uint8).numpy().data)
+def describe_state(module: nn.Module) -> list[object]:
+    """A cheap value that changes if the module counts its batches, collects their results or writes to its buffers."""
+    state: list[object] = []
+    for member in walk(dict(module.named_modules()), lambda _, value: list_members(value)):
+        value = member.value
+        if isinstance(value, (int, float)):
+            state.append(value)
+        elif isinstance(value, CONTAINERS):
+            state.append(len(value))
+        elif isinstance(value, Tensor) and not isinstance(value, nn.Parameter):
+            state.append((id(value), 0 if value.is_inference() else value._version))
+    return state

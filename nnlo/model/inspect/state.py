@@ -15,6 +15,7 @@ from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
 
 from nnlo.errors import OptionsError
+from nnlo.model.inspect.walker import list_members, refill
 from nnlo.tensors.flat import StateChanges, is_all_finite
 from nnlo.tensors.named import as_bytes, named_tensors
 
@@ -83,9 +84,9 @@ def preserve_state(module: nn.Module, records_writes: bool = False) -> Iterator[
     Lazy modules stay initialised. Yields the saved parameters and buffers by name, which with `records_writes` also
     know of writes that change no value.
     """
-    attributes = [vars(owner) for owner in module.modules() if not has_lazy_tensors(owner, recurse=False)]
-    values = [value for names in attributes for value in names.values()]
-    containers = [*attributes, *(value for value in values if type(value) in (list, set, dict, OrderedDict))]
+    owners = [owner for owner in module.modules() if not has_lazy_tensors(owner, recurse=False)]
+    values = [value for owner in owners for value in list_members(owner).values()]
+    containers = [*map(vars, owners), *(value for value in values if type(value) in (list, set, dict, OrderedDict))]
     contents = [copy(container) for container in containers]
     saved = {name: _SavedTensor(tensor) for name, tensor in named_tensors(module).items() if not is_lazy(tensor)}
     unregistered = [_SavedTensor(value) for value in values if type(value) is Tensor and not value.requires_grad]
@@ -97,11 +98,7 @@ def preserve_state(module: nn.Module, records_writes: bool = False) -> Iterator[
             yield saved
     finally:
         for container, content in zip(containers, contents, strict=True):
-            container.clear()
-            if isinstance(container, list):
-                container.extend(content)
-            else:
-                container.update(content)
+            refill(container, content)
         for tensor in [*saved.values(), *unregistered]:
             tensor.restore()
         for parameter, gradient in gradients:

@@ -11,23 +11,22 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
-from torch.utils.data import Dataset, Sampler
+from torch.utils.data import Dataset
 
-from nnlo.errors import is_user_file
+from nnlo.model.inspect.walker import is_holder, is_writer, list_members, list_slots, refill, walk
 
 
 class ObjectState:
     """The present state of some objects, which `restore` brings back in place.
 
     It has their attributes and, recursively, the containers, arrays, random generators, modules, samplers and objects
-    of the user's classes in those. Datasets and other objects of libraries, such as files and loggers, are left alone.
+    of the user's classes in those. Datasets, writers and other objects of libraries are left alone.
 
     Args:
         objects: The objects; for a bound method, its owner.
@@ -36,23 +35,33 @@ class ObjectState:
 
     def __init__(self, objects: Iterable[Any] = (), constants: Iterable[Any] = ()) -> None:
         self._undo: list[Callable[[], object]] = []
-        self._seen = set(map(id, constants))
-        for item in objects:
-            owner = item.__self__ if inspect.ismethod(item) else item
-            self._save(owner)
-            if hasattr(owner, "__dict__") and not (inspect.isroutine(owner) or inspect.isclass(owner)):
-                self._save(vars(owner))
+        self._constants = set(map(id, constants))
+        owners = [item.__self__ if inspect.ismethod(item) else item for item in objects]
+        instances = [owner for owner in owners if not (inspect.isroutine(owner) or inspect.isclass(owner))]
+        self._given = set(map(id, instances))
+        values = {id(member.value): member.value for member in walk(dict(enumerate(instances)), self._list_parts)}
+        for value in filter(self._is_state, values.values()):
+            self._save(value)
 
     def restore(self) -> None:
         """Bring the state back, and free its memory."""
         while self._undo:
             self._undo.pop()()
 
+    def _is_state(self, value: Any) -> bool:
+        if id(value) in self._constants:
+            return False
+        return id(value) in self._given or not (isinstance(value, Dataset) or is_writer(value))
+
+    def _list_parts(self, path: str, value: Any) -> dict[Any, Any]:
+        if not self._is_state(value):
+            return {}
+        parts = list_members(value, sys.maxsize)
+        if hasattr(value, "__dict__") and (is_holder(value) or id(value) in self._given):
+            parts["__dict__"] = vars(value)
+        return parts
+
     def _save(self, value: Any) -> None:
-        if id(value) in self._seen:
-            return
-        self._seen.add(id(value))
-        parts: Iterable[Any] = ()
         if isinstance(value, Tensor):
             self._save_tensor(value)
         elif isinstance(value, torch.Generator):
@@ -66,19 +75,11 @@ class ObjectState:
         elif type(value) is np.ndarray and value.flags.writeable:
             self._undo.append(partial(np.copyto, value, value.copy()))
         elif isinstance(value, dict):
-            self._undo.append(partial(_refill, value, value.update, dict(value)))
-            parts = value.values()
-        elif isinstance(value, set):
-            self._undo.append(partial(_refill, value, value.update, set(value)))
-        elif isinstance(value, list | deque):
-            self._undo.append(partial(_refill, value, value.extend, list(value)))
-            parts = value
-        elif isinstance(value, tuple):
-            parts = value
-        elif isinstance(value, nn.Module | Sampler | SimpleNamespace) or _is_of_user_class(value):
-            parts = [vars(value)]
-        for part in parts:
-            self._save(part)
+            self._undo.append(partial(_restore_dict, value, dict(value)))
+        elif isinstance(value, list | deque | set):
+            self._undo.append(partial(refill, value, list(value)))
+        elif is_holder(value):
+            self._undo += [partial(object.__setattr__, value, *slot) for slot in list_slots(value).items()]
 
     def _save_tensor(self, tensor: Tensor) -> None:
         if is_lazy(tensor) or tensor.layout is not torch.strided or tensor.is_meta:
@@ -89,16 +90,9 @@ class ObjectState:
             self._undo.append(partial(_restore_tensor, tensor, tensor.detach().to("cpu", copy=True)))
 
 
-def _is_of_user_class(value: object) -> bool:
-    if not hasattr(value, "__dict__") or isinstance(value, Dataset | type):
-        return False
-    module = type(value).__module__
-    return module == "__main__" or is_user_file(getattr(sys.modules.get(module), "__file__", None) or "")
-
-
-def _refill(container: Any, fill: Callable[[Any], object], content: object) -> None:
-    container.clear()
-    fill(content)
+def _restore_dict(mapping: dict[Any, Any], items: dict[Any, Any]) -> None:
+    if list(mapping) != list(items) or any(mapping[key] is not item for key, item in items.items()):  # it may be frozen
+        refill(mapping, items)
 
 
 def _restore_tensor(tensor: Tensor, values: Tensor) -> None:

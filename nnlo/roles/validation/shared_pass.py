@@ -6,10 +6,10 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
 
 import torch
-from torch import nn
 
 from nnlo.data.loader import BatchLoader
 from nnlo.model import Loss, Metric
+from nnlo.model.inspect.fingerprint import describe_state
 from nnlo.model.step import BatchScore, Evaluation, eval_mode
 from nnlo.roles.validation.model import ValidationModel
 from nnlo.roles.validation.pieces import CHECK_BATCH, compute_digest, pack_score
@@ -97,9 +97,9 @@ class SharedPass:
                     if (score := self.scores.pop(number, None)) is None:
                         batch = next(loader.iter_batches(0, number, self._batches))
                         samples = batch.samples
-                        state = _describe_state(module) if number == CHECK_BATCH else None
+                        state = describe_state(module) if number == CHECK_BATCH else None
                         score = evaluation.score(module, batch.x, batch.y, samples)
-                        if state is not None and state == _describe_state(module):
+                        if state is not None and state == describe_state(module):
                             self._allow_sharing(score, metrics)
                     evaluation.add(score)
                 yield samples
@@ -111,17 +111,3 @@ class SharedPass:
             self.score_bytes = output_bytes + _SCORE_BYTES + _NUMBER_BYTES * len(score.result.numbers)
             if output_bytes * self._batches <= _MAX_KEPT_BYTES:
                 self.digest = compute_digest(score)
-
-
-def _describe_state(module: nn.Module) -> list[object]:
-    """A value that changes if the module counts its batches, collects their results or writes to its buffers."""
-    state: list[object] = []
-    for owner in module.modules():
-        for value in (*vars(owner).values(), *owner.buffers(recurse=False)):
-            if isinstance(value, (int, float)):
-                state.append(value)
-            elif isinstance(value, (list, dict, set)):
-                state.append(len(value))
-            elif isinstance(value, torch.Tensor):
-                state.append((id(value), 0 if value.is_inference() else value._version))
-    return state

@@ -1,0 +1,174 @@
+"""The settings of the user's objects: their attributes, and the variables that their code reads.
+
+Checkpoints store the paths of settings, so the keys that `list_settings` gives must stay.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections import deque
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import lru_cache, partial
+from types import CodeType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+import numpy as np
+from torch import Tensor, nn
+
+from nnlo.model.inspect.walker import MOST_ELEMENTS, SCALARS, is_holder, is_users, list_members, refill
+from nnlo.model.keras.backend import is_keras
+from nnlo.model.keras.module import KerasModule
+from nnlo.tensors.hooks import list_users_hooks
+
+#: Begins the name of a hook in a path. Its position follows, since its id may differ between ranks.
+HOOK = "hook_"
+_MODULE_INTERNALS = frozenset(vars(nn.Module()))
+
+
+def is_plain(value: Any) -> bool:
+    """Whether a value is a number, a text, None, or a short list or tuple of plain values."""
+    if isinstance(value, np.generic):
+        value = value.item()
+    if type(value) in (list, tuple) and len(value) <= MOST_ELEMENTS:
+        return all(map(is_plain, value))
+    return type(value) in SCALARS
+
+
+def list_settings(path: str, value: Any) -> dict[Any, Any]:
+    """The members of the object at `path` that may be a user's settings, or lead to some."""
+    if is_plain(value) or isinstance(value, (set, deque)):
+        return {}
+    if isinstance(value, partial):
+        return {"func": value.func, "args": value.args, "keywords": value.keywords}
+    if isinstance(value, MethodType):
+        return {"self": value.__self__} | list_settings(path, value.__func__)
+    if isinstance(value, FunctionType):
+        return _list_function_variables(value) if is_users(value.__module__) else {}
+    if isinstance(value, (type, ModuleType)):
+        return _list_variables(value)
+    if (members := _list_keras_settings(value)) is not None:
+        return members
+    members = list_members(value)
+    if isinstance(value, (list, tuple, dict)) or not is_holder(value):
+        return members
+    if not is_users(type(value).__module__):
+        members = {name: item for name, item in members.items() if not name.startswith("_")}
+    if isinstance(value, nn.Module):
+        members = {name: item for name, item in members.items() if name not in _MODULE_INTERNALS}
+        members |= value._modules
+        members |= {f"{HOOK}{position}": hook for position, hook in enumerate(list_users_hooks(value))}
+        if not path.startswith("model"):  # the model's own are compared by their contents
+            members |= {**value._buffers, **value._parameters}
+    if is_users(type(value).__module__):
+        cls: type = type(value)
+        members = _list_variables(cls) | members | _list_methods(cls)
+    if hasattr(type(value), "set_epoch"):  # which nnlo calls on every rank
+        members = {name: item for name, item in members.items() if name.lstrip("_") != "epoch"}
+    return members
+
+
+@lru_cache(maxsize=1024)
+def _list_methods(cls: type) -> dict[str, Any]:
+    """The method that runs when an object of the class is called, and the methods that it names in turn."""
+    methods = {}
+    pending = ["forward" if hasattr(cls, "forward") else "__call__"]
+    while pending:
+        name = pending.pop()
+        method = inspect.getattr_static(cls, name, None)
+        if name not in methods and isinstance(method, FunctionType) and is_users(method.__module__):
+            methods[name] = method
+            pending += _list_names(method.__code__)
+    return methods
+
+
+def _list_function_variables(function: FunctionType) -> dict[str, Any]:
+    """The attributes of a function, the global variables that it names, and the variables of its closure."""
+    variables = {name: item for name, item in vars(function).items() if not name.startswith("_")}
+    scope = function.__globals__
+    variables |= {name: scope[name] for name in _list_names(function.__code__) if name in scope}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # a variable that is not assigned yet
+            variables[name] = cell.cell_contents
+    return variables
+
+
+@lru_cache(maxsize=4096)
+def _list_names(code: CodeType) -> list[str]:
+    inner = [constant for constant in code.co_consts if isinstance(constant, CodeType)]  # such as comprehensions
+    return [*code.co_names, *(name for part in inner for name in _list_names(part))]
+
+
+def _list_variables(holder: type | ModuleType) -> dict[str, Any]:
+    """The variables of a user's class, with the inherited ones, or of a user's Python module; not the code."""
+    scopes: list[Mapping[str, Any]]
+    if isinstance(holder, type):
+        scopes = [vars(base) for base in reversed(holder.__mro__) if is_users(base.__module__)]
+    else:
+        scopes = [vars(holder)] if is_users(holder.__name__) else []
+    variables = {name: item for scope in scopes for name, item in scope.items() if name[:2] != "__"}
+    return {name: item for name, item in variables.items() if not callable(item) and _is_setting(item)}
+
+
+def _is_setting(variable: Any) -> bool:
+    return is_plain(variable) or isinstance(variable, (dict, Tensor)) or is_holder(variable)
+
+
+def _list_keras_settings(value: Any) -> dict[str, Any] | None:
+    """The settings of a Keras model, layer or variable, without what `evaluate` and `predict` set; else None."""
+    if isinstance(value, KerasModule):  # by position, since the names of layers may differ between ranks
+        model = value.shared_model
+        layers = {f"layer_{position}": layer for position, layer in enumerate(model._flatten_layers())}
+        return {**layers, "compiled_loss": model._compile_loss, "optimizer": getattr(model, "optimizer", None)}
+    if not is_keras(value, "Layer"):
+        return {"value": value._value} if is_keras(value, "Variable") else None
+    members = {"_trainable": value._trainable}
+    if is_users(type(value).__module__):
+        members |= {name: item for name, item in vars(type(value)).items() if name[0] != "_"}
+    for name, item in vars(value).items():
+        is_internal = name.startswith(("_", "stop_")) or name.endswith("_function") or name in ("training", "history")
+        if not is_internal and not is_keras(item, "Variable") and not is_keras(item, "Metric"):
+            members[name] = item
+    return members
+
+
+def find_setting(roots: Mapping[str, Any], path: str) -> tuple[Any, Any, Any]:
+    """The owner, key and present value of the setting at `path`; the value is None if the setting is new.
+
+    Every path to an object leads there, not only the first. The owner is None if an object on the way is None.
+
+    Raises:
+        KeyError: If an object on the way is missing.
+    """
+    root, _, rest = path.partition(".")
+    owner = roots[root]
+    while owner is not None:
+        members = {str(key): (key, item) for key, item in list_settings(path, owner).items()}
+        name = max((name for name in members if rest.startswith(f"{name}.")), key=len, default=rest)
+        if rest in members or "." not in rest or (name == rest and isinstance(owner, dict)):  # a key may have dots
+            return owner, *members.get(rest, (rest, None))
+        owner = members[name][1]
+        rest = rest.removeprefix(f"{name}.")
+    return None, rest, None
+
+
+def assign_setting(owner: Any, key: Any, old: Any, value: Any) -> None:
+    """Give a setting from `find_setting` a value that was read from JSON. A container keeps its type."""
+    if isinstance(owner, MethodType):
+        owner = owner.__func__
+    if isinstance(old, tuple) and isinstance(value, list):
+        value = tuple(value)
+    if isinstance(old, (list, set, deque)) and isinstance(value, list):
+        refill(old, value)
+    elif isinstance(owner, (dict, list)):
+        owner[key] = value
+    elif isinstance(owner, type):
+        setattr(owner, key, value)
+    elif isinstance(owner, FunctionType) and owner.__closure__ and key in owner.__code__.co_freevars:
+        owner.__closure__[owner.__code__.co_freevars.index(key)].cell_contents = value
+    elif isinstance(owner, FunctionType) and key not in vars(owner):
+        owner.__globals__[key] = value
+    elif inspect.ismemberdescriptor(slot := getattr(type(owner), key, None)):
+        slot.__set__(owner, value)
+    else:
+        vars(owner)[key] = value
