@@ -8,7 +8,7 @@ its peer id, the rank that it had in the first communicator, which never changes
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Generator, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Sequence
 from contextlib import AbstractContextManager
 from functools import cached_property, partial
 from typing import Any, Generic, NoReturn, TypeVar
@@ -56,6 +56,10 @@ class Waitable(ABC):
     @abstractmethod
     def ready(self) -> bool:
         """Whether a wait for this ends."""
+
+
+#: Waits until one of the sources is ready, and returns the ready ones.
+WaitFunction = Callable[[Sequence[Waitable]], Awaitable[list[Waitable]]]
 
 
 class SendRequest(Waitable):
@@ -126,6 +130,18 @@ class Channel(Waitable):
                 the message could be buffered before (MPI's synchronous mode).
         """
 
+    async def complete_send(self, send: SendRequest, wait: WaitFunction) -> None:
+        """Wait until the memory of a message that gets no reply may be written again."""
+        if not send.ready:
+            await wait([send])
+
+    async def complete_reply(self, wait: WaitFunction) -> None:
+        """After `post_recv`, wait until the channel is ready."""
+        await wait([self])
+
+    async def complete_farewell(self) -> None:
+        """After BYE has been sent, wait for any answers to it."""
+
 
 class SplitChannel(Channel):
     """A channel on which the body of a message travels apart from its head, so that it needs no room in front of it."""
@@ -181,7 +197,7 @@ class Averaging(ABC):
 
     @abstractmethod
     def gather_and_average(self, record: Sequence[float], table: Tensor, memory: Tensor, weight: float) -> Waitable:
-        """`Transport.all_gather` of records into float64, and `average` of a short vector, as one collective.
+        """`all_gather` of records into float64, and `average` of a short vector, as one collective.
 
         This rank's vector counts with `weight` in the mean. If all weights are 0, `memory` stays as it is.
         """
@@ -238,25 +254,7 @@ class Transport(ABC):
     @property
     @abstractmethod
     def has_shared_memory(self) -> bool:
-        """Whether the ranks of the group can share memory."""
-
-    @abstractmethod
-    async def alloc_shared(self, nbytes: int) -> Tensor:
-        """Allocate memory that the whole group shares: zeroed uint8, shape (nbytes,). Needs `has_shared_memory`.
-
-        Every rank of the group calls this.
-        """
-
-    @abstractmethod
-    def mutex(self, memory: Tensor) -> AbstractContextManager[None]:
-        """A lock in `memory`, uint8 of at least MUTEX_BYTES that the group shares; nothing may be awaited inside it.
-
-        The first rank has to call this before any other uses its own lock. If a rank dies inside, the others go on.
-        """
-
-    @abstractmethod
-    def doorbell(self, condition: Callable[[], bool]) -> Doorbell:
-        """A doorbell that is ready once `condition()` holds of the group's shared memory; each rank creates one."""
+        """Whether the ranks of the group can share memory; only those of a `CollectiveTransport` ever can."""
 
     @abstractmethod
     def channel(self, peer: int, tag: int, nbytes: int) -> Channel:
@@ -328,8 +326,27 @@ class Transport(ABC):
             raise error
         return parts
 
-    # Collectives: every rank of the group must start the same ones in the same order, and must not touch their memory
-    # until the source is ready.
+    @abstractmethod
+    async def split(self, color: int | None) -> Transport | None:
+        """The group of all ranks that pass the same `color`, in the order of this one; None for those that pass None.
+
+        Every rank of the group calls this.
+        """
+
+    @abstractmethod
+    def evict(self, peer: int) -> bool:
+        """Evict rank `peer`, which hangs, and treat it as lost; False if no rank can survive the loss of another."""
+
+    @abstractmethod
+    async def kill_self(self, reason: str) -> NoReturn:
+        """End this rank's process at once, so that the others treat it as lost."""
+
+
+class CollectiveTransport(Transport):
+    """A transport with collectives on tensors, which any group has unless its coordinator runs in a worker's process.
+
+    All ranks must start the same collectives in the same order, and leave their memory alone until they are ready.
+    """
 
     @abstractmethod
     def all_reduce(self, memory: Tensor) -> Waitable:
@@ -349,22 +366,25 @@ class Transport(ABC):
         """Replace `memory` with that of rank `root` of the group."""
 
     @abstractmethod
-    async def split(self, color: int | None) -> Transport | None:
-        """The group of all ranks that pass the same `color`, in the order of this one; None for those that pass None.
+    async def alloc_shared(self, nbytes: int) -> Tensor:
+        """Allocate memory that the whole group shares: zeroed uint8, shape (nbytes,). Needs `has_shared_memory`.
 
         Every rank of the group calls this.
         """
 
     @abstractmethod
-    def evict(self, peer: int) -> bool:
-        """Evict rank `peer`, which hangs, and treat it as lost; False if no rank can survive the loss of another."""
+    def mutex(self, memory: Tensor) -> AbstractContextManager[None]:
+        """A lock in `memory`, uint8 of at least MUTEX_BYTES that the group shares; nothing may be awaited inside it.
+
+        The first rank has to call this before any other uses its own lock. If a rank dies inside, the others go on.
+        """
 
     @abstractmethod
-    async def kill_self(self, reason: str) -> NoReturn:
-        """End this rank's process at once, so that the others treat it as lost."""
+    def doorbell(self, condition: Callable[[], bool]) -> Doorbell:
+        """A doorbell that is ready once `condition()` holds of the group's shared memory; each rank creates one."""
 
     @abstractmethod
-    async def shrink(self, peers: tuple[int, ...]) -> Transport:
+    async def shrink(self, peers: tuple[int, ...]) -> CollectiveTransport:
         """A new group of `peers`, which are the remaining ranks of this one; each of them calls this.
 
         Pending collectives of the old group are abandoned and touch no memory afterwards; no more may be started in it.

@@ -184,22 +184,3 @@ class ExperimentFiles:
             maps = {result.name: self.path / MAPS_FILE.format(self._stems[result.name]) for result in results}
             plots += draw_survey(self.path / "figures", self.title, survey, results, maps)
         return [self.path / "summary.csv", *plots, *draw_minima(self.path / "figures", self.title, results)]
-
-
-class NullExperimentFiles(ExperimentFiles):
-    """Writes nothing, for experiments without `writeout`."""
-
-    def __init__(self, experiment: Experiment) -> None:
-        self.title = experiment.options.name or "experiment"
-
-    def create(self, versions: Mapping[str, str], graphs: Mapping[str, Mixing]) -> None:
-        pass
-
-    def load_result(self, run: Run) -> RunResult | None:
-        return None
-
-    def save_result(self, run: Run, result: RunResult, update_log: UpdateLog | None) -> None:
-        pass
-
-    def write_summary(self, results: Sequence[RunResult], survey: Survey | None = None) -> list[Path]:
-        return []

@@ -20,7 +20,7 @@ from nnlo.experiments.baselines import ALONE
 from nnlo.experiments.batches import UpdateLog
 from nnlo.experiments.dinno_results import ResultsOptions, ResultsRecorder
 from nnlo.experiments.file_names import slug
-from nnlo.experiments.files import ExperimentFiles, NullExperimentFiles
+from nnlo.experiments.files import ExperimentFiles
 from nnlo.experiments.mapping import MAPS_FILE
 from nnlo.experiments.minima import MinimumProbe
 from nnlo.experiments.planner import ExperimentPlanner
@@ -39,7 +39,7 @@ RankZeroCall = Callable[[Callable[[], Any]], Any]
 class _ResultRecorder:
     """Stores and prints the results on rank 0. `results` has those of the runs that this command trained, by name."""
 
-    files: ExperimentFiles
+    files: ExperimentFiles | None = None
 
     def __init__(self, planner: ExperimentPlanner) -> None:
         self._planner = planner
@@ -51,22 +51,26 @@ class _ResultRecorder:
         """Check models and data, then create the folder; returns the names of the runs that are already complete."""
         self._planner.check_data()
         options = self._experiment.options
-        files_class = ExperimentFiles if options.writeout else NullExperimentFiles
-        self.files = files_class(self._experiment)
-        self.files.create(package_versions(), self._planner.graphs)
-        complete = [run.name for run in self._experiment.all_runs if self.files.load_result(run)]
+        if options.writeout:
+            self.files = ExperimentFiles(self._experiment)
+            self.files.create(package_versions(), self._planner.graphs)
+        complete = [run.name for run in self._experiment.all_runs if self._load_result(run)]
         selected = self._planner.runs
         complete_count = len({run.name for run in selected}.intersection(complete))
-        where = self.files.path if options.writeout else options.name
+        where = self.files.path if self.files else options.name
         note = f", {complete_count} of them complete" if complete_count else ""
         print(f"{where}: {len(selected)} run{'s' * (len(selected) != 1)}{note}", flush=True)
         return complete
+
+    def _load_result(self, run: Run) -> RunResult | None:
+        return self.files.load_result(run) if self.files else None
 
     def add_result(self, run: Run, result: RunResult, update_log: UpdateLog | None) -> None:
         """Record a result; several threads may do so."""
         with self._lock:
             self.results[run.name] = replace(result, files={})
-            self.files.save_result(run, result, update_log)
+            if self.files:
+                self.files.save_result(run, result, update_log)
             print(f"{run.name}: {_format_result(result, self._experiment.options.show)}", flush=True)
 
     def end(self) -> None:
@@ -74,9 +78,9 @@ class _ResultRecorder:
 
         Raises TrainingError if any of them failed.
         """
-        known = (self.results.get(run.name) or self.files.load_result(run) for run in self._experiment.all_runs)
+        known = (self.results.get(run.name) or self._load_result(run) for run in self._experiment.all_runs)
         results = [result for result in known if result is not None]
-        paths = self.files.write_summary(results, self._planner.survey)
+        paths = self.files.write_summary(results, self._planner.survey) if self.files else []
         text = format_table(results, self._experiment.options.show)
         print("\n".join([text, *(f"  {path}" for path in paths)]), flush=True)
         if failures := [f"{result.name}: {result.outcome}" for result in results if not result.is_complete]:

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from nnlo.comm.agreement import run_on_all
-from nnlo.comm.base import Transport
+from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.data.loader import Batch
 from nnlo.errors import DataError, OptionsError, describe_error
 from nnlo.landscape.points import Point, write_point
@@ -48,6 +48,7 @@ class Objective:
     def __init__(
         self, transport: Transport, module: nn.Module, loss: Loss, batches: Sequence[Batch], seed: int
     ) -> None:
+        assert isinstance(transport, CollectiveTransport)
         self.transport = transport
         self.module = module.eval()
         self.on_pass: Callable[[], object] = lambda: None

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from nnlo.comm.base import Transport
+from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.errors import PeerLost, TrainingError
 from nnlo.logs import LOG
 from nnlo.storage.checkpoint.serialize import Tree, deserialize, serialize
@@ -28,6 +28,7 @@ class WorkerGroup:
     """
 
     def __init__(self, transport: Transport) -> None:
+        assert isinstance(transport, CollectiveTransport)
         self.transport = transport
         self.peers = list(transport.peers)
         self.passes = 0

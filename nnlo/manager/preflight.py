@@ -11,7 +11,7 @@ from torch import nn
 
 from nnlo.algos import Pattern
 from nnlo.comm.agreement import all_gather_object, run_on_all
-from nnlo.comm.base import Transport
+from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.comm.virtual.local import LocalTransport
 from nnlo.compatibility import AVERAGING, GPU, GROUPS, SHARED_MEMORY, SUMMED_LOSS, TORCH_OPTIMIZER
 from nnlo.data.plan import ProbeBatch, TrainingDataPlan, ValidationDataPlan
@@ -275,6 +275,7 @@ async def _with_shared_store(context: RankContext, job: Job) -> RankContext:
     if plan.is_synchronous:
         slot_bytes = WireFormat.for_worker(job, plan, layout).update_bytes
         barrier_bytes = StepBarrier.nbytes(len(workers), slot_bytes)
+    assert isinstance(group, CollectiveTransport)
     memory = await group.alloc_shared(store_bytes + barrier_bytes)
     shared = SharedStoreMemory(memory[:store_bytes], sums, optimizer_bytes, group.mutex(memory), group.id)
     barrier = None

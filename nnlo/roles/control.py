@@ -18,7 +18,7 @@ from torch import Tensor
 
 from nnlo.algos.base import State
 from nnlo.comm import tags
-from nnlo.comm.base import Channel, Transport
+from nnlo.comm.base import Channel, CollectiveTransport, Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.errors import TrainingError
 from nnlo.optim import FlatOptimizer
@@ -146,7 +146,7 @@ class ControlReceiver:
         self._channel.recv_header()
         return Control.read(self._channel.incoming)
 
-    async def broadcast(self, workers: Transport, control: Control) -> Control:
+    async def broadcast(self, workers: CollectiveTransport, control: Control) -> Control:
         """Send the `control` of the first of `workers` to all of them, and return it. Raises PeerLost."""
         memory = torch.zeros(self._nbytes, dtype=torch.uint8)
         control.write(memory)

@@ -26,7 +26,6 @@ from nnlo.roles.server.shm_worker import AsyncSharedMemoryWorker, SyncSharedMemo
 from nnlo.roles.server.worker import Worker
 from nnlo.roles.shards.master import ShardedMaster
 from nnlo.roles.shards.server import SliceServer
-from nnlo.roles.shards.worker import PipelinedShardedWorker, ShardedWorker
 from nnlo.roles.validation.assistant import ValidationAssistant
 from nnlo.roles.validation.pieces import list_assistants
 from nnlo.topology import Role
@@ -88,8 +87,6 @@ def _peer_worker_class(plan: ExchangePlan) -> type[PeerWorker]:
 
 def _server_worker_class(context: RankContext) -> type[Worker]:
     plan = context.plan
-    if context.slices:
-        return PipelinedShardedWorker if plan.order is Order.PIPELINED else ShardedWorker
     if plan.backend is Backend.MESSAGES:
         return PipelinedWorker if plan.order is Order.PIPELINED else Worker
     if context.device.type != "cpu":

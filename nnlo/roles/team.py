@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from nnlo.comm.agreement import all_gather_object, raise_on_all
-from nnlo.comm.base import Transport, Waitable
+from nnlo.comm.base import CollectiveTransport, Transport, Waitable
 from nnlo.comm.torch_group import Collectives, TorchGroup, create_torch_group, find_obstacle
 from nnlo.errors import OptionsError, PeerLost
 from nnlo.tensors.placement import HOST
@@ -75,6 +75,7 @@ async def form_team(transport: Transport, job: Job, node: Node, device: torch.de
     if job.topology.processes == 1:
         return None
     group = await transport.split(node.worker or None)
+    assert isinstance(group, CollectiveTransport | None)
     collectives: Collectives | None = group
     if job.config.ranks.team_backend != "mpi":
         collectives = await _form_torch_group(transport, group, job.config.ranks.team_backend, device)

@@ -9,13 +9,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
-from contextlib import AbstractContextManager
 from typing import Any, NoReturn, TypeVar
 
 from torch import Tensor
 
 from nnlo.comm.background import run_now
-from nnlo.comm.base import Channel, Doorbell, SendRequest, Task, Transport, Waitable
+from nnlo.comm.base import Channel, SendRequest, Task, Transport, Waitable
 from nnlo.comm.messages import Header
 from nnlo.comm.mpi.ft_allgather import pack_parts, unpack_parts
 from nnlo.comm.mpi.progress import ProgressEngine
@@ -198,7 +197,7 @@ class Loopback:
 
 
 class JointTransport(Transport):
-    """A worker's end of a group that includes the coordinator. It has channels, `all_gather_bytes` and `split`.
+    """A worker's end of a group that includes the coordinator.
 
     Args:
         workers: The workers of that group.
@@ -286,27 +285,6 @@ class JointTransport(Transport):
     def has_shared_memory(self) -> bool:
         return False
 
-    async def alloc_shared(self, nbytes: int) -> Tensor:
-        _refuse("shared memory")
-
-    def mutex(self, memory: Tensor) -> AbstractContextManager[None]:
-        _refuse("a mutex")
-
-    def doorbell(self, condition: Callable[[], bool]) -> Doorbell:
-        _refuse("a doorbell")
-
-    def all_reduce(self, memory: Tensor) -> Waitable:
-        _refuse("an allreduce")
-
-    def all_gather(self, local: Tensor, table: Tensor) -> Waitable:
-        _refuse("an allgather of tensors")
-
-    def broadcast(self, memory: Tensor, root: int) -> Waitable:
-        _refuse("a broadcast")
-
-    async def shrink(self, peers: tuple[int, ...]) -> Transport:
-        _refuse("shrinking")
-
 
 class CoordinatorTransport(JointTransport):
     """The coordinator's end of that group. To wait, it hands control back to the first worker."""
@@ -337,11 +315,7 @@ class CoordinatorTransport(JointTransport):
             group: Transport = await self._take(self._loopback.results)
             return group
         if colors[0] in colors[1:]:
-            _refuse("a group without the first worker")
+            raise ProtocolError("a coordinator in the first worker's process cannot join a group without that worker")
         alone = CoordinatorTransport(self.workers, Loopback())
         alone.peers = (COORDINATOR,)
         return alone
-
-
-def _refuse(what: str) -> NoReturn:
-    raise ProtocolError(f"a coordinator in the first worker's process cannot take part in {what}")

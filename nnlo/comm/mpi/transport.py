@@ -12,7 +12,7 @@ from typing import Any, NoReturn, TypeVar
 from torch import Tensor
 
 from nnlo.comm.background import BackgroundExecutor, ThreadTask
-from nnlo.comm.base import Averaging, Channel, SplitChannel, Task, Transport, Waitable
+from nnlo.comm.base import Averaging, Channel, CollectiveTransport, SplitChannel, Task, Transport, Waitable
 from nnlo.comm.mpi.blocking import all_gather_variable, wait_for_request
 from nnlo.comm.mpi.channel import MpiChannel, MpiSplitChannel
 from nnlo.comm.mpi.collectives import CollectiveLog, MpiGroup
@@ -32,7 +32,7 @@ T = TypeVar("T")
 C = TypeVar("C", bound=MpiChannel)
 
 
-class MpiTransport(Transport):
+class MpiTransport(CollectiveTransport):
     """Communicates through shared memory with ranks of this host, if possible, and through MPI with all others.
 
     name: identifies the group, and is the same on all its ranks.
@@ -188,7 +188,7 @@ class MpiTransport(Transport):
         os.kill(os.getpid(), signal.SIGKILL)
         raise AssertionError("SIGKILL did not end this process")
 
-    async def shrink(self, peers: tuple[int, ...]) -> Transport:
+    async def shrink(self, peers: tuple[int, ...]) -> CollectiveTransport:
         self._collectives.abandon()
         comm: Any = self.comm.Shrink()
         ranks = comm.Get_group().Translate_ranks(None, self.comm.Get_group())

@@ -10,7 +10,7 @@ from typing import Any, NoReturn, TypeVar
 
 from torch import Tensor
 
-from nnlo.comm.base import Channel, Doorbell, SendRequest, Task, Transport, Waitable
+from nnlo.comm.base import Channel, CollectiveTransport, Doorbell, SendRequest, Task, Transport, Waitable
 from nnlo.comm.messages import Header
 from nnlo.comm.virtual.collectives import (
     CollectivePart,
@@ -32,7 +32,7 @@ from nnlo.runtime.memory import HUGE, zeros
 T = TypeVar("T")
 
 
-class VirtualTransport(Transport):
+class VirtualTransport(CollectiveTransport):
     """The connection of the simulated rank `process` to `group`."""
 
     def __init__(self, world: Scheduler, process: VirtualProcess, group: VirtualGroup) -> None:
@@ -140,7 +140,7 @@ class VirtualTransport(Transport):
         await Wait([], None)
         raise AssertionError("a dead rank was resumed")
 
-    async def shrink(self, peers: tuple[int, ...]) -> Transport:
+    async def shrink(self, peers: tuple[int, ...]) -> CollectiveTransport:
         return type(self)(self.world, self.process, self.world.group((*self.group.key, "left", *peers), peers))
 
 

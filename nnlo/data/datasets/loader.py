@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from concurrent.futures import Future
 from functools import lru_cache, partial
@@ -32,27 +33,43 @@ from nnlo.data.shuffle import count_training_batches
 _PREFETCH_FACTOR = 2
 
 
-class DatasetOrder:
+class BatchOrder(ABC):
     """Which samples of a dataset make up each batch.
 
     Args:
-        data: The dataset.
-        index: Those of its samples that are used.
-        seed: Determines the order and the random draws of the dataset.
-        trains: False for evaluation, where each epoch is the same and has the order of the dataset.
-
-    Attributes:
-        batches: The number of batches in an epoch.
+        batches: The number of batches in the first epoch.
         samples: The number of samples in them.
+        seed: Determines the order and the random draws of the dataset.
+        trains: False for evaluation, where each epoch is the same.
     """
 
+    def __init__(self, batches: int, samples: int, seed: int, trains: bool) -> None:
+        self.batches = batches
+        self.samples = samples
+        self._seed = seed
+        self._trains = trains
+
+    def count_batches(self, epoch: int) -> int:
+        """The number of batches in an epoch."""
+        return self.batches
+
+    @abstractmethod
+    def rows(self, epoch: int, k: int) -> Any:
+        """The samples of batch k."""
+
+    def seed(self, epoch: int, k: int) -> int:
+        """The seed of the random draws for batch k."""
+        return mix_seed(self._seed, epoch if self._trains else 0, k + 1)
+
+
+class DatasetOrder(BatchOrder):
+    """Batches of the dataset's samples that are in `index`; an evaluation takes them in the order of the dataset."""
+
     def __init__(self, data: DatasetData, index: SampleIndex, seed: int, trains: bool = True) -> None:
-        self.batches, self.samples = count_epoch(data, index.samples, trains)
+        super().__init__(*count_epoch(data, index.samples, trains), seed, trains)
         self._rows = rows_of(index.spans(0))
         self._blocks = np.split(self._rows, np.searchsorted(self._rows, data.block_starts))
         self._batch = data.batch_size
-        self._seed = seed
-        self._trains = trains
         self._shuffles = trains and data.shuffles
         self._epoch_rows = lru_cache(maxsize=2)(self._permute)
 
@@ -62,41 +79,22 @@ class DatasetOrder:
         rng = np.random.default_rng([self._seed, epoch])
         return np.concatenate([rng.permutation(block) for block in self._blocks])
 
-    def count_batches(self, epoch: int) -> int:
-        """The number of batches in an epoch."""
-        return self.batches
-
     def rows(self, epoch: int, k: int) -> Any:
-        """The samples of batch k."""
         return self._epoch_rows(epoch)[k * self._batch :][: self.batch_size(k)]
 
     def batch_size(self, k: int) -> int:
-        """The number of samples in batch k, unless a sampler chooses them."""
+        """The number of samples in batch k."""
         return self._batch if k + 1 < self.batches else self.samples - k * self._batch
 
-    def seed(self, epoch: int, k: int) -> int:
-        """The seed of the random draws for batch k."""
-        return mix_seed(self._seed, epoch if self._trains else 0, k + 1)
 
-
-class SampledOrder(DatasetOrder):
-    """The batches that a sampler chooses; `batches` and `samples` are those of the first epoch.
-
-    Args:
-        sampler: Has them.
-        seed: Determines the random draws of the dataset.
-        trains: False for evaluation, where each epoch has the batches of the first.
-        turn: With (i, n), only the batches i, i + n, ... are taken, as by a node of a graph.
-    """
+class SampledOrder(BatchOrder):
+    """The batches that a sampler chooses. With the `turn` (i, n), as on a node of a graph, only i, i + n, ..."""
 
     def __init__(self, sampler: SampledEpochs, seed: int, trains: bool = True, turn: tuple[int, int] = (0, 1)) -> None:
         self._sampler = sampler
-        self._seed = seed
-        self._trains = trains
         self._start, self._step = turn
         self._first_epoch = sampler.batches(0)[self._start :: self._step]
-        self.batches = len(self._first_epoch)
-        self.samples = sum(map(len, self._first_epoch))
+        super().__init__(len(self._first_epoch), sum(map(len, self._first_epoch)), seed, trains)
 
     def count_batches(self, epoch: int) -> int:
         if not self._trains:
@@ -109,7 +107,7 @@ class SampledOrder(DatasetOrder):
         return self._sampler.batches(epoch)[self._start + k * self._step]
 
 
-def make_evaluation_order(data: DatasetData, index: SampleIndex, seed: int) -> DatasetOrder:
+def make_evaluation_order(data: DatasetData, index: SampleIndex, seed: int) -> BatchOrder:
     """The order of a pass that does not train: that of the dataset, or of its sampler's first epoch."""
     if data.sampler:
         return SampledOrder(data.sampler, seed, trains=False)
@@ -141,7 +139,7 @@ class DatasetLoader(BatchLoader):
     def __init__(
         self,
         data: DatasetData,
-        order: DatasetOrder,
+        order: BatchOrder,
         dtype: torch.dtype,
         stride: int = 1,
         may_draw: bool = True,
@@ -163,7 +161,7 @@ class DatasetLoader(BatchLoader):
         return self._order.rows(epoch, self._position(epoch, k))
 
     def batch_size(self, k: int) -> int | None:
-        return None if self._data.sampler else self._order.batch_size(self._position(0, k))
+        return self._order.batch_size(self._position(0, k)) if isinstance(self._order, DatasetOrder) else None
 
     def read(self, epoch: int, k: int) -> Batch | None:
         if k >= self._order.count_batches(epoch):

@@ -19,35 +19,45 @@ DISPATCHER = 0
 WeightsSerializer = Callable[[], bytes]
 
 
-class DispatcherLink:
-    """The connection of a block's master to the dispatcher. Each message is a JSON object.
+class DispatcherLink(ABC):
+    """How a trial reports to the dispatcher. `verdict` is the latest verdict on the current trial."""
 
-    Attributes:
-        verdict: The latest verdict on the current trial.
-    """
-
-    def __init__(self, transport: Transport) -> None:
-        self._transport = transport
-        self._channel = BlobChannel(transport, transport.peers[DISPATCHER])
-        self.verdict = EpochVerdict(EpochDecision.CONTINUE)
+    verdict = EpochVerdict(EpochDecision.CONTINUE)
 
     def begin_trial(self, until: int) -> None:
         """Reset the verdict for a new trial, which is to train until the end of epoch `until`."""
         self.verdict = EpochVerdict(EpochDecision.CONTINUE, until)
 
+    @abstractmethod
     async def report_epoch(self, epoch: int, value: float) -> EpochVerdict:
         """Report the metric value after an epoch, counted from 1, and return the dispatcher's verdict."""
+
+    @abstractmethod
+    async def report_fold_epoch(self) -> None:
+        """Report that one fold has finished an epoch, which gives the trial no metric value yet."""
+
+    @abstractmethod
+    async def poll_verdict(self) -> EpochVerdict:
+        """Return the latest verdict without waiting. The dispatcher sends one within an epoch to end all trials."""
+
+
+class BlockLink(DispatcherLink):
+    """The connection of a block's master to a dispatcher on another rank. Each message is a JSON object."""
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+        self._channel = BlobChannel(transport, transport.peers[DISPATCHER])
+
+    async def report_epoch(self, epoch: int, value: float) -> EpochVerdict:
         if self.verdict.decision is EpochDecision.CONTINUE:
             await self._send({"epoch": epoch, "until": self.verdict.until, "value": value})
             await self._receive_verdict()
         return self.verdict
 
     async def report_fold_epoch(self) -> None:
-        """Report that one fold has finished an epoch, which gives the trial no metric value yet."""
         await self._send({"fold_epoch": True})
 
     async def poll_verdict(self) -> EpochVerdict:
-        """Return the latest verdict without waiting. The dispatcher sends one within an epoch to end all trials."""
         self._transport.progress()
         if self.verdict.decision is EpochDecision.CONTINUE and self._channel.listen().ready:
             await self._receive_verdict()
@@ -116,7 +126,7 @@ class BlockRunner:
 
     async def run(self, group: Transport) -> None:
         """Train trials until the search is over; `group` holds the ranks of the block."""
-        link = DispatcherLink(self._transport) if group.rank == 0 else None
+        link = BlockLink(self._transport) if group.rank == 0 else None
         try:
             await self._serve(group, link)
         except PeerLost as lost:  # the block cannot train any more; its remaining ranks wait for the end of the search
@@ -125,7 +135,7 @@ class BlockRunner:
             if link:
                 await link.report_lost(lost.reason)
 
-    async def _serve(self, group: Transport, link: DispatcherLink | None) -> None:
+    async def _serve(self, group: Transport, link: BlockLink | None) -> None:
         while True:
             received = None
             if link:

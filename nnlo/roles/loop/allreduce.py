@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property
 
+from torch import Tensor
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from nnlo.data.datasets.loader import DatasetLoader
@@ -22,7 +23,7 @@ from nnlo.roles.loop.collectives import Call, TurnCollectives
 from nnlo.roles.loop.engine import LoopEngine
 from nnlo.roles.peers.collective import CollectiveWorker
 from nnlo.roles.peers.recovery import NewGroup
-from nnlo.roles.peers.reducers import Reducer, wait_for
+from nnlo.roles.peers.reducers import Exchange, wait_for
 from nnlo.roles.peers.stats import NO_FULL_REPORT, RoundStats, row_size
 from nnlo.storage.checkpoint.serialize import deserialize, serialize
 from nnlo.training.loop.handover import Loop
@@ -50,8 +51,8 @@ class LoopWorker(CollectiveWorker):
     def _uses_buckets(self) -> bool:
         return False
 
-    def _make_reducer(self) -> Reducer:
-        codec = super()._make_reducer() if self._job.algorithm.codec else None
+    def _make_exchange(self) -> Exchange:
+        codec = self._make_reducer() if self._job.algorithm.codec else None
         self._buffer_sum = None
         size = row_size(len(self._job.sum_names))
         self._collectives = TurnCollectives(
@@ -168,6 +169,9 @@ class LoopWorker(CollectiveWorker):
         self._stats_gather.table.copy_(self._collectives.table[:, 2:])
         stats = [RoundStats.from_row(row[2:]) for row in rows]
         self._commit_round(stats, await self._reduce(stats))
+
+    async def _combine(self, stats: list[RoundStats]) -> Tensor:
+        return self.model.update  # the loop has averaged and stepped already
 
     async def _join(self, group: NewGroup) -> None:
         await super()._join(group)

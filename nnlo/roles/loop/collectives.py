@@ -14,11 +14,11 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Transport
+from nnlo.comm.base import CollectiveTransport
 from nnlo.errors import PeerLost, TrainingError
 from nnlo.roles.loop.engine import LoopEngine
 from nnlo.roles.peers.device_link import DeviceLink
-from nnlo.roles.peers.reducers import Reducer, Sum, wait_for
+from nnlo.roles.peers.reducers import Exchange, Reducer, Sum, wait_for
 from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
 from nnlo.training.loop.handover import Loop
 
@@ -45,10 +45,10 @@ _DESCRIPTIONS = {
 }
 
 
-class TurnCollectives(Reducer):
+class TurnCollectives(Exchange):
     """The collectives that a user's loop calls during a batch: averaging gradients, and exchanging values.
 
-    It also serves as the round's `Reducer`, which only keeps the codec's state: the loop has stepped by then.
+    The end of a round has nothing left to combine or to reject: the loop has stepped by then.
 
     Args:
         transport: The group of workers.
@@ -66,7 +66,7 @@ class TurnCollectives(Reducer):
 
     def __init__(
         self,
-        transport: Transport,
+        transport: CollectiveTransport,
         loop: Loop,
         engine: LoopEngine,
         add_up: Sum,
@@ -208,15 +208,9 @@ class TurnCollectives(Reducer):
         """Replace `vector`, which is contiguous, by its sum over the workers."""
         await self._call(Call.SUM, 0.0, (), lambda rows: self._add_up(vector))
 
-    # As the reducer of a round.
+    # At the end of a round.
 
-    def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
-        return True
-
-    async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
-        return vector
-
-    def is_finite(self, merged: Tensor) -> bool:
+    def may_apply(self, merged: Tensor) -> bool:
         return True
 
     def set_lr_factor(self, factor: float) -> None:

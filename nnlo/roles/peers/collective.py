@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from nnlo.algos import Update
-from nnlo.comm.base import Transport
+from nnlo.comm.base import CollectiveTransport
 from nnlo.comm.messages import Flag
 from nnlo.compress import Compressor, Reduction
 from nnlo.data.scheduler import BatchSpan
@@ -31,6 +31,7 @@ from nnlo.roles.peers.reducers import (
     AllReduceMean,
     BucketedAllReduce,
     CompressedAllReduce,
+    Exchange,
     FusedStatsMean,
     Reducer,
     SharedMemoryMean,
@@ -55,7 +56,7 @@ class CollectiveWorker(PeerWorker):
     #: The weight of this round's batches, as the engine has told it.
     _weight = 0.0
 
-    def _set_group(self, workers: Transport) -> None:
+    def _set_group(self, workers: CollectiveTransport) -> None:
         if self._context.torch_group:
             self._link = DirectLink(workers, self.model.staging, self._context.torch_group)
         elif self._is_on_device:
@@ -77,6 +78,9 @@ class CollectiveWorker(PeerWorker):
         algorithm = self._job.collective
         model = self.model
         return lambda updates: algorithm.merge(updates, model.x, model.state)
+
+    def _make_exchange(self) -> Exchange:
+        return self._make_reducer()
 
     def _make_reducer(self) -> Reducer:
         workers = self._workers
@@ -232,13 +236,17 @@ class CollectiveWorker(PeerWorker):
             else:
                 await self._add_up(multiply_by_samples(buffers, samples[self._workers.rank]))
             divide_by_samples(buffers, sum(samples))
+        return await self._combine(stats)
+
+    async def _combine(self, stats: list[RoundStats]) -> Tensor:
+        assert isinstance(self._reducer, Reducer)
         weights: list[Any] = [update_weight(worker.samples, worker.sums, self._plan.weight_index) for worker in stats]
         return await self._reducer.reduce(self.model.update, weights, self.progress.version)
 
     def _apply(self, stats: list[RoundStats], merged: Tensor | None, bad_updates: int) -> None:
         if not any(worker.samples for worker in stats):
             self._roll_back()
-        elif merged is None or not self._reducer.is_finite(merged):
+        elif merged is None or not self._reducer.may_apply(merged):
             self.progress.flags = Flag.NON_FINITE
             if not bad_updates:  # else the round has been counted already
                 self._count_bad_updates(1)

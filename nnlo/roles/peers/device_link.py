@@ -9,7 +9,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Transport, Waitable
+from nnlo.comm.base import CollectiveTransport, Waitable
 from nnlo.comm.torch_group import TorchGroup
 from nnlo.tensors.staging import Staging
 
@@ -22,7 +22,7 @@ class DeviceLink(ABC):
     All ranks of `transport` make the same calls, and leave the tensors alone until `finish`.
     """
 
-    def __init__(self, transport: Transport, staging: Staging) -> None:
+    def __init__(self, transport: CollectiveTransport, staging: Staging) -> None:
         self.transport = transport
         self.staging = staging
 
@@ -53,7 +53,7 @@ class DeviceLink(ABC):
 class DirectLink(DeviceLink):
     """A link through torch.distributed. Each collective begins at once, beside the kernels queued after it."""
 
-    def __init__(self, transport: Transport, staging: Staging, group: TorchGroup) -> None:
+    def __init__(self, transport: CollectiveTransport, staging: Staging, group: TorchGroup) -> None:
         super().__init__(transport, staging)
         self._group = group
         self._requests: list[Waitable] = []
@@ -77,7 +77,7 @@ class HostLink(DeviceLink):
     With a single rank, nothing is copied.
     """
 
-    def __init__(self, transport: Transport, staging: Staging) -> None:
+    def __init__(self, transport: CollectiveTransport, staging: Staging) -> None:
         super().__init__(transport, staging)
         self._collectives: list[Callable[[], Waitable]] = []
         self._uploads: list[tuple[Tensor, Tensor]] = []

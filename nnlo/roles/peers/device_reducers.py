@@ -83,7 +83,7 @@ class DeviceMean(AllReduceMean):
         self.poisoned_sum = any(ends) and not all(ends)
         return bool(ends) and all(ends)
 
-    def is_finite(self, merged: Tensor) -> bool:
+    def may_apply(self, merged: Tensor) -> bool:
         return True
 
 
@@ -153,8 +153,8 @@ class DeviceGather(AllGatherReducer):
         self._buffer_sum.add(is_finite)
         self.started = self._link.start()
 
-    def is_finite(self, merged: Tensor) -> bool:
-        return self._is_mean or super().is_finite(merged)
+    def may_apply(self, merged: Tensor) -> bool:
+        return self._is_mean or super().may_apply(merged)
 
 
 class CompressedDeviceMean(CompressedAllReduce):

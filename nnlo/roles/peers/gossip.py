@@ -17,7 +17,7 @@ from torch import Tensor
 
 from nnlo.algos import Algorithm, InitContext
 from nnlo.comm import tags
-from nnlo.comm.base import SendRequest, Transport
+from nnlo.comm.base import CollectiveTransport, SendRequest, Transport
 from nnlo.comm.messages import Header, Kind
 from nnlo.data.scheduler import BatchSpan
 from nnlo.roles.compute.engine import ComputeResult
@@ -47,7 +47,7 @@ class GossipWorker(PeerWorker):
 
     _reducer: NeighbourExchange
 
-    def __init__(self, transport: Transport, workers: Transport, job: Job, context: RankContext) -> None:
+    def __init__(self, transport: Transport, workers: CollectiveTransport, job: Job, context: RankContext) -> None:
         self._nodes = list(workers.peers)  # a lost one stays among them until rank 0 announces a new graph
         self._present = list(range(workers.size))  # their places in the first graph
         self._mail = NodeMail(transport, context.idle_wait)
@@ -60,7 +60,7 @@ class GossipWorker(PeerWorker):
         self._state_sends: list[SendRequest] = []
         self._weights_channel = transport.channel(transport.peers[tags.MASTER], tags.NODE_WEIGHTS, HEADER_BYTES)
 
-    def _make_reducer(self) -> NeighbourExchange:
+    def _make_exchange(self) -> NeighbourExchange:
         init = self._init_context()
         return NeighbourExchange(
             self.transport, self._job.gossip, init, self.model.update, self._mail.lost, self.model.staging
@@ -196,7 +196,8 @@ class GossipWorker(PeerWorker):
 
     async def _reduce(self, stats: list[RoundStats]) -> Tensor:
         await self._mail.wait(self._reducer.pending)
-        return await self._reducer.reduce(self.model.update, (), self.progress.version)
+        self._reducer.collect(self.model.update)
+        return self.model.update
 
     def _apply(self, stats: list[RoundStats], merged: Tensor | None, bad_updates: int) -> None:
         if self._reducer.estimates:

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from collections.abc import Sequence
 from functools import cached_property, partial
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Transport
+from nnlo.comm.base import CollectiveTransport
 from nnlo.errors import TrainingError
 from nnlo.model.metric_sums import update_weight
 from nnlo.optim.closure import ClosureOptimizer
@@ -24,7 +23,7 @@ from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.compute.step_engines import PausingEngine, RepeatingEngine
 from nnlo.roles.compute.step_thread import StepThread
 from nnlo.roles.peers.collective import CollectiveWorker
-from nnlo.roles.peers.reducers import Reducer, Sum, wait_for
+from nnlo.roles.peers.reducers import Exchange, Sum, wait_for
 from nnlo.roles.peers.stats import RoundStats
 from nnlo.tensors.flat import is_all_finite
 from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
@@ -38,15 +37,13 @@ _END = -1
 _TOLERANCE = 1e-6
 
 
-class InStepMean(Reducer):
+class InStepMean(Exchange):
     """Averages gradients within a step, weighted by samples, any number of times in a round.
-
-    As the round's `Reducer`, its result is the weights `x`, which the step has changed already.
 
     Before each mean, the workers tell each other what they are about to do, so that none waits for what never comes.
     """
 
-    def __init__(self, transport: Transport, x: Tensor, add_up: Sum) -> None:
+    def __init__(self, transport: CollectiveTransport, x: Tensor, add_up: Sum) -> None:
         self._transport = transport
         self._add_up = add_up
         self._x = x
@@ -118,9 +115,6 @@ class InStepMean(Reducer):
         self.poisoned_sum |= not super().submit(vector, buffers, samples)
         return True
 
-    async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
-        return self._x
-
 
 def _describe_call(call: float, is_closure: float) -> str:
     if call < 0:
@@ -133,7 +127,7 @@ def _describe_call(call: float, is_closure: float) -> str:
 class InStepWorker(CollectiveWorker):
     """Takes the step while it computes; the rest of the round averages the buffers, and decides whether it counts."""
 
-    def _make_reducer(self) -> Reducer:
+    def _make_exchange(self) -> Exchange:
         self._mean = InStepMean(self._workers, self.model.x, self._add_up)
         return self._mean
 
@@ -153,6 +147,9 @@ class InStepWorker(CollectiveWorker):
     def _submit_update(self, result: ComputeResult) -> bool:
         self.model.gather_int_buffers()
         return result.samples > 0 and self._mean.submit(self.model.x, self.model.arena.buffers, result.samples)
+
+    async def _combine(self, stats: list[RoundStats]) -> Tensor:
+        return self.model.x  # which the step has changed already
 
     def _roll_back(self) -> None:
         super()._roll_back()

@@ -17,7 +17,7 @@ from nnlo.comm.messages import Header, Kind
 from nnlo.compress import Compressor
 from nnlo.errors import PeerLost, TrainingError
 from nnlo.roles.peers.device_link import HostFlag
-from nnlo.roles.peers.reducers import Reducer
+from nnlo.roles.peers.reducers import Exchange
 from nnlo.tensors.flat import HEADER_BYTES, align_up
 from nnlo.tensors.ops import flag_finite
 from nnlo.tensors.staging import Staging
@@ -93,10 +93,10 @@ class NeighbourChannels:
         return self._channels[peer].incoming[HEADER_BYTES : self._end]
 
 
-class NeighbourExchange(Reducer):
+class NeighbourExchange(Exchange):
     """Exchanges a node's update with its neighbours on the graph of each round.
 
-    A round calls `begin_round`; `attach_estimate` and `submit` once nothing is `unsent`; `send`; and `reduce` once
+    A round calls `begin_round`; `attach_estimate` and `submit` once nothing is `unsent`; `send`; and `collect` once
     nothing is `pending`. Until there is a graph without it, a lost neighbour counts as one that agrees with this node.
 
     Args:
@@ -227,14 +227,13 @@ class NeighbourExchange(Reducer):
             sources += self._estimate_channels.pending()
         return sources
 
-    async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
-        """Fill `values` and `estimates`; `vector` stays as it is."""
+    def collect(self, vector: Tensor) -> None:
+        """Fill `values` and `estimates`; `vector` is what this node has submitted."""
         own = self._compressor.sent if self._compressor else vector  # as the neighbours decode it
         self.values = self._take(self._channels, own, self._decode)
         self.estimates = []
         if self._reweighs and (channels := self._estimate_channels):
             self.estimates = self._take(channels, self._estimate, lambda memory, _: memory.view(self._dtype))
-        return vector
 
     def _take(self, channels: NeighbourChannels, own: Tensor, decode: Callable[[Tensor, int], Tensor]) -> list[Value]:
         values = []

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from nnlo.algos import Update, UpdateInfo
-from nnlo.comm.base import Averaging, Transport, Waitable
+from nnlo.comm.base import Averaging, CollectiveTransport, Transport, Waitable
 from nnlo.compress import Compressor
 from nnlo.roles.peers.buckets import Buckets
 from nnlo.roles.peers.stats import RoundStats, StatsAllGather
@@ -21,8 +21,8 @@ from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
 Sum = Callable[[Tensor], Awaitable[None]]
 
 
-class Reducer(ABC):
-    """Combines updates. A round calls `submit` or `submit_empty`, then `start_stats_exchange`, then `reduce`."""
+class Exchange:
+    """A worker's traffic with its peers. A round calls `submit` or `submit_empty`, then `start_stats_exchange`."""
 
     #: What a rank sends and receives in a round.
     bytes_up: int
@@ -32,7 +32,7 @@ class Reducer(ABC):
     #: Whether this rank has put inf or nan into a sum that is under way, so that the round is lost for all.
     poisoned_sum = False
 
-    def before_batch(self, samples: int) -> None:  # noqa: B027
+    def before_batch(self, samples: int) -> None:
         """Called before the gradient of a batch is computed."""
 
     def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
@@ -48,12 +48,36 @@ class Reducer(ABC):
         """
         return is_all_finite(vector) and is_all_finite(buffers)
 
-    def submit_empty(self, vector: Tensor) -> None:  # noqa: B027
+    def submit_empty(self, vector: Tensor) -> None:
         """Take part without an update; `vector` may be overwritten."""
 
     def start_stats_exchange(self, gather: StatsAllGather, stats: RoundStats) -> list[Waitable]:
-        """Start to exchange the statistics of the round; returns all that has to be ready for `reduce`."""
+        """Start to exchange the statistics of the round; returns all that the round has to wait for."""
         return [gather.start(stats), *self.started]
+
+    def may_apply(self, merged: Tensor) -> bool:
+        """Whether the round's result may be applied, which by default it may if it is finite."""
+        return is_all_finite(merged)
+
+    def on_dropped(self) -> None:
+        """Called if the round's result is not applied."""
+
+    def set_lr_factor(self, factor: float) -> None:
+        """Set the factor of the learning rate that results are applied with."""
+
+    def close(self) -> None:
+        """Remove any hooks from the module."""
+
+    def state_dict(self) -> tuple[dict[str, Any], dict[str, Any]]:
+        """The state that lasts from one round to the next: this rank's own, and what is replicated on all ranks."""
+        return {}, {}
+
+    def load_state_dict(self, own: dict[str, Any], replicated: dict[str, Any]) -> None:
+        """Restore the two parts of a `state_dict`; `own` is empty on a rank that starts anew."""
+
+
+class Reducer(Exchange, ABC):
+    """An exchange that ends each round by combining the submitted updates into one vector."""
 
     @abstractmethod
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
@@ -68,31 +92,11 @@ class Reducer(ABC):
             The result, shape (n,).
         """
 
-    def is_finite(self, merged: Tensor) -> bool:
-        """Whether the result of `reduce` is finite."""
-        return is_all_finite(merged)
-
-    def on_dropped(self) -> None:  # noqa: B027
-        """Called if the result of `reduce` is not finite, and so is not applied."""
-
-    def set_lr_factor(self, factor: float) -> None:  # noqa: B027
-        """Set the factor of the learning rate that results are applied with."""
-
-    def close(self) -> None:  # noqa: B027
-        """Remove any hooks from the module."""
-
-    def state_dict(self) -> tuple[dict[str, Any], dict[str, Any]]:
-        """The state that lasts from one round to the next: this rank's own, and what is replicated on all ranks."""
-        return {}, {}
-
-    def load_state_dict(self, own: dict[str, Any], replicated: dict[str, Any]) -> None:  # noqa: B027
-        """Restore the two parts of a `state_dict`; `own` is empty on a rank that starts anew."""
-
 
 class AllReduceMean(Reducer):
     """The mean weighted by samples, computed by an all-reduce."""
 
-    def __init__(self, transport: Transport, layout: Layout) -> None:
+    def __init__(self, transport: CollectiveTransport, layout: Layout) -> None:
         self._transport = transport
         share = (transport.size - 1) / transport.size
         self.bytes_up = self.bytes_down = round(2 * share * layout.numel * layout.dtype.itemsize)
@@ -115,7 +119,7 @@ class AllReduceMean(Reducer):
 class SharedMemoryMean(AllReduceMean):
     """The mean by samples in shared memory: once all ranks know the samples, each computes a slice in one pass."""
 
-    def __init__(self, transport: Transport, layout: Layout, averaging: Averaging) -> None:
+    def __init__(self, transport: CollectiveTransport, layout: Layout, averaging: Averaging) -> None:
         super().__init__(transport, layout)
         self._averaging = averaging
 
@@ -147,7 +151,7 @@ class FusedStatsMean(SharedMemoryMean):
 class BucketedAllReduce(AllReduceMean):
     """The mean by samples of a gradient whose buckets are reduced while the backward pass is still running."""
 
-    def __init__(self, transport: Transport, layout: Layout, buckets: Buckets[Waitable]) -> None:
+    def __init__(self, transport: CollectiveTransport, layout: Layout, buckets: Buckets[Waitable]) -> None:
         super().__init__(transport, layout)
         self._buckets = buckets
 
@@ -179,7 +183,7 @@ class AllGatherReducer(Reducer):
 
     def __init__(
         self,
-        transport: Transport,
+        transport: CollectiveTransport,
         layout: Layout,
         compressor: Compressor | None,
         merge: Callable[[Sequence[Update]], Tensor],
@@ -250,7 +254,7 @@ class AllGatherReducer(Reducer):
 class CompressedAllReduce(Reducer):
     """The mean weighted by samples, with a compressor whose output can be summed in transit."""
 
-    def __init__(self, transport: Transport, compressor: Compressor, add_up: Sum) -> None:
+    def __init__(self, transport: CollectiveTransport, compressor: Compressor, add_up: Sum) -> None:
         self._transport = transport
         self._add_up = add_up
         self._compressor = compressor

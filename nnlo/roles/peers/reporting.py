@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from nnlo.comm import tags
-from nnlo.comm.base import Channel, SendRequest, Transport
+from nnlo.comm.base import Channel, CollectiveTransport, SendRequest, Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.roles.context import IdleWait
 from nnlo.roles.peers.state import RoundState
@@ -111,7 +111,7 @@ class StatsReporter:
         return self._channel.send(header, memory)
 
 
-async def broadcast_decision(workers: Transport, decision: Decision | None, wait: IdleWait) -> Decision:
+async def broadcast_decision(workers: CollectiveTransport, decision: Decision | None, wait: IdleWait) -> Decision:
     """Pass rank 0's decision from the first worker to the others, which give None."""
     bits = torch.tensor([sum(bit << place for place, bit in enumerate(decision or ()))], dtype=torch.uint8)
     await wait(workers, [workers.broadcast(bits, 0)])

@@ -9,7 +9,7 @@ from operator import attrgetter
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Transport, Waitable
+from nnlo.comm.base import CollectiveTransport, Waitable
 
 # Reasons to send rank 0 a full report after a round, in rising urgency.
 NO_FULL_REPORT = 0
@@ -80,7 +80,7 @@ class StatsAllGather:
         table: A row for each worker, at the start of `memory`.
     """
 
-    def __init__(self, transport: Transport, sums: int, memory: Tensor) -> None:
+    def __init__(self, transport: CollectiveTransport, sums: int, memory: Tensor) -> None:
         size = row_size(sums)
         self._transport = transport
         self._own_row = torch.zeros(size, dtype=torch.float64)

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from nnlo.comm.base import Transport
+from nnlo.comm.base import CollectiveTransport
 from nnlo.errors import TrainingError
 from nnlo.roles.compute.step_engines import PausingEngine
 from nnlo.roles.peers.reducers import wait_for
@@ -39,7 +39,7 @@ class SyncNorms:
         self._longest = 1 + 2 * max(layer.num_features for layer in self._layers)
 
     @contextmanager
-    def synchronize(self, workers: Transport) -> Iterator[None]:
+    def synchronize(self, workers: CollectiveTransport) -> Iterator[None]:
         """A context in which the layers use the samples of all `workers`."""
         for number, layer in enumerate(self._layers, 1):
             vars(layer)["forward"] = partial(self._forward, workers, number, layer)
@@ -49,12 +49,12 @@ class SyncNorms:
             for layer in self._layers:
                 del vars(layer)["forward"]
 
-    async def finish(self, workers: Transport) -> None:
+    async def finish(self, workers: CollectiveTransport) -> None:
         """Take part in the sums of the other workers until they are done with their steps of this round."""
         while await self._add_up(workers, _DONE, torch.zeros(0)) is not None:
             pass
 
-    async def _add_up(self, workers: Transport, call: int, values: Tensor) -> Tensor | None:
+    async def _add_up(self, workers: CollectiveTransport, call: int, values: Tensor) -> Tensor | None:
         """The sum of all workers' values; None if all are done. Raises TrainingError if they are at other layers."""
         own = torch.zeros(1 + self._longest, dtype=torch.float64)
         own[0] = call
@@ -69,7 +69,7 @@ class SyncNorms:
             raise TrainingError("workers are at different SyncBatchNorm layers: run the same ones for every batch")
         return table.sum(0)[1 : 1 + len(values)] if calls else None
 
-    def _forward(self, workers: Transport, number: int, layer: nn.SyncBatchNorm, x: Tensor) -> Tensor:
+    def _forward(self, workers: CollectiveTransport, number: int, layer: nn.SyncBatchNorm, x: Tensor) -> Tensor:
         if not layer.training:
             return type(layer).forward(layer, x)
 

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from nnlo.algos import InitContext
 from nnlo.comm import tags
-from nnlo.comm.base import Transport
+from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.comm.messages import Flag, Kind
 from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import PeerLost
@@ -30,7 +30,7 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control, ControlReceiver
 from nnlo.roles.peers.partition import StaticPartition
 from nnlo.roles.peers.recovery import NewGroup, Position, ReplicaState, await_new_group
-from nnlo.roles.peers.reducers import Reducer, wait_for
+from nnlo.roles.peers.reducers import Exchange, wait_for
 from nnlo.roles.peers.reporting import StatsReporter, broadcast_decision
 from nnlo.roles.peers.state import MODEL_PARTS, LocalModel, RoundState
 from nnlo.roles.peers.stats import NO_FULL_REPORT, REQUESTED, SIGNALLED, RoundStats, StatsAllGather
@@ -43,7 +43,7 @@ from nnlo.training.job import Job
 async def run_peer(worker_class: type[PeerWorker], transport: Transport, job: Job, context: RankContext) -> None:
     """Form the group of all workers, and train until all epochs are done or rank 0 says stop."""
     workers = await transport.split(0)
-    assert workers is not None
+    assert isinstance(workers, CollectiveTransport)
     await worker_class(transport, workers, job, context).run()
 
 
@@ -57,7 +57,7 @@ class PeerWorker(ABC):
         context: This rank's model and data.
     """
 
-    def __init__(self, transport: Transport, workers: Transport, job: Job, context: RankContext) -> None:
+    def __init__(self, transport: Transport, workers: CollectiveTransport, job: Job, context: RankContext) -> None:
         self.transport = transport
         self._workers = workers
         self._job = job
@@ -87,11 +87,11 @@ class PeerWorker(ABC):
             self._workers.rank + 1, self._workers.size, self._context.layout, self._context.groups
         )
 
-    def _set_group(self, workers: Transport) -> None:
+    def _set_group(self, workers: CollectiveTransport) -> None:
         """Continue with the group `workers`; the state of reductions and codecs is reset."""
         self._workers = workers
         self._stats_gather = StatsAllGather(workers, len(self._job.sum_names), self.model.full_report.sums)
-        self._reducer = self._make_reducer()
+        self._reducer = self._make_exchange()
         self._partition.resize(workers.rank, workers.size)
 
     def _open_reporter(self) -> None:
@@ -426,7 +426,7 @@ class PeerWorker(ABC):
     # What each exchange pattern defines.
 
     @abstractmethod
-    def _make_reducer(self) -> Reducer:
+    def _make_exchange(self) -> Exchange:
         """How updates are combined among the current workers."""
 
     @abstractmethod

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import torch
 
 from nnlo.algos import UpdateInfo
-from nnlo.comm.base import Transport, Waitable
+from nnlo.comm.base import CollectiveTransport, Transport, Waitable
 from nnlo.data.scheduler import BatchSpan
 from nnlo.roles.compute.prefetch import DEPTH
 from nnlo.roles.context import RankContext
@@ -47,6 +47,7 @@ class SharedMemoryMaster(Master):
         self._shared.share_optimizer(self._store.state, job.server.accumulators(torch.empty(0)), copy_values=True)
         self._shared.set_counters(self._store.version, self.samples_done, self.batches_done)
         self._unrecorded: list[JournalEntry] = []
+        assert isinstance(transport, CollectiveTransport)
         self._doorbell = transport.doorbell(lambda: True)
         self._lock_at_last_check = (-1, 0)  # its holder, and the number of entries in the journal
         # The history counts the bytes of the replies that messages would have needed.

@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 from nnlo.algos import UpdateInfo
-from nnlo.comm.base import SendRequest, Transport
+from nnlo.comm.base import CollectiveTransport, SendRequest, Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.optim.schedules import Constant
 from nnlo.roles.context import RankContext
@@ -248,6 +248,7 @@ class SyncSharedMemoryWorker(SharedMemoryWorker):
         super().__init__(transport, job, context)
         assert context.barrier is not None
         self._barrier: StepBarrier = context.barrier
+        assert isinstance(transport, CollectiveTransport)
         self._doorbell = transport.doorbell(self._barrier.is_released)
         # The history counts the bytes that a message would have needed.
         self._update_bytes = WireFormat.for_messages(job, context.layout).update_bytes

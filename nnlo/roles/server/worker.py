@@ -25,6 +25,7 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control, ControlReceiver
 from nnlo.roles.plan import Order, ReplyContent
 from nnlo.roles.server.wire import WireFormat
+from nnlo.roles.shards.channel import ShardedChannel
 from nnlo.runtime.work_clock import WorkClock
 from nnlo.storage.checkpoint.serialize import (
     algorithm_state_dict,
@@ -69,7 +70,7 @@ class Worker:
         self._plan = plan
         self._algorithm = job.server
         self._signals = context.signals
-        self._idle_wait = context.idle_wait
+        self._idle_wait = partial(context.idle_wait, transport)
         self._resuming = context.resuming
         self._epoch_samples = context.train_data.samples
         self._root = transport.peers[tags.MASTER]
@@ -140,7 +141,10 @@ class Worker:
             job.loop.follow_settings = self._follow_loop
 
     def _connect(self, context: RankContext, master: int) -> tuple[WireFormat, Channel]:
-        """Open the channel to this worker's master or aggregator; returns the format of its messages, too."""
+        """Open the channel to this worker's master, servers or aggregator; returns the format of its messages, too."""
+        if context.slices:
+            channel = ShardedChannel(self.transport, self._job, context)
+            return channel.wire, channel
         wire = WireFormat.for_worker(self._job, self._plan, context.layout)
         return wire, self.transport.channel(master, tags.EXCHANGE, wire.longest_reply_bytes)
 
@@ -170,6 +174,7 @@ class Worker:
                 else:
                     reply = await self._train_step()
             await self._send(Header(Kind.BYE))
+            await self._channel.complete_farewell()
         except PeerLost as lost:
             if lost.peer == self._root:
                 raise
@@ -344,9 +349,7 @@ class Worker:
 
     async def _send(self, header: Header) -> None:
         """Send a message that gets no reply."""
-        send = self._start_send(header)
-        if not send.ready:
-            await self._idle_wait(self.transport, [send])
+        await self._channel.complete_send(self._start_send(header), self._idle_wait)
 
     def _start_send(self, header: Header) -> SendRequest:
         self._with_signal_flag(header).write(self._message.memory)
@@ -362,7 +365,7 @@ class Worker:
         """Wait for the reply to a message, and until the memory that it was sent from may be written again."""
         trace = self.transport.trace
         began = trace.now()
-        await self._idle_wait(self.transport, [self._channel])
+        await self._channel.complete_reply(self._idle_wait)
         trace.add("reply wait", began)
         if not request.send.ready:
             began = trace.now()
@@ -431,6 +434,8 @@ class Worker:
 
     def _adopt_control(self, control: Control) -> None:
         self._control = control
+        if isinstance(self._channel, ShardedChannel):
+            self._channel.frozen = control.frozen
         self._attributes.adopt(control.attributes)
         control.configure(self._state)
         factor = self._schedule_factor if control.schedule_factor is None else control.schedule_factor

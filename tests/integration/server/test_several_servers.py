@@ -17,7 +17,8 @@ from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.shm.channel import SENT
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError, TrainingError
-from nnlo.roles.shards import worker as sharded_worker
+from nnlo.roles.server.pipelined_worker import PipelinedWorker
+from nnlo.roles.shards.channel import ShardedChannel
 from nnlo.roles.shards.links import CopyingLink
 from nnlo.storage.checkpoint.serialize import deserialize
 from tests.support.jobs import Built, Rows, Run, labelled, same_bits, train_here
@@ -173,7 +174,7 @@ def test_a_worker_ends_between_two_slices(algo: dict[str, Any], hangs: bool, mon
         return VirtualWorld(5, costs=Costs(compute=1e-3), faults=faults)
 
     before = learn(3, 2, algo, world(Fault(4, 2, FaultKind.DIE)))
-    isend = sharded_worker.ShardedChannel.isend
+    isend = ShardedChannel.isend
 
     def send_some(channel: Any, *arguments: Any) -> Any:
         process = channel._transport.process
@@ -183,7 +184,7 @@ def test_a_worker_ends_between_two_slices(algo: dict[str, Any], hangs: bool, mon
                 channel._transport.world.die(process)
         return isend(channel, *arguments)
 
-    monkeypatch.setattr(sharded_worker.ShardedChannel, "isend", send_some)
+    monkeypatch.setattr(ShardedChannel, "isend", send_some)
     run = learn(3, 2, algo, world(), stall_timeout=5)
     assert [lost["rank"] for lost in run.history["lost"]] == [4]
     assert run.last["samples"] == EPOCHS * SAMPLES
@@ -209,14 +210,14 @@ def test_half_of_the_slices_are_on_their_way_at_a_time(
 
 def test_no_slice_leaves_before_the_last_reply_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
     """The next reply may arrive in the same memory, and a pipelined worker sends before it reads."""
-    apply_reply = sharded_worker.PipelinedShardedWorker._apply_reply
+    apply_reply = PipelinedWorker._apply_reply
     started = []
 
     def noted(worker: Any, reply: Any) -> None:
         started.append(len(worker._channel._sends))
         apply_reply(worker, reply)
 
-    monkeypatch.setattr(sharded_worker.PipelinedShardedWorker, "_apply_reply", noted)
+    monkeypatch.setattr(PipelinedWorker, "_apply_reply", noted)
     learn(3, 1, {**SGD, "pipeline": True})
     assert set(started) == {0}
 

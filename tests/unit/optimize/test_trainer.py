@@ -34,6 +34,9 @@ class ScriptedLink(DispatcherLink):
         self.values.append(value)
         return EpochVerdict(EpochDecision.STOP if epoch == 2 else EpochDecision.CONTINUE, until=9)
 
+    async def report_fold_epoch(self) -> None:
+        raise AssertionError("the trial has no folds")
+
     async def poll_verdict(self) -> EpochVerdict:
         return EpochVerdict(EpochDecision.CONTINUE)
 

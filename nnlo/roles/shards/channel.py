@@ -1,24 +1,21 @@
-"""A worker of several servers, which it sees as one: its channel cuts updates into slices, and joins replies."""
+"""A worker's channel to several servers, which it sees as one: it cuts updates into slices, and joins replies."""
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
 
 from torch import Tensor
 
 from nnlo.comm import tags
-from nnlo.comm.base import Channel, SendRequest, Transport, Waitable
+from nnlo.comm.base import Channel, SendRequest, Transport, Waitable, WaitFunction
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.errors import PeerLost
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import Order
-from nnlo.roles.server.pipelined_worker import PipelinedWorker
 from nnlo.roles.server.wire import WireFormat
-from nnlo.roles.server.worker import PendingRequest, Worker
 from nnlo.roles.shards.links import CopyingLink, ServerLink, link_to_server
 from nnlo.roles.shards.orders import lost_server_error
 from nnlo.roles.shards.partition import sends_norm, slice_wire
@@ -30,7 +27,7 @@ from nnlo.training.job import Job
 
 
 class _Queued(SendRequest):
-    """Stands for the sends of all slices, which only `ShardedChannel.complete_sends` can wait for."""
+    """Stands for the sends of all slices, which only `ShardedChannel.complete_send` can wait for."""
 
     ready = True
 
@@ -80,7 +77,7 @@ class ShardedChannel(Channel):
     # Sending.
 
     def isend(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> SendRequest:
-        """Queue a message. Call `complete_sends` or `complete_reply` before `memory` is written again.
+        """Queue a message. Call `complete_send` or `complete_reply` before `memory` is written again.
 
         An update is sent only then, or in `post_recv`: receives may still be posted, so its reply could arrive at once.
         """
@@ -126,8 +123,10 @@ class ShardedChannel(Channel):
             await self._transport.wait(self._on_network)
             self._fill_window()
 
-    async def complete_sends(self) -> None:
-        """Wait until all slices have left."""
+    async def complete_send(self, send: SendRequest, wait: WaitFunction) -> None:
+        await self._wait_for_slices()
+
+    async def _wait_for_slices(self) -> None:
         await self._start_remaining_sends()
         for send in self._sends:
             if not send.ready:
@@ -157,11 +156,8 @@ class ShardedChannel(Channel):
         self._header = None
         return header
 
-    async def complete_reply(self, wait: Callable[[Sequence[Waitable]], Awaitable[list[Waitable]]]) -> None:
+    async def complete_reply(self, wait: WaitFunction) -> None:
         """Wait for rank 0's reply and, if that has a payload, for the other slices.
-
-        Args:
-            wait: Waits until one of the channels is ready.
 
         Raises:
             PeerLost: If rank 0 is lost.
@@ -178,10 +174,11 @@ class ShardedChannel(Channel):
                     self._header = header
                 else:
                     self._signalled |= header.flags & Flag.SIGNALLED
-        await self.complete_sends()
+        await self._wait_for_slices()
+        await super().complete_reply(wait)
 
     async def complete_farewell(self) -> None:
-        """After BYE, wait for the other servers' answers, which use up the receives that are still posted."""
+        """Wait for the other servers' answers, which use up the receives that are still posted."""
         self._post(self._links[1:])
         for link in self._links[1:]:
             await self._transport.wait([link.channel])
@@ -194,33 +191,3 @@ class ShardedChannel(Channel):
             if link is self._lead:
                 raise
             raise lost_server_error(self._transport, lost.peer) from None
-
-
-class ShardedWorker(Worker):
-    """A `Worker` whose channel is a `ShardedChannel`."""
-
-    _channel: ShardedChannel
-
-    def _connect(self, context: RankContext, master: int) -> tuple[WireFormat, ShardedChannel]:
-        channel = ShardedChannel(self.transport, self._job, context)
-        return channel.wire, channel
-
-    def _start_send(self, header: Header) -> SendRequest:
-        self._channel.frozen = self._control.frozen
-        return super()._start_send(header)
-
-    async def _send(self, header: Header) -> None:
-        await super()._send(header)
-        await self._channel.complete_sends()
-        if header.kind is Kind.BYE:
-            await self._channel.complete_farewell()
-
-    async def _await_reply(self, request: PendingRequest) -> Header:
-        began = self.transport.trace.now()
-        await self._channel.complete_reply(partial(self._idle_wait, self.transport))
-        self.transport.trace.add("reply wait", began)
-        return await super()._await_reply(request)
-
-
-class PipelinedShardedWorker(ShardedWorker, PipelinedWorker):
-    """A worker of several servers that computes its next update while the last one travels (--pipeline)."""
