@@ -105,12 +105,12 @@ class Job:
 
     `program` is an argument list, or the path of one Python script; a list that starts with a `.py` file is run by
     this interpreter too. `env` goes on top of a clean environment with one OpenMP thread a rank. Unless `forks` is off,
-    ranks that run a Python program start as forks (see forked.py).
+    ranks that run a Python program start as forks (see forked.py). With `np` None, the program runs without mpirun.
     """
 
     def __init__(
         self,
-        np: int,
+        np: int | None,
         program: Sequence[str | os.PathLike[str]] | str | os.PathLike[str],
         *,
         mpi: str = "mpich",
@@ -121,7 +121,8 @@ class Job:
     ) -> None:
         chosen = IMPLEMENTATIONS[mpi]
         arguments = forking(_arguments(program)) if forks else _arguments(program)
-        self.command = [str(chosen.mpirun), "-np", str(np), *chosen.flags, *flags, *arguments]
+        launcher = [] if np is None else [str(chosen.mpirun), "-np", str(np), *chosen.flags, *flags]
+        self.command = [*launcher, *arguments]
         self.mark = f"{MARKER}={uuid.uuid4().hex}"
         self._out, self._err = tempfile.TemporaryFile(), tempfile.TemporaryFile()  # noqa: SIM115
         self._started = time.monotonic()
@@ -194,7 +195,7 @@ class Job:
 
 
 def launch(
-    np: int,
+    np: int | None,
     program: Sequence[str | os.PathLike[str]] | str | os.PathLike[str],
     *,
     mpi: str = "mpich",
