@@ -29,7 +29,6 @@ from nnlo.prediction.predictor import Predictor
 from nnlo.prediction.setup import open_inputs, prediction_world
 from nnlo.resolve.fit import build_fit_manager, check_keywords, check_model
 from nnlo.resolve.training import Values, training_options
-from nnlo.runtime.accelerator import global_generators
 from nnlo.runtime.launcher import is_launched, launched_rank
 from nnlo.training.callbacks import Callback
 from nnlo.training.config.core import (
@@ -39,7 +38,7 @@ from nnlo.training.config.core import (
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.history import History
-from nnlo.training.seeds import get_random_state, set_random_state
+from nnlo.training.seeds import JobSeeds, keep_random_state
 
 _PREDICTION_OPTIONS = (
     "batch",
@@ -50,8 +49,8 @@ _PREDICTION_OPTIONS = (
     "feature_columns",
     "sample_axis",
 )
-#: How often `fit` has trained each model.
-_FITS: WeakKeyDictionary[object, int] = WeakKeyDictionary()
+#: How often `fit` has trained each model, and the seed that has divided its samples.
+_FITS: WeakKeyDictionary[object, tuple[int, int]] = WeakKeyDictionary()
 
 
 def fit(
@@ -90,7 +89,8 @@ def fit(
         verbose: Shows progress.
         comm: An mpi4py communicator or a `VirtualWorld`; by default all ranks that the launcher has started.
         **options: The options of `TrainingDriver` by their names, with its defaults: `epochs=3`, `mode="easgd"`.
-            `loss`, `optimizer` and `metrics` take objects too, as in `Algo`.
+            `loss`, `optimizer` and `metrics` take objects too, as in `Algo`. `seed` is by default the one that the
+            script has given `torch.manual_seed` on rank 0.
 
     Returns:
         The history, on every rank. If `restore` finds a training that has finished, `model` gets its final weights,
@@ -119,14 +119,16 @@ def fit(
     if options.keys() & {"log_level", "log_file"}:
         output = build_options(OutputArguments, options)
         configure_logging(output.level, output.log_file, launched_rank())
-    with _keep_random_state(), _keep_own_weights(model):
+    seeds = JobSeeds.of_script()
+    earlier_fits, split_seed = _FITS.get(given, (0, seeds.split))
+    with keep_random_state(), _keep_own_weights(model):
         manager = build_fit_manager(
             option_set, options, model, (train_data, val_data), _choose_comm(comm), verbose=verbose
         )
         if "seed" not in options:
-            manager.job = replace(manager.job, earlier_fits=_FITS.get(given, 0))
+            manager.job = replace(manager.job, seeds=replace(seeds, split=split_seed, earlier_fits=earlier_fits))
         history = manager.train_in_place(model)
-    _FITS[given] = _FITS.get(given, 0) + 1
+    _FITS[given] = (earlier_fits + 1, history.get("split_seed", history["seed"]))
     return history
 
 
@@ -188,7 +190,7 @@ def search(
         >>> result.best_model(x).shape
         torch.Size([200, 2])
     """
-    with _keep_random_state():
+    with keep_random_state():
         return run_python_search(build, space, (train_data, val_data), trials, verbose, _choose_comm(comm), options)
 
 
@@ -233,7 +235,7 @@ def predict(
         predictor = await run_on_all(transport, partial(_make_predictor, model, data, options, verbose))
         results[:] = [await predictor.collect(transport)]
 
-    with _keep_random_state():
+    with keep_random_state():
         world.run(run)
     return results[0]
 
@@ -263,16 +265,3 @@ def _keep_own_weights(model: nn.Module) -> Iterator[None]:
     finally:
         if isinstance(model, KerasModule):
             _ = model.keras_model
-
-
-@contextmanager
-def _keep_random_state() -> Iterator[None]:
-    """Afterwards, the caller's random numbers go on as if nothing had been seeded or drawn."""
-    state = get_random_state()
-    generators = [(generator, generator.get_state()) for generator in global_generators()]
-    try:
-        yield
-    finally:
-        set_random_state(state)
-        for generator, generator_state in generators:
-            generator.set_state(generator_state)

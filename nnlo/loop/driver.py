@@ -25,6 +25,7 @@ from nnlo.topology import Topology
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.history import History
 from nnlo.training.loop.handover import Loop, Request, Stage
+from nnlo.training.seeds import JobSeeds, keep_random_state
 
 
 class RoleDriver:
@@ -41,6 +42,7 @@ class RoleDriver:
         device: That of this rank's worker; the CPU on a server.
         group: The workers; None on a server.
         epochs: The length of the training, once the loop has begun it.
+        script_seeds: The seeds that follow from the script's own, as it was when training began.
         history: The history, once training is done.
         is_open: Whether the roles can still be resumed.
         is_running: Whether one of them is running.
@@ -65,6 +67,7 @@ class RoleDriver:
         self.group: WorkerGroup | None = None
         self.epochs: int | None = None
         self.history: History | None = None
+        self.script_seeds = JobSeeds.of_script()
         self.is_open = True
         self.is_running = False
         self._parent_only = ParentOnly(self._detach)
@@ -83,6 +86,9 @@ class RoleDriver:
     def resume(self) -> None:
         """Let the worker go on until it pauses again."""
         loop = self._loop
+        if loop.stage is Stage.SETUP:
+            self.script_seeds = JobSeeds.of_script()
+            self._contexts.enter_context(keep_random_state())
         if loop.stage in (Stage.BATCH, Stage.STEPPED):
             self._send(None)
         else:
@@ -93,6 +99,7 @@ class RoleDriver:
 
     def serve(self) -> None:
         """On a server: run its role to the end, and end this process with the job's exit code."""
+        self.script_seeds = JobSeeds.of_script()
         try:
             while self.is_open:
                 self._send(None)

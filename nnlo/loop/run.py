@@ -48,7 +48,7 @@ from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.history import History
 from nnlo.training.loop.handover import Loop, Stage, Stepping
 from nnlo.training.recorder import NON_METRIC_KEYS
-from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
+from nnlo.training.seeds import SeedPurpose, derive_seed, keep_random_state, read_script_seed, seed_everything
 
 #: The run of this process, as long as it is connected to the others.
 _open_runs: list[Run] = []
@@ -89,7 +89,10 @@ def init(*, callbacks: Sequence[Callback] = (), verbose: bool = True, comm: Any 
         output = build_options(OutputArguments, options)
         configure_logging(output.level, output.log_file, launched_rank())
     for earlier in list(_open_runs):
-        earlier._disconnect()
+        if read_script_seed() is None:
+            earlier.finish()  # which gives the script its random state back
+        with keep_random_state():  # the script may have seeded torch for this run
+            earlier._disconnect()
     if "seed" in options:
         seed_everything(derive_seed(options["seed"], SeedPurpose.MODEL))
     if comm is None and is_launched():
@@ -280,6 +283,8 @@ class Run:
         changes = {"output": options.get("output"), **self._keywords}
         manager = build_manager(option_set, options, self._world, resolved, **changes)
         manager.job = replace(manager.job, loop=loop, metrics=())
+        if "seed" not in options:
+            manager.job = replace(manager.job, seeds=self._driver.script_seeds)
         return manager, module
 
     # The loop.
@@ -459,6 +464,7 @@ class Run:
         """End the training, unless `epochs` has done so. All workers then have the final weights.
 
         If one worker calls this early, the others stop at the end of their epoch. `mean` and `gather` go on working.
+        The global random generators go on from their state before the training.
 
         Returns:
             The history, on every worker; None if nothing was trained.

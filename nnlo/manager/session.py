@@ -52,7 +52,7 @@ from nnlo.training.history import History, begin_history, describe_file_list
 from nnlo.training.job import Job
 from nnlo.training.keras.optimizer_state import share_optimizer_state
 from nnlo.training.replay import flatten_settings
-from nnlo.training.seeds import seeds_by_purpose
+from nnlo.training.seeds import JobSeeds, seeds_by_purpose
 from nnlo.training.signals import SignalCatcher
 from nnlo.version import __version__
 
@@ -159,7 +159,7 @@ class Session:
                 await share_optimizer_state(transport, job, has_trained=True)
                 return None
             self._log_start(context, assignment)
-            history = self._begin_history(transport.peers, context, places, threads, assignment.devices)
+            history = self._begin_history(job.seeds, transport.peers, context, places, threads, assignment.devices)
             if attempts := self.state.guard.list_attempts():
                 history["attempts"] = attempts
             if job.scale:
@@ -295,6 +295,7 @@ class Session:
 
     def _begin_history(
         self,
+        seeds: JobSeeds,
         peers: Sequence[int],
         context: RankContext,
         places: Sequence[Placement],
@@ -302,13 +303,16 @@ class Session:
         devices: list[str],
     ) -> History:
         files = self.reporting.files
+        arguments = {**self.job.config.arguments, **self.settings}
+        if seeds.is_from_script:
+            arguments["seed"] = seeds.base
         return begin_history(
             context.restored.resumed_history if context.restored else None,
             model=self.job.builder.name,
             trial=files.trial_name if files else None,
-            arguments={**self.job.config.arguments, **self.settings},
-            seed=self.job.seed,
-            seeds=seeds_by_purpose(self.job.seed, peers, self.job.topology.rank_with_one_server),
+            arguments=arguments,
+            **seeds.recorded(),
+            seeds=seeds_by_purpose(seeds.training, peers, self.job.topology.rank_with_one_server),
             ranks=len(places),
             hosts=[host for host, _ in places],
             threads=threads,
@@ -324,10 +328,9 @@ class Session:
 async def _follow_earlier_run(transport: Transport, job: Job) -> Job:
     """The job with the seed and the scale of the run that it resumes or repeats, or else with rank 0's own."""
     earlier = await run_on_rank_zero(transport, partial(earlier_fingerprint, job))
-    earlier, earlier_fits = (await all_gather_object(transport, [earlier, job.earlier_fits]))[0]
-    if earlier:
-        earlier_fits = earlier.get("earlier_fits", 0)
-    job = replace(job, earlier_fits=earlier_fits)
+    earlier, first_seeds = (await all_gather_object(transport, [earlier, asdict(job.seeds)]))[0]
+    seeds = JobSeeds(**first_seeds) if job.seeds.is_from_script else job.seeds
+    job = replace(job, seeds=seeds.continuing(earlier) if earlier else seeds)
     return await run_on_all(transport, partial(job.scaled, earlier))
 
 

@@ -33,7 +33,7 @@ from nnlo.training.algo import Algo
 from nnlo.training.config.run_config import RunConfig
 from nnlo.training.loop.handover import Loop
 from nnlo.training.scale import AutoScale, Scale
-from nnlo.training.seeds import SeedPurpose, derive_seed
+from nnlo.training.seeds import JobSeeds, SeedPurpose, derive_seed
 from nnlo.training.snapshots import SnapshotKeeper
 
 #: The default size of the shuffle buffer, in bytes of samples.
@@ -59,7 +59,7 @@ class Job:
         is_optimizer_chosen: The user or the model file has named the optimizer.
         auto_scale: The request to fit the job to its number of workers; None if there is none.
         scale: What `scaled` has made of it; None if nothing has changed.
-        earlier_fits: How often `fit` has trained the model before; 0 if the user has given a seed.
+        seeds: What its random numbers follow from.
         loop: The user's own loop, if that computes the gradients.
         built_modules: What the builder has returned for each rank of this process.
     """
@@ -80,6 +80,7 @@ class Job:
     validate_every: int | None
     amp: torch.dtype | None
     data_split: DataSplit | None
+    seeds: JobSeeds
     scheduler: SchedulerFunction | None = None
     rounds_in_epochs: float | None = None
     has_default_metrics: bool = False
@@ -87,7 +88,6 @@ class Job:
     auto_scale: AutoScale | None = None
     scale: Scale | None = None
     snapshots_per_epoch: int = 0
-    earlier_fits: int = 0
     loop: Loop | None = None
     built_modules: WeakValueDictionary[int, nn.Module] = field(default_factory=WeakValueDictionary, compare=False)
 
@@ -120,6 +120,7 @@ class Job:
             validate_every=algo.validate_every,
             amp=algo.amp,
             data_split=None if data_split is None else DataSplit.of(data_split),
+            seeds=JobSeeds(training.seed, training.seed),
             scheduler=choose_scheduler(config.schedule, config.scheduler, builder.get_scheduler),
             auto_scale=algo.auto_scale(bool(config.scheduler or builder.get_scheduler), config.has_warmup),
             snapshots_per_epoch=sum(each.per_epoch for each in config.callbacks if isinstance(each, SnapshotKeeper)),
@@ -128,14 +129,12 @@ class Job:
     @property
     def seed(self) -> int:
         """The seed for orders and noise."""
-        if self.earlier_fits:
-            return derive_seed(self.split_seed, SeedPurpose.LATER_FIT, self.earlier_fits) % 2**31
-        return self.split_seed
+        return self.seeds.training
 
     @property
     def split_seed(self) -> int:
-        """The seed that divides the samples; a later `fit` must not train on those that an earlier one has held out."""
-        return self.config.training.seed
+        """The seed that divides the samples."""
+        return self.seeds.split
 
     @property
     def rounds(self) -> int | None:

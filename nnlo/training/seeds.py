@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any
 
 import numpy as np
 import torch
+
+from nnlo.runtime.accelerator import global_generators
+
+#: torch does not tell whether it was seeded. The seed that it draws itself has 64 bits, and those of nnlo have 63.
+_SCRIPT_SEED_LIMIT = 2**44
 
 
 class SeedPurpose(IntEnum):
@@ -25,6 +32,56 @@ class SeedPurpose(IntEnum):
 def derive_seed(seed: int, purpose: SeedPurpose, peer: int = 0) -> int:
     """A 63-bit seed for one purpose of one rank."""
     return int(np.random.SeedSequence([seed, purpose, peer]).generate_state(1, np.uint64)[0]) >> 1
+
+
+def read_script_seed() -> int | None:
+    """The seed that the user's script has given torch; None if there is none, or nnlo has seeded torch since."""
+    seed = torch.initial_seed()
+    return seed if seed < _SCRIPT_SEED_LIMIT else None
+
+
+@dataclass(frozen=True)
+class JobSeeds:
+    """What all random numbers of a job follow from.
+
+    Attributes:
+        base: The option `seed`, or else the script's seed.
+        split: The seed that divides the samples. A later `fit` of a model keeps it, so held-out samples stay unseen.
+        earlier_fits: How often `fit` has trained the model before; 0 if the user has given a seed.
+        is_from_script: Whether `base` is the script's seed, which gives way to the seed of a resumed run.
+    """
+
+    base: int
+    split: int
+    earlier_fits: int = 0
+    is_from_script: bool = False
+
+    @classmethod
+    def of_script(cls) -> JobSeeds:
+        """The seeds of a Python call without the option `seed`. Call this before nnlo seeds torch."""
+        seed = read_script_seed() or 0
+        return cls(seed, seed, is_from_script=True)
+
+    @property
+    def training(self) -> int:
+        """The seed for orders and noise."""
+        if self.earlier_fits:
+            return derive_seed(self.base, SeedPurpose.LATER_FIT, self.earlier_fits) % 2**31
+        return self.base
+
+    def recorded(self) -> dict[str, int]:
+        """The entries of a history and of a fingerprint. The keys are part of the file formats."""
+        later_fit = {"earlier_fits": self.earlier_fits, "base_seed": self.base, "split_seed": self.split}
+        return {"seed": self.training, **(later_fit if self.earlier_fits else {})}
+
+    def continuing(self, recorded: Mapping[str, Any]) -> JobSeeds:
+        """The seeds with which to continue the run whose history or fingerprint is `recorded`."""
+        earlier_fits = recorded.get("earlier_fits", 0)
+        base = self.base
+        if self.is_from_script:
+            base = recorded.get("base_seed" if earlier_fits else "seed", 0)
+        split = recorded.get("split_seed", 0) if earlier_fits else base
+        return JobSeeds(base, split, earlier_fits, self.is_from_script)
 
 
 def seeds_by_purpose(seed: int, peers: Sequence[int], number: Callable[[int], int] = int) -> dict[str, Any]:
@@ -69,3 +126,16 @@ def set_random_state(state: dict[str, Any]) -> None:
     np.random.set_state((kind, keys.numpy().astype(np.uint32), *rest))
     version, numbers, pending = state["python"]
     random.setstate((version, tuple(numbers.tolist()), pending))
+
+
+@contextmanager
+def keep_random_state() -> Iterator[None]:
+    """Afterwards, the caller's random numbers go on as if nothing had been seeded or drawn."""
+    state = get_random_state()
+    generators = [(generator, generator.get_state()) for generator in global_generators()]
+    try:
+        yield
+    finally:
+        set_random_state(state)
+        for generator, generator_state in generators:
+            generator.set_state(generator_state)

@@ -25,6 +25,7 @@ from nnlo.model.spec import ModelSpec
 from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.config import SearchConfig
 from nnlo.optimize.files import SearchFiles
+from nnlo.optimize.journal import read_trial_journal
 from nnlo.optimize.python.object_state import ObjectState
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import ALIASES, as_space
@@ -194,6 +195,20 @@ class PythonSearchConfig(SearchConfig):
         """Parameters by the names that the user's space has for them, such as learning_rate for lr."""
         given = {ALIASES[name]: name for name in self._given_space.names if name not in self.space.names}
         return {given.get(name, name): value for name, value in parameters.items()}
+
+    # The seed.
+
+    def choose_seed(self, script_seed: int | None) -> int | None:
+        """The option `seed`: the given one, else that of the search to resume, else the script's; None to omit it."""
+        stored = read_trial_journal(self.folder) if self.folder and self.search.opt_restore else None
+        default = stored.settings.get("training", {}).get("seed") if stored else script_seed or None
+        seed: int | None = self._options.get("seed", default)
+        return seed
+
+    def set_seed(self, seed: int) -> None:
+        """Give all trials this seed; call this before `build_plan`."""
+        self._options["seed"] = seed
+        self.resolved = self._resolve_shared(self.source)
 
     # Trials.
 

@@ -33,6 +33,7 @@ from nnlo.runtime.status import report_success
 from nnlo.storage.io.atomic import merge_write_errors
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.ranks import RanksArguments
+from nnlo.training.seeds import read_script_seed
 
 T = TypeVar("T")
 
@@ -67,12 +68,17 @@ def run_python_search(
 ) -> SearchResult:
     """Do what `nnlo.search` describes; all ranks of `comm` call this."""
     world = search_world(comm)
+    script_seed = read_script_seed()
 
-    def prepare() -> tuple[PythonSearchConfig, SearchPlan]:
-        config = PythonSearchConfig(build, space, data, trials, comm, options)
-        return config, config.build_plan(config.load_space(), verbose)
+    async def prepare(transport: Transport) -> tuple[PythonSearchConfig, SearchPlan]:
+        config = await run_on_all(transport, partial(PythonSearchConfig, build, space, data, trials, comm, options))
+        seed = await run_on_rank_zero(transport, partial(config.choose_seed, script_seed))
+        seed = (await all_gather_object(transport, seed))[0]
+        if seed is not None:
+            config.set_seed(seed)
+        return config, await run_on_all(transport, lambda: config.build_plan(config.load_space(), verbose))
 
-    config, plan = _run_everywhere(world, lambda transport: run_on_all(transport, prepare))
+    config, plan = _run_everywhere(world, prepare)
     plan.keeps_weights = True
     if config.blocks is not None:
         servers = options.get("n_servers") or RanksArguments.n_servers

@@ -53,7 +53,7 @@ class LearningCheck(Callback):
         if not self._is_watching:
             return
         job = self._job
-        is_pretrained = bool(job.earlier_fits or job.config.arguments.get("weights"))
+        is_pretrained = bool(job.seeds.earlier_fits or job.config.arguments.get("weights"))
         if course := self.trend.describe_failure(self._losses, job.loss.step.classes, is_pretrained):
             self._is_watching = False
             subject = f"{job.topology.workers} workers do" if job.topology.workers > 1 else "the model does"
