@@ -13,6 +13,7 @@ from nnlo.logs import LOG
 from nnlo.loop.driver import RoleDriver
 from nnlo.loop.group import FINISH, NEXT_EPOCH
 from nnlo.loop.steps import Steps, list_nodes
+from nnlo.torch_compat import next_node_number, node_number
 from nnlo.training.loop.handover import OPEN_END, Loop, Stage, Stepping
 
 #: The sums of two workers' weights may differ by this share of the sum of their magnitudes, for rounding.
@@ -70,7 +71,7 @@ class Passes:
     def _find_lag(self, loss: torch.Tensor) -> None:
         """The first loss comes after several batches: its graph tells if the loop fetches between its two passes."""
         group = self._driver.group
-        is_older = any(node._sequence_nr() < self._first_node for node in list_nodes(loss))
+        is_older = any(node_number(node) < self._first_node for node in list_nodes(loss))
         self._steps.lags = is_older and self._batches == 2
         if not self._steps.lags and group and group.index == 0 and len(group.peers) > 1:
             LOG.warning(
@@ -154,7 +155,7 @@ class Passes:
             while loop.stage is Stage.BATCH:
                 self._batches += 1
                 self._steps.begin_body()
-                self._first_node = torch._C._autograd._get_sequence_nr()
+                self._first_node = next_node_number()
                 yield loop.turn.batch
                 if self._pass is not own:
                     raise OptionsError("an earlier pass over the training loader is continued: take one at a time")

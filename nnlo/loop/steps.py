@@ -19,6 +19,7 @@ from nnlo.logs import LOG
 from nnlo.loop.driver import RoleDriver
 from nnlo.optim.loop import read_rate
 from nnlo.tensors.named import as_real
+from nnlo.torch_compat import mark_stepped
 from nnlo.training.loop.handover import Loop, Stage, Stepping
 
 
@@ -185,7 +186,7 @@ class Steps:
             if loop.stepping.resumes_role:
                 loop.turn.has_stepped = True
                 loop.has_pending_gradients = False
-                vars(optimizer)["_opt_called"] = True  # or a scheduler warns that it has taken no step
+                mark_stepped(optimizer)
                 self._driver.resume()
                 self._sums_after_step = self.sum_weights() if self.watches_weights else None
             elif not (loop.stage is Stage.BATCH and loop.turn.is_void):

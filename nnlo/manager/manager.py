@@ -37,9 +37,10 @@ from nnlo.optim.schedules import Plateau, ScheduleFunction, SchedulerFunction
 from nnlo.reporting.profiling.session import ProfilingSession
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.runtime.memory import keep_freed_memory
-from nnlo.runtime.scoped import deterministic_kernels, freeze_heap, skip_compiler_import
+from nnlo.runtime.scoped import deterministic_kernels, freeze_heap
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.storage.io.files import OutputFiles, OutputSelection, write_history
+from nnlo.torch_compat import skip_compiler_import
 from nnlo.training.algo import Algo
 from nnlo.training.callbacks import Callback, CallbackList
 from nnlo.training.config.checkpoint import CheckpointArguments

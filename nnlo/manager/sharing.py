@@ -16,6 +16,7 @@ from nnlo.comm.base import Transport
 from nnlo.errors import OptionsError
 from nnlo.model import user_code
 from nnlo.tensors.named import view_bytes
+from nnlo.torch_compat import own_buffers
 
 #: A model travels in messages of about this size.
 PIECE_BYTES = 1 << 22
@@ -127,7 +128,7 @@ def set_model_state(model: nn.Module, state: dict[str, Any]) -> None:
     """Load what `get_model_state` returns; parameters stay the same objects, on their devices. Raises OptionsError."""
     with user_code("the model differs from that of rank 0"), torch.no_grad():
         for path, owner in model.named_modules():
-            for name, buffer in owner._buffers.items():
+            for name, buffer in own_buffers(owner).items():
                 value = state.get(f"{path}.{name}".lstrip("."))
                 if value is None or is_lazy(buffer):
                     continue

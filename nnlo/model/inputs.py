@@ -10,6 +10,7 @@ from weakref import WeakKeyDictionary
 from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
+from nnlo.torch_compat import COMPILED_MODULE
 
 #: The keys or attributes under which a batch has its labels, in the order of preference.
 LABEL_NAMES = ("labels", "label", "targets", "target", "y")
@@ -35,7 +36,7 @@ _signatures: WeakKeyDictionary[nn.Module, _Signature] = WeakKeyDictionary()
 def _signature_of(module: nn.Module) -> _Signature:
     if module not in _signatures:
         try:
-            found = list(inspect.signature(getattr(module, "_orig_mod", module).forward).parameters.values())
+            found = list(inspect.signature(getattr(module, COMPILED_MODULE, module).forward).parameters.values())
         except ValueError:  # TorchScript
             return _Signature((), (), (), True, True)
         named = [each for each in found if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)]

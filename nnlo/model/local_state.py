@@ -12,6 +12,7 @@ from nnlo.logs import LOG
 from nnlo.model.inspect.state import DECLARATION
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.named import as_bytes, compute_checksum, find_owner, named_tensors
+from nnlo.torch_compat import non_persistent_buffers, own_buffers
 
 
 class LocalState:
@@ -39,7 +40,7 @@ class LocalState:
         unsent = [name for name in tensors if name not in sent]
         self._checksums = {name: compute_checksum(tensors[name]) for name in unsent if watches}
         self._reported: set[str] = set()
-        self.may_change = bool(unsent) or any(owner._buffers for owner in module.modules())
+        self.may_change = bool(unsent) or any(own_buffers(owner) for owner in module.modules())
 
     def find_changes(self) -> dict[str, Tensor]:
         """The tensors that have changed without being sent; warns once of each, unless it is a cache."""
@@ -67,7 +68,7 @@ class LocalState:
 
     def _is_persistent(self, name: str) -> bool:
         owner, leaf = find_owner(self._module, name)
-        return leaf not in owner._non_persistent_buffers_set
+        return leaf not in non_persistent_buffers(owner)
 
     def state_dict(self, persistent_only: bool = False) -> dict[str, Any]:
         """The changed tensors, each as its type, its shape and its bytes."""

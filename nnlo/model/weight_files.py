@@ -24,6 +24,7 @@ from nnlo.model.keras.files import WEIGHT_SUFFIXES, load_keras_weights
 from nnlo.model.keras.module import KerasModule
 from nnlo.runtime.launcher import launched_rank
 from nnlo.tensors.named import OMITTED_KEY, compute_checksum, join_from_safetensors, memory_key, saved_name
+from nnlo.torch_compat import get_metadata, set_metadata
 
 #: The key of the provenance in the metadata of a file.
 PROVENANCE_KEY = "nnlo.provenance"
@@ -58,7 +59,7 @@ def load_weights(model: nn.Module, path: Path) -> None:
 
 def load_stored_state(model: nn.Module, stored: Mapping[str, Any], path: Path) -> None:
     """Load what has been read from the file of weights at `path`. Raises DataError if it does not fit the model."""
-    metadata = getattr(stored, "_metadata", {})
+    metadata = get_metadata(stored)
     if isinstance(model, KerasModule) and not model.is_built and metadata.get(KERAS_BUILD_KEY):
         model.shared_model.build_from_config(metadata[KERAS_BUILD_KEY])
         model.register_weights()
@@ -79,7 +80,7 @@ def load_stored_state(model: nn.Module, stored: Mapping[str, Any], path: Path) -
         raise DataError(f"weights file '{path}' does not fit the model: {listed}: {_MISMATCH_ADVICE}")
     loaded = OrderedDict((names[name], value) for name, value in state.items())
     versions = {saved_name(name): entry for name, entry in metadata.items()}
-    vars(loaded)["_metadata"] = {name: versions.get(saved_name(name), {}) for name in getattr(own, "_metadata", ())}
+    set_metadata(loaded, {name: versions.get(saved_name(name), {}) for name in get_metadata(own)})
     try:
         model.load_state_dict(loaded)
     except Exception as error:  # from the module's own load_state_dict hooks
@@ -97,7 +98,7 @@ def read_provenance(path: Path) -> dict[str, Any]:
             return {}
         _warn_of_unsafe_torch(path)
         state = torch.load(path, map_location="cpu", weights_only=True, mmap=True)
-        return dict(json.loads(state._metadata[PROVENANCE_KEY]["json"]))
+        return dict(json.loads(get_metadata(state)[PROVENANCE_KEY]["json"]))
     except Exception:
         return {}
 
@@ -134,7 +135,7 @@ def _read_safetensors(path: Path) -> MutableMapping[str, Any]:
     """The tensors of a file, with its list of omitted ones where torch keeps the metadata of a state_dict."""
     state = OrderedDict(load_file(path))
     with safe_open(path, "pt") as file:
-        vars(state)["_metadata"] = {OMITTED_KEY: json.loads((file.metadata() or {}).get(OMITTED_KEY, "{}"))}
+        set_metadata(state, {OMITTED_KEY: json.loads((file.metadata() or {}).get(OMITTED_KEY, "{}"))})
     return state
 
 

@@ -26,10 +26,10 @@ from torch import Tensor
 from nnlo.errors import OptionsError
 from nnlo.optim.clip import NO_CLIP, Clip
 from nnlo.optim.groups import ParameterGroup
-from nnlo.runtime.scoped import skip_compiler_import
 from nnlo.tensors.flat import TensorSlot
 from nnlo.tensors.fused import run_fused
 from nnlo.tensors.missing import MissingFinder, MissingLog, is_missing, mark_missing
+from nnlo.torch_compat import fused_adam, fused_adamw, fused_sgd, skip_compiler_import
 
 #: `x` <- Opt(x, gradient), given torch's state of the parameter and torch's settings of its group.
 #: With the keyword `found_inf`, a float32 scalar on the device, it changes nothing if that is 1.
@@ -40,7 +40,7 @@ PIECE = 1 << 21
 
 
 def _sgd_kernel(x: Tensor, gradient: Tensor, state: dict[str, Any], group: dict[str, Any], **skip: Any) -> None:
-    torch._fused_sgd_(
+    fused_sgd(
         [x],
         [gradient],
         [state["momentum_buffer"]] if group["momentum"] else [],
@@ -60,7 +60,7 @@ def _adam_kernel(
 ) -> None:
     state["step"] += 1
     # Before torch 2.7, only the class tells whether the weight decay is decoupled.
-    step = torch._fused_adamw_ if group.get("decoupled_weight_decay", decoupled) else torch._fused_adam_
+    step = fused_adamw if group.get("decoupled_weight_decay", decoupled) else fused_adam
     step(
         [x],
         [gradient],

@@ -18,6 +18,7 @@ from nnlo.optim.user_function import call_with_model
 from nnlo.tensors.missing import MissingFinder
 from nnlo.tensors.named import as_bytes, as_real, copy_structure, named_tensors, with_data, without_values
 from nnlo.tensors.structure import map_tensors
+from nnlo.torch_compat import list_step_hooks
 
 #: The settings of a group that schedules change.
 _SCHEDULED = ("lr", "momentum", "betas")
@@ -311,8 +312,7 @@ def place_state(saved: Mapping[str, Any], parameter: Tensor, group: Mapping[str,
 
 
 def _has_hooks(optimizer: torch.optim.Optimizer) -> bool:
-    has_own_step = "step" in vars(optimizer)
-    return has_own_step or any(getattr(optimizer, f"_optimizer_step_{at}_hooks", ()) for at in ("pre", "post"))
+    return "step" in vars(optimizer) or bool(list_step_hooks(optimizer))
 
 
 def _find_changed(values: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:

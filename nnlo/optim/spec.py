@@ -23,7 +23,7 @@ from nnlo.optim.muon import Muon, create_muon
 from nnlo.optim.optimizer_set import as_list
 from nnlo.options import flag_of, to_python_number
 from nnlo.registry import Registry
-from nnlo.runtime.scoped import skip_compiler_import
+from nnlo.torch_compat import skip_compiler_import
 
 #: An optimizer as users give it: a name, a class, or a function from the model to an optimizer.
 GivenOptimizer = str | Callable[..., Any]
@@ -103,7 +103,7 @@ class OptimizerKind:
             optimizer = FlatOptimizer(self.torch_class([part.parameter], **settings), [part], NO_CLIP, kernel)
             for _ in range(3):
                 optimizer.step(vector, vector.square())
-        except (AttributeError, LookupError, RuntimeError, TypeError):
+        except (AttributeError, LookupError, OptionsError, RuntimeError, TypeError):
             return None
         return vector.tolist()
 

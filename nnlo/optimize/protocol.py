@@ -20,13 +20,14 @@ from nnlo.optimize.trial import Parameters, Status
 from nnlo.storage.checkpoint.serialize import deserialize, serialize
 from nnlo.storage.io.atomic import atomic_write
 from nnlo.storage.io.weights import WeightFiles, copy_state_dict, drop_tied_tensors, pack_keras, safetensors_metadata
+from nnlo.torch_compat import get_metadata
 
 
 def copy_weights(module: nn.Module) -> dict[str, Any]:
     """A copy of a module's weights, with what a Keras model without `keras.Input` needs to take them."""
     state = copy_state_dict(module)
     if isinstance(module, KerasModule):
-        vars(state)["_metadata"][KERAS_BUILD_KEY] = module.shared_model.get_build_config() or {}
+        get_metadata(state)[KERAS_BUILD_KEY] = module.shared_model.get_build_config() or {}
     return state
 
 

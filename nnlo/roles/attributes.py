@@ -27,6 +27,7 @@ from nnlo.model.inspect.walker import MOST_ELEMENTS, SCALARS, Member, walk
 from nnlo.model.manual.trial import TrialStep
 from nnlo.options import to_python_number
 from nnlo.roles.context import RankContext
+from nnlo.torch_compat import tensor_version
 from nnlo.training.callbacks import Callback
 from nnlo.training.job import Job
 
@@ -247,7 +248,7 @@ def _summarize(value: Any) -> Any:
     if is_plain(value):
         return json.dumps(value, default=to_python_number)
     if isinstance(value, Tensor) and not value.is_inference():
-        return value._version
+        return tensor_version(value)
     if isinstance(value, np.ndarray):
         return value.flat[:: max(1, value.size // MOST_ELEMENTS)].tobytes()
     if isinstance(value, (list, dict)) and len(value) > MOST_ELEMENTS:

@@ -9,31 +9,10 @@ from contextlib import contextmanager
 
 import torch
 
-#: The attribute in which torch caches the version of a method that its compiler skips.
-_MARK = "__dynamo_disable"
-
 #: cuBLAS gives the same bits in every run only with one of its fixed workspaces.
 _CUBLAS_WORKSPACE = "CUBLAS_WORKSPACE_CONFIG"
 
 _has_frozen = False
-
-
-@contextmanager
-def skip_compiler_import() -> Iterator[None]:
-    """Keep torch's optimizers from importing its compiler, which they do at first use only to be excluded from it.
-
-    The import would add a second or two to the start of every rank.
-    """
-    names = ("add_param_group", "state_dict", "load_state_dict")
-    methods = [getattr(getattr(torch.optim.Optimizer, name), "__wrapped__", None) for name in names]
-    unmarked = [method for method in methods if method is not None and not hasattr(method, _MARK)]
-    for method in unmarked:
-        setattr(method, _MARK, method)
-    try:
-        yield
-    finally:
-        for method in unmarked:
-            vars(method).pop(_MARK, None)
 
 
 @contextmanager

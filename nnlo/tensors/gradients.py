@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.missing import find_missing, mark_missing
 from nnlo.tensors.named import as_real
+from nnlo.torch_compat import copy_all
 
 
 class GradientVector:
@@ -77,4 +78,4 @@ class GradientVector:
 
 def _copy_all(targets: list[Tensor], sources: list[Tensor]) -> None:
     if targets:
-        torch._foreach_copy_(targets, sources)
+        copy_all(targets, sources)

@@ -6,15 +6,17 @@ from typing import Any
 
 from torch import nn
 
+from nnlo.torch_compat import accumulation_hooks, backward_hooks, module_hooks
+
 
 def list_hook_tables(module: nn.Module, recurse: bool = True) -> list[dict[int, Any]]:
     """The dicts with the forward and backward hooks of a module and its parameters, by the ids of the hooks."""
     tables = []
     parts = module.modules() if recurse else [module]
     for part in parts:
-        tables += [part._forward_pre_hooks, part._forward_hooks, part._backward_pre_hooks, part._backward_hooks]
+        tables += module_hooks(part)
     for parameter in module.parameters(recurse):
-        tables += [parameter._backward_hooks or {}, parameter._post_accumulate_grad_hooks or {}]
+        tables += [backward_hooks(parameter) or {}, accumulation_hooks(parameter) or {}]
     return tables
 
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 import copy
 import zlib
 from collections import Counter, OrderedDict
-from collections.abc import Callable, MutableMapping
+from collections.abc import Callable, Iterator, MutableMapping
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
+
+from nnlo.torch_compat import COMPILED_MODULE, own_buffers, own_parameters
 
 #: In the metadata of a weights file: the checksums of the tensors that --save-trainable-only has left out, by name.
 OMITTED_KEY = "nnlo.omitted"
@@ -19,6 +21,14 @@ OMITTED_KEY = "nnlo.omitted"
 def named_tensors(module: nn.Module) -> dict[str, Tensor]:
     """All parameters, then all buffers; a tied one appears once."""
     return {**dict(module.named_parameters()), **dict(module.named_buffers())}
+
+
+def list_places(module: nn.Module) -> Iterator[tuple[tuple[nn.Module, str], Tensor]]:
+    """Each parameter and buffer, with the submodule that holds it and its name there."""
+    for owner in module.modules():
+        for name, tensor in (*own_parameters(owner).items(), *own_buffers(owner).items()):
+            if tensor is not None:
+                yield (owner, name), tensor
 
 
 def list_parts(module: nn.Module) -> list[object]:
@@ -108,7 +118,7 @@ def compute_checksum(tensor: Tensor) -> int:
 
 def saved_name(name: str) -> str:
     """The name of a tensor or a submodule without the parts that torch.compile adds."""
-    return ".".join(part for part in name.split(".") if part != "_orig_mod")
+    return ".".join(part for part in name.split(".") if part != COMPILED_MODULE)
 
 
 def memory_key(name: str, tensor: Tensor) -> tuple[object, ...]:

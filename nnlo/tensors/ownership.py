@@ -14,8 +14,9 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from nnlo.tensors.flat import Layout
-from nnlo.tensors.named import find_owner
+from nnlo.tensors.named import find_owner, list_places
 from nnlo.tensors.placement import HOST, list_attribute_tensors, replace_attribute_tensors
+from nnlo.torch_compat import accumulation_hooks
 
 T = TypeVar("T")
 
@@ -30,7 +31,7 @@ class BorrowedModel:
     def __init__(self, module: nn.Module) -> None:
         self.module = module
         self._modes = [(owner, owner.training) for owner in module.modules()]
-        self._homes = {place: _Home(tensor) for place, tensor in _list_tensors(module)}
+        self._homes = {place: _Home(tensor) for place, tensor in list_places(module)}
         self._device = next((home.device for home in self._homes.values()), HOST)
         self._kept_elsewhere = [tensor for tensor in list_attribute_tensors(module) if tensor.device != self._device]
         for parameter in module.parameters():
@@ -39,7 +40,7 @@ class BorrowedModel:
     def give_back(self) -> None:
         """Leave the model its present values, in memory of its own, on the devices and in the modes that it had."""
         returned = {id(tensor): tensor for tensor in self._kept_elsewhere}
-        tensors = list(_list_tensors(self.module))
+        tensors = list(list_places(self.module))
         for (owner, name), tensor in tensors:
             if id(tensor) not in returned:
                 home = self._homes.get((owner, name))
@@ -58,14 +59,6 @@ class BorrowedModel:
                 owner.flatten_parameters()
 
 
-def _list_tensors(module: nn.Module) -> Iterator[tuple[tuple[nn.Module, str], Tensor]]:
-    """Each parameter and buffer, with the submodule that holds it and its name there."""
-    for owner in module.modules():
-        for name, tensor in (*owner._parameters.items(), *owner._buffers.items()):
-            if tensor is not None:
-                yield (owner, name), tensor
-
-
 class _Home:
     """Where a tensor was, and what it had. It does not keep the tensor's memory alive."""
 
@@ -74,7 +67,7 @@ class _Home:
         self._tensor = tensor
         self._requires_grad = tensor.requires_grad
         self._gradient = tensor.grad if tensor.is_leaf else None
-        self._hooks = set(tensor._post_accumulate_grad_hooks or ())
+        self._hooks = set(accumulation_hooks(tensor) or ())
         self._outline: Tensor | None = None
         if not is_lazy(tensor) and tensor.layout is torch.strided and not tensor.is_quantized:
             self._outline = torch.empty_strided(tensor.shape, tensor.stride(), dtype=tensor.dtype, device="meta")
@@ -93,7 +86,7 @@ class _Home:
         if tensor.is_leaf:
             tensor.requires_grad = self._requires_grad
             tensor.grad = self._gradient
-        hooks = tensor._post_accumulate_grad_hooks or {}
+        hooks = accumulation_hooks(tensor) or {}
         for key in hooks.keys() - self._hooks:
             del hooks[key]
         return tensor
@@ -124,8 +117,7 @@ class ModelTurn:
         self._modes = [owner.training for owner in self._modules]
         self._parameters = [module.get_parameter(slot.name) for slot in layout.parameters]
         self._parameter_states = [
-            (parameter.data, True, None, dict(parameter._post_accumulate_grad_hooks or {}))
-            for parameter in self._parameters
+            (parameter.data, True, None, dict(accumulation_hooks(parameter) or {})) for parameter in self._parameters
         ]
         names = {slot.name for slot in (*layout.buffers, *layout.counters)} - {slot.name for slot in layout.parameters}
         self._buffers = [find_owner(module, name) for name in names]
@@ -175,7 +167,7 @@ class ModelTurn:
 
 def _swap_parameter(parameter: Tensor, state: tuple[Any, ...]) -> tuple[Any, ...]:
     """Give a parameter its data, `requires_grad`, gradient and hooks from `state`; returns those that it had."""
-    hooks = parameter._post_accumulate_grad_hooks
+    hooks = accumulation_hooks(parameter)
     before = (parameter.data, parameter.requires_grad, parameter.grad, dict(hooks or {}))
     parameter.data, parameter.requires_grad, parameter.grad, own_hooks = state
     if hooks is not None:

@@ -12,6 +12,8 @@ from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
 
 from nnlo.runtime.accelerator import has_float64
+from nnlo.tensors.named import list_places
+from nnlo.torch_compat import MODULE_INTERNALS, accumulation_hooks, backward_hooks
 
 T = TypeVar("T")
 
@@ -90,12 +92,7 @@ def placed_on(value: T, device: torch.device, shared: Sequence[object] = ()) -> 
 
 def move_module(module: nn.Module, device: torch.device) -> nn.Module:
     """As `module.to(device)`, but tied tensors stay tied, and parameters keep their hooks and attributes."""
-    before = [
-        (owner, name, tensor)
-        for owner in module.modules()
-        for name, tensor in (*owner._parameters.items(), *owner._buffers.items())
-        if tensor is not None and not is_lazy(tensor)
-    ]
+    before = [(*place, tensor) for place, tensor in list_places(module) if not is_lazy(tensor)]
     if all(tensor.device == device for _, _, tensor in before):
         return module
     module.to(device)
@@ -140,16 +137,16 @@ def move_attributes(module: nn.Module, device: torch.device) -> None:
 def _take_over(new: Tensor, old: Tensor) -> None:
     """torch makes new parameters on devices whose tensors it cannot exchange with the CPU's."""
     vars(new).update(vars(old))
-    for hook in (old._backward_hooks or {}).values():
+    for hook in (backward_hooks(old) or {}).values():
         new.register_hook(hook)  # type: ignore[no-untyped-call]
-    for hook in (old._post_accumulate_grad_hooks or {}).values():
+    for hook in (accumulation_hooks(old) or {}).values():
         new.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
 
 
 def replace_attribute_tensors(module: nn.Module, function: Callable[[Tensor], Tensor]) -> None:
     """Apply `function` to the tensors among the attributes of all submodules, and in their lists, tuples and dicts."""
     for owner in module.modules():
-        names = vars(owner).keys() - {"_parameters", "_buffers"}
+        names = vars(owner).keys() - MODULE_INTERNALS
         vars(owner).update({name: _replace_tensors(vars(owner)[name], function) for name in names})
 
 

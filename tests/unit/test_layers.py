@@ -14,7 +14,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 LAYERS = (
-    ("errors", "compatibility", "options", "registry", "version", "logs", "runtime", "text"),
+    ("errors", "compatibility", "options", "registry", "version", "logs", "runtime", "text", "torch_compat"),
     ("tensors", "optim", "compress", "topology"),
     ("algos",),
     ("comm", "data", "model"),

@@ -7,10 +7,10 @@ from typing import Any
 
 import numpy as np
 from torch.utils.data import default_collate, default_convert
-from torch.utils.data._utils.collate import collate, default_collate_fn_map
 
 from nnlo.data.loader import NumpyFloats
 from nnlo.tensors.structure import map_leaves
+from nnlo.torch_compat import collate
 
 Collate = Callable[[Any], Any]
 
@@ -29,7 +29,7 @@ def is_marking(collate_fn: Collate) -> bool:
 
 def _collate(samples: list[Any]) -> Any:
     of_numpy: dict[Any, Any] = dict.fromkeys((np.ndarray, np.float16, np.float32, np.float64), _stack)
-    return collate(samples, collate_fn_map={**default_collate_fn_map, **of_numpy})
+    return collate(samples, of_numpy)
 
 
 def _stack(parts: list[Any], **_: Any) -> Any:

@@ -23,12 +23,12 @@ from typing import Any
 
 import cloudpickle
 import torch
-from torch.utils.data._utils import worker as torch_worker
 
 from nnlo.data.datasets import transfer
 from nnlo.errors import DataError
 from nnlo.logs import LOG
 from nnlo.runtime.launcher import LAUNCHERS
+from nnlo.torch_compat import set_worker_info
 
 #: Seconds between two checks of a loader process whether its rank still lives.
 _POLL_SECONDS = 0.2
@@ -157,11 +157,6 @@ def _load_reader(payload: bytes, number: int, count: int) -> Any:
     if worker_init_fn is not None:
         worker_init_fn(number)
     return reader
-
-
-def set_worker_info(dataset: Any, number: int, count: int, seed: int) -> None:
-    """Set what `torch.utils.data.get_worker_info()` returns in this process."""
-    torch_worker._worker_info = torch_worker.WorkerInfo(id=number, num_workers=count, seed=seed, dataset=dataset)
 
 
 def _exit_with(parent: int) -> None:

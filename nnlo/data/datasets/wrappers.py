@@ -21,13 +21,14 @@ from nnlo.data.base import Arrays, Data, Span, concatenate, is_pair, split_batch
 from nnlo.data.buffer import map_arrays
 from nnlo.data.datasets.collate import choose_collate, is_marking
 from nnlo.data.datasets.fingerprint import fingerprint
-from nnlo.data.datasets.processes import LoaderProcesses, set_worker_info
+from nnlo.data.datasets.processes import LoaderProcesses
 from nnlo.data.datasets.samplers import SampledEpochs
 from nnlo.data.loader import iterate_isolated
 from nnlo.errors import DataError
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo, get_worker_info
 from nnlo.tensors.structure import is_array, list_arrays, map_leaves
+from nnlo.torch_compat import set_worker_info
 
 #: Numbers of samples in a dataset, shape (n,).
 Rows: TypeAlias = NDArray[np.int64]

@@ -15,6 +15,7 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.loop.epochs import EpochAnnouncer, EpochFollower
 from nnlo.tensors.flat import StateChanges, is_all_finite
 from nnlo.tensors.named import find_owner
+from nnlo.torch_compat import non_persistent_buffers
 from nnlo.training.job import Job
 from nnlo.training.loop.handover import Loop
 
@@ -28,7 +29,7 @@ def assume_facts(module: nn.Module) -> ModelFacts:
     for name, buffer in module.named_buffers():
         owner, leaf = find_owner(module, name)
         is_mask = buffer.dtype is torch.bool or buffer.is_sparse or not is_all_finite(buffer)
-        if leaf not in owner._non_persistent_buffers_set and not is_mask:
+        if leaf not in non_persistent_buffers(owner) and not is_mask:
             changing.add(name)
     return ModelFacts(changes=StateChanges(frozenset(changing)))
 

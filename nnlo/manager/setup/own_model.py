@@ -31,13 +31,12 @@ from nnlo.storage.checkpoint.serialize import deserialize, serialize
 from nnlo.tensors.named import named_tensors
 from nnlo.tensors.ownership import BorrowedModel
 from nnlo.tensors.placement import HOST, copy_to, device_of
+from nnlo.torch_compat import has_storage, may_share_storage
 from nnlo.training.job import Job
 from nnlo.training.keras.job import make_keras_step
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
 
 _BUILDER_ADVICE = "give MPIManager a ModelBuilder that builds a new model each time, or use mpirun"
-#: A parameter's storage is used by the parameter, and by the Python object that stands for the storage.
-_OWN_STORAGE_USES = 2
 
 
 def build_model(job: Job) -> nn.Module:
@@ -161,15 +160,14 @@ def _find_views(module: nn.Module) -> list[Tensor]:
     """The tensors in the memory of trained parameters that are no parameters or buffers themselves."""
     shared = set()
     for parameter in module.parameters():
-        if parameter.requires_grad and type(parameter) is nn.Parameter and parameter.layout is torch.strided:
-            storage = parameter.untyped_storage()._cdata
-            if torch._C._storage_Use_Count(storage) > _OWN_STORAGE_USES:
-                shared.add(storage)
+        is_dense = type(parameter) is nn.Parameter and parameter.layout is torch.strided
+        if parameter.requires_grad and is_dense and may_share_storage(parameter):
+            shared.add(parameter.untyped_storage())
     if not shared:
         return []
     own = set(map(id, named_tensors(module).values()))
     tensors = [item for item in gc.get_objects() if type(item) is Tensor and id(item) not in own]
-    return [item for item in tensors if torch._C._has_storage(item) and item.untyped_storage()._cdata in shared]
+    return [item for item in tensors if has_storage(item) and item.untyped_storage() in shared]
 
 
 def shape_and_place(job: Job, module: nn.Module, sample: ProbeBatch | None, device: torch.device) -> None:

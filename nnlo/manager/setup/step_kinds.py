@@ -20,6 +20,7 @@ from nnlo.optim.optimizer_set import OptimizerSet
 from nnlo.roles.compute.compiled import require_compiler
 from nnlo.roles.plan import ExchangePlan, StepKind
 from nnlo.topology import Node
+from nnlo.torch_compat import BATCH_NORMS
 from nnlo.training.job import Job
 
 
@@ -103,7 +104,7 @@ def _prepare_manual_step(job: Job, step: TrialStep, groups: ModelGroups, module:
 def _prepare_full_batch(job: Job, module: nn.Module, data: TrainingDataPlan, warns: bool) -> Job:
     """The job in which a round takes all batches of an epoch."""
     piece = job.data.batch_size
-    has_batch_norm = any(isinstance(part, nn.modules.batchnorm._BatchNorm) for part in module.modules())
+    has_batch_norm = any(isinstance(part, BATCH_NORMS) for part in module.modules())
     if warns and has_batch_norm and data.samples > piece:
         LOG.warning("--batch all: BatchNorm normalises each piece of %d samples by itself", piece)
     # One batch more than a generator can yield, so that a round sees its end.

@@ -24,6 +24,7 @@ from nnlo.tensors.flat import Layout
 from nnlo.tensors.hooks import is_users_hook
 from nnlo.tensors.missing import mark_missing, mark_present
 from nnlo.tensors.named import as_real
+from nnlo.torch_compat import accumulation_hooks, tensor_version, zero_all
 
 #: From this number of elements on, the pass over memory that is saved costs more than calling a Python hook.
 LARGE = 1 << 16
@@ -65,7 +66,7 @@ class FlatGradients:
         allows_direct = vector.is_cpu and os.environ.get(DIRECT_LINEAR_GRAD) != "0"
         for parameter, slot in zip(self._parameters, layout.parameters, strict=True):
             view = slot.view(vector)
-            if any(map(is_users_hook, (parameter._post_accumulate_grad_hooks or {}).values())):
+            if any(map(is_users_hook, (accumulation_hooks(parameter) or {}).values())):
                 self._hooked[len(self._large_views)] = (slot.name, parameter)
                 is_small = False
             else:
@@ -102,12 +103,9 @@ class FlatGradients:
         if self._tracker:
             self._tracker.begin()
             self._unused.clear()
-        if self._small_views and hasattr(torch, "_foreach_zero_"):  # private, but one call for all of them
-            torch._foreach_zero_(self._small_views)
-        else:
-            for view in self._small_views:
-                view.zero_()
-        self._versions = [view._version for view in self._small_views]
+        if self._small_views:
+            zero_all(self._small_views)
+        self._versions = list(map(tensor_version, self._small_views))
         self._written.clear()
 
     def backward(self, loss: Tensor) -> None:
@@ -121,7 +119,7 @@ class FlatGradients:
                 mark_missing(slot.view(self.vector))
                 self._unused.add(slot.offset)
         for index, (_, hooked) in self._hooked.items():
-            self._hooked_versions[index] = hooked._version
+            self._hooked_versions[index] = tensor_version(hooked)
         leaves = self._register_direct_hooks(AutogradGraph(loss)) if self._direct_candidates else None
         torch.autograd.backward(loss, inputs=leaves)
 
@@ -131,7 +129,7 @@ class FlatGradients:
             self._tracker.end()
         self.missing = []
         for view, version, offset in zip(self._small_views, self._versions, self._small_offsets, strict=True):
-            if view._version == version:
+            if tensor_version(view) == version:
                 self._note_missing(view, offset)
         for index, view in enumerate(self._large_views):
             if index not in self._written:
@@ -166,7 +164,7 @@ class FlatGradients:
         if graph.has_known_leaves:
             for index, weight in self._direct_candidates.items():
                 # No hook but `_store_gradient` may expect torch's gradient.
-                has_no_other_hook = len(getattr(weight, "_post_accumulate_grad_hooks", ())) == 1
+                has_no_other_hook = len(accumulation_hooks(weight)) == 1
                 if has_no_other_hook and (product := graph.find_product(weight)):
                     node, x = product
                     node.register_prehook(partial(self._compute_directly, index, [x]))
@@ -197,7 +195,8 @@ class FlatGradients:
         gradient = parameter.grad
         view = self._large_views[index]
         parameter.grad = None
-        if index in self._hooked_versions and (gradient is None or parameter._version != self._hooked_versions[index]):
+        version = self._hooked_versions.get(index)
+        if version is not None and (gradient is None or tensor_version(parameter) != version):
             raise TrainingError(
                 f"a post-accumulate hook steps '{self._hooked[index][0]}' or clears its gradient, before that is "
                 "averaged: remove the hook, and give its optimizer as optimizer="

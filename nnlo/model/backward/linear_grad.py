@@ -3,7 +3,7 @@
 A linear layer y = x W^T + b gives W the gradient (dL/dy)^T x. Torch computes that into new memory. If the graph of a
 loss shows that W takes part in nothing else, the backward pass can leave W out, and a hook can make the same call with
 an `out`. The model and its forward pass stay as they are. W is left to torch wherever a user's hook could see the
-difference, and if this version of torch lacks one of the private attributes that show the graph's tensors and hooks.
+difference, and if this version of torch lacks one of the private attributes that show the graph's tensors.
 NNLO_DIRECT_LINEAR_GRAD=0 switches all this off.
 """
 
@@ -16,6 +16,8 @@ import torch
 from torch import Tensor
 from torch.autograd.function import BackwardCFunction
 from torch.utils.hooks import RemovableHandle
+
+from nnlo.torch_compat import backward_hooks, is_packed, saved_argument
 
 #: The nodes of x W^T with and without a bias, and their names for x. W^T is `mat2`, at the last of their edges.
 _INPUT_NAMES = {"AddmmBackward0": "mat1", "MmBackward0": "self"}
@@ -57,7 +59,7 @@ class AutogradGraph:
         node = self._only_consumer(transposed)
         if node is None or transposed.name() != "TBackward0" or node.name() not in _INPUT_NAMES:
             return None
-        alpha = getattr(node, "_saved_alpha", None) if node.name() == "AddmmBackward0" else 1
+        alpha = saved_argument(node, "alpha") if node.name() == "AddmmBackward0" else 1
         if node.next_functions[-1][0] is not transposed or alpha != 1:
             return None
         x = _saved_tensor(node, _INPUT_NAMES[node.name()])
@@ -82,14 +84,12 @@ def _operands(node: Any) -> Iterator[Any]:
 
 def _saved_tensor(node: Any, name: str) -> Tensor | None:
     """A tensor that a node has kept, unless it is no ordinary one, or has to be restored first, as by a checkpoint."""
-    if getattr(getattr(node, f"_raw_saved_{name}", None), "unpack_hook", True):
-        return None
-    tensor = getattr(node, f"_saved_{name}", None)
+    tensor = None if is_packed(node, name) else saved_argument(node, name)
     return tensor if type(tensor) is Tensor and tensor.layout is torch.strided else None
 
 
 def _has_tensor_hooks(tensor: Tensor) -> bool:
-    return bool(getattr(tensor, "_backward_hooks", True)) or tensor.retains_grad
+    return bool(backward_hooks(tensor)) or tensor.retains_grad
 
 
 def _has_node_hooks(register: Callable[[Callable[..., None]], RemovableHandle]) -> bool:

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from nnlo.model.inspect.walker import CONTAINERS, list_members, walk
 from nnlo.tensors.hooks import list_users_hooks
 from nnlo.tensors.named import compute_checksum, named_tensors
+from nnlo.torch_compat import tensor_version
 
 
 class ModelFingerprint:
@@ -48,5 +49,5 @@ def describe_state(module: nn.Module) -> list[object]:
         elif isinstance(value, CONTAINERS):
             state.append(len(value))
         elif isinstance(value, Tensor) and not isinstance(value, nn.Parameter):
-            state.append((id(value), 0 if value.is_inference() else value._version))
+            state.append((id(value), 0 if value.is_inference() else tensor_version(value)))
     return state

@@ -20,10 +20,10 @@ from nnlo.model.inspect.walker import MOST_ELEMENTS, SCALARS, is_holder, is_user
 from nnlo.model.keras.backend import is_keras
 from nnlo.model.keras.module import KerasModule
 from nnlo.tensors.hooks import list_users_hooks
+from nnlo.torch_compat import MODULE_INTERNALS, own_buffers, own_modules, own_parameters
 
 #: Begins the name of a hook in a path. Its position follows, since its id may differ between ranks.
 HOOK = "hook_"
-_MODULE_INTERNALS = frozenset(vars(nn.Module()))
 
 
 def is_plain(value: Any) -> bool:
@@ -55,11 +55,11 @@ def list_settings(path: str, value: Any) -> dict[Any, Any]:
     if not is_users(type(value).__module__):
         members = {name: item for name, item in members.items() if not name.startswith("_")}
     if isinstance(value, nn.Module):
-        members = {name: item for name, item in members.items() if name not in _MODULE_INTERNALS}
-        members |= value._modules
+        members = {name: item for name, item in members.items() if name not in MODULE_INTERNALS}
+        members |= own_modules(value)
         members |= {f"{HOOK}{position}": hook for position, hook in enumerate(list_users_hooks(value))}
         if not path.startswith("model"):  # the model's own are compared by their contents
-            members |= {**value._buffers, **value._parameters}
+            members |= {**own_buffers(value), **own_parameters(value)}
     if is_users(type(value).__module__):
         cls: type = type(value)
         members = _list_variables(cls) | members | _list_methods(cls)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
@@ -18,6 +17,7 @@ from nnlo.errors import OptionsError
 from nnlo.model.inspect.walker import list_members, refill
 from nnlo.tensors.flat import StateChanges, is_all_finite
 from nnlo.tensors.named import as_bytes, named_tensors
+from nnlo.torch_compat import COMPILED_MODULE, is_compiler_imported, tensor_version
 
 #: The attribute in which a module may list those of its tensors and submodules that change in training.
 DECLARATION = "changing_state"
@@ -70,7 +70,7 @@ class _SavedTensor:
 
 
 def _version(tensor: Tensor) -> int:
-    return 0 if tensor.is_inference() else tensor._version
+    return 0 if tensor.is_inference() else tensor_version(tensor)
 
 
 def _address(tensor: Tensor) -> int:
@@ -198,7 +198,7 @@ def _check_same_parameters(module: nn.Module, trained: Mapping[str, Tensor]) -> 
 
 def _eager_mode() -> AbstractContextManager[object]:
     """Compiled modules run as plain Python. Importing the compiler takes seconds, so only if that is done already."""
-    return torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
+    return torch.compiler.set_stance("force_eager") if is_compiler_imported() else nullcontext()
 
 
 def _can_average(old: Tensor, new: Tensor | None) -> bool:
@@ -240,7 +240,7 @@ def list_declared(module: nn.Module) -> set[str]:
     tensors = named_tensors(module)
     names: set[str] = set()
     for prefix, owner in module.named_modules():
-        declared = () if hasattr(owner, "_orig_mod") else getattr(owner, DECLARATION, ())
+        declared = () if hasattr(owner, COMPILED_MODULE) else getattr(owner, DECLARATION, ())
         entries = [declared] if isinstance(declared, str) else declared
         for entry in entries:
             path = f"{prefix}.{entry}".removeprefix(".")

@@ -22,6 +22,7 @@ from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
 from nnlo.model.keras.backend import import_keras, is_keras, swap_values
+from nnlo.torch_compat import own_buffers, own_parameters
 
 #: The parameter that makes a model which is not built yet a lazy module.
 _UNBUILT = "unbuilt"
@@ -115,7 +116,7 @@ class KerasModule(nn.Module):
     @property
     def is_built(self) -> bool:
         """Whether it has its weights; a model without `keras.Input` gets them from the first batch."""
-        return _UNBUILT not in self._parameters
+        return _UNBUILT not in own_parameters(self)
 
     def is_copy_of(self, other: object) -> bool:
         """Whether it takes turns with `other` in using one Keras model."""
@@ -136,19 +137,19 @@ class KerasModule(nn.Module):
             return
         if not shared.variables:
             shared.find_variables()
-        del self._parameters[_UNBUILT]
+        del own_parameters(self)[_UNBUILT]
         trainable = {id(variable) for variable in shared.model.trainable_weights}
         for name, tensor in shared.own_tensors.items():
             is_trainable = id(shared.variables[name]) in trainable
             if id(self) != self._original_id:
                 tensor = nn.Parameter(tensor.detach().to("cpu", copy=True), is_trainable)
             if is_trainable:
-                self._parameters[name] = tensor  # type: ignore[assignment]
+                own_parameters(self)[name] = tensor
             else:
-                self._buffers[name] = tensor.requires_grad_(False)
+                own_buffers(self)[name] = tensor.requires_grad_(False)
 
     def _tensors(self) -> dict[str, Tensor]:
-        own: dict[str, Any] = {**self._parameters, **self._buffers}
+        own: dict[str, Any] = {**own_parameters(self), **own_buffers(self)}
         return {name: own[name] for name in self._shared.variables if name in own}
 
     @property
@@ -241,7 +242,7 @@ class KerasModule(nn.Module):
     def constraints(self) -> dict[str, Callable[[Tensor], Tensor]]:
         """The constraint of each parameter that has one."""
         variables = self._shared.variables
-        return {name: variables[name].constraint for name in self._parameters if variables[name].constraint}
+        return {name: variables[name].constraint for name in own_parameters(self) if variables[name].constraint}
 
     def constrain(self, name: str, weights: Tensor) -> Tensor:
         """What the constraint of the parameter `name` makes of `weights`."""

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from nnlo.errors import OptionsError, TrainingError, describe_error
 from nnlo.model import BatchGradient, Loss, Metric
 from nnlo.roles.context import RankContext
+from nnlo.torch_compat import is_compiler_error
 from nnlo.training.job import Job
 
 
@@ -55,6 +56,8 @@ class CompiledGradient(BatchGradient):
             self.step.module, self.step.loss = self._compiled
         try:
             return super().__call__(x, y, sums, samples)
-        except torch._dynamo.exc.TorchDynamoException as error:
+        except Exception as error:
+            if not is_compiler_error(error):
+                raise
             reason = describe_error(getattr(error, "inner_exception", error))
             raise TrainingError(f"--compile: torch cannot compile the step ({reason}): drop --compile") from error

@@ -6,6 +6,7 @@ from torch import Tensor
 
 from nnlo.model.backward.flat_grad import FlatGradients
 from nnlo.tensors.staging import Staging
+from nnlo.torch_compat import tensor_version
 
 #: A part is a run of whole parameters of at least so many bytes.
 PART_BYTES = 4 << 20
@@ -39,11 +40,11 @@ class GradientDownload:
 
     def end(self) -> None:
         """Note that the backward pass is over."""
-        self._version = self._gradient._version
+        self._version = tensor_version(self._gradient)
 
     def start_rest(self) -> None:
         """Start the parts that are not on their way; all of them if the gradient has changed since they left."""
-        if self._tracker.accumulates_twice or self._gradient._version != self._version:
+        if self._tracker.accumulates_twice or tensor_version(self._gradient) != self._version:
             self._started.clear()
         for number in range(len(self._tracker.parts)):
             if number not in self._started:

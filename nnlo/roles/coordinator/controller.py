@@ -32,6 +32,7 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control
 from nnlo.roles.plan import Backend
 from nnlo.storage.checkpoint.serialize import Tree, serialize
+from nnlo.torch_compat import list_step_hooks, mark_stepped
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.job import Job
 from nnlo.training.metric_monitor import MeasuredNames, known_mode
@@ -122,7 +123,7 @@ class TrainingController:
         else:
             rate = self._job.algorithm.rate
             optimizer = torch.optim.SGD([torch.zeros(1)], lr=1.0 if math.isnan(rate) else rate)
-        vars(optimizer)["_opt_called"] = True  # or schedulers warn that it has taken no step
+        mark_stepped(optimizer)
         optimizer.state = _AbsentState()
         self._initial = [
             {name: _plain(value) for name, value in group.items() if name != "params"}
@@ -220,10 +221,10 @@ class TrainingController:
         if self._fingerprint is not None:
             self._check_published()
         self._fingerprint = ModelFingerprint(self._context.module)
-        step_hooks = _list_step_hooks(self.optimizer)
+        step_hooks = list_step_hooks(self.optimizer)
         with self.attributes.watch():
             yield
-        if self.optimizer.state is not state or _list_step_hooks(self.optimizer) != step_hooks:
+        if self.optimizer.state is not state or list_step_hooks(self.optimizer) != step_hooks:
             _AbsentState().refuse()
         self._check_model()
         self.publish()
@@ -387,10 +388,6 @@ class TrainingController:
 
 def _changed(group: Mapping[str, Any], initial: Mapping[str, Any]) -> list[str]:
     return [name for name in initial if _plain(group[name]) != initial[name]]
-
-
-def _list_step_hooks(optimizer: Optimizer) -> list[int]:
-    return [*optimizer._optimizer_step_pre_hooks, *optimizer._optimizer_step_post_hooks]
 
 
 def _plain(value: Any) -> Any:

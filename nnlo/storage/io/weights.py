@@ -21,6 +21,7 @@ from nnlo.model.keras.module import KerasModule
 from nnlo.model.weight_files import PROVENANCE_KEY
 from nnlo.storage.io.atomic import atomic_write, merge_write_errors, try_write
 from nnlo.tensors.named import OMITTED_KEY, compute_checksum, memory_key, saved_name, split_for_safetensors, view_bytes
+from nnlo.torch_compat import get_metadata, set_metadata
 
 #: Smaller tensors are always copied before they are saved.
 _LARGE_BYTES = 1 << 16
@@ -146,10 +147,10 @@ def copy_state_dict(module: nn.Module, borrows: bool = False) -> dict[str, Any]:
             state[name] = copies[key]
         else:
             state[name] = value
-    metadata = OrderedDict((saved_name(name), entry) for name, entry in getattr(original, "_metadata", {}).items())
+    metadata = OrderedDict((saved_name(name), entry) for name, entry in get_metadata(original).items())
     if module in _PROVENANCE:
         metadata[PROVENANCE_KEY] = {"json": _PROVENANCE[module]}
-    vars(state)["_metadata"] = metadata | ({OMITTED_KEY: omitted} if omitted else {})
+    set_metadata(state, metadata | ({OMITTED_KEY: omitted} if omitted else {}))
     return state
 
 
@@ -161,7 +162,7 @@ def _can_borrow(value: Tensor) -> bool:
 
 def safetensors_metadata(state: Mapping[str, Any]) -> dict[str, str]:
     """The metadata of the safetensors file for a result of `copy_state_dict`."""
-    entries = getattr(state, "_metadata", {})
+    entries = get_metadata(state)
     metadata = {"format": "pt"}
     if OMITTED_KEY in entries:
         metadata[OMITTED_KEY] = json.dumps(entries[OMITTED_KEY])

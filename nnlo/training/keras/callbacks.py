@@ -16,6 +16,7 @@ from nnlo.model.keras.backend import import_keras, is_keras, swap_values
 from nnlo.model.keras.module import KerasModule
 from nnlo.model.keras.optimizer import read_settings, write_settings
 from nnlo.tensors.named import compute_checksum, named_tensors
+from nnlo.torch_compat import tensor_version
 from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.metric_monitor import known_mode
 
@@ -152,7 +153,7 @@ class KerasCallbacks(Callback):
             write_settings(optimizer, group)
             before = read_settings(optimizer)
             state = self._read_optimizer_state()
-            versions = [tensor._version for tensor in state.values()]
+            versions = [tensor_version(tensor) for tensor in state.values()]
             with swap_values([optimizer.variables[position] for position in state], list(state.values())):
                 for callback in self._callbacks:
                     was_stopping = self._view.stop_training
@@ -160,7 +161,7 @@ class KerasCallbacks(Callback):
                     if self._view.stop_training and not was_stopping:
                         manager.stop(type(callback).__name__, at_once=True)
             changed = {name: value for name, value in read_settings(optimizer).items() if value != before.get(name)}
-        if hook != "on_train_end" and versions != [tensor._version for tensor in state.values()]:
+        if hook != "on_train_end" and versions != [tensor_version(tensor) for tensor in state.values()]:
             raise OptionsError("the optimizer's variables were changed, which would not reach the workers: leave them")
         for name, value in changed.items():
             if name not in group or not isinstance(value, Real):

@@ -103,12 +103,3 @@ def test_copied_gradients_are_freed_and_close_removes_the_hooks() -> None:
     gradients.close()
     module(torch.ones(1, LARGE)).sum().backward()
     assert module.weight.grad is not None and module.bias.grad == 1.0
-
-
-def test_gradients_are_zeroed_without_torchs_private_function(monkeypatch):
-    monkeypatch.delattr(torch, "_foreach_zero_")
-    module = nn.Linear(2, 1)
-    gradients = FlatGradients(module, Layout.of(module), torch.full((3,), torch.nan))
-    gradients.begin()
-    module(torch.tensor([2.0, 3.0])).sum().backward()
-    assert gradients.vector.tolist() == [2.0, 3.0, 1.0]

@@ -1,0 +1,175 @@
+"""All of torch's private names that nnlo uses; `tests/unit/test_torch_compat.py` keeps them out of the other files.
+
+Where a version of torch lacks a name, a slower public way is taken, or the first use raises OptionsError. What runs for
+every batch is looked up once, at import, so that the call goes straight to torch.
+"""
+
+from __future__ import annotations
+
+import pkgutil
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from operator import attrgetter
+from typing import Any, NoReturn
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from nnlo.errors import OptionsError
+
+
+def _refuse(name: str, *args: Any, **kwargs: Any) -> NoReturn:
+    raise OptionsError(f"torch {torch.__version__} has no '{name}', which nnlo needs: install torch 2.13")
+
+
+def _find(name: str, fallback: Any = None) -> Any:
+    """The object "module:attribute"; if it is missing, `fallback` or else a function that raises OptionsError."""
+    try:
+        return pkgutil.resolve_name(name)
+    except (ImportError, AttributeError):
+        return fallback or partial(_refuse, name)
+
+
+def _read(owner: object, name: str) -> Any:
+    return getattr(owner, name) if hasattr(owner, name) else _refuse(name)
+
+
+def _getter(example: object, *names: str) -> Callable[[Any], Any]:
+    """`attrgetter(*names)` if `example` has the attributes, or else a function that raises OptionsError."""
+    missing = [name for name in names if not hasattr(example, name)]
+    return partial(_refuse, missing[0]) if missing else attrgetter(*names)
+
+
+def _zero_each(tensors: list[Tensor]) -> None:
+    for tensor in tensors:
+        tensor.zero_()
+
+
+def _copy_each(targets: list[Tensor], sources: list[Tensor]) -> None:
+    for target, source in zip(targets, sources, strict=True):
+        target.copy_(source)
+
+
+#: The number of writes to a tensor. Tensors of the inference mode have none.
+tensor_version: Callable[[Tensor], int] = _getter(Tensor, "_version")
+#: A tensor's hooks by their ids; None if it has never had any.
+backward_hooks = _getter(Tensor, "_backward_hooks")
+accumulation_hooks = _getter(Tensor, "_post_accumulate_grad_hooks")
+#: One call for a list of tensors, which must not be empty.
+zero_all = _find("torch:_foreach_zero_", _zero_each)
+copy_all = _find("torch:_foreach_copy_", _copy_each)
+has_storage = _find("torch._C:_has_storage", lambda tensor: tensor.layout is torch.strided)
+#: The number that the next node of an autograd graph will get.
+next_node_number = _find("torch._C:_autograd._get_sequence_nr")
+
+#: A module's own dicts, which also have the entries that are None or tied.
+own_parameters = _getter(nn.Module(), "_parameters")
+own_buffers = _getter(nn.Module(), "_buffers")
+own_modules = _getter(nn.Module(), "_modules")
+module_hooks = _getter(nn.Module(), "_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
+non_persistent_buffers = _getter(nn.Module(), "_non_persistent_buffers_set")
+#: The attributes that every module has.
+MODULE_INTERNALS = frozenset(vars(nn.Module()))
+#: The attribute in which the result of `torch.compile` has the original module.
+COMPILED_MODULE = "_orig_mod"
+BATCH_NORMS = _find(
+    "torch.nn.modules.batchnorm:_BatchNorm", (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
+)
+
+#: `nnlo.optim.spec` tries each kernel against the public `step()`, which it takes if they fail or differ.
+fused_sgd = _find("torch:_fused_sgd_")
+fused_adam = _find("torch:_fused_adam_")
+fused_adamw = _find("torch:_fused_adamw_")
+
+_collation = _find("torch.utils.data._utils.collate:")
+_loader_worker = _find("torch.utils.data._utils.worker:")
+
+
+def may_share_storage(tensor: Tensor) -> bool:
+    """Whether another tensor may use the memory of `tensor`; True if torch does not tell."""
+    storage = tensor.untyped_storage()
+    try:
+        return torch._C._storage_Use_Count(storage._cdata) > 2  # `tensor` and `storage` count too
+    except AttributeError:
+        return True
+
+
+def node_number(node: object) -> int:
+    """What `next_node_number` was when a node of an autograd graph was created."""
+    return int(_read(node, "_sequence_nr")())
+
+
+def saved_argument(node: object, name: str) -> Any:
+    """An argument that an autograd node has kept; None if torch does not tell."""
+    return getattr(node, f"_saved_{name}", None)
+
+
+def is_packed(node: object, name: str) -> bool:
+    """Whether a hook, as of a checkpoint, has to restore a tensor that a node has kept; True if torch does not tell."""
+    return bool(getattr(getattr(node, f"_raw_saved_{name}", None), "unpack_hook", True))
+
+
+def get_metadata(state: Mapping[str, Any]) -> dict[str, Any]:
+    """What is saved with a `state_dict` beside its entries, such as the versions of the modules."""
+    return getattr(state, "_metadata", {})
+
+
+def set_metadata(state: Mapping[str, Any], metadata: Mapping[str, Any]) -> None:
+    """Set what `get_metadata` returns for an OrderedDict."""
+    vars(state)["_metadata"] = metadata
+
+
+def list_step_hooks(optimizer: Optimizer) -> list[int]:
+    """The ids of the hooks that run before and after an optimizer's step."""
+    return [*_read(optimizer, "_optimizer_step_pre_hooks"), *_read(optimizer, "_optimizer_step_post_hooks")]
+
+
+def mark_stepped(optimizer: Optimizer) -> None:
+    """Keep schedulers from warning that the optimizer has taken no step."""
+    vars(optimizer)["_opt_called"] = True
+
+
+def collate(samples: list[Any], functions: Mapping[Any, Callable[..., Any]]) -> Any:
+    """As torch's `default_collate`, with other `functions` for some types."""
+    defaults = _read(_collation, "default_collate_fn_map")
+    return _read(_collation, "collate")(samples, collate_fn_map={**defaults, **functions})
+
+
+def set_worker_info(dataset: Any, number: int, count: int, seed: int) -> None:
+    """Set what `torch.utils.data.get_worker_info()` returns in this process."""
+    info = _read(_loader_worker, "WorkerInfo")(id=number, num_workers=count, seed=seed, dataset=dataset)
+    _loader_worker._worker_info = info
+    if torch.utils.data.get_worker_info() is not info:
+        _refuse("_worker_info")
+
+
+def is_compiler_imported() -> bool:
+    """Whether torch's compiler, which takes seconds to import, is in use."""
+    return "torch._dynamo" in sys.modules
+
+
+def is_compiler_error(error: Exception) -> bool:
+    """Whether `torch.compile` has raised an exception; False if torch does not tell."""
+    return _find("torch._dynamo.exc:TorchDynamoException") in type(error).__mro__
+
+
+@contextmanager
+def skip_compiler_import() -> Iterator[None]:
+    """Keep torch's optimizers from importing its compiler, which they do at first use only to be excluded from it.
+
+    The import would add a second or two to the start of every rank.
+    """
+    mark = "__dynamo_disable"  # where torch caches the version of a method that its compiler skips
+    names = ("add_param_group", "state_dict", "load_state_dict")
+    methods = [getattr(getattr(Optimizer, name), "__wrapped__", None) for name in names]
+    unmarked = [method for method in methods if method is not None and not hasattr(method, mark)]
+    for method in unmarked:
+        setattr(method, mark, method)
+    try:
+        yield
+    finally:
+        for method in unmarked:
+            vars(method).pop(mark, None)
