@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import ast
 import functools
+import importlib
 import sys
 import tempfile
 from collections.abc import Callable, Sequence
@@ -21,6 +22,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.mpi.cases import list_cases
 from tests.mpi.launch import IMPLEMENTATIONS, JobFailure, Result, launch
 from tests.mpi.run_bodies import merge
 
@@ -32,9 +34,15 @@ LONGEST = 1500.0
 
 
 def body_names(path: Path) -> list[str]:
-    """The names of the bodies in a module, read without importing it: it may start MPI."""
+    """The names of the bodies in a module, or of their cases. A module without cases is not imported."""
     tree = ast.parse(path.read_text(), str(path))
-    return [node.name for node in tree.body if isinstance(node, ast.FunctionDef) and node.name.startswith("body_")]
+    bodies = [node for node in tree.body if isinstance(node, ast.FunctionDef) and node.name.startswith("body_")]
+    if not any(body.decorator_list for body in bodies):
+        return [body.name for body in bodies]
+    had_mpi = "mpi4py.MPI" in sys.modules
+    module = importlib.import_module(f"tests.mpi.{path.stem}")
+    assert had_mpi or "mpi4py.MPI" not in sys.modules, f"{path.name} starts MPI: import MPI only if TYPE_CHECKING"
+    return [name for body in bodies for name in list_cases(getattr(module, body.name))]
 
 
 @dataclass(frozen=True)
@@ -111,7 +119,9 @@ def _one_job(bodies: list[Body], mpi: str, np: int, forks: bool) -> tuple[dict[B
     by_text = {str(body): body for body in bodies}
     timeout = START + sum(body.seconds for body in bodies)
     with tempfile.TemporaryDirectory() as records:
-        runner = [sys.executable, HERE / "run_bodies.py", *by_text, "--records", records]
+        listing = Path(records, "bodies.txt")  # too long for the command line of a launcher
+        listing.write_text("\n".join(by_text))
+        runner = [sys.executable, HERE / "run_bodies.py", f"@{listing}", "--records", records]
         try:
             result: Result | JobFailure = launch(np, runner, mpi=mpi, timeout=timeout, forks=forks)
         except JobFailure as failure:

@@ -7,15 +7,18 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import h5py
 import numpy as np
 import pytest
 import torch
-from mpi4py import MPI
 
 from nnlo.drivers import OptimizationDriver, TrainingDriver
 from tests.support.rank_files import on_rank_0, shared_folder, write_h5
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
 
 TRAINING = "TrainingDriver"
 SMALL = ("--model", "mlp", "--model-params", "inputs=8,hidden=4,classes=4", "--batch", "5", "--epochs", "50")
@@ -120,8 +123,26 @@ def body_non_finite_gradients_in_a_row(comm: MPI.Comm) -> None:
             assert "Traceback" not in heard, heard
 
 
-def body_searches_that_cannot_work(comm: MPI.Comm) -> None:
-    known = "neither a parameter of model 'mlp' (hidden, layers, inputs, classes, dropout) nor an option of training"
+UNKNOWN = "neither a parameter of model 'mlp' (hidden, layers, inputs, classes, dropout) nor an option of training"
+BAD_SEARCHES = {
+    "--figure-of-merit val_auc,max": "--figure-of-merit val_auc: not measured: choose one of loss, acc",
+    "--figure-of-merit val_loss": "--figure-of-merit val_loss: not measured",  # there is no list to validate on
+    "--figure-of-merit loss --ga-populations 4": "--ga-populations is read by --hyper-opt genetic alone: drop it",
+    "--figure-of-merit loss --block-size 3": "3 ranks are not a dispatcher and blocks of 3: start 4 or 7",
+    "--figure-of-merit loss --block-size 1": "--block-size must be at least 2, not 1",
+    "--figure-of-merit loss --restore x": "--restore is for one training: give --opt-restore",
+    "--figure-of-merit loss --pruner asha --n-fold 2": "--pruner asha looks at one training a trial",
+    "--figure-of-merit loss --pruner best": "unknown pruner 'best': choose one of",
+    "--figure-of-merit loss --search-space strange.yaml": f"has depth, which is {UNKNOWN}",
+    "--figure-of-merit loss --search-space empty.yaml": "--search-space empty.yaml: ",
+    "--figure-of-merit loss --search-space crossed.yaml": "--search-space crossed.yaml: lr: ",
+    "--figure-of-merit loss --search-space misspelt.yaml": "the search space: --optimizer: unknown value 'adamm'",
+    "--figure-of-merit loss --search-space unread.yaml": "has gem_lr 0.1: --gem-lr is not read by --mode downpour",
+}
+
+
+@pytest.mark.parametrize("flags", BAD_SEARCHES)
+def body_searches_that_cannot_work(comm: MPI.Comm, flags) -> None:
     spaces = {"strange.yaml": "depth: [1, 2]", "empty.yaml": "", "crossed.yaml": "lr: {low: 1.0, high: 0.1}"}
     spaces |= {"misspelt.yaml": "optimizer: [sgd, adamm]", "unread.yaml": "gem_lr: {low: 0.1, high: 1.0}"}
 
@@ -129,40 +150,28 @@ def body_searches_that_cannot_work(comm: MPI.Comm) -> None:
         for name, text in spaces.items():
             Path(name).write_text(text)
 
-    cases = {
-        "--figure-of-merit val_auc,max": "--figure-of-merit val_auc: not measured: choose one of loss, acc",
-        "--figure-of-merit val_loss": "--figure-of-merit val_loss: not measured",  # there is no list to validate on
-        "--figure-of-merit loss --ga-populations 4": "--ga-populations is read by --hyper-opt genetic alone: drop it",
-        "--figure-of-merit loss --block-size 3": "3 ranks are not a dispatcher and blocks of 3: start 4 or 7",
-        "--figure-of-merit loss --block-size 1": "--block-size must be at least 2, not 1",
-        "--figure-of-merit loss --restore x": "--restore is for one training: give --opt-restore",
-        "--figure-of-merit loss --pruner asha --n-fold 2": "--pruner asha looks at one training a trial",
-        "--figure-of-merit loss --pruner best": "unknown pruner 'best': choose one of",
-        "--figure-of-merit loss --search-space strange.yaml": f"has depth, which is {known}",
-        "--figure-of-merit loss --search-space empty.yaml": "--search-space empty.yaml: ",
-        "--figure-of-merit loss --search-space crossed.yaml": "--search-space crossed.yaml: lr: ",
-        "--figure-of-merit loss --search-space misspelt.yaml": "the search space: --optimizer: unknown value 'adamm'",
-        "--figure-of-merit loss --search-space unread.yaml": "has gem_lr 0.1: --gem-lr is not read by --mode downpour",
-    }
     with lists(comm, prepare):
-        for flags, wanted in cases.items():
-            given = [*SMALL, *DATA, "--output", "out", *flags.split()]
-            said = ended(comm, given, 2, OptimizationDriver.main).splitlines()
-            assert len(said) == 1 and said[0].startswith("OptimizationDriver: ") and wanted in said[0], (flags, said)
-            assert not Path("out").exists()
+        wanted = BAD_SEARCHES[flags]
+        given = [*SMALL, *DATA, "--output", "out", *flags.split()]
+        said = ended(comm, given, 2, OptimizationDriver.main).splitlines()
+        assert len(said) == 1 and said[0].startswith("OptimizationDriver: ") and wanted in said[0], said
+        assert not Path("out").exists()
 
 
-def body_dry_runs(comm: MPI.Comm) -> None:
+@pytest.mark.parametrize(
+    ("main", "topology"),
+    [(TrainingDriver.main, "a master and 2 workers"), (OptimizationDriver.main, "a master and 1 worker")],
+    ids=["training", "search"],
+)
+def body_dry_runs(comm: MPI.Comm, main, topology) -> None:
     """One master tells, of a training or of a trial, and nothing is left."""
-    drivers = (TrainingDriver.main, "a master and 2 workers"), (OptimizationDriver.main, "a master and 1 worker")
     with lists(comm):
-        for main, topology in drivers:
-            heard = io.StringIO()
-            with redirect_stdout(heard), pytest.raises(SystemExit, match="0"):
-                main([*SMALL, *DATA, "--val-data", "train.list", "--output", "out", "--dry-run"])
-            told = "".join(comm.allgather(heard.getvalue()))
-            assert told.count(f" parameters, {topology}; a dry run, nothing was written\n") == 1, told
-            assert told.count("  exchange ") == 1 and not Path("out").exists()
+        heard = io.StringIO()
+        with redirect_stdout(heard), pytest.raises(SystemExit, match="0"):
+            main([*SMALL, *DATA, "--val-data", "train.list", "--output", "out", "--dry-run"])
+        told = "".join(comm.allgather(heard.getvalue()))
+        assert told.count(f" parameters, {topology}; a dry run, nothing was written\n") == 1, told
+        assert told.count("  exchange ") == 1 and not Path("out").exists()
 
 
 def body_gpus_that_are_not_there(comm: MPI.Comm) -> None:

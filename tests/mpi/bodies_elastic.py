@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from mpi4py import MPI
+import pytest
 
 from nnlo import Algo
 from nnlo.comm.virtual import VirtualWorld
 from tests.support.jobs import Rows, Run, labelled, train
 from tests.support.real_and_virtual import check_equal, network
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
 
 X, Y = labelled(105)
 VX, VY = labelled(30, seed=1)
@@ -40,10 +43,10 @@ def body_gem_equals_virtual(comm: MPI.Intracomm) -> None:
     equals_virtual(comm, mode="gem", sync_every=2, gem_variant="code")
 
 
-def body_workers_that_pull_stop_early(comm: MPI.Intracomm) -> None:
+@pytest.mark.parametrize("options", [{"mode": "gem"}, {"mode": "easgd", "compress": "fp16", "synchronous": True}])
+def body_workers_that_pull_stop_early(comm: MPI.Intracomm, options) -> None:
     """Others' updates are still on their way then: nobody is told to stop twice."""
-    for options in ({"mode": "gem"}, {"mode": "easgd", "compress": "fp16", "synchronous": True}):
-        algo = Algo(None, validate_every=2, **options)
-        run = train(comm, Rows(X, Y, 5), algo, network, epochs=50, val=Rows(VX, VY, 30), target_metric="val_acc,>,0.0")
-        if run is not None:
-            assert run.history["stop_reason"]
+    algo = Algo(None, validate_every=2, **options)
+    run = train(comm, Rows(X, Y, 5), algo, network, epochs=50, val=Rows(VX, VY, 30), target_metric="val_acc,>,0.0")
+    if run is not None:
+        assert run.history["stop_reason"]

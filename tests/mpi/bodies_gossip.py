@@ -5,15 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import networkx as nx
-from mpi4py import MPI
+import pytest
 from torch import nn
 
 from nnlo import Algo
 from nnlo.comm.virtual import VirtualWorld
 from tests.support.jobs import Rows, Run, labelled, same_bits, train
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
 
 X, Y = labelled(112)
 MODES: tuple[dict[str, Any], ...] = (
@@ -39,50 +42,43 @@ def trained(comm: Any, options: dict[str, Any], make: Callable[[], nn.Module] = 
     return train(comm, Rows(X, Y, 5), algo, make, epochs=3, seed=3, val=Rows(X, Y, 112), **more)
 
 
-def equals_virtual(comm: MPI.Intracomm, transport: str) -> None:
+@pytest.mark.parametrize("transport", ["auto", "mpi"])
+@pytest.mark.parametrize("options", MODES)
+def body_nodes_equal_virtual(comm: MPI.Intracomm, transport: str, options) -> None:
     """To the last bit: the mean of the nodes, and the figures of each of them."""
-    for options in MODES:
-        real = trained(comm, options, transport=transport)
-        if real is not None:
-            virtual = trained(VirtualWorld(comm.size), options)
-            assert virtual is not None and same_bits(real.state, virtual.state), options
-            for one, other in zip(real.history["epochs"], virtual.history["epochs"], strict=True):
-                assert (one["nodes"], one["consensus"]) == (other["nodes"], other["consensus"]), options
+    real = trained(comm, options, transport=transport)
+    if real is not None:
+        virtual = trained(VirtualWorld(comm.size), options)
+        assert virtual is not None and same_bits(real.state, virtual.state)
+        for one, other in zip(real.history["epochs"], virtual.history["epochs"], strict=True):
+            assert (one["nodes"], one["consensus"]) == (other["nodes"], other["consensus"])
 
 
-def body_by_shared_memory(comm: MPI.Intracomm) -> None:
-    equals_virtual(comm, "auto")
-
-
-def body_by_messages(comm: MPI.Intracomm) -> None:
-    equals_virtual(comm, "mpi")
-
-
-def body_long_messages_and_checkpoints(comm: MPI.Intracomm) -> None:
+@pytest.mark.parametrize("transport", ["auto", "mpi"])
+def body_long_messages_and_checkpoints(comm: MPI.Intracomm, transport) -> None:
     """Weights that are not sent eagerly, and states of several chunks, travel while the nodes go on."""
 
     def wide() -> nn.Module:
         return nn.Sequential(nn.Linear(8, 12000), nn.Linear(12000, 4))
 
     options = {"mode": "dsgt", "graph": "one-peer-exponential", "validate_every": 8}
-    for transport in ("auto", "mpi"):
-        with TemporaryDirectory() as own:
-            folder = comm.bcast(own)
-            algo = Algo("sgd", lr=1e-4, **options)
-            data = {"seed": 3, "val": Rows(X[:8], Y[:8], 8)}
-            saves = {"checkpoint": folder, "checkpoint_interval": 1, "keep": 2, "transport": transport}
-            real = train(comm, Rows(X, Y, 14), algo, wide, epochs=2, **data, **saves)
-            if real is not None:
-                first = min(path for path in Path(folder).iterdir() if path.is_dir())
-                resumed = train(VirtualWorld(comm.size), Rows(X, Y, 14), algo, wide, epochs=2, restore=first, **data)
-                assert resumed is not None and same_bits(real.state, resumed.state)
-
-
-def body_parts_that_differ(comm: MPI.Intracomm) -> None:
-    """Nodes with whole classes each, one of which has more samples than the others."""
-    for split in ("label", "dirichlet:alpha=0.3"):
-        real = trained(comm, MODES[2], plain, data_split=split)
+    with TemporaryDirectory() as own:
+        folder = comm.bcast(own)
+        algo = Algo("sgd", lr=1e-4, **options)
+        data = {"seed": 3, "val": Rows(X[:8], Y[:8], 8)}
+        saves = {"checkpoint": folder, "checkpoint_interval": 1, "keep": 2, "transport": transport}
+        real = train(comm, Rows(X, Y, 14), algo, wide, epochs=2, **data, **saves)
         if real is not None:
-            virtual = trained(VirtualWorld(comm.size), MODES[2], plain, data_split=split)
-            assert virtual is not None and same_bits(real.state, virtual.state)
-            assert real.last["nodes"] == virtual.last["nodes"]
+            first = min(path for path in Path(folder).iterdir() if path.is_dir())
+            resumed = train(VirtualWorld(comm.size), Rows(X, Y, 14), algo, wide, epochs=2, restore=first, **data)
+            assert resumed is not None and same_bits(real.state, resumed.state)
+
+
+@pytest.mark.parametrize("split", ["label", "dirichlet:alpha=0.3"])
+def body_parts_that_differ(comm: MPI.Intracomm, split) -> None:
+    """Nodes with whole classes each, one of which has more samples than the others."""
+    real = trained(comm, MODES[2], plain, data_split=split)
+    if real is not None:
+        virtual = trained(VirtualWorld(comm.size), MODES[2], plain, data_split=split)
+        assert virtual is not None and same_bits(real.state, virtual.state)
+        assert real.last["nodes"] == virtual.last["nodes"]

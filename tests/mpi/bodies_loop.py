@@ -15,78 +15,41 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from nnlo.logs import LOG
-from tests.integration.models import workloads
 from tests.support import loops, step_logs
-from tests.support.loops import Alone, batches, network, running, train
+from tests.support.loops import Alone, assert_alike_on_all, assert_close, assert_same, batches, network, running, train
 from tests.support.rank_files import shared_folder
 
 
-def assert_close(state, expected, label=""):
-    torch.testing.assert_close(state, expected, atol=1e-5, rtol=1e-5, msg=lambda text: f"{label}: {text}")
+@pytest.mark.parametrize(
+    ("mode", "options"), [("allreduce", {}), ("dsgd", {}), ("downpour", {}), ("downpour", {"transport": "mpi"})]
+)
+def body_log_every(comm, mode, options):
+    history = step_logs.run_loop(comm, mode, log_every=step_logs.EVERY, **options)
+    if history is not None:
+        step_logs.assert_numbers_of_loop(history, is_synchronous=mode != "downpour")
 
 
-def assert_same(state, expected, label=""):
-    torch.testing.assert_close(state, expected, atol=0, rtol=0, msg=lambda text: f"{label}: {text}")
+@pytest.mark.parametrize("options", [{}, {"hogwild": True}, {"mode": "allreduce", "master_trains": True}])
+def body_fit_logs_every_few_steps(comm, options):
+    updates = step_logs.Updates()
+    history, _ = step_logs.fit(comm, log_every=step_logs.EVERY, callbacks=[updates], **options)
+    if comm.rank == 0:
+        step_logs.assert_means_of_updates(history, updates.seen)
 
 
-def assert_alike_on_all(run, state):
-    vector = torch.cat([value.flatten().double().nan_to_num() for value in state.values()])
-    assert (run.gather(vector[None]) == vector).all()
-
-
-def body_the_table_of_models(comm):
-    """16 samples in batches of 2: the last step has two batches for three workers."""
-    for name in ("masked_transformer", "packed_lstm", "vae", "experts", "mean_teacher", "graph_batch", "resnet"):
-        torch.manual_seed(0)
-        one = getattr(workloads, name)()
-        settings = {"optimizer": one.optimizer, "loss": one.loss, "clip": 0.5}
-        whole = DataLoader(one.samples, 6, collate_fn=one.collate)
-        expected = train(Alone(), copy.deepcopy(one.model), whole, **settings)
-        with running(comm) as run:
-            state = train(run, one.model, DataLoader(one.samples, 2, collate_fn=one.collate), **settings)
-            assert_alike_on_all(run, state)
-        if not one.has_batch_norm:
-            assert_close(state, expected, name)
-
-
-def body_language_models(comm):
-    def loss(model, batch):
-        return model(**batch).loss, (batch["labels"][:, 1:] >= 0).sum()
-
-    for name in ("causal_lm", "lora"):
-        torch.manual_seed(0)
-        one = getattr(workloads, name)()
-        loaders = [DataLoader(one.samples, size, collate_fn=one.collate) for size in (6, 2)]
-        expected = train(Alone(), copy.deepcopy(one.model), loaders[0], loss=loss)
-        with running(comm) as run:
-            assert_close(train(run, one.model, loaders[1], loss=loss), expected, name)
-
-
-def body_log_every(comm):
-    for mode, options in (("allreduce", {}), ("dsgd", {}), ("downpour", {}), ("downpour", {"transport": "mpi"})):
-        history = step_logs.run_loop(comm, mode, log_every=step_logs.EVERY, **options)
-        if history is not None:
-            step_logs.assert_numbers_of_loop(history, is_synchronous=mode != "downpour")
-    for options in ({}, {"hogwild": True}, {"mode": "allreduce", "master_trains": True}):
-        updates = step_logs.Updates()
-        history, _ = step_logs.fit(comm, log_every=step_logs.EVERY, callbacks=[updates], **options)
-        if comm.rank == 0:
-            step_logs.assert_means_of_updates(history, updates.seen)
-
-
-def body_every_sample_counts_once(comm):
-    for samples, drop_last in ((40, False), (37, False), (13, False), (43, True)):
-        seen = []
-        expected = train(Alone(), network(), batches(12, samples - samples % 4 * drop_last))
-        with running(comm) as run:
-            loader = batches(4, samples, drop_last=drop_last)
-            note = lambda batch: seen.append(batch[2][: run.samples].tolist())  # noqa: B023, E731
-            state = train(run, network(), loader, each_step=note)
-        assert_close(state, expected, samples)
-        by_worker = comm.allgather(seen)
-        assert len({len(steps) for steps in by_worker}) == 1
-        numbers = sorted(number for steps in by_worker for step in steps for number in step)
-        assert numbers == sorted(2 * list(range(samples - samples % 4 * drop_last)))
+@pytest.mark.parametrize(("samples", "drop_last"), [(40, False), (37, False), (13, False), (43, True)])
+def body_every_sample_counts_once(comm, samples, drop_last):
+    seen = []
+    expected = train(Alone(), network(), batches(12, samples - samples % 4 * drop_last))
+    with running(comm) as run:
+        loader = batches(4, samples, drop_last=drop_last)
+        note = lambda batch: seen.append(batch[2][: run.samples].tolist())  # noqa: E731
+        state = train(run, network(), loader, each_step=note)
+    assert_close(state, expected)
+    by_worker = comm.allgather(seen)
+    assert len({len(steps) for steps in by_worker}) == 1
+    numbers = sorted(number for steps in by_worker for step in steps for number in step)
+    assert numbers == sorted(2 * list(range(samples - samples % 4 * drop_last)))
 
 
 def masked_loss(model, batch):
@@ -196,102 +159,109 @@ def normalize(run, loader):
     return train(run, model, loader, loss=masked_loss, each_step=lambda batch: copy.deepcopy(model)(torch.randn(2, 6)))
 
 
-def body_allreduce_is_one_process(comm):
-    scripts = {
-        "tokens": lambda run, loader: train(run, network(), loader, loss=masked_loss),
-        "accumulation": lambda run, loader: accumulate(run, loader, False),
-        "no_sync": lambda run, loader: accumulate(run, loader, True),
-        "a step after the batches": step_after_the_batches,
-        "fetching between the passes": fetch_between_the_passes,
-        "gather": contrast,
-        "two optimizers": compete,
-        "GradScaler": scale_the_loss,
-        "closure": search_the_line,
-        "SyncBatchNorm": normalize,
-    }
-    for name, script in scripts.items():
-        expected = script(Alone(), batches(6, 26))
-        with running(comm) as run:
-            assert_close(script(run, batches(2, 26)), expected, name)
+SCRIPTS = {
+    "tokens": lambda run, loader: train(run, network(), loader, loss=masked_loss),
+    "accumulation": lambda run, loader: accumulate(run, loader, False),
+    "no_sync": lambda run, loader: accumulate(run, loader, True),
+    "a step after the batches": step_after_the_batches,
+    "fetching between the passes": fetch_between_the_passes,
+    "gather": contrast,
+    "two optimizers": compete,
+    "GradScaler": scale_the_loss,
+    "closure": search_the_line,
+    "SyncBatchNorm": normalize,
+}
 
 
-def body_the_modes_train_as_in_fit(comm):
-    for options in (
+@pytest.mark.parametrize("name", SCRIPTS)
+def body_allreduce_is_one_process(comm, name):
+    script = SCRIPTS[name]
+    expected = script(Alone(), batches(6, 26))
+    with running(comm) as run:
+        assert_close(script(run, batches(2, 26)), expected)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
         {"mode": "local", "sync_every": 2},
         {"mode": "dsgt"},
         {"mode": "downpour", "synchronous": True},
         {"mode": "easgd", "synchronous": True},
         {"mode": "vote"},
-    ):
-        optimizer = loops.plain_sgd if options["mode"] in ("dsgt", "vote") else loops.momentum_sgd
-        hosted = {"master_trains": options["mode"] in ("local", "dsgt")}
-        expected = loops.fitted(comm, network(), batches(4, 48), optimizer, **options, **hosted)
-        with running(comm, **options) as run:
-            assert_same(train(run, network(), batches(4, 48), optimizer), expected, options)
+    ],
+)
+def body_the_modes_train_as_in_fit(comm, options):
+    optimizer = loops.plain_sgd if options["mode"] in ("dsgt", "vote") else loops.momentum_sgd
+    hosted = {"master_trains": options["mode"] in ("local", "dsgt")}
+    expected = loops.fitted(comm, network(), batches(4, 48), optimizer, **options, **hosted)
+    with running(comm, **options) as run:
+        assert_same(train(run, network(), batches(4, 48), optimizer), expected)
 
 
 MODES = ("allreduce", "local", "dsgd", "downpour", "easgd")
 
 
-def body_evaluation_and_early_stopping(comm):
-    for mode in MODES:
-        with running(comm, mode=mode, early_stopping="val_loss,<,1") as run:
-            model = network(nn.BatchNorm1d(8))
-            model, optimizer, loader, shard = run.prepare(model, loops.adamw(model), batches(4, 46), batches(5, 23))
-            next(iter(loader))
-            losses = []
-            for epoch in run.epochs(20):
-                model.train()
-                for batch in loader:
-                    optimizer.zero_grad()
-                    run.backward(loops.classify(model, batch))
-                    optimizer.step()
-                    run.log(number=batch[2].float().mean())
-                model.eval()
-                with run.centre(), torch.no_grad():
-                    assert_alike_on_all(run, model.state_dict())
-                    parts = [(loops.classify(model, batch) * len(batch[0]), len(batch[0])) for batch in shard]
-                    total, count = map(sum, zip(*parts, strict=True))
-                    losses.append(run.mean(total / count, count).item())
-                    assert losses[-1] == pytest.approx(loops.classify(model, loops.dataset(23)[:]).item(), abs=1e-5)
-                run.log(val_loss=abs(epoch - 1.0))
-            history = run.finish()
-            assert len(losses) == 3, mode
-            means = [entry["number"] for entry in history["epochs"]]
-            assert mode in ("downpour", "easgd") or means == pytest.approx([22.5] * 3), mode  # their epochs overlap
-            assert loops.classify(model, loops.dataset(23)[:]).item() == pytest.approx(losses[-1], abs=1e-5), mode
-
-
-def body_leaving_early(comm):
-    for mode, (stop, everyone) in itertools.product(MODES, (("epoch", True), ("epoch", False), ("all", False))):
-        with running(comm, mode=mode) as run:
-            model = network()
-            model, optimizer, loader = run.prepare(model, loops.adamw(model), batches(2))
-            for _ in range(3):
-                for step, batch in enumerate(loader):
-                    if step == 2 and (everyone or run.worker == 1):
-                        break
-                    optimizer.zero_grad()
-                    run.backward(loops.classify(model, batch))
-                    optimizer.step()
-                if stop == "all" and run.worker == 1:
-                    break
-            history = run.finish()
-            assert len(history["epochs"]) == (1 if stop == "all" else 3), (mode, stop)
-            assert_alike_on_all(run, model.state_dict())
-
-
-def body_counting_steps(comm):
-    for mode in ("allreduce", "local", "downpour"):
-        with running(comm, mode=mode) as run:
-            model = network()
-            model, optimizer, loader = run.prepare(model, loops.adamw(model), batches(4, 26))
-            for batch in itertools.islice(itertools.chain.from_iterable(itertools.repeat(loader)), 14):
+@pytest.mark.parametrize("mode", MODES)
+def body_evaluation_and_early_stopping(comm, mode):
+    with running(comm, mode=mode, early_stopping="val_loss,<,1") as run:
+        model = network(nn.BatchNorm1d(8))
+        model, optimizer, loader, shard = run.prepare(model, loops.adamw(model), batches(4, 46), batches(5, 23))
+        next(iter(loader))
+        losses = []
+        for epoch in run.epochs(20):
+            model.train()
+            for batch in loader:
                 optimizer.zero_grad()
                 run.backward(loops.classify(model, batch))
                 optimizer.step()
-            run.finish()
-            assert_alike_on_all(run, model.state_dict())
+                run.log(number=batch[2].float().mean())
+            model.eval()
+            with run.centre(), torch.no_grad():
+                assert_alike_on_all(run, model.state_dict())
+                parts = [(loops.classify(model, batch) * len(batch[0]), len(batch[0])) for batch in shard]
+                total, count = map(sum, zip(*parts, strict=True))
+                losses.append(run.mean(total / count, count).item())
+                assert losses[-1] == pytest.approx(loops.classify(model, loops.dataset(23)[:]).item(), abs=1e-5)
+            run.log(val_loss=abs(epoch - 1.0))
+        history = run.finish()
+        assert len(losses) == 3
+        means = [entry["number"] for entry in history["epochs"]]
+        assert mode in ("downpour", "easgd") or means == pytest.approx([22.5] * 3)  # their epochs overlap
+        assert loops.classify(model, loops.dataset(23)[:]).item() == pytest.approx(losses[-1], abs=1e-5)
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize(("stop", "everyone"), [("epoch", True), ("epoch", False), ("all", False)])
+def body_leaving_early(comm, mode, stop, everyone):
+    with running(comm, mode=mode) as run:
+        model = network()
+        model, optimizer, loader = run.prepare(model, loops.adamw(model), batches(2))
+        for _ in range(3):
+            for step, batch in enumerate(loader):
+                if step == 2 and (everyone or run.worker == 1):
+                    break
+                optimizer.zero_grad()
+                run.backward(loops.classify(model, batch))
+                optimizer.step()
+            if stop == "all" and run.worker == 1:
+                break
+        history = run.finish()
+        assert len(history["epochs"]) == (1 if stop == "all" else 3)
+        assert_alike_on_all(run, model.state_dict())
+
+
+@pytest.mark.parametrize("mode", ["allreduce", "local", "downpour"])
+def body_counting_steps(comm, mode):
+    with running(comm, mode=mode) as run:
+        model = network()
+        model, optimizer, loader = run.prepare(model, loops.adamw(model), batches(4, 26))
+        for batch in itertools.islice(itertools.chain.from_iterable(itertools.repeat(loader)), 14):
+            optimizer.zero_grad()
+            run.backward(loops.classify(model, batch))
+            optimizer.step()
+        run.finish()
+        assert_alike_on_all(run, model.state_dict())
 
 
 def body_fetching_ahead_and_evaluating_alone_are_warned_of(comm):
@@ -313,13 +283,13 @@ class Stream(IterableDataset):
         return iter(loops.dataset(22))
 
 
-def body_a_stream(comm):
-    for mode in ("allreduce", "local", "downpour"):
-        seen = []
-        with running(comm, mode=mode) as run:
-            note = lambda batch: seen.extend(batch[2][: run.samples].tolist())  # noqa: B023, E731
-            train(run, network(), DataLoader(Stream(), 3), each_step=note)
-        assert sorted(comm.allreduce(seen)) == sorted(2 * list(range(22))), mode
+@pytest.mark.parametrize("mode", ["allreduce", "local", "downpour"])
+def body_a_stream(comm, mode):
+    seen = []
+    with running(comm, mode=mode) as run:
+        note = lambda batch: seen.extend(batch[2][: run.samples].tolist())  # noqa: E731
+        train(run, network(), DataLoader(Stream(), 3), each_step=note)
+    assert sorted(comm.allreduce(seen)) == sorted(2 * list(range(22)))
 
 
 def interrupted(comm, folder, at_step, **options):
@@ -339,27 +309,30 @@ def interrupted(comm, folder, at_step, **options):
     return state, seen
 
 
-def body_resuming(comm):
-    for options in (
-        {"mode": "allreduce"},
-        {"mode": "local", "sync_every": 2},
-        {"mode": "dsgd"},
-        {"mode": "downpour", "synchronous": True},
-    ):
-        with shared_folder(comm) as folder:
-            expected, _ = interrupted(comm, f"{folder}/whole", None, **options)
-            assert_same(interrupted(comm, f"{folder}/whole", None, **options), (expected, []), options)
-            for step in (7, 12) if options["mode"] == "allreduce" else (12,):
-                assert interrupted(comm, f"{folder}/{step}", step, **options)[0] is None
-                assert_same(interrupted(comm, f"{folder}/{step}", None, **options)[0], expected, (options, step))
+@pytest.mark.parametrize(
+    ("options", "step"),
+    [
+        ({"mode": "allreduce"}, 7),
+        ({"mode": "allreduce"}, 12),
+        ({"mode": "local", "sync_every": 2}, 12),
+        ({"mode": "dsgd"}, 12),
+        ({"mode": "downpour", "synchronous": True}, 12),
+    ],
+)
+def body_resuming(comm, options, step):
+    with shared_folder(comm) as folder:
+        expected, _ = interrupted(comm, folder / "whole", None, **options)
+        assert_same(interrupted(comm, folder / "whole", None, **options), (expected, []))
+        assert interrupted(comm, folder / "parts", step, **options)[0] is None
+        assert_same(interrupted(comm, folder / "parts", None, **options)[0], expected)
 
 
-def body_resuming_with_more_ranks(comm):
+@pytest.mark.parametrize("mode", ["allreduce", "local", "downpour"])
+def body_resuming_with_more_ranks(comm, mode):
     pair = comm.Split(comm.rank // 2)
-    for mode in ("allreduce", "local", "downpour"):
-        with shared_folder(comm) as folder:
-            seen = interrupted(pair, folder, 13, mode=mode)[1] if comm.rank < 2 else []
-            comm.Barrier()
-            seen += interrupted(comm, folder, None, mode=mode)[1]
-        assert sorted(comm.allreduce(seen)) == sorted(3 * list(range(60))), mode
+    with shared_folder(comm) as folder:
+        seen = interrupted(pair, folder, 13, mode=mode)[1] if comm.rank < 2 else []
+        comm.Barrier()
+        seen += interrupted(comm, folder, None, mode=mode)[1]
+    assert sorted(comm.allreduce(seen)) == sorted(3 * list(range(60)))
     pair.Free()

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import pytest
 import torch
-from mpi4py import MPI
 from torch import nn
 
 import nnlo
 from nnlo.errors import OptionsError
 from tests.support.jobs import labelled, same_bits
 from tests.support.rank_files import shared_folder
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
 
 DATA = labelled(105)
 VAL = labelled(200, seed=1)
@@ -48,22 +52,22 @@ def on_two_ranks(comm, **options):
     return comm.bcast(result)
 
 
-def body_the_bits_are_those_of_one_rank_more(comm: MPI.Intracomm) -> None:
-    for options in SETTINGS:
-        weights, losses = fit(comm, **options)
-        own_weights, own_losses = on_two_ranks(comm, **options)
-        assert same_bits(own_weights, weights), options
-        assert own_losses == pytest.approx(losses, rel=1e-6), options
+@pytest.mark.parametrize("options", SETTINGS)
+def body_the_bits_are_those_of_one_rank_more(comm: MPI.Intracomm, options) -> None:
+    weights, losses = fit(comm, **options)
+    own_weights, own_losses = on_two_ranks(comm, **options)
+    assert same_bits(own_weights, weights)
+    assert own_losses == pytest.approx(losses, rel=1e-6)
 
 
-def body_checkpoints_move_between_the_two(comm: MPI.Intracomm) -> None:
-    for options in ({"mode": "allreduce", "collective_backend": "torch"}, {"mode": "dsgd"}):
-        whole, _ = fit(comm, epochs=3, **options)
-        with shared_folder(comm) as folder:
-            options |= {"checkpoint": folder, "restore": "auto"}
-            on_two_ranks(comm, epochs=1, **options)
-            fit(comm, epochs=2, **options)
-            assert same_bits(on_two_ranks(comm, epochs=3, **options)[0], whole), options
+@pytest.mark.parametrize("options", [{"mode": "allreduce", "collective_backend": "torch"}, {"mode": "dsgd"}])
+def body_checkpoints_move_between_the_two(comm: MPI.Intracomm, options) -> None:
+    whole, _ = fit(comm, epochs=3, **options)
+    with shared_folder(comm) as folder:
+        options = options | {"checkpoint": folder, "restore": "auto"}
+        on_two_ranks(comm, epochs=1, **options)
+        fit(comm, epochs=2, **options)
+        assert same_bits(on_two_ranks(comm, epochs=3, **options)[0], whole)
 
 
 def body_a_parameter_server_is_refused(comm: MPI.Intracomm) -> None:

@@ -2,24 +2,30 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import os
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+import pytest
 import torch
-from mpi4py import MPI
 from torch import nn
 
 from nnlo.algos import Pattern
+from nnlo.comm import world_comm
 from nnlo.comm.virtual import VirtualWorld
 from tests.conformance.table import TABLE, Row
 from tests.support.jobs import Rows, Run, labelled, same_bits, train
 
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
 X, Y = labelled(90)
 EPOCHS = 2
+ROWS = [row for row in TABLE if row.workers <= 2]
 
 
 def network() -> nn.Module:
@@ -61,26 +67,32 @@ def frees_all_but(files: int, seconds: float = 5.0) -> bool:
     return open_files() <= files
 
 
-def body_every_mode_trains(comm: MPI.Intracomm) -> None:
+@functools.cache
+def warm_up() -> None:
+    """The first training of a process opens files that stay open."""
+    trained(TABLE[0], world_comm())
+    gc.collect()
+
+
+@pytest.mark.parametrize("row", ROWS, ids=[row.id for row in ROWS])
+def body_every_mode_trains(comm: MPI.Intracomm, row) -> None:
     """And frees the memory that ranks share, which is an open file each. Synchronous ones equal the virtual clock.
 
     With two workers, sums come out the same in any order.
     """
     assert comm.size == 3
-    trained(TABLE[0], comm)
-    gc.collect()
-    for row in [row for row in TABLE if row.workers < comm.size]:
-        with uncollected():
-            before, run = open_files(), trained(row, comm)
-            assert frees_all_but(before), row.id
-        assert (run is None) == (comm.rank > 0)
-        if run is not None:
-            assert run.history["outcome"] == "done", row.id
-            assert [entry["samples"] for entry in run.history["epochs"]] == ends(row, comm.size - 1), row.id
-            assert all(torch.isfinite(value).all() for value in run.state.values()), row.id
-            assert run.last["updates"] > 0 and not any(entry["refused"] for entry in run.history["epochs"]), row.id
-            assert not same_bits(run.state, network().state_dict()), row.id
-            if row.algo("mse", row.digits).algorithm.synchronous and "backup_workers" not in row.options:
-                virtual = trained(row, VirtualWorld(comm.size))
-                assert virtual is not None and same_bits(run.state, virtual.state), row.id
-                assert run.losses == virtual.losses and run.last["val_loss"] == virtual.last["val_loss"], row.id
+    warm_up()
+    with uncollected():
+        before, run = open_files(), trained(row, comm)
+        assert frees_all_but(before)
+    assert (run is None) == (comm.rank > 0)
+    if run is not None:
+        assert run.history["outcome"] == "done"
+        assert [entry["samples"] for entry in run.history["epochs"]] == ends(row, comm.size - 1)
+        assert all(torch.isfinite(value).all() for value in run.state.values())
+        assert run.last["updates"] > 0 and not any(entry["refused"] for entry in run.history["epochs"])
+        assert not same_bits(run.state, network().state_dict())
+        if row.algo("mse", row.digits).algorithm.synchronous and "backup_workers" not in row.options:
+            virtual = trained(row, VirtualWorld(comm.size))
+            assert virtual is not None and same_bits(run.state, virtual.state)
+            assert run.losses == virtual.losses and run.last["val_loss"] == virtual.last["val_loss"]

@@ -6,6 +6,7 @@ import os
 import time
 import unittest
 
+import pytest
 from mpi4py import MPI
 
 
@@ -42,6 +43,12 @@ def body_ends_its_process(comm: MPI.Comm) -> None:
     if comm.rank == 1:
         os._exit(5)
     comm.recv(source=1)
+
+
+@pytest.mark.parametrize("divisor", [1, 0])
+def body_expects_an_error(comm: MPI.Comm, divisor: int) -> None:
+    with pytest.raises(ZeroDivisionError):
+        divmod(comm.size, divisor)
 
 
 def body_skips(comm: MPI.Comm) -> None:

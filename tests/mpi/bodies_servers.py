@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import tempfile
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from unittest import mock
 
+import pytest
 import torch
-from mpi4py import MPI
 from torch import nn
 
 import nnlo
@@ -16,6 +16,9 @@ from nnlo.roles.shards.links import DirectLink
 from tests.support.hierarchies import algo
 from tests.support.jobs import Rows, Run, labelled, same_bits, train, train_here
 from tests.support.sliced_model import SGD, Network
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
 
 X, Y = labelled(65)
 SERVERS = 2
@@ -31,50 +34,54 @@ def trained(comm: Any, mode: str, options: dict[str, Any], epochs: int = 2, **mo
     return train(comm, Rows(X, Y, 10), algo(mode, **options), wide, epochs=epochs, num_servers=SERVERS, **more)
 
 
-def body_synchronous_runs_resume_and_equal_those_of_one_server(comm: MPI.Intracomm) -> None:
+@pytest.mark.parametrize(("mode", "options"), [("downpour", {"synchronous": True, "clip_norm": 1.0}), ("sign", {})])
+def body_synchronous_runs_resume_and_equal_those_of_one_server(comm: MPI.Intracomm, mode, options) -> None:
     with tempfile.TemporaryDirectory() as own:
         folder = comm.bcast(own)
-        for mode, options in (("downpour", {"synchronous": True, "clip_norm": 1.0}), ("sign", {})):
-            runs = []
-            for transport in TRANSPORTS:
-                given = {"transport": transport, "checkpoint": f"{folder}/{mode}-{transport}"}
-                trained(comm, mode, options, epochs=1, **given)
-                runs.append(trained(comm, mode, options, restore="auto", **given))
-            if runs[0] and runs[1]:
-                world = VirtualWorld(comm.size - SERVERS + 1)
-                one = train_here(world, Rows(X, Y, 10), algo(mode, **options), wide, epochs=2)
-                assert same_bits(runs[0].state, runs[1].state)
-                torch.testing.assert_close(runs[0].state, one.state)
+        runs = []
+        for transport in TRANSPORTS:
+            given = {"transport": transport, "checkpoint": f"{folder}/{mode}-{transport}"}
+            trained(comm, mode, options, epochs=1, **given)
+            runs.append(trained(comm, mode, options, restore="auto", **given))
+        if runs[0] and runs[1]:
+            world = VirtualWorld(comm.size - SERVERS + 1)
+            one = train_here(world, Rows(X, Y, 10), algo(mode, **options), wide, epochs=2)
+            assert same_bits(runs[0].state, runs[1].state)
+            torch.testing.assert_close(runs[0].state, one.state)
         comm.Barrier()
 
 
-def body_asynchronous_training_takes_every_sample(comm: MPI.Intracomm) -> None:
-    cases = (("downpour", {"pipeline": True, "max_staleness": 2, "compress": "topk"}), ("gem", {}), ("easgd", {}))
-    for transport in TRANSPORTS:
-        for mode, options in cases:
-            if run := trained(comm, mode, options, transport=transport):
-                assert run.last["samples"] == 2 * len(Y)
-                assert set(run.last["ranks"]) <= {str(rank) for rank in range(SERVERS, comm.size)}
+@pytest.mark.parametrize(
+    ("mode", "options"),
+    [("downpour", {"pipeline": True, "max_staleness": 2, "compress": "topk"}), ("gem", {}), ("easgd", {})],
+)
+@pytest.mark.parametrize("transport", TRANSPORTS)
+def body_asynchronous_training_takes_every_sample(comm: MPI.Intracomm, mode, options, transport) -> None:
+    if run := trained(comm, mode, options, transport=transport):
+        assert run.last["samples"] == 2 * len(Y)
+        assert set(run.last["ranks"]) <= {str(rank) for rank in range(SERVERS, comm.size)}
 
 
-def body_slices_that_are_not_copied_give_the_bits_of_the_virtual_clock(comm: MPI.Intracomm) -> None:
-    """With one worker, asynchronous runs repeat too. The network has statistics, and gradients that are missing."""
-    servers = comm.size - 1
-    cases = (
+@pytest.mark.parametrize(
+    "options",
+    [
         {**SGD, "clip_norm": 0.1},
         {**SGD, "pipeline": True},
         {**SGD, "aggregate": 2, "validate_every": 4},
         {"mode": "easgd"},
         {"mode": "gem"},
-    )
-    for options in cases:
-        given = {"epochs": 2, "num_servers": servers, "val": Rows(X, Y, 10)}
-        with mock.patch.object(DirectLink, "send_update", autospec=True, side_effect=DirectLink.send_update) as direct:
-            run = train(comm, Rows(X, Y, 13), nnlo.Algo(**options), Network, transport="mpi", **given)
-        assert direct.call_count == (2 * 5 * (servers - 1) if comm.rank == servers else 0)
-        if run:
-            virtual = train_here(VirtualWorld(comm.size), Rows(X, Y, 13), nnlo.Algo(**options), Network, **given)
-            assert same_bits(run.state, virtual.state), options
+    ],
+)
+def body_slices_that_are_not_copied_give_the_bits_of_the_virtual_clock(comm: MPI.Intracomm, options) -> None:
+    """With one worker, asynchronous runs repeat too. The network has statistics, and gradients that are missing."""
+    servers = comm.size - 1
+    given = {"epochs": 2, "num_servers": servers, "val": Rows(X, Y, 10)}
+    with mock.patch.object(DirectLink, "send_update", autospec=True, side_effect=DirectLink.send_update) as direct:
+        run = train(comm, Rows(X, Y, 13), nnlo.Algo(**options), Network, transport="mpi", **given)
+    assert direct.call_count == (2 * 5 * (servers - 1) if comm.rank == servers else 0)
+    if run:
+        virtual = train_here(VirtualWorld(comm.size), Rows(X, Y, 13), nnlo.Algo(**options), Network, **given)
+        assert same_bits(run.state, virtual.state)
 
 
 def body_fit_leaves_the_weights_on_servers_too(comm: MPI.Intracomm) -> None:

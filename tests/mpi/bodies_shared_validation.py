@@ -5,17 +5,19 @@ from __future__ import annotations
 import tempfile
 import threading
 import time
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
 import pytest
-from mpi4py import MPI
 from torch import Tensor, nn
 
 from nnlo import Algo, Callback
 from nnlo.errors import Preempted
 from nnlo.roles.validation import pieces
 from tests.support.jobs import Rows, Run, labelled, same_bits, train
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
 
 
 class Slow(nn.Sequential):
@@ -33,24 +35,24 @@ class Slow(nn.Sequential):
         return super().forward(x)
 
 
-def body_the_bits_do_not_depend_on_who_validates(comm: MPI.Intracomm) -> None:
-    def trained(transport: str, mode: dict[str, Any]) -> Run | None:
+@pytest.mark.parametrize(("transport", "mode"), [("auto", {"synchronous": True}), ("mpi", {"mode": "allreduce"})])
+def body_the_bits_do_not_depend_on_who_validates(comm: MPI.Intracomm, transport, mode) -> None:
+    def trained() -> Run | None:
         algo = Algo("sgd", metrics=["acc", "auc"], **mode)
         val = Rows(*labelled(8000, seed=1), 8)
         return train(comm, Rows(*labelled(32), 8), algo, Slow, epochs=2, val=val, transport=transport)
 
-    for transport, mode in (("auto", {"synchronous": True}), ("mpi", {"mode": "allreduce"})):
-        Slow.batches = 0
-        shared = trained(transport, mode)
-        assert sum(comm.allgather(Slow.batches)[1:]) > 8
-        with patch.object(pieces, "MIN_BATCHES", 10**9):
-            alone = trained(transport, mode)
-        if shared and alone:
-            assert same_bits(shared.state, alone.state)
-            for name in ("val_loss", "val_acc", "val_auc"):
-                assert [entry[name] for entry in shared.history["epochs"]] == [
-                    entry[name] for entry in alone.history["epochs"]
-                ]
+    Slow.batches = 0
+    shared = trained()
+    assert sum(comm.allgather(Slow.batches)[1:]) > 8
+    with patch.object(pieces, "MIN_BATCHES", 10**9):
+        alone = trained()
+    if shared and alone:
+        assert same_bits(shared.state, alone.state)
+        for name in ("val_loss", "val_acc", "val_auc"):
+            assert [entry[name] for entry in shared.history["epochs"]] == [
+                entry[name] for entry in alone.history["epochs"]
+            ]
 
 
 class LeavesDuringValidation(Callback):

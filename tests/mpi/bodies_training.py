@@ -7,11 +7,11 @@ import os
 import tempfile
 from pathlib import Path
 from types import NoneType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import h5py
+import pytest
 import torch
-from mpi4py import MPI
 from torch import nn
 
 from nnlo import Algo, Data, H5Data
@@ -19,6 +19,9 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.storage.io.strict_json import dumps
 from tests.support.jobs import Batch, Batches, Rows, Run, cut, labelled, same_bits, train, train_here
 from tests.support.real_and_virtual import Uneven, X, Y, check_equal, network
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
 
 VX, VY = labelled(70, seed=1)
 
@@ -58,11 +61,11 @@ def body_synchronous_training_on_a_generator(comm: MPI.Intracomm) -> None:
 
 
 def body_asynchronous_training_with_one_worker_equals_the_virtual_clocks(comm: MPI.Intracomm) -> None:
-    pair = comm.Split(0 if comm.rank < 2 else MPI.UNDEFINED)
-    if pair != MPI.COMM_NULL:
+    pair = comm.Split(int(comm.rank < 2))
+    if comm.rank < 2:
         equals_virtual(pair, Rows(X, Y, 10))
         equals_virtual(pair, Rows(X, Y, 10), sync_every=4, local_lr=0.05)
-        pair.Free()
+    pair.Free()
 
 
 def normalised() -> nn.Module:
@@ -114,13 +117,15 @@ def body_batch_norm_validates_as_in_one_process(comm: MPI.Intracomm) -> None:
     assert abs(run.last["val_loss"] - expected) <= (0.0 if m == 1 else 1e-11)
 
 
-def body_uneven_batches_never_hang(comm: MPI.Intracomm) -> None:
+@pytest.mark.parametrize(
+    "options", [{}, {"synchronous": True}, {"sync_every": 4}, {"synchronous": True, "sync_every": 2}]
+)
+def body_uneven_batches_never_hang(comm: MPI.Intracomm, options) -> None:
     m = workers(comm)
-    for options in ({}, {"synchronous": True}, {"sync_every": 4}, {"synchronous": True, "sync_every": 2}):
-        run = train(comm, Uneven(4), Algo("sgd", lr=0.01, **options), plain, epochs=2)
-        if run is not None:
-            expected = sum(sum(len(y) for _, y in one.generate_data()) for one in shares(m))
-            check_samples(run, expected, 2, exactly="synchronous" in options)
+    run = train(comm, Uneven(4), Algo("sgd", lr=0.01, **options), plain, epochs=2)
+    if run is not None:
+        expected = sum(sum(len(y) for _, y in one.generate_data()) for one in shares(m))
+        check_samples(run, expected, 2, exactly="synchronous" in options)
 
 
 def check_samples(run: Run, expected: int, epochs: int, exactly: bool) -> None:
@@ -138,12 +143,12 @@ def shares(m: int) -> list[Uneven]:
     return made
 
 
-def body_fewer_batches_than_workers_never_hang(comm: MPI.Intracomm) -> None:
-    for options in ({}, {"synchronous": True}, {"sync_every": 5}):
-        for files in (["0:7"], ["0:2", "2:7"]):
-            run = train(comm, Rows(X, Y, 5), Algo("sgd", lr=0.01, **options), plain, epochs=3, train_list=files)
-            if run is not None:
-                check_samples(run, 7, 3, exactly="synchronous" in options)
+@pytest.mark.parametrize("options", [{}, {"synchronous": True}, {"sync_every": 5}])
+def body_fewer_batches_than_workers_never_hang(comm: MPI.Intracomm, options) -> None:
+    for files in (["0:7"], ["0:2", "2:7"]):
+        run = train(comm, Rows(X, Y, 5), Algo("sgd", lr=0.01, **options), plain, epochs=3, train_list=files)
+        if run is not None:
+            check_samples(run, 7, 3, exactly="synchronous" in options)
 
 
 def body_asynchronous_training_learns(comm: MPI.Intracomm) -> None:

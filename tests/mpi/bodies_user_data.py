@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import logging.handlers
 import random
+from typing import TYPE_CHECKING
 
 import numpy as np
 import pytest
 import torch
-from mpi4py import MPI
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset, RandomSampler
 
 import nnlo
@@ -19,6 +19,9 @@ from tests.support import habits
 from tests.support.plain_steps import NORM_CASES, check_sync_batch_norm
 from tests.support.samplers import LOADERS, ROWS, SAMPLES, X, Y, entropy, make_model
 
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
 
 def fit(comm, data, **options) -> torch.Tensor:
     model = make_model()
@@ -26,10 +29,14 @@ def fit(comm, data, **options) -> torch.Tensor:
     return model.weight
 
 
-def body_samplers_give_the_weights_of_virtual_ranks(comm: MPI.Intracomm) -> None:
-    for mode in ({"mode": "allreduce"}, {"synchronous": True}):
-        for make in (LOADERS["uneven"], LOADERS["weighted, with a generator"]):
-            torch.testing.assert_close(fit(comm, make(), **mode), fit(VirtualWorld(comm.size), make(), **mode))
+@pytest.mark.parametrize("mode", [{"mode": "allreduce"}, {"synchronous": True}])
+@pytest.mark.parametrize("loader", ["uneven", "weighted, with a generator"])
+def body_samplers_give_the_weights_of_virtual_ranks(comm: MPI.Intracomm, mode, loader) -> None:
+    make = LOADERS[loader]
+    torch.testing.assert_close(fit(comm, make(), **mode), fit(VirtualWorld(comm.size), make(), **mode))
+
+
+def body_a_distributed_sampler_gives_the_weights_of_one_worker(comm: MPI.Intracomm) -> None:
     sharded = DataLoader(ROWS, 4, sampler=DistributedSampler(ROWS, comm.size, comm.rank))
     whole = DataLoader(ROWS, 4 * (comm.size - 1), sampler=DistributedSampler(ROWS, 1, 0))
     torch.testing.assert_close(fit(comm, sharded, mode="allreduce"), fit(VirtualWorld(2), whole))
@@ -49,14 +56,21 @@ class Chosen(Dataset):
         return X[self.rows[row]] + torch.rand(1) + (self.rng.random() < 0.3), Y[self.rows[row]]
 
 
-def body_data_that_differ_between_ranks_are_refused(comm: MPI.Intracomm) -> None:
+@pytest.mark.parametrize("form", ["dataset", "tensors", "list"])
+def body_data_that_differ_between_ranks_are_refused(comm: MPI.Intracomm, form) -> None:
     rows = random.Random(comm.rank == comm.size - 1).sample(range(SAMPLES), 20)
-    for data in (Chosen(rows), (X[rows], Y[rows]), [ROWS[row] for row in rows]):
-        with pytest.raises(DataError, match=f"rank {comm.size - 1} has other samples than rank 0"):
-            fit(comm, data)
+    data = {"dataset": Chosen(rows), "tensors": (X[rows], Y[rows]), "list": [ROWS[row] for row in rows]}[form]
+    with pytest.raises(DataError, match=f"rank {comm.size - 1} has other samples than rank 0"):
+        fit(comm, data)
+
+
+def body_samplers_that_differ_between_ranks_are_refused(comm: MPI.Intracomm) -> None:
     sampler = RandomSampler(ROWS, replacement=True, generator=torch.Generator().manual_seed(comm.rank))
     with pytest.raises(DataError, match="RandomSampler of rank 1 draws other batches"):
         fit(comm, DataLoader(ROWS, 4, sampler=sampler))
+
+
+def body_noise_may_differ_between_ranks(comm: MPI.Intracomm) -> None:
     assert fit(comm, Chosen(range(SAMPLES), seed=comm.rank)).isfinite().all()
 
 
@@ -82,13 +96,14 @@ def body_a_stream_that_is_sharded_by_rank_is_noticed(comm: MPI.Intracomm) -> Non
         LOG.removeHandler(handler)
 
 
-def body_sync_batch_norm_sees_the_samples_of_all_workers(comm: MPI.Intracomm) -> None:
-    for step, options in NORM_CASES:
-        for transport in ("auto", "mpi"):
-            check_sync_batch_norm(comm, comm.size - 1, step, {**options, "transport": transport})
+@pytest.mark.parametrize(("step", "options"), NORM_CASES)
+@pytest.mark.parametrize("transport", ["auto", "mpi"])
+def body_sync_batch_norm_sees_the_samples_of_all_workers(comm: MPI.Intracomm, step, options, transport) -> None:
+    check_sync_batch_norm(comm, comm.size - 1, step, {**options, "transport": transport})
 
 
-def body_hooks_and_settings_outside_the_model_reach_all_ranks(comm: MPI.Intracomm) -> None:
+@pytest.mark.parametrize("mode", [{"mode": "allreduce"}, {"synchronous": True}])
+def body_hooks_and_settings_outside_the_model_reach_all_ranks(comm: MPI.Intracomm, mode) -> None:
     def prepare():
         class Settings:
             penalty = 0.0
@@ -111,8 +126,7 @@ def body_hooks_and_settings_outside_the_model_reach_all_ranks(comm: MPI.Intracom
         habits.train_plainly(plain, create(plain), loss)
         change(None)
     data = DataLoader(habits.BATCHES.dataset, 6 // (comm.size - 1))
-    for mode in ({"mode": "allreduce"}, {"synchronous": True}):
-        model, create, loss, change = prepare()
-        options = {"optimizer": create, "loss": loss, "callbacks": [habits.AfterEpoch(change)], **mode}
-        habits.fit(model, data, val_data=data, epochs=2, comm=comm, **options)
-        torch.testing.assert_close(model.state_dict(), plain.state_dict())
+    model, create, loss, change = prepare()
+    options = {"optimizer": create, "loss": loss, "callbacks": [habits.AfterEpoch(change)], **mode}
+    habits.fit(model, data, val_data=data, epochs=2, comm=comm, **options)
+    torch.testing.assert_close(model.state_dict(), plain.state_dict())

@@ -2,6 +2,8 @@
 
     mpirun -np 3 python tests/mpi/run_bodies.py MODULE.py::body_ping[::SECONDS] ... [--records DIR]
 
+A case of a body with parameters has the name that pytest shows: `body_ping[mpi]`. @FILE has one argument a line.
+
 Each body gets a communicator of its own, and may take so many seconds. It passes when it returns on every rank, fails
 when it raises on one, and is skipped by `unittest.SkipTest`. Each rank appends a line of JSON a body to DIR/RANK.jsonl,
 at once, so that they outlive a job that has to be ended: when a body is not done in time, or one rank has failed in it
@@ -84,7 +86,7 @@ def attempt(body: Callable[[Any], None], comm: Any) -> tuple[str, str]:
         body(comm)
     except unittest.SkipTest as reason:
         return "skipped", str(reason)
-    except (Exception, SystemExit):
+    except BaseException:  # the failure of `pytest.raises` is no Exception
         return "failed", traceback.format_exc()
     return "passed", ""
 
@@ -117,19 +119,23 @@ def load(path: str) -> ModuleType:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser()
+    parser = argparse.ArgumentParser(fromfile_prefix_chars="@")
     parser.add_argument("bodies", nargs="+", metavar="MODULE.py::NAME[::SECONDS]")
     parser.add_argument("--records")
     args = parser.parse_args()
     sys.path[0] = str(Path(__file__).parents[2])
     from mpi4py import MPI
 
+    from tests.mpi.cases import list_cases
+
     world = MPI.COMM_WORLD
     records = Path(world.bcast(args.records or (tempfile.mkdtemp() if world.rank == 0 else None)))
     rank = Rank(world, records)
     for text in args.bodies:
         path, name, *limit = text.split("::")
-        rank.run(text, getattr(load(path), name), float(limit[0]) if limit else SECONDS)
+        body = getattr(load(path), name.partition("[")[0])
+        case = functools.partial(body, **list_cases(body)[name])
+        rank.run(text, case, float(limit[0]) if limit else SECONDS)
     if world.rank == 0:
         print(json.dumps(merge(records, args.bodies, world.size), indent=1), flush=True)
     with rank.watched("Finalize", TO_END):

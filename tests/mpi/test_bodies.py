@@ -16,6 +16,8 @@ EXPECTED = {
     "body_hears_nothing_of_it": ("passed", ""),
     "body_waits_for_ever": ("failed", "still running after 4 s"),
     "body_ends_its_process": ("failed", "the job ended in it: exit code 5"),
+    "body_expects_an_error[1]": ("failed", "DID NOT RAISE"),
+    "body_expects_an_error[0]": ("passed", ""),
     "body_skips": ("skipped", "2 ranks are not enough"),
     "body_passes_after_all": ("passed", ""),
 }

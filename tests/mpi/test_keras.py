@@ -27,8 +27,8 @@ def env(tmp_path):
 def test_the_table_on_two_ranks():
     """A job of its own, so that the quick tier does not load Keras."""
     path = Path(__file__).with_name("bodies_keras.py")
-    for report in run_bodies([Body(path, name, 300) for name in body_names(path)], "mpich", 2).values():
-        assert report["outcome"] == "passed", report["text"]
+    reports = run_bodies([Body(path, name, 300) for name in body_names(path)], "mpich", 2)
+    assert not {body.name: report["text"] for body, report in reports.items() if report["outcome"] != "passed"}
 
 
 def test_a_team_trains_it_to_a_target(tmp_path, env):

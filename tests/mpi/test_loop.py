@@ -13,6 +13,9 @@ from tests.mpi.launch import available, launch
 SCRIPT = Path(__file__).parent / "scripts" / "failing_loop.py"
 
 test_loop = bodies_test("bodies_loop.py", ranks=(3,), seconds=120.0, sampled=True)
+test_basics = bodies_test("bodies_loop_basics.py", ranks=(2,), seconds=60.0, others=())
+# In one job, since each of its ranks imports the libraries of the models.
+test_models = pytest.mark.sampled(mpi="mpich")(bodies_test("bodies_loop_models.py", ranks=(3,), seconds=120.0))
 
 
 def run_script(folder, mode, worker, event, ranks=2, **keywords):

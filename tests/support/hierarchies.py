@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from mpi4py import MPI
+from typing import TYPE_CHECKING, Any
 
 from nnlo import Algo
 from nnlo.algos import MODES
 from tests.support.jobs import Rows, Run, labelled, on_one_host, train
 from tests.support.real_and_virtual import check_equal, network
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
 
 X, Y = labelled(105)
 VX, VY = labelled(30, seed=1)

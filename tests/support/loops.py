@@ -105,3 +105,16 @@ def fitted(comm, model, loader, optimizer=momentum_sgd, **options):
 
 def batches(size, samples=45, **keywords):
     return DataLoader(dataset(samples), size, **keywords)
+
+
+def assert_close(state, expected):
+    torch.testing.assert_close(state, expected, atol=1e-5, rtol=1e-5)
+
+
+def assert_same(state, expected):
+    torch.testing.assert_close(state, expected, atol=0, rtol=0)
+
+
+def assert_alike_on_all(run, state):
+    vector = torch.cat([value.flatten().double().nan_to_num() for value in state.values()])
+    assert (run.gather(vector[None]) == vector).all()

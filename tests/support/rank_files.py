@@ -6,12 +6,14 @@ import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import h5py
-from mpi4py import MPI
 
 from tests.support.jobs import labelled
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
 
 
 @contextmanager

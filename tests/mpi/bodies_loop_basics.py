@@ -1,0 +1,36 @@
+"""Bodies for test_loop.py: plain loops on two ranks, which the quick tier runs."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+
+from tests.support.loops import Alone, assert_close, assert_same, batches, network, plain_sgd, running, train
+
+
+@pytest.mark.parametrize(("mode", "workers"), [("allreduce", 2), ("local", 2), ("downpour", 1)])
+def body_it_trains_as_one_process(comm, mode, workers):
+    expected = train(Alone(), network(), batches(4 * workers, 24), plain_sgd)
+    options = {"sync_every": 1} if mode == "local" else {}
+    states = []
+    with running(comm, mode=mode, **options) as run:
+        states.append(train(run, network(), batches(4, 24), plain_sgd))
+    assert_close(comm.allreduce(states), [expected] * workers)
+
+
+def network_of(rank):
+    """Its weights and its buffers differ from those of other ranks."""
+    model = network(nn.BatchNorm1d(8))
+    with torch.no_grad():
+        for value in model.state_dict().values():
+            value += rank
+    return model
+
+
+def body_prepare_gives_all_workers_the_weights_of_the_first(comm):
+    model = network_of(comm.rank)
+    with running(comm, mode="allreduce") as run:
+        run.prepare(model, plain_sgd(model), batches(4))
+        prepared = {name: value.clone() for name, value in model.state_dict().items()}
+    assert_same(prepared, network_of(0).state_dict())

@@ -1,0 +1,42 @@
+"""Bodies for test_loop.py: the table of models in plain loops on three ranks, against one process without nnlo."""
+
+from __future__ import annotations
+
+import copy
+
+import pytest
+import torch
+from torch.utils.data import DataLoader
+
+from tests.integration.models import workloads
+from tests.support.loops import Alone, assert_alike_on_all, assert_close, running, train
+
+
+@pytest.mark.parametrize(
+    "name", ["masked_transformer", "packed_lstm", "vae", "experts", "mean_teacher", "graph_batch", "resnet"]
+)
+def body_the_table_of_models(comm, name):
+    """16 samples in batches of 2: the last step has two batches for three workers."""
+    torch.manual_seed(0)
+    one = getattr(workloads, name)()
+    settings = {"optimizer": one.optimizer, "loss": one.loss, "clip": 0.5}
+    whole = DataLoader(one.samples, 6, collate_fn=one.collate)
+    expected = train(Alone(), copy.deepcopy(one.model), whole, **settings)
+    with running(comm) as run:
+        state = train(run, one.model, DataLoader(one.samples, 2, collate_fn=one.collate), **settings)
+        assert_alike_on_all(run, state)
+    if not one.has_batch_norm:
+        assert_close(state, expected)
+
+
+@pytest.mark.parametrize("name", ["causal_lm", "lora"])
+def body_language_models(comm, name):
+    def loss(model, batch):
+        return model(**batch).loss, (batch["labels"][:, 1:] >= 0).sum()
+
+    torch.manual_seed(0)
+    one = getattr(workloads, name)()
+    loaders = [DataLoader(one.samples, size, collate_fn=one.collate) for size in (6, 2)]
+    expected = train(Alone(), copy.deepcopy(one.model), loaders[0], loss=loss)
+    with running(comm) as run:
+        assert_close(train(run, one.model, loaders[1], loss=loss), expected)
