@@ -13,7 +13,6 @@ from dataclasses import replace
 from functools import cached_property
 
 from torch import Tensor
-from torch.nn.modules.batchnorm import _BatchNorm
 
 from nnlo.data.datasets.loader import DatasetLoader
 from nnlo.data.loader import Batch
@@ -26,6 +25,7 @@ from nnlo.roles.peers.recovery import NewGroup
 from nnlo.roles.peers.reducers import Exchange, wait_for
 from nnlo.roles.peers.stats import NO_FULL_REPORT, RoundStats, row_size
 from nnlo.storage.checkpoint.serialize import deserialize, serialize
+from nnlo.torch_compat import BATCH_NORMS
 from nnlo.training.loop.handover import Loop
 
 #: A full report waits for the step that ends an accumulation of gradients, but at most this many rounds.
@@ -131,7 +131,7 @@ class LoopWorker(CollectiveWorker):
         """The smallest part of a batch: BatchNorm refuses one sample, and a loop with `drop_last` expects all."""
         if getattr(self._job.data, "drop_last", False):
             return math.inf
-        has_batch_norm = any(isinstance(part, _BatchNorm) for part in self._context.module.modules())
+        has_batch_norm = any(isinstance(part, BATCH_NORMS) for part in self._context.module.modules())
         return 2 if has_batch_norm else 1
 
     async def _compute_filler(self, batch: Batch) -> ComputeResult:
