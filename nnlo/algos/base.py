@@ -101,7 +101,9 @@ class ServerOptions(SyncEveryOptions):
     """Synchronous training (--mode downpour, easgd)."""
 
     synchronous: bool = option(
-        False, help="combine one update from every worker in each step, instead of applying each update on arrival"
+        False,
+        help="combine one update from every worker in each step, instead of applying each update on arrival; without "
+        "--mode, a rate, scheduler or optimizer of your own gets such steps, which do not wait for slow workers",
     )
 
 

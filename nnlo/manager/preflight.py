@@ -203,7 +203,7 @@ def _plan_exchange(job: Job, uses_devices: bool) -> ExchangePlan:
 
 
 def _may_pace(job: Job, train_data: TrainingDataPlan) -> bool:
-    """Whether `--scale auto` has made the steps synchronous, and nothing needs them to wait for every worker.
+    """Whether nnlo has made the steps synchronous, and nothing needs them to wait for every worker.
 
     An aggregator waits for its workers, a record holds no times, and nobody can take over a worker's own data.
     """
@@ -254,6 +254,7 @@ async def _with_shared_store(context: RankContext, job: Job) -> RankContext:
     plan = context.plan
     layout = context.layout
     gains = job.config.scheduler_interval == "epoch"  # else the master has to see every step anyway
+    gains &= not (job.counts_batches and job.rounds)
     if group is None or not (plan.is_in_place or (gains and _can_use_shared_store(group, job, plan))):
         return context
     optimizer_bytes = 0

@@ -163,9 +163,11 @@ class Session:
             if attempts := self.state.guard.list_attempts():
                 history["attempts"] = attempts
             if job.scale:
-                announce(f"--scale auto: {job.scale}", job.config.verbose)
-                history["scale"] = asdict(job.scale)
-                history["arguments"] |= {"scale": "auto", **job.scale.options}
+                announce(job.scale.describe(), job.config.verbose)
+                history["scale"] = job.scale.recorded()
+                history["arguments"] |= job.scale.options
+                if not job.scale.keeps_recipe:
+                    history["arguments"]["scale"] = "auto"
             elif job.auto_scale and job.auto_scale.is_explicit:
                 LOG.info("--scale auto: nothing to change for this mode and number of workers")
             role = run_rank_zero(transport, job, context, self.state, self.reporting, exports, history)

@@ -9,7 +9,10 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from nnlo.algos import MODES, SHARED
+from nnlo.algos.downpour import ASYNCHRONOUS_OPTIONS, DownpourOptions
 from nnlo.compatibility import FILES, TRAINING_FILES
+from nnlo.compress import CODECS
+from nnlo.compress.base import Scope
 from nnlo.data import Data, H5Data, as_data, names_files
 from nnlo.data.base import BatchSize
 from nnlo.data.prepare import prepare, preparers, ready
@@ -314,6 +317,7 @@ def build_manager(
     comm: Any,
     resolved: ResolvedConfig | None = None,
     is_batch_searched: bool = False,
+    keeps_mode: bool = False,
     **changes: Any,
 ) -> MPIManager:
     """Build the manager of a training.
@@ -324,6 +328,7 @@ def build_manager(
         comm: The communicator to train on.
         resolved: The model and its data, if the options do not name them.
         is_batch_searched: Whether this is a trial whose batch size is meant to replace that of a DataLoader.
+        keeps_mode: Whether the default mode stays asynchronous for a recipe, as if it were named.
         changes: Arguments of `MPIManager` that override the options; `callbacks` add to them.
 
     Raises:
@@ -376,7 +381,10 @@ def build_manager(
     reads_training_files = resolved.train_set is None
     facts = {TRAINING_FILES: reads_training_files, FILES: reads_training_files or resolved.val_list is not None}
     config = replace(config, facts=config.facts | facts)
-    return MPIManager.from_config(config, comm, data, resolved.algo(), builder, train_list, val_list, val_data)
+    algo = resolved.algo()
+    if keeps_mode:
+        algo.recipe_defaults = None
+    return MPIManager.from_config(config, comm, data, algo, builder, train_list, val_list, val_data)
 
 
 def make_algo(
@@ -406,7 +414,19 @@ def make_algo(
     )
     algo.chosen = layers[0]
     algo.is_optimizer_chosen = bool({"optimizer", "worker_optimizer"} & {*layers[0], *layers[-1]})
+    if _leaves_steps_open(algo, layers):
+        algo.recipe_defaults = layers[-1]
     return algo
+
+
+def _leaves_steps_open(algo: Algo, layers: Sequence[Values]) -> bool:
+    """Whether the options name no mode, and nothing that only asynchronous steps can do."""
+    if any(name in layer for layer in layers for name in ("mode", "synchronous", *ASYNCHRONOUS_OPTIONS)):
+        return False
+    assert isinstance(algo.mode_options, DownpourOptions)
+    replies = algo.mode_options.down
+    needs_whole_vector = replies is not None and CODECS[replies.name].scope is Scope.VECTOR
+    return not (needs_whole_vector and build_options(RanksArguments, *layers).n_servers > 1)
 
 
 def make_data(

@@ -8,6 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from torch.optim import SGD
+
 from nnlo import compatibility as terms
 from nnlo.algos import MODES, Algorithm, Mode, Pattern, ServerAlgorithm
 from nnlo.algos.worker_optimizer import WorkerOptimizerOptions
@@ -108,6 +110,8 @@ class Algo:
         self._scale = ScheduleArguments(scale=scale).scale
         #: The settings that the user has chosen, by name, as opposed to the defaults of a mode or a model.
         self.chosen: Mapping[str, Any] = {**_changed_options(mode_options), **options}
+        #: The default options of the model; None unless nnlo may make the steps synchronous for a recipe.
+        self.recipe_defaults: Mapping[str, Any] | None = None
         is_unset = optimizer is DEFAULT_OPTIMIZER or optimizer is None
         self._has_default_optimizer = is_unset and "worker_optimizer" not in options
         self.is_optimizer_chosen = not self._has_default_optimizer or "worker_optimizer" in self.chosen
@@ -217,10 +221,18 @@ class Algo:
         """The request to scale a run, which may have a scheduler or a warm-up of the user's; None if it is off."""
         name = getattr(self.mode_options, "worker_optimizer", self._given_optimizer)
         gives_rate = has_rate(self.chosen) or has_scheduler or brings_rate(name)
-        if self._scale == "off" or (gives_rate and not self._scale):
+        is_for_recipe = False
+        if self.recipe_defaults is not None:
+            has_momentum = _is_sgd_with_momentum(self.optimizer)
+            is_for_recipe = gives_rate or has_momentum
+            gives_rate |= has_momentum and has_rate(self.recipe_defaults)
+        keeps_rate = gives_rate and not self._scale
+        if self._scale == "off" or (keeps_rate and not is_for_recipe):
             return None
         given = {name for name, value in self.chosen.items() if value is not None}
-        return AutoScale(MODES[self.mode], self.mode_options, given, self._scale == "auto", not has_warmup)
+        return AutoScale(
+            MODES[self.mode], self.mode_options, given, self._scale == "auto", not has_warmup, is_for_recipe, keeps_rate
+        )
 
     def _make_optimizer(
         self, name: GivenOptimizer | None, settings: dict[str, Any], fused: bool, clip: Clip
@@ -255,6 +267,12 @@ def brings_rate(optimizer: GivenOptimizer | None) -> bool:
     if not callable(optimizer):
         return optimizer == MODEL_OPTIMIZER
     return not (isinstance(optimizer, type) and optimizer.__module__.startswith("torch.optim."))
+
+
+def _is_sgd_with_momentum(optimizer: OptimizerSpec | None) -> bool:
+    if optimizer is None or optimizer.kind is None:
+        return False
+    return issubclass(optimizer.kind.torch_class, SGD) and bool(optimizer.settings.get("momentum"))
 
 
 def _changed_options(options: Options | None) -> dict[str, Any]:

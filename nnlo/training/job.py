@@ -285,7 +285,17 @@ class Job:
 
     @property
     def round_batches(self) -> int:
-        """The most batches behind one centre step."""
+        """The most batches behind one centre step, as `rounds`, a scheduler and the moving average count steps."""
+        return self.algorithm.sync_every if self.counts_batches else self.step_batches
+
+    @property
+    def counts_batches(self) -> bool:
+        """Whether a synchronous step counts as the asynchronous steps that it replaces, so that a recipe still fits."""
+        return self.scale is not None and self.scale.is_for_recipe and self.topology.masters == 1
+
+    @property
+    def step_batches(self) -> int:
+        """The most batches behind one step of the optimizer, if the workers are equal."""
         combines_all_workers = self.algorithm.synchronous or self.topology.masters > 1
         return self.algorithm.sync_every * (self.topology.workers if combines_all_workers else 1)
 

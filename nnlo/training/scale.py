@@ -1,9 +1,13 @@
-"""`--scale auto`: applies the rules of `nnlo.algos.scaling` to a run, which keeps their result when it is resumed."""
+"""Fits a run to its number of workers; it keeps the result when it is resumed.
+
+`--scale auto` applies the rules of `nnlo.algos.scaling`. A recipe, which is a rate, a scheduler or an optimizer of the
+user's, or SGD with momentum, was tuned without stale gradients. So it gets synchronous steps, unless a mode is named.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from nnlo.algos import Algorithm, Mode
@@ -37,12 +41,34 @@ class Scale:
         rate: The factor of all learning rates.
         warmup: The epochs in which that factor rises from 1.
         options: Options of the mode, by name.
+        is_for_recipe: Whether the steps are synchronous for the sake of a recipe; stored only if true.
     """
 
     workers: int
     rate: float
     warmup: float
     options: dict[str, Any] = field(default_factory=dict)
+    is_for_recipe: bool = False
+
+    @property
+    def keeps_recipe(self) -> bool:
+        """Whether the steps are those of DDP with a recipe's own rate."""
+        return self.is_for_recipe and self.rate == 1
+
+    def recorded(self) -> dict[str, Any]:
+        """The attributes to store."""
+        return {name: value for name, value in asdict(self).items() if value is not False}
+
+    def describe(self) -> str:
+        """The line for the log."""
+        if not self.is_for_recipe:
+            return f"--scale auto: {self}"
+        if not self.keeps_recipe:
+            return f"--scale auto: {self}; --no-synchronous applies each gradient on arrival"
+        return (
+            "steps are synchronous, as in DDP, and keep your learning rate: --scale auto raises it for 3 workers or "
+            "more, and --no-synchronous applies each gradient on arrival"
+        )
 
     def factor(self, epoch: float) -> float:
         """The factor of the learning rate at this epoch, which has a fraction."""
@@ -80,6 +106,8 @@ class AutoScale:
         given: Those of them that the user has set.
         is_explicit: Whether the user has asked for it.
         warms_up: False if the user has set the warm-up.
+        is_for_recipe: Whether the run has a recipe, and leaves it to nnlo how updates are combined.
+        keeps_rate: Whether the rate is the user's and is not to be scaled.
         earlier: The fingerprint of the run that this one resumes or repeats, if any.
     """
 
@@ -88,6 +116,8 @@ class AutoScale:
     given: Collection[str]
     is_explicit: bool
     warms_up: bool = True
+    is_for_recipe: bool = False
+    keeps_rate: bool = False
     earlier: Mapping[str, Any] | None = None
 
     def choose(self, situation: Situation) -> Scale | None:
@@ -95,9 +125,15 @@ class AutoScale:
 
         That of an earlier run stays what it was, unless the user asks for one and the number of workers is another.
         """
+        earlier = self.earlier or {}
+        saved = Scale(**earlier["scale"]) if earlier.get("scale") else None
+        is_undecided = "synchronous" not in earlier and situation.workers > 1
+        if self.is_for_recipe and (is_undecided or (saved and saved.is_for_recipe)):
+            return self._choose_for_recipe(situation, saved)
+        if self.keeps_rate:
+            return None
         kept: dict[str, Any] = {}
         if self.earlier is not None:
-            saved = Scale(**self.earlier["scale"]) if self.earlier.get("scale") else None
             if not self.is_explicit or (saved and saved.workers == situation.workers):
                 return saved and replace(saved, options=self._unset(saved.options))
             if saved:
@@ -115,6 +151,21 @@ class AutoScale:
             return None
         warmup = _LONGEST_WARMUP * (self.warms_up and rate != 1)
         return Scale(situation.workers, rate, warmup, kept).within(situation.epochs)
+
+    def _choose_for_recipe(self, situation: Situation, saved: Scale | None) -> Scale:
+        """Synchronous steps, at the user's rate or else at the rate that `--synchronous` would get."""
+        steps: dict[str, Any] = {"synchronous": True}
+        unscaled = Scale(situation.workers, 1.0, 0.0, steps, is_for_recipe=True)
+        if self.keeps_rate:
+            return unscaled
+        if self.earlier and not self.is_explicit:
+            return saved or unscaled
+        if saved and saved.workers == situation.workers and not saved.keeps_recipe:
+            return saved
+        request = replace(self, options=replace(self.options, **steps), is_for_recipe=False, earlier=None)
+        rounds = situation.rounds and -(-situation.rounds // situation.workers)
+        scale = request.choose(replace(situation, rounds=rounds))
+        return replace(unscaled, rate=scale.rate, warmup=scale.warmup) if scale else unscaled
 
     def _unset(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """Those of these options that the mode has and the user has left alone; the user's settings join theirs."""

@@ -160,14 +160,14 @@ class Coordinator(ABC):
         if self.failure is None:
             self._message_order.finish(self.arena)
 
-    def _end_step(self, applied: bool) -> None:
+    def _end_step(self, rounds: int) -> None:
         """After a step of a stepwise training, update the moving average and the controller.
 
-        `applied` is False if all updates were rejected, so that the weights have not changed.
+        The step counts `rounds` times; see `Job.counts_batches`. That is 0 if all its updates were rejected.
         """
-        if applied and self.job.config.ema is not None:
-            self._update_average(self.job.config.ema)
-        self.controller.end_step(applied)
+        if rounds and self.job.config.ema is not None:
+            self._update_average(self.job.config.ema**rounds)
+        self.controller.end_step(rounds)
 
     def _update_average(self, decay: float) -> None:
         self.validation.model.update_average(self.arena.vector, decay)

@@ -193,10 +193,11 @@ class TrainingController:
             self.applied_lr = control.groups[0]["lr"] * factor
         return factor * control.lr_ratio
 
-    def end_step(self, applied: bool) -> None:
-        """Prepare for the next step of a stepwise training; the updates of the last one may not have been `applied`."""
-        if applied and self._steps_scheduler:
-            self._step_scheduler()
+    def end_step(self, rounds: int) -> None:
+        """Prepare for the next step of a stepwise training; the last one counts as so many `rounds`, perhaps 0."""
+        if self._steps_scheduler:
+            for _ in range(rounds):
+                self._step_scheduler()
         self.publish()
 
     def end_epoch(self) -> None:

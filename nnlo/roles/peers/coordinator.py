@@ -197,7 +197,7 @@ class PeerCoordinator(Coordinator):
             trace = self.transport.trace
             trace.add("step", trace.now(), self._steps, len(updates), sum(samples.values()), 0)
         if self.controller.is_stepwise:
-            self._end_step(bool(samples) and not dropped)
+            self._end_step(1 if samples and not dropped else 0)
 
         ends_by_samples = self.plan.pattern is Pattern.GOSSIP  # one round of a graph may be longer than the run
         if not ends_by_samples and self._sync_points.is_runaway(self.samples_done):

@@ -92,6 +92,8 @@ class Master(Coordinator):
             least=self._min_span,
             count_batches=context.train_data.locator.count_batches,
         )
+        self._counts_batches = job.counts_batches
+        self._applied_batches = 0  # counted only with `_counts_batches`
         self._pacer = self._make_pacer()
         self._rate_ratio = 1.0  # of the last step, which may have had fewer updates than there are workers
         sender = ControlSender(transport, context.layout)
@@ -124,12 +126,14 @@ class Master(Coordinator):
 
     def _make_pacer(self) -> Pacer | None:
         """A run that began in a release without paced steps goes on without them."""
-        if not self.plan.may_pace or (self._restored and "unequal" not in self._restored.master):
+        if not self.plan.may_pace:
             return None
         assert self.job.scale is not None
+        if self._restored and "unequal" not in self._restored.master and not self.job.scale.is_for_recipe:
+            return None
         pacer = Pacer(self.transport, self.job.scale, self._scheduler, self.job.config.verbose)
         if self._restored:
-            pacer.resume(self._restored.master["unequal"])
+            pacer.resume(self._restored.master.get("unequal", False))
         return pacer
 
     @property
@@ -138,7 +142,19 @@ class Master(Coordinator):
 
     @property
     def finished(self) -> bool:
-        return self._scheduler.is_finished or self.job.is_last_step(self._store.version)
+        return self._scheduler.is_finished or self.job.is_last_step(self._rounds)
+
+    @property
+    def _rounds(self) -> int:
+        """The steps so far, as --rounds, a scheduler and the moving average count them."""
+        return self._applied_batches // self.plan.sync_every if self._counts_batches else self._store.version
+
+    @property
+    def _batches_left(self) -> int:
+        """The batches that are still to be applied, if --rounds counts batches."""
+        if self._counts_batches and self.job.rounds:
+            return self.job.rounds * self.plan.sync_every - self._applied_batches
+        return NEVER
 
     @property
     def learning_rate(self) -> float:
@@ -149,7 +165,7 @@ class Master(Coordinator):
         return self.job.algorithm.report(self._store.state)
 
     def _lr_samples(self) -> int:
-        return self.job.schedule_clock(self.samples_done, self._store.version, self._epoch_samples)
+        return self.job.schedule_clock(self.samples_done, self._rounds, self._epoch_samples)
 
     def _begin_step(self, lr_samples: int, updates: Sequence[ReceivedUpdate] = ()) -> None:
         if updates and self._loop_settings:
@@ -206,7 +222,7 @@ class Master(Coordinator):
     async def _step_and_reply(self) -> None:
         """Take the steps and send the replies that the last message allows."""
         while self._pending and (senders := self._next_step()):
-            await self._take_step(senders)
+            await self._take_step(self._within_rounds(senders) if self._counts_batches else senders)
             if self._deferred:
                 for peer in self._deferred.keys() - self._pending.keys():
                     self._on_message(peer, self._deferred.pop(peer))
@@ -292,6 +308,8 @@ class Master(Coordinator):
     def _next_step(self) -> list[int]:
         """The senders of the next step's updates; empty if it has to wait."""
         senders: list[int] = []
+        if self._batches_left <= 0:  # the last step had no room for these updates, which are dropped
+            return sorted(self._pending)
         if self._pacer and self._pacer.is_active:
             return [] if self._pacer.is_waiting else sorted(self._pending)
         if self.plan.backup_workers:  # stale updates come first: they are rejected without waiting for others
@@ -305,6 +323,15 @@ class Master(Coordinator):
         arenas = {id(self._all_links[peer].arena(peer)) for peer in senders}
         others = (peer for peer in self._pending if peer not in senders)
         return senders + [peer for peer in others if id(self._all_links[peer].arena(peer)) in arenas]
+
+    def _within_rounds(self, senders: list[int]) -> list[int]:
+        """The first of these senders, as many as --rounds still has room for; training stops after their step."""
+        left = self._batches_left
+        for number, peer in enumerate(senders, 1):
+            left -= self._pending[peer].count
+            if left <= 0:
+                return senders[:number]
+        return senders
 
     async def _take_step(self, senders: Sequence[int]) -> None:
         """Apply the pending updates of these workers, as far as they are admitted, and reply."""
@@ -354,6 +381,7 @@ class Master(Coordinator):
 
     async def _finish_step(self, applied: Sequence[ReceivedUpdate], replies: Mapping[int, Reply | None]) -> None:
         """Record a step. Its replies are sent before that, unless training may then change or stop."""
+        rounds = self._count_rounds(applied)
         at_sync_point = self._sync_points.is_due(self.samples_done, self.batches_done, self.finished)
         is_stepwise = self.controller.is_stepwise
         if self._pacer:
@@ -366,13 +394,21 @@ class Master(Coordinator):
         if applied:
             self._step_recorder.record(applied, self._store.version - 1, self.samples_done)
         if is_stepwise:
-            self._end_step(bool(applied))
+            self._end_step(rounds)
         if at_sync_point:
             await self._run_sync_point()
             self._begin_checkpoint_if_due()
             self._queue_replies(replies)
         elif is_stepwise:
             self._reply_to_step(replies)
+
+    def _count_rounds(self, applied: Sequence[ReceivedUpdate]) -> int:
+        """Count a step with these updates; returns what it adds to `_rounds`."""
+        if not self._counts_batches:
+            return 1 if applied else 0
+        before = self._rounds
+        self._applied_batches += sum(update.header.count for update in applied)
+        return self._rounds - before
 
     def _reply_to_step(self, replies: Mapping[int, Reply | None]) -> None:
         self._begin_checkpoint_if_due()
@@ -415,6 +451,8 @@ class Master(Coordinator):
     def _flush_replies(self) -> None:
         """Send the replies that need not wait longer; in a synchronous mode, none before all have registered."""
         if self._replies.awaiting_reply and not (self._unregistered and self.plan.is_synchronous):
+            if self._pacer:
+                self._pacer.batches_left = self._batches_left
             self._replies.flush(self._lr_samples(), self._stopping, self._pending)
 
     # Failures.
@@ -504,6 +542,8 @@ class Master(Coordinator):
         }
         if self._pacer:
             state["unequal"] = self._pacer.speeds.are_unequal
+        if self._counts_batches:
+            state["applied_batches"] = self._applied_batches
         return state
 
     def _load_pattern_state(self, restored: RestoredCheckpoint) -> bool:
@@ -513,6 +553,7 @@ class Master(Coordinator):
         self.controller.control.configure(self._store.state)  # its settings decide which state an optimizer has
         stepper = state["stepper"]
         self._store.load_state_dict(stepper, peers)
+        self._applied_batches = state.get("applied_batches", self._store.version * self.plan.sync_every)
         # Only what the workers need is kept, since the rest may now be copied once more, into shared memory.
         del stepper["vector"]
         stepper["algorithm"] = split_replicated(stepper["algorithm"], self.job.algorithm.alike)[1]

@@ -53,11 +53,13 @@ class Pacer:
     Attributes:
         speeds: The workers' speeds.
         is_active: Whether steps are paced; until then, each waits for one update of every worker.
+        batches_left: The batches after which the run ends, if it goes by a number of them.
     """
 
     def __init__(self, transport: Transport, scale: Scale, scheduler: BatchScheduler, verbose: bool) -> None:
         self.speeds = SpeedMonitor(_VIRTUAL_PATIENCE if isinstance(transport, VirtualTransport) else _REAL_PATIENCE)
         self.is_active = False
+        self.batches_left = math.inf
         self._transport = transport
         self._scale = scale
         self._verbose = verbose
@@ -76,7 +78,10 @@ class Pacer:
         """Go on as the run did that is resumed."""
         self.speeds.are_unequal = are_unequal
         if are_unequal:
-            announce("--scale auto: workers differed before the checkpoint: steps do not wait for all", self._verbose)
+            self._announce("workers differed before the checkpoint: steps do not wait for all")
+
+    def _announce(self, text: str) -> None:
+        announce(text if self._scale.keeps_recipe else f"--scale auto: {text}", self._verbose)
 
     # The beginning of a step.
 
@@ -85,11 +90,14 @@ class Pacer:
         self._began = self._transport.clock()
         unit = self._scheduler.unit
         times = {worker: unit * seconds for worker, seconds in self.speeds.estimate(self._scheduler.assigned).items()}
-        plan = plan_step(times)
+        may_grow = not self._scale.keeps_recipe  # at a fixed rate, fewer steps than DDP's would learn less
+        plan = plan_step(times, may_grow)
         if not any(plan.shares[worker] for worker in waiting):  # all fast workers are overdue
-            plan = plan_step({worker: times[worker] for worker in waiting})
+            plan = plan_step({worker: times[worker] for worker in waiting}, may_grow)
         by_speed = sorted(waiting, key=lambda worker: (times[worker], worker))
         shares = {worker: max(1, plan.shares[worker]) for worker in by_speed}
+        if unit * sum(shares.values()) > self.batches_left:  # the last step takes only some of the updates
+            shares = dict.fromkeys(shares, 1)
 
         self._computing = {}
         self._start([worker for worker in by_speed if plan.shares[worker]], shares, times)
@@ -215,4 +223,4 @@ class Pacer:
         slowest = max(times, key=times.__getitem__)
         rank = self._transport.rank_in_job(slowest)
         spread = f"from {1e3 * min(times.values()):.1f} ms a batch to {1e3 * times[slowest]:.1f} ms on rank {rank}"
-        announce(f"--scale auto: workers differ, {spread}: steps no longer wait for all", self._verbose)
+        self._announce(f"workers differ, {spread}: steps no longer wait for all")

@@ -103,7 +103,7 @@ class StepPlan(NamedTuple):
     shares: dict[int, int]
 
 
-def plan_step(times: Mapping[int, float]) -> StepPlan:
+def plan_step(times: Mapping[int, float], may_grow: bool = True) -> StepPlan:
     """Choose the length of a step with which training advances fastest.
 
     A step of K updates gains K / (K + C) of what one with infinitely many would, where C updates make the critical
@@ -111,6 +111,7 @@ def plan_step(times: Mapping[int, float]) -> StepPlan:
 
     Args:
         times: The seconds that each worker needs for an update.
+        may_grow: Whether a step may have more updates than there are workers.
     """
     seconds = np.array(list(times.values()))
     shortest = seconds.min()
@@ -119,8 +120,8 @@ def plan_step(times: Mapping[int, float]) -> StepPlan:
     shares = np.floor(lengths[:, None] / relative)
     extra = np.maximum(shares - 1, 0)
     shares -= extra
-    room = len(times) + _MOST_EXTRA_UPDATES - shares.sum(axis=1, keepdims=True)
-    shares += np.floor(extra * room / np.maximum(room, extra.sum(axis=1, keepdims=True)))
+    room = len(times) + _MOST_EXTRA_UPDATES * may_grow - shares.sum(axis=1, keepdims=True)
+    shares += np.floor(extra * room / np.maximum(room, extra.sum(axis=1, keepdims=True)).clip(min=1))
     durations = lengths * np.linalg.norm(shares * relative / lengths[:, None], _NORM_ORDER, axis=1)
     updates = shares.sum(axis=1)
     best = np.argmax(updates / (updates + max(len(times), _LEAST_CRITICAL_UPDATES)) / durations)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -68,13 +68,15 @@ def fingerprint(
     server = job.algorithm.pattern is Pattern.SERVER
     worker_optimizer = getattr(getattr(algorithm, "options", None), "worker_optimizer", None)
     classes = job.config.data_loading.classes or "all"
+    # The steps of a single worker are not stale, so its recipe may go on with synchronous steps of several.
+    is_undecided = job.auto_scale and job.auto_scale.is_for_recipe and job.topology.workers == 1 and not job.scale
     return {
         **_codec_fingerprint(algorithm.codec, "compress"),
         **_codec_fingerprint(getattr(algorithm, "down", None), "compress_down"),
         "worker_optimizer": worker_optimizer and optimizer_name(worker_optimizer),
         "amp": job.amp and str(job.amp).removeprefix("torch."),
         "pipeline": server and job.server.pipelined,
-        "synchronous": algorithm.synchronous,
+        **({} if is_undecided else {"synchronous": algorithm.synchronous}),
         "feedback": algorithm.codec is not None and algorithm.feedback,
         "elastic": bool(getattr(getattr(algorithm, "options", None), "elastic_momentum", False)),
         "exchange": algorithm.pattern.value,
@@ -90,7 +92,7 @@ def fingerprint(
         "files": files,
         "order": order,
         **({"gem_adaptive": True} if getattr(getattr(algorithm, "options", None), "gem_adaptive", False) else {}),
-        **({"scale": asdict(job.scale)} if job.scale else {}),
+        **({"scale": job.scale.recorded()} if job.scale else {}),
     }
 
 
@@ -173,7 +175,10 @@ class RestoredCheckpoint:
         """Why nothing is left to train with the job's epochs or rounds and its stopping rules; None if something is."""
         epochs = job.epochs
         if job.rounds is not None:
-            if job.is_last_step(self.checkpoint.manifest["rounds"]):
+            rounds = self.checkpoint.manifest["rounds"]
+            if job.counts_batches and "applied_batches" in self.master:
+                rounds = self.master["applied_batches"] // job.round_batches
+            if job.is_last_step(rounds):
                 return f"all {job.rounds} rounds are done: ask for more --rounds to go on"
         elif self.epochs_closed >= epochs:
             return f"all {epochs} epochs are done: ask for more --epochs to go on"

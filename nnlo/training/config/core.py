@@ -211,7 +211,8 @@ class ScheduleArguments(Options):
     scale: str | None = option(
         None,
         help="auto: fit the learning rate, its warm-up and how updates are combined to the number of workers, from 3 "
-        "on; off: do not (default auto, unless a rate, a scheduler or get_optimizer is given)",
+        "on; off: change nothing (default auto; a rate, a scheduler or get_optimizer is kept, and without --mode gets "
+        "synchronous steps)",
         choices=lambda: ("auto", "off"),
     )
     scheduler_interval: str = option(

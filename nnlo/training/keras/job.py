@@ -139,7 +139,7 @@ def _overrides(model: Any, method: str) -> bool:
 
 
 def _averages_gradients(job: Job) -> bool:
-    return job.round_batches > 1 or job.topology.processes > 1
+    return job.step_batches > 1 or job.topology.processes > 1
 
 
 def _validate(module: KerasModule, loss: Loss, sample: ProbeBatch) -> StepResult:
@@ -162,7 +162,7 @@ def _describe_compiled_loss(job: Job, model: Any) -> tuple[Loss, Any]:
     """A loss that tells nnlo's metrics how the first output stands for classes; and Keras' accuracy, if it does."""
     keras = import_keras()
     is_summed = any(getattr(loss, "reduction", "") in ("sum", "none", None) for loss in keras.tree.flatten(model.loss))
-    if is_summed and _averages_gradients(job):
+    if is_summed and (job.round_batches > 1 or job.topology.processes > 1):
         raise OptionsError("the compiled loss is no mean, and gradients are averaged: drop its reduction")
     first = model.loss.get(name_outputs(model)[0]) if isinstance(model.loss, Mapping) else model.loss
     first = keras.tree.flatten(first)[0]
