@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -11,6 +11,9 @@ from weakref import WeakKeyDictionary
 
 from torch import Tensor, nn
 
+from nnlo.adapter import (
+    adapter_of,
+)
 from nnlo.comm import world_comm
 from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport
@@ -21,7 +24,6 @@ from nnlo.data.hdf5.selection import FEATURES_FLAG, ArraySpec
 from nnlo.errors import OptionsError
 from nnlo.logs import configure_logging
 from nnlo.manager.sharing import broadcast_model
-from nnlo.model.keras.module import KerasModule
 from nnlo.optimize.python.run import SearchResult, run_python_search
 from nnlo.options import build_options
 from nnlo.prediction.inputs import DatasetInputs, FileInputs
@@ -115,13 +117,14 @@ def fit(
     option_set = training_options()
     options |= {"step": step, "validation_step": validation_step, "scheduler": scheduler}
     options |= {"sample_weights": sample_weights, "callbacks": callbacks}
-    options = check_keywords(option_set, options, "fit()", isinstance(model, KerasModule))
+    options = check_keywords(option_set, options, "fit()", adapter_of(model).is_keras)
     if options.keys() & {"log_level", "log_file"}:
         output = build_options(OutputArguments, options)
         configure_logging(output.level, output.log_file, launched_rank())
     seeds = JobSeeds.of_script()
     earlier_fits, split_seed = _FITS.get(given, (0, seeds.split))
-    with keep_random_state(), _keep_own_weights(model):
+    with keep_random_state(), ExitStack() as at_end:
+        at_end.callback(adapter_of(model).unwrap)  # a Keras model may be left with the weights of a copy
         manager = build_fit_manager(
             option_set, options, model, (train_data, val_data), _choose_comm(comm), verbose=verbose
         )
@@ -255,13 +258,3 @@ def _make_predictor(model: nn.Module, data: Any, options: Values, verbose: bool)
 def _choose_comm(comm: Any) -> Any:
     """A process that no launcher has started does not load MPI."""
     return world_comm() if comm is None and is_launched() else comm
-
-
-@contextmanager
-def _keep_own_weights(model: nn.Module) -> Iterator[None]:
-    """Afterwards, a Keras model has its own weights again, and not those of a copy."""
-    try:
-        yield
-    finally:
-        if isinstance(model, KerasModule):
-            _ = model.keras_model

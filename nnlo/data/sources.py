@@ -18,8 +18,9 @@ from torch.utils.data import (
     SubsetRandomSampler,
 )
 
+from nnlo.adapter import is_keras
 from nnlo.data.base import PIECE_SAMPLES, BatchSize, Data, is_pair
-from nnlo.data.datasets.batches import PyDatasetData, is_py_dataset
+from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.samplers import SampledEpochs
 from nnlo.data.datasets.wrappers import ArrayDataset, DatasetData, IterableData
 from nnlo.data.h5 import H5Data
@@ -53,7 +54,7 @@ def as_data(source: Any, batch_size: BatchSize | None = None, name: str = "data"
         return data
     if isinstance(source, Data):
         return source
-    if is_py_dataset(source):
+    if is_keras(source, "PyDataset"):
         return PyDatasetData(source, name)
     if isinstance(source, DataLoader):
         return _wrap_loader(source, batch_size, name)

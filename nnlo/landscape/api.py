@@ -9,6 +9,9 @@ from typing import Any
 
 from torch import nn
 
+from nnlo.adapter import (
+    as_torch_module,
+)
 from nnlo.comm import world_comm
 from nnlo.comm.base import Transport, World
 from nnlo.comm.virtual.local import LocalWorld
@@ -19,7 +22,6 @@ from nnlo.landscape.options import LandscapeOptions
 from nnlo.manager import MPIManager
 from nnlo.manager.checks import choose_world
 from nnlo.model import ModelBuilder, user_code
-from nnlo.model.keras.module import as_torch_module
 from nnlo.options import build_options
 from nnlo.runtime.launcher import is_launched
 from nnlo.tensors.placement import HOST, copy_to

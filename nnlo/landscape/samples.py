@@ -9,6 +9,9 @@ from itertools import count, islice, takewhile
 
 from torch import nn
 
+from nnlo.adapter import (
+    adapter_of,
+)
 from nnlo.comm.base import Transport
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.loader import Batch, BatchLoader, GeneratorLoader
@@ -21,7 +24,6 @@ from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.named import parameter_dtype
 from nnlo.topology import Topology
 from nnlo.training.job import Job
-from nnlo.training.keras.job import adapt_to_keras
 
 
 @dataclass(frozen=True)
@@ -59,7 +61,7 @@ def read_samples(job: Job, module: nn.Module, limit: int) -> Samples:
         train = _read_batches(train_plan.accuracy_batches.make_loader(dtype), train_plan.samples, limit)
         validation = _read_batches(val_plan.make_loader(dtype), val_plan.samples, limit) if val_plan else []
         sample = train_plan.sample or ProbeBatch(train[0].x, train[0].y, batch=train[0])
-        job = adapt_to_keras(job, module, sample)
+        job = adapter_of(module).adapt_job(job, sample)
         job = adapt_job(job, probe_validation(job, module, sample))
     return Samples(job, train, validation)
 

@@ -16,6 +16,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from nnlo.adapter import (
+    is_keras,
+)
 from nnlo.algos import MODES, Pattern
 from nnlo.comm import world_comm
 from nnlo.comm.virtual.local import LocalWorld, has_virtual_clock
@@ -32,7 +35,6 @@ from nnlo.manager.checks import choose_world, make_topology
 from nnlo.manager.devices import options_for_algorithm
 from nnlo.manager.sharing import broadcast_model
 from nnlo.model import user_code
-from nnlo.model.keras.backend import is_keras
 from nnlo.model.replica import place_model
 from nnlo.model.spec import ModelSpec
 from nnlo.optim.loop import GroupSettings, LoopOptimizer

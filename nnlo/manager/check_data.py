@@ -15,6 +15,9 @@ import torch
 from numpy.typing import NDArray
 from torch import nn
 
+from nnlo.adapter import (
+    adapter_of,
+)
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import Arrays, Data, count_rows
@@ -37,7 +40,6 @@ from nnlo.tensors.flat import Layout
 from nnlo.tensors.placement import HOST
 from nnlo.topology import Role, Topology
 from nnlo.training.job import Job
-from nnlo.training.keras.job import adapt_to_keras, uses_compiled_loss
 
 
 async def check_job_data(transport: Transport, job: Job, original: Job) -> list[str]:
@@ -48,7 +50,7 @@ async def check_job_data(transport: Transport, job: Job, original: Job) -> list[
     """
     with ExitStack() as loan:
         module = await borrow_model(transport, job, loan)
-        loss = job.loss if uses_compiled_loss(job, module) else weighted_loss(job)
+        loss = job.loss if adapter_of(module).computes_loss(job) else weighted_loss(job)
         checker = await run_on_all(transport, partial(_ModelFitCheck, replace(job, loss=loss), module))
         lines = await _check_lists(transport, job, original, checker)
         await resolve_weights(transport, job, module)
@@ -211,7 +213,7 @@ class _ModelFitCheck:
     def _try_first(self, sample: ProbeBatch) -> str:
         """Adapt the step to `sample`, and try the model on it as a training does; returns what is wrong."""
         try:
-            self._job = adapt_to_keras(self._given_job, self._module, sample)
+            self._job = adapter_of(self._module).adapt_job(self._given_job, sample)
             facts = probe_training(self._job, self._module, sample).training
         except OptionsError as error:
             return str(error)

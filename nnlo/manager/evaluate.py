@@ -12,6 +12,9 @@ from typing import Any
 import torch
 from torch import nn
 
+from nnlo.adapter import (
+    adapter_of,
+)
 from nnlo.comm.agreement import raise_on_all, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
 from nnlo.data.plan import ProbeBatch, ValidationDataPlan
@@ -28,7 +31,6 @@ from nnlo.tensors.ownership import BorrowedModel
 from nnlo.tensors.placement import device_of
 from nnlo.training.config.devices import CPU
 from nnlo.training.job import Job
-from nnlo.training.keras.job import adapt_to_keras
 
 
 async def run_evaluation(
@@ -83,7 +85,7 @@ def _validate(job: Job, val_data: ValidationDataPlan, module: nn.Module) -> dict
     batch = val_data.make_loader(dtype).read(0, 0)
     if batch is not None:
         sample = val_data.sample or ProbeBatch(batch.x, batch.y, batch=batch)
-        job = adapt_to_keras(job, module, sample)
+        job = adapter_of(module).adapt_job(job, sample)
         loss, metrics = place_objective(job.loss, job.metrics, device_of(module), module)
         job = replace(job, loss=loss, metrics=metrics)
         job = adapt_job(job, probe_validation(job, module, sample))

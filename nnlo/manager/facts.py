@@ -5,6 +5,9 @@ from __future__ import annotations
 from torch import nn
 
 from nnlo import compatibility as terms
+from nnlo.adapter import (
+    adapter_of,
+)
 from nnlo.algos.allreduce import Allreduce
 from nnlo.algos.downpour import Downpour
 from nnlo.comm.base import World
@@ -14,7 +17,6 @@ from nnlo.compatibility import Facts, check_rules
 from nnlo.data.base import Data
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.logs import LOG
-from nnlo.model.keras.module import KerasModule
 from nnlo.model.manual.trial import TrialStep
 from nnlo.optim.groups import ModelGroups
 from nnlo.training.job import Job
@@ -45,7 +47,7 @@ def describe_steps(job: Job, module: nn.Module, groups: ModelGroups) -> Facts:
     is_manual = isinstance(job.loss.step.training, TrialStep)
     is_alone = job.topology.workers == 1 and job.topology.masters == 1
     return {
-        terms.KERAS: isinstance(module, KerasModule),
+        terms.KERAS: adapter_of(module).is_keras,
         terms.MANUAL: is_manual,
         terms.CLOSURE: groups.needs_closure and not is_manual,
         terms.GROUPS: bool(groups),

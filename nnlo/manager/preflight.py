@@ -9,6 +9,9 @@ from functools import partial
 import torch
 from torch import nn
 
+from nnlo.adapter import (
+    adapter_of,
+)
 from nnlo.algos import Pattern
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import CollectiveTransport, Transport
@@ -35,7 +38,6 @@ from nnlo.manager.setup.scale import fit_scale, warn_of_few_batches
 from nnlo.manager.setup.step_kinds import plan_norms, plan_steps
 from nnlo.manager.weighting import resolve_weights
 from nnlo.model import user_code
-from nnlo.model.keras.module import KerasModule
 from nnlo.model.local_state import LocalState
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.replica import place_objective
@@ -56,7 +58,6 @@ from nnlo.tensors.ownership import ModelTurn
 from nnlo.topology import Role
 from nnlo.training.config.devices import CPU
 from nnlo.training.job import Job
-from nnlo.training.keras.job import adapt_to_keras
 from nnlo.training.loop.handover import Stepping
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
 
@@ -96,7 +97,7 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
     job = await run_on_all(transport, partial(fit_scale, job, train_data, module))
     with report_if_slow("counting the labels"):
         job = await resolve_weights(transport, job, module)
-    if isinstance(module, KerasModule):
+    if adapter_of(module).is_keras:
         job = await run_on_all(transport, partial(_adapt_to_keras, job, module, train_data.sample, transport.rank == 0))
     loss, metrics = place_objective(job.loss, job.metrics, place, module)
     job = replace(job, loss=loss, metrics=metrics)
@@ -126,7 +127,7 @@ def _adapt_to_keras(job: Job, module: nn.Module, sample: ProbeBatch | None, warn
     """Adapt the job to a Keras model. That needs a batch on every rank, so those that have none read one."""
     sample = sample or read_first_batch(unsharded_copy(job))
     assert sample is not None
-    return adapt_to_keras(job, module, sample, warns)
+    return adapter_of(module).adapt_job(job, sample, warns)
 
 
 async def _probe(
@@ -297,7 +298,7 @@ def _make_groups(agreement: Agreement, module: nn.Module) -> ModelGroups:
         groups.optimizers = job.loop.optimizer
     spec = job.torch_optimizer
     is_function = spec is not None and spec.kind is None
-    groups.gives_module = is_function and not job.loop and not isinstance(module, KerasModule)
+    groups.gives_module = is_function and not job.loop and not adapter_of(module).is_keras
     check_facts(job, {GROUPS: bool(groups), TORCH_OPTIMIZER: spec is not None})
     if spec is not None and (groups or not spec.is_flat) and not isinstance(job.loss.step.training, TrialStep):
         _try_optimizer(job, spec, groups)

@@ -12,9 +12,11 @@ from pathlib import Path
 import torch
 from torch import nn
 
+from nnlo.adapter import (
+    adapter_of,
+)
 from nnlo.errors import DataError
 from nnlo.logs import LOG
-from nnlo.model.keras.module import KerasModule
 from nnlo.model.local_state import LocalState
 from nnlo.roles.validation.model import ValidationModel
 from nnlo.storage.checkpoint.contents import RestoredCheckpoint
@@ -47,8 +49,7 @@ def load_result(restored: RestoredCheckpoint, module: nn.Module, layout: Layout)
     if isinstance(average := restored.master.get("ema"), torch.Tensor):
         weights["vector"] = average
     ValidationModel(module, layout).load_state_dict(weights)
-    if isinstance(module, KerasModule):
-        module.enforce_constraints()
+    adapter_of(module).enforce_constraints()
     path = restored.checkpoint.folder / RESULT_FILE
     if not path.exists():
         outcome = "stopped" if restored.record["stopping"] else "done"

@@ -11,6 +11,9 @@ from typing import Any
 
 import torch
 
+from nnlo.adapter import (
+    adapter_of,
+)
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport, World
 from nnlo.comm.virtual.local import LocalWorld
@@ -50,7 +53,6 @@ from nnlo.topology import Role
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.history import History, begin_history, describe_file_list
 from nnlo.training.job import Job
-from nnlo.training.keras.optimizer_state import share_optimizer_state
 from nnlo.training.replay import flatten_settings
 from nnlo.training.seeds import JobSeeds, seeds_by_purpose
 from nnlo.training.signals import SignalCatcher
@@ -149,14 +151,14 @@ class Session:
                 context = replace(context, shares_cores=not has_own_core(transport.rank, places, threads))
             context = await self._open_message_order(transport, job, context, threads)
             context = await choose_route(self.world, transport, job, context, self.job.config.ranks.collective_backend)
-            await share_optimizer_state(transport, job, has_trained=False)
+            await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=False)
             if job.loop:
                 context = await connect_loop(transport, job, job.loop, context)
             transport.is_starting = False
             transport.trace.add("setup", 0.0)
             if transport.rank:
                 await self._run_other_rank(transport, job, context, places[transport.rank][0])
-                await share_optimizer_state(transport, job, has_trained=True)
+                await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=True)
                 return None
             self._log_start(context, assignment)
             history = self._begin_history(job.seeds, transport.peers, context, places, threads, assignment.devices)
@@ -179,7 +181,7 @@ class Session:
             finally:
                 context.message_order.close()
                 CallbackList(self.reporting.callbacks).close()
-            await share_optimizer_state(transport, job, has_trained=True)
+            await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=True)
             return TrainingResult(history, context.plan, context.train_data.epoch_batches, context.layout)
 
     def _job_with_files(self, needs_val_files: bool = True) -> Job:

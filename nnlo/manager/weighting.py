@@ -11,6 +11,9 @@ from typing import Any
 import torch
 from torch import nn
 
+from nnlo.adapter import (
+    adapter_of,
+)
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import Arrays, Data, as_list, count_batch, count_rows, split_batch
@@ -36,7 +39,6 @@ from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.placement import device_of
 from nnlo.tensors.structure import map_tensors
 from nnlo.training.job import Job
-from nnlo.training.keras.job import adapt_to_keras, uses_compiled_loss
 
 #: The most elements of labels that are read at once.
 _ELEMENTS_AT_ONCE = 1 << 22
@@ -101,7 +103,7 @@ async def resolve_weights(transport: Transport, job: Job, module: nn.Module, tra
         OptionsError: on every rank, if the weights do not fit the model.
         DataError: on every rank, if weights are not finite or their total is not positive.
     """
-    if uses_compiled_loss(job, module):
+    if adapter_of(module).computes_loss(job):
         return job
     loss = weighted_loss(job)
     if not isinstance(loss, LabelWeightedLoss) or not (trains or has_balanced_weights(job)):
@@ -138,7 +140,7 @@ def _inspect_labels(
         raise DataError(f"generate_data() of {type(data).__name__} yields no sample: it must yield (x, y) batches")
     dtype = parameter_dtype(module)
     batch = sample.to_batch(dtype)
-    loss = loss.with_step(adapt_to_keras(replace(job, loss=loss), module, sample).loss.step)
+    loss = loss.with_step(adapter_of(module).adapt_job(replace(job, loss=loss), sample).loss.step)
     loss = with_input_names(loss, module, sample.feature_names)
     x, y = batch_on_device(batch, module)
 

@@ -18,9 +18,11 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from nnlo.adapter import (
+    is_keras,
+)
 from nnlo.errors import DataError, OptionsError
 from nnlo.model.batch_step import BatchWeight, Step, StepResult
-from nnlo.model.keras.backend import is_keras
 from nnlo.model.labels import ClassLabels, ElementLabels, LabelRule, ProbabilityLabels, Tensors, pair_outputs
 from nnlo.model.metric_sums import weighted_sum_names
 from nnlo.model.user_code import load_function, user_code

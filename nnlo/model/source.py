@@ -10,9 +10,12 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from nnlo.adapter import (
+    KERAS_SUFFIXES,
+    keras_adapter,
+    select_backend,
+)
 from nnlo.errors import OptionsError
-from nnlo.model.keras.backend import import_keras, select_backend
-from nnlo.model.keras.files import MODEL_SUFFIXES, read_model
 from nnlo.model.spec import HOOKS, ModelSpec
 from nnlo.model.user_code import find_running_script, load_file, user_code
 
@@ -67,7 +70,7 @@ def load_model(spec: str | os.PathLike[str]) -> ModelSpec:
     """The model that `--model` names: a ready-made one, or a .py file or one of Keras. Raises OptionsError."""
     text = os.fspath(spec)
     select_backend()
-    if text.endswith(MODEL_SUFFIXES):
+    if text.endswith((".json", *KERAS_SUFFIXES)):
         return load_keras_file(Path(text))
     if text.endswith(".py") or "/" in text or os.sep in text:
         return _from_file(Path(text))
@@ -86,8 +89,8 @@ def load_keras_file(path: Path, custom_objects: Mapping[str, Any] | None = None)
     what = f"model file '{path}'"
     if not path.is_file():
         raise OptionsError(f"{what} is not there: give the path of a Keras model (--model)")
-    import_keras()
-    return ModelSpec(path.stem, what, lambda: read_model(path, custom_objects))
+    keras_adapter().require_keras()
+    return ModelSpec(path.stem, what, lambda: keras_adapter().read_model(path, custom_objects))
 
 
 def _from_file(path: Path) -> ModelSpec:

@@ -10,8 +10,10 @@ from typing import Any
 
 from torch import nn
 
+from nnlo.adapter import (
+    as_torch_module,
+)
 from nnlo.errors import OptionsError
-from nnlo.model.keras.module import as_torch_module
 from nnlo.model.user_code import user_code
 from nnlo.registry import closest_names
 from nnlo.tensors.structure import is_array

@@ -18,18 +18,18 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.torch_version import TorchVersion
 
+from nnlo.adapter import (
+    KERAS_SUFFIXES,
+    adapter_of,
+)
 from nnlo.errors import DataError, describe_error
 from nnlo.logs import LOG
-from nnlo.model.keras.files import WEIGHT_SUFFIXES, load_keras_weights
-from nnlo.model.keras.module import KerasModule
 from nnlo.runtime.launcher import launched_rank
 from nnlo.tensors.named import OMITTED_KEY, compute_checksum, join_from_safetensors, memory_key, saved_name
 from nnlo.torch_compat import get_metadata, set_metadata
 
 #: The key of the provenance in the metadata of a file.
 PROVENANCE_KEY = "nnlo.provenance"
-#: The key of a Keras model's build configuration there.
-KERAS_BUILD_KEY = "nnlo.keras_build"
 #: The most tensors named in one error.
 _MAX_LISTED = 5
 #: Usual endings of weights files; a file with another ending is read too if its content is of that kind.
@@ -49,20 +49,14 @@ def load_weights(model: nn.Module, path: Path) -> None:
     Raises:
         DataError: if the file cannot be read, or naming the tensors that do not fit.
     """
-    if isinstance(model, KerasModule) and not model.is_built:
-        raise DataError(f"weights file '{path}': the Keras model has no weights yet: begin it with keras.Input")
-    if isinstance(model, KerasModule) and path.suffix in WEIGHT_SUFFIXES and path.is_file():
-        load_keras_weights(model, path)
-        return
-    load_stored_state(model, _read_state_dict(path), path)
+    if not adapter_of(model).load_archive(path):
+        load_stored_state(model, _read_state_dict(path), path)
 
 
 def load_stored_state(model: nn.Module, stored: Mapping[str, Any], path: Path) -> None:
     """Load what has been read from the file of weights at `path`. Raises DataError if it does not fit the model."""
     metadata = get_metadata(stored)
-    if isinstance(model, KerasModule) and not model.is_built and metadata.get(KERAS_BUILD_KEY):
-        model.shared_model.build_from_config(metadata[KERAS_BUILD_KEY])
-        model.register_weights()
+    adapter_of(model).build_from(metadata)
     own = model.state_dict()
     names = {saved_name(name): name for name in own}
     model_state = {name: own[own_name] for name, own_name in names.items()}
@@ -94,7 +88,7 @@ def read_provenance(path: Path) -> dict[str, Any]:
         if path.suffix == ".safetensors":
             with safe_open(path, "pt") as file:
                 return dict(json.loads(file.metadata()[PROVENANCE_KEY]))
-        if path.suffix in WEIGHT_SUFFIXES:
+        if path.suffix in KERAS_SUFFIXES:
             return {}
         _warn_of_unsafe_torch(path)
         state = torch.load(path, map_location="cpu", weights_only=True, mmap=True)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from numbers import Real
-from typing import Any, TypeGuard
+from typing import Any, ClassVar, TypeGuard
 
 import torch
 from torch import Tensor, nn
@@ -176,6 +176,7 @@ class OptimizerSpec:
     fused: bool = True
     clip: Clip = NO_CLIP
     source: Callable[..., Any] | None = None
+    applies_constraints: ClassVar[bool] = False
 
     @classmethod
     def of(

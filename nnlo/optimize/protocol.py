@@ -13,21 +13,20 @@ import torch
 from safetensors.torch import save
 from torch import Tensor, nn
 
-from nnlo.model.keras.module import KerasModule
-from nnlo.model.weight_files import KERAS_BUILD_KEY
+from nnlo.adapter import (
+    adapter_of,
+)
 from nnlo.optimize.objective import LAST
 from nnlo.optimize.trial import Parameters, Status
 from nnlo.storage.checkpoint.serialize import deserialize, serialize
 from nnlo.storage.io.atomic import atomic_write
 from nnlo.storage.io.weights import WeightFiles, copy_state_dict, drop_tied_tensors, pack_keras, safetensors_metadata
-from nnlo.torch_compat import get_metadata
 
 
 def copy_weights(module: nn.Module) -> dict[str, Any]:
     """A copy of a module's weights, with what a Keras model without `keras.Input` needs to take them."""
     state = copy_state_dict(module)
-    if isinstance(module, KerasModule):
-        get_metadata(state)[KERAS_BUILD_KEY] = module.shared_model.get_build_config() or {}
+    getattr(state, "_metadata", {}).update(adapter_of(module).describe_build())
     return state
 
 
@@ -42,7 +41,7 @@ def pack_weights(module: nn.Module | None, state: Mapping[str, Any] | None = Non
     if state is None:
         assert module is not None
         state = copy_weights(module)
-    elif isinstance(module, KerasModule) and not only_pt:
+    elif module is not None and adapter_of(module).is_keras and not only_pt:
         module.load_state_dict(state, strict=False)
     pickled = io.BytesIO()
     torch.save(state, pickled)

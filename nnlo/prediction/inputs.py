@@ -21,8 +21,8 @@ from torch.utils.data import (
     default_convert,
 )
 
+from nnlo.adapter import is_keras
 from nnlo.data.buffer import map_arrays
-from nnlo.data.datasets.batches import is_py_dataset
 from nnlo.data.datasets.collate import choose_collate, is_marking
 from nnlo.data.hdf5.arrays import read_arrays
 from nnlo.data.hdf5.files import describe_error, open_file
@@ -117,7 +117,7 @@ class DatasetInputs:
     members = ()
 
     def __init__(self, data: Any, columns: Sequence[str] = ()) -> None:
-        self._is_batched = is_py_dataset(data)
+        self._is_batched = is_keras(data, "PyDataset")
         self._collate = default_convert if self._is_batched else default_collate
         if isinstance(data, DataLoader):
             if not isinstance(data.dataset, IterableDataset) and not _takes_all_samples(data):

@@ -8,13 +8,15 @@ from typing import Any
 
 from torch import nn
 
+from nnlo.adapter import (
+    adapter_of,
+    as_optimizer_function,
+    as_torch_module,
+)
 from nnlo.algos import MODES
 from nnlo.data.sample_weights import SampleWeights
 from nnlo.errors import OptionsError
 from nnlo.manager import MPIManager
-from nnlo.model.keras.backend import is_keras, is_keras_class
-from nnlo.model.keras.module import KerasModule, as_torch_module
-from nnlo.model.keras.optimizer import CompiledOptimizer
 from nnlo.model.label_weights import spell_class_weights
 from nnlo.model.spec import ModelSpec
 from nnlo.optim.spec import MODEL_OPTIMIZER, check_optimizer
@@ -74,11 +76,7 @@ def check_values(option_set: OptionSet, values: Values, origin: str = "") -> dic
     if "class_weights" in plain:
         plain["class_weights"] = spell_class_weights(plain["class_weights"])
     for name, optimizer in _pop_objects(plain, ("optimizer", "worker_optimizer")).items():
-        if isinstance(optimizer, type) and is_keras_class(optimizer, "BaseOptimizer"):
-            optimizer = optimizer()
-        if is_keras(optimizer, "BaseOptimizer"):
-            optimizer = CompiledOptimizer(optimizer)
-        objects[name] = check_optimizer(optimizer)
+        objects[name] = check_optimizer(as_optimizer_function(optimizer))
     return option_set.checked(plain, origin) | objects
 
 
@@ -122,16 +120,11 @@ def build_fit_manager(
     """
     steps: Values = {"training_step": options.get("step"), "validation_step": options.get("validation_step")}
     source = ModelSpec(type(model).__name__, "fit()", lambda: model, get_datasets=lambda: data, **steps)
-    resolved = resolve_fit(option_set, options, source, has_compiled_optimizer(model))
+    resolved = resolve_fit(option_set, options, source, adapter_of(model).compiled.get("optimizer") is not None)
     arguments = _select_objects(options, _MANAGER_OBJECTS)
     arguments |= {name: options.get(name) for name in ("output", "scheduler")}
     arguments["callbacks"] = options.get("callbacks") or ()
     return build_manager(option_set, resolved.layers[0], comm, resolved, **arguments | changes)
-
-
-def has_compiled_optimizer(model: nn.Module) -> bool:
-    """Whether this is a Keras model that `compile()` has given an optimizer."""
-    return isinstance(model, KerasModule) and getattr(model, "optimizer", None) is not None
 
 
 def optimizes_on_workers(options: Values) -> bool:

@@ -8,6 +8,9 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from nnlo.adapter import (
+    is_keras,
+)
 from nnlo.algos import MODES, SHARED
 from nnlo.algos.downpour import ASYNCHRONOUS_OPTIONS, DownpourOptions
 from nnlo.compatibility import FILES, TRAINING_FILES
@@ -22,7 +25,6 @@ from nnlo.errors import OptionsError
 from nnlo.logs import LOG, announce_if_slow
 from nnlo.manager import MPIManager
 from nnlo.model import load_model
-from nnlo.model.keras.backend import is_keras
 from nnlo.model.manual.trial import takes_optimizers
 from nnlo.model.spec import ModelSpec
 from nnlo.optim.spec import MODEL_OPTIMIZER, SETTING_ALIASES, optimizer_name

@@ -18,8 +18,8 @@ from torch import Tensor, nn
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import NnloError, OptionsError
+from nnlo.keras.backend import import_keras
 from nnlo.model import BatchGradient, DeviceGradient, Replica, get_loss
-from nnlo.model.keras.backend import import_keras
 from nnlo.tensors.flat import FlatModel, Layout
 from nnlo.tensors.placement import move_module
 from tests.support.jobs import labelled

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import nnlo
-from nnlo.model.keras.backend import import_keras
+from nnlo.keras.backend import import_keras
 
 keras = import_keras()
 layers, metrics, optimizers, ops = keras.layers, keras.metrics, keras.optimizers, keras.ops

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 import subprocess
 import sys
 from collections import Counter
@@ -15,11 +16,11 @@ import pytest
 ROOT = Path(__file__).parents[2]
 LAYERS = (
     ("errors", "compatibility", "options", "registry", "version", "logs", "runtime", "text", "torch_compat"),
-    ("tensors", "optim", "compress", "topology"),
+    ("adapter", "tensors", "optim", "compress", "topology"),
     ("algos",),
     ("comm", "data", "model"),
     ("training", "storage", "reporting"),
-    ("roles", "callbacks"),
+    ("roles", "keras", "callbacks"),
     ("manager",),
     ("resolve",),
     ("optimize", "experiments", "prediction", "landscape", "lidar"),
@@ -33,6 +34,7 @@ STRANGERS = {"comm", "data", "model"}
 """Parts of one layer that do not import one another either."""
 
 LEVEL = {part: level for level, parts in enumerate(LAYERS) for part in parts}
+ADAPTER_MODULE = "nnlo.adapter"
 MPI_MODULE = "nnlo.comm.mpi.lifecycle"
 
 
@@ -71,6 +73,8 @@ def faults(module: str, source: str) -> list[str]:
         target = part_of(name)
         if name.split(".")[0] == "mpi4py" and module != MPI_MODULE:
             found.append(f"{module} imports mpi4py: only {MPI_MODULE} does")
+        elif f"{name}.".startswith(("keras.", "nnlo.keras.")) and part != "keras":
+            found.append(f"{module} imports {name}: ask {ADAPTER_MODULE} instead")
         elif name.split(".")[0] == "nnlo" and part and target != part and not allowed(part, target):
             found.append(f"{module} imports {name}: '{target or 'nnlo'}' is not below '{part}'")
     return found
@@ -132,6 +136,22 @@ def test_subpackages_keep_apart(sources: dict[str, str], package: str, forbidden
     assert [name for name in imported if name.startswith(tuple(f"{other}." for other in forbidden))] == []
 
 
+def outside_keras(sources: dict[str, str], pattern: str) -> list[str]:
+    return [module for module, source in sources.items() if part_of(module) != "keras" and re.search(pattern, source)]
+
+
+def test_only_the_adapter_names_the_keras_package(sources: dict[str, str]) -> None:
+    assert outside_keras(sources, r"nnlo\.keras\b|KerasModule|\.(shared|keras)_model\b") == [ADAPTER_MODULE]
+
+
+def test_private_names_of_keras_stay_in_its_package(sources: dict[str, str]) -> None:
+    names = (
+        "call_has_training_arg|called|compile_loss|compile_metrics|compute_loss|flatten_layers|functional|"
+        "inputs_struct|learning_rate|losses|outputs_struct|seed_generators|trainable|value"
+    )
+    assert outside_keras(sources, rf'(?<!self)[."]_({names})\b|keras\.src') == []
+
+
 def test_no_folder_has_more_than_22_modules() -> None:
     sizes = Counter(path.parent for path in modules().values())
     assert {folder: size for folder, size in sizes.items() if size > 22} == {}
@@ -150,6 +170,8 @@ def test_no_folder_has_more_than_22_modules() -> None:
         ("nnlo.comm.virtual.world", "from mpi4py import MPI"),
         ("nnlo.drivers.TrainingDriver", "import mpi4py.MPI"),
         ("nnlo.__init__", "import mpi4py"),
+        ("nnlo.api", "from nnlo.keras.module import KerasModule"),
+        ("nnlo.api", "import keras"),
         ("nnlo.drawer", "import math"),
     ],
 )

@@ -10,11 +10,6 @@ from nnlo.errors import OptionsError
 from nnlo.runtime.rng import isolated_rng
 
 
-def is_py_dataset(source: object) -> bool:
-    """Whether it is a `keras.utils.PyDataset`; Keras is not imported to find out."""
-    return any(base.__name__ == "PyDataset" and base.__module__.startswith("keras.") for base in type(source).__mro__)
-
-
 class PyDatasetData(Data):
     """Yields the batches of a `PyDataset` in their order; each worker loads only its own.
 

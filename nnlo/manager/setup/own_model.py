@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -14,6 +13,10 @@ from torch import Tensor, nn
 from torch.nn.parameter import UninitializedBuffer, is_lazy
 from torch.overrides import TorchFunctionMode
 
+from nnlo.adapter import (
+    adapter_of,
+    as_torch_module,
+)
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.plan import ProbeBatch
@@ -23,7 +26,6 @@ from nnlo.manager.data_setup import unsharded_copy
 from nnlo.manager.setup.probe import run_forward
 from nnlo.model import user_code
 from nnlo.model.inspect.state import has_lazy_tensors, initialize_lazy_modules
-from nnlo.model.keras.module import KerasModule, as_torch_module
 from nnlo.model.local_state import LocalState
 from nnlo.model.replica import place_model
 from nnlo.model.step import enter_training_mode
@@ -33,7 +35,6 @@ from nnlo.tensors.ownership import BorrowedModel
 from nnlo.tensors.placement import HOST, copy_to, device_of
 from nnlo.torch_compat import has_storage, may_share_storage
 from nnlo.training.job import Job
-from nnlo.training.keras.job import make_keras_step
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
 
 _BUILDER_ADVICE = "give MPIManager a ModelBuilder that builds a new model each time, or use mpirun"
@@ -77,7 +78,7 @@ def _find_original(job: Job, rank: int) -> nn.Module | None:
     module = job.built_modules.get(rank)
     for other_rank in range(rank):
         other = job.built_modules.get(other_rank)
-        if other is not None and (other is module or (isinstance(module, KerasModule) and module.duplicates(other))):
+        if other is not None and (other is module or adapter_of(other).shares_model(module)):
             return other
     return None
 
@@ -178,8 +179,7 @@ def shape_and_place(job: Job, module: nn.Module, sample: ProbeBatch | None, devi
     if sample is None or not has_lazy_tensors(module):
         place_model(module, device)
         return
-    if isinstance(module, KerasModule):
-        job = replace(job, loss=job.loss.with_step(make_keras_step(job, module, sample)))
+    job = adapter_of(module).adapt_step(job, sample)
     if device != HOST:
         with suppress(Exception):  # if it can run where it was built, its weights do not depend on the device
             initialize_lazy_modules(module, partial(run_forward, job, module, sample))

@@ -7,13 +7,15 @@ from dataclasses import replace
 import torch
 from torch import nn
 
+from nnlo.adapter import (
+    adapter_of,
+)
 from nnlo.algos.allreduce import Allreduce, AllreduceOptions
 from nnlo.compatibility import MANUAL
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.facts import check_facts, describe_steps
-from nnlo.model.keras.module import KerasModule
 from nnlo.model.manual.trial import TrialStep
 from nnlo.optim.groups import ModelGroups
 from nnlo.optim.optimizer_set import OptimizerSet
@@ -92,8 +94,7 @@ def _prepare_manual_step(job: Job, step: TrialStep, groups: ModelGroups, module:
             f"{MANUAL} does not work with a worker that has no samples at all: start fewer workers, or give "
             "--mode local"
         )
-    is_keras_copy = isinstance(module, KerasModule) and any(map(module.is_copy_of, job.built_modules.values()))
-    if job.topology.workers > 1 and is_keras_copy:
+    if job.topology.workers > 1 and any(map(adapter_of(module).shares_model, job.built_modules.values())):
         raise OptionsError(
             f"{MANUAL} does not work with one Keras model for several workers in one process: use mpirun, or give "
             "--mode local"

@@ -16,9 +16,12 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
+from nnlo.adapter import (
+    WrappedModel,
+    is_keras,
+    keras_adapter,
+)
 from nnlo.model.inspect.walker import MOST_ELEMENTS, SCALARS, is_holder, is_users, list_members, refill
-from nnlo.model.keras.backend import is_keras
-from nnlo.model.keras.module import KerasModule
 from nnlo.tensors.hooks import list_users_hooks
 from nnlo.torch_compat import MODULE_INTERNALS, own_buffers, own_modules, own_parameters
 
@@ -47,8 +50,8 @@ def list_settings(path: str, value: Any) -> dict[Any, Any]:
         return _list_function_variables(value) if is_users(value.__module__) else {}
     if isinstance(value, (type, ModuleType)):
         return _list_variables(value)
-    if (members := _list_keras_settings(value)) is not None:
-        return members
+    if isinstance(value, WrappedModel) or is_keras(value, "Layer") or is_keras(value, "Variable"):
+        return dict(keras_adapter().list_settings(value))
     members = list_members(value)
     if isinstance(value, (list, tuple, dict)) or not is_holder(value):
         return members
@@ -112,24 +115,6 @@ def _list_variables(holder: type | ModuleType) -> dict[str, Any]:
 
 def _is_setting(variable: Any) -> bool:
     return is_plain(variable) or isinstance(variable, (dict, Tensor)) or is_holder(variable)
-
-
-def _list_keras_settings(value: Any) -> dict[str, Any] | None:
-    """The settings of a Keras model, layer or variable, without what `evaluate` and `predict` set; else None."""
-    if isinstance(value, KerasModule):  # by position, since the names of layers may differ between ranks
-        model = value.shared_model
-        layers = {f"layer_{position}": layer for position, layer in enumerate(model._flatten_layers())}
-        return {**layers, "compiled_loss": model._compile_loss, "optimizer": getattr(model, "optimizer", None)}
-    if not is_keras(value, "Layer"):
-        return {"value": value._value} if is_keras(value, "Variable") else None
-    members = {"_trainable": value._trainable}
-    if is_users(type(value).__module__):
-        members |= {name: item for name, item in vars(type(value)).items() if name[0] != "_"}
-    for name, item in vars(value).items():
-        is_internal = name.startswith(("_", "stop_")) or name.endswith("_function") or name in ("training", "history")
-        if not is_internal and not is_keras(item, "Variable") and not is_keras(item, "Metric"):
-            members[name] = item
-    return members
 
 
 def find_setting(roots: Mapping[str, Any], path: str) -> tuple[Any, Any, Any]:

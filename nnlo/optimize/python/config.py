@@ -14,13 +14,16 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.utils.data import DataLoader
 
+from nnlo.adapter import (
+    WrappedOptimizer,
+    adapter_of,
+    as_optimizer_function,
+    is_keras,
+)
 from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager
-from nnlo.model.keras.backend import is_keras
-from nnlo.model.keras.module import KerasModule
-from nnlo.model.keras.optimizer import CompiledOptimizer
 from nnlo.model.spec import ModelSpec
 from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.config import SearchConfig
@@ -37,7 +40,6 @@ from nnlo.resolve.fit import (
     check_keywords,
     check_model,
     check_values,
-    has_compiled_optimizer,
     optimizes_on_workers,
     plain_options,
     resolve_fit,
@@ -150,8 +152,8 @@ class PythonSearchConfig(SearchConfig):
             except Exception:
                 continue
             model = check_model(built)
-            self._is_of_keras = isinstance(model, KerasModule)
-            self._is_compiled = has_compiled_optimizer(model)
+            self._is_of_keras = adapter_of(model).is_keras
+            self._is_compiled = adapter_of(model).compiled.get("optimizer") is not None
             self._model_summary = _summarize_model(model)
             return
 
@@ -284,8 +286,8 @@ def _as_list(value: Any) -> list[Any]:
 
 def _renew_keras_optimizer(given: Any) -> Any:
     """For an optimizer of Keras, which can serve one model only, a new one with its settings."""
-    if isinstance(given, CompiledOptimizer):
-        return CompiledOptimizer(type(given.optimizer).from_config(given.optimizer.get_config()))
+    if isinstance(given, WrappedOptimizer):
+        return as_optimizer_function(type(given.optimizer).from_config(given.optimizer.get_config()))
     return given
 
 
@@ -293,9 +295,8 @@ def _summarize_model(model: nn.Module) -> dict[str, Any]:
     """What a resumed search compares of the model."""
     summary: dict[str, Any] = {f"layer {number}": layer for number, layer in enumerate(list_layers(model))}
     summary["the number of weights"] = sum(weights.numel() for weights in model.parameters() if not is_lazy(weights))
-    if isinstance(model, KerasModule):
-        summary["the optimizer of compile()"] = _describe(getattr(model, "optimizer", None))
-        summary["the loss of compile()"] = _describe(getattr(model, "loss", None))
+    for name, value in adapter_of(model).compiled.items():
+        summary[f"the {name} of compile()"] = _describe(value)
     return summary
 
 
@@ -311,7 +312,7 @@ def _summarize_loader(loader: DataLoader[Any]) -> dict[str, Any]:
 
 def _describe(value: Any) -> Any:
     """An option for the journal. An object stands there as its name, with the plain arguments that it was made with."""
-    if isinstance(value, CompiledOptimizer):
+    if isinstance(value, WrappedOptimizer):
         return _describe(value.optimizer)
     if value is None or isinstance(value, int | float | str | Path):
         return to_plain_value(value)

@@ -14,13 +14,15 @@ from typing import Any, TypeVar
 
 import torch
 
+from nnlo.adapter import (
+    adapter_of,
+)
 from nnlo.comm import excepthook
 from nnlo.comm.agreement import all_gather_object, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Main, Transport, World
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.sharing import all_gather_tensors
-from nnlo.model.keras.module import KerasModule
 from nnlo.model.weight_files import load_stored_state
 from nnlo.optimize.launch import assign_device, launch_search, report_to_supervisor, search_world
 from nnlo.optimize.plan import SearchPlan
@@ -160,7 +162,7 @@ def _build_best_model(config: PythonSearchConfig, best: Trial, weights: bytes) -
     module = check_model(config.build_model(config.trial_options(best.parameters)))
     state = torch.load(io.BytesIO(weights), map_location="cpu", weights_only=True)
     load_stored_state(module, state, Path("best_weights.pt"))
-    return module.keras_model if isinstance(module, KerasModule) else module.eval()
+    return adapter_of(module.eval()).unwrap()
 
 
 def _make_row(trial: Trial, config: PythonSearchConfig) -> dict[str, Any]:

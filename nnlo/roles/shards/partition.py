@@ -12,7 +12,6 @@ from nnlo import compatibility as terms
 from nnlo.compatibility import Facts, check_rules
 from nnlo.compress.base import Scope, SliceableCodec
 from nnlo.errors import OptionsError
-from nnlo.model.keras.optimizer import ConstrainedSpec
 from nnlo.model.local_state import LocalState
 from nnlo.optim.groups import ModelGroups
 from nnlo.optim.module_optimizer import ModuleOptimizer
@@ -71,7 +70,7 @@ def _describe_slicing(job: Job, context: RankContext) -> Facts:
     return {
         terms.GPU_MASTER: job.config.devices.master_gpu and context.device != HOST,
         terms.SENT_MUTATION: bool(layout.mutations),
-        terms.CONSTRAINTS: isinstance(job.optimizer, ConstrainedSpec),
+        terms.CONSTRAINTS: job.optimizer is not None and job.optimizer.applies_constraints,
         terms.WHOLE_UPDATES: update_codec is not None and not isinstance(update_codec, SliceableCodec),
         terms.WHOLE_REPLIES: reply_codec and reply_codec.scope is Scope.VECTOR and context.plan.is_synchronous,
         terms.WHOLE_STATE: not has_known_state,

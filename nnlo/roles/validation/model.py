@@ -5,7 +5,9 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
-from nnlo.model.keras.module import KerasModule
+from nnlo.adapter import (
+    adapter_of,
+)
 from nnlo.tensors.flat import Arena, FlatModel, Layout
 from nnlo.tensors.ownership import ModelTurn
 from nnlo.tensors.placement import device_of
@@ -53,8 +55,7 @@ class ValidationModel:
         """Copy weights and buffers from an arena into the module."""
         weights = arena.vector if self.average is None else self.average
         self._flat.load(weights, arena.buffers, arena.counters)
-        if isinstance(self.module, KerasModule):
-            self.module.enforce_constraints()
+        adapter_of(self.module).enforce_constraints()
 
     def state_dict(self) -> dict[str, Tensor]:
         counters = torch.zeros(self._num_counters, dtype=torch.int64)

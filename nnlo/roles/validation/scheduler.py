@@ -10,12 +10,14 @@ from typing import Any, Protocol, TypeAlias
 
 from torch import Tensor
 
+from nnlo.adapter import (
+    adapter_of,
+)
 from nnlo.comm.background import run_now
 from nnlo.comm.base import Task, Transport, Waitable
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.data.loader import GeneratorLoader
 from nnlo.logs import LOG
-from nnlo.model.keras.module import KerasModule
 from nnlo.optim.groups import ModelGroups
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.controller import TrainingController
@@ -373,7 +375,7 @@ def _find_centre_to_validate(
     if not transport.is_one_process or context.shared is None or context.device != HOST or context.plan.is_in_place:
         return None
     is_deferred = context.restored is not None and context.restored.master.get("validation") is not None
-    if is_deferred or job.config.ema is not None or context.layout.mutated or isinstance(context.module, KerasModule):
+    if is_deferred or job.config.ema is not None or context.layout.mutated or adapter_of(context.module).is_keras:
         return None
     if callbacks.may_change_training:
         return None

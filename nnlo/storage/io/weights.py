@@ -15,9 +15,11 @@ from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
+from nnlo.adapter import (
+    adapter_of,
+)
 from nnlo.errors import describe_error
 from nnlo.logs import LOG
-from nnlo.model.keras.module import KerasModule
 from nnlo.model.weight_files import PROVENANCE_KEY
 from nnlo.storage.io.atomic import atomic_write, merge_write_errors, try_write
 from nnlo.tensors.named import OMITTED_KEY, compute_checksum, memory_key, saved_name, split_for_safetensors, view_bytes
@@ -95,7 +97,7 @@ def save_safetensors(state: Mapping[str, Any], path: Path) -> None:
 def pack_keras(module: nn.Module) -> bytes:
     """The content of a .keras file; empty for a torch model and, with a warning, if Keras cannot save the model."""
     try:
-        return module.to_archive() if isinstance(module, KerasModule) else b""
+        return adapter_of(module).to_archive()
     except Exception as error:
         fix = "" if isinstance(error, OSError) else ": give the model's classes a get_config()"
         LOG.warning("no .keras file is written (%s)%s", describe_error(error), fix)

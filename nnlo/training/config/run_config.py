@@ -8,11 +8,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from nnlo.adapter import (
+    is_keras,
+    keras_adapter,
+)
 from nnlo.compatibility import FOLDER, Facts, check_rules
 from nnlo.data.fold import Fold
 from nnlo.data.partition import parse_classes
 from nnlo.errors import OptionsError
-from nnlo.model.keras.backend import is_keras
 from nnlo.optim import Schedule
 from nnlo.optim.schedules import SchedulerFunction
 from nnlo.options import Options, build_options, flag_of
@@ -27,7 +30,6 @@ from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.config.weights import WeightsArguments
-from nnlo.training.keras.callbacks import wrap_keras_callbacks
 from nnlo.training.replay import ReplayArguments
 from nnlo.training.stopping import StoppingRule, make_stopping_rules
 
@@ -164,7 +166,7 @@ class RunConfig:
             ema=schedule_options.ema,
             rules=tuple(rules),
             exports=exports,
-            callbacks=tuple(wrap_keras_callbacks(callbacks)),
+            callbacks=_join_keras_callbacks(list(callbacks)),
             verbose=verbose,
             delay=delay,
             arguments=arguments,
@@ -175,3 +177,11 @@ def make_schedule(*layers: Mapping[str, Any]) -> Schedule:
     """Build the learning rate schedule from options. Raises OptionsError."""
     options = build_options(ScheduleArguments, *layers)
     return Schedule.of(options.schedule, options.schedule_params, options.warmup)
+
+
+def _join_keras_callbacks(callbacks: list[Any]) -> tuple[Callback, ...]:
+    """The callbacks, with all of Keras' joined into one at the end."""
+    own = [callback for callback in callbacks if not is_keras(callback, "Callback")]
+    if of_keras := [callback for callback in callbacks if is_keras(callback, "Callback")]:
+        own.append(keras_adapter().wrap_callbacks(of_keras))
+    return tuple(own)

@@ -1,6 +1,6 @@
 import pytest
 
-from nnlo.model.keras.backend import select_backend
+from nnlo.adapter import select_backend
 
 select_backend()
 

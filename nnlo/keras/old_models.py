@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from nnlo.errors import OptionsError, describe_error
-from nnlo.model.keras.old_layers import Config, rename_class, upgrade_config
+from nnlo.keras.old_layers import Config, rename_class, upgrade_config
 
 #: The settings in which a layer holds other layers.
 _INNER_LAYERS = ("layer", "backward_layer", "cell", "cells")

@@ -14,14 +14,12 @@ from typing import Any
 
 import h5py
 
+from nnlo.adapter import is_keras
 from nnlo.errors import DataError, OptionsError
+from nnlo.keras.backend import import_keras
+from nnlo.keras.module import KerasModule
+from nnlo.keras.old_models import OldModelReader, code_error, unknown_class_error
 from nnlo.logs import LOG
-from nnlo.model.keras.backend import import_keras, is_keras
-from nnlo.model.keras.module import KerasModule
-from nnlo.model.keras.old_models import OldModelReader, code_error, unknown_class_error
-
-WEIGHT_SUFFIXES = (".h5", ".hdf5", ".keras")
-MODEL_SUFFIXES = (".json", *WEIGHT_SUFFIXES)
 
 
 def read_model(path: Path, custom_objects: Mapping[str, Any] | None = None) -> Any:

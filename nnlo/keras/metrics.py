@@ -9,8 +9,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from nnlo.model.keras.backend import import_keras, is_keras, swap_values
-from nnlo.model.keras.module import KerasModule, name_outputs
+from nnlo.adapter import is_keras
+from nnlo.keras.backend import import_keras, swap_values
+from nnlo.keras.module import KerasModule, name_outputs
 from nnlo.model.metrics import METRICS
 from nnlo.model.tracker import MetricTracker
 

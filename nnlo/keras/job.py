@@ -8,20 +8,21 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from torch import Tensor, nn
+from torch import Tensor
 
+from nnlo.adapter import is_keras
 from nnlo.data.plan import ProbeBatch
 from nnlo.errors import OptionsError
+from nnlo.keras.backend import import_keras
+from nnlo.keras.metrics import KerasMetrics
+from nnlo.keras.module import KerasModule, name_outputs
+from nnlo.keras.optimizer import CompiledOptimizer, ConstrainedSpec
+from nnlo.keras.step import KerasStep, find_ignored_class
 from nnlo.logs import LOG
 from nnlo.model import LOSSES, METRICS, Loss, Metric, get_metrics
 from nnlo.model.batch_step import Step, StepResult
 from nnlo.model.checks import run_step, with_input_names
 from nnlo.model.inspect.state import preserve_state
-from nnlo.model.keras.backend import import_keras, is_keras
-from nnlo.model.keras.metrics import KerasMetrics
-from nnlo.model.keras.module import KerasModule, name_outputs
-from nnlo.model.keras.optimizer import CompiledOptimizer, ConstrainedSpec
-from nnlo.model.keras.step import KerasStep, find_ignored_class
 from nnlo.model.label_weights import BALANCED, Weighting
 from nnlo.model.metrics import CustomMetric, ObjectMetric
 from nnlo.model.replica import batch_on_device
@@ -45,20 +46,8 @@ _LINKS = {
 }
 
 
-def adapt_to_keras(job: Job, module: nn.Module, sample: ProbeBatch, warns: bool = False) -> Job:
-    """The job as a Keras model needs it; for any other model, the job itself.
-
-    Args:
-        job: The job.
-        module: Its model.
-        sample: A first batch.
-        warns: Whether to log what the model was compiled with in vain.
-
-    Raises:
-        OptionsError: If the model would be trained in another way than by Keras.
-    """
-    if not isinstance(module, KerasModule):
-        return job
+def adapt_to_keras(job: Job, module: KerasModule, sample: ProbeBatch, warns: bool) -> Job:
+    """See `ModelAdapter.adapt_job`. Raises OptionsError if the model would be trained in another way than by Keras."""
     model = module.shared_model
     _check_supported(job, model)
     step = make_keras_step(job, module, sample)
@@ -106,9 +95,9 @@ def make_keras_step(job: Job, module: KerasModule, sample: ProbeBatch) -> KerasS
     )
 
 
-def uses_compiled_loss(job: Job, module: nn.Module) -> bool:
+def uses_compiled_loss(job: Job, module: KerasModule) -> bool:
     """Whether a Keras model computes its own loss, which then gets the weights of samples and classes too."""
-    if not isinstance(module, KerasModule) or job.loss.step.training or not job.loss.step.prefers_model_loss:
+    if job.loss.step.training or not job.loss.step.prefers_model_loss:
         return False
     if Weighting.of(False, job.data.class_weights, None).class_weights == BALANCED or job.data.ignore_label is not None:
         return False

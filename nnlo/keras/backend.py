@@ -1,20 +1,15 @@
-"""Imports Keras with the torch backend, and recognises its objects without importing it."""
+"""Imports Keras with the torch backend, and lends memory to its variables."""
 
 from __future__ import annotations
 
 import importlib.util
-import os
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from nnlo.adapter import select_backend
 from nnlo.errors import OptionsError
-
-
-def select_backend() -> None:
-    """Have Keras use torch when it is imported, whatever the environment or its own settings say."""
-    os.environ["KERAS_BACKEND"] = "torch"
 
 
 def import_keras() -> Any:
@@ -32,18 +27,6 @@ def import_keras() -> Any:
             "KERAS_BACKEND=torch"
         )
     return keras
-
-
-def is_keras(value: object, kind: str) -> bool:
-    """Whether `value` is an instance of the Keras class of that name, such as "Model" or "Callback"."""
-    return is_keras_class(type(value), kind)
-
-
-def is_keras_class(cls: type, kind: str) -> bool:
-    """Whether `cls` is the Keras class of that name, or a subclass."""
-    return any(
-        base.__name__ == kind and base.__module__.partition(".")[0] in ("keras", "tf_keras") for base in cls.__mro__
-    )
 
 
 @contextmanager

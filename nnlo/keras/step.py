@@ -12,11 +12,11 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
+from nnlo.keras.backend import import_keras
+from nnlo.keras.metrics import KerasMetrics
+from nnlo.keras.module import KerasModule, call_model, name_outputs
 from nnlo.model.batch_step import BatchWeight, Step, StepResult
 from nnlo.model.inputs import split_labels
-from nnlo.model.keras.backend import import_keras
-from nnlo.model.keras.metrics import KerasMetrics
-from nnlo.model.keras.module import KerasModule, call_model, name_outputs
 from nnlo.model.label_weights import Weighting
 
 #: Keras keeps probabilities this far from 0 and 1.

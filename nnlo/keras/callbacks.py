@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import nullcontext
 from numbers import Real
 from typing import Any
@@ -11,10 +11,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from nnlo.adapter import is_keras
 from nnlo.errors import OptionsError
-from nnlo.model.keras.backend import import_keras, is_keras, swap_values
-from nnlo.model.keras.module import KerasModule
-from nnlo.model.keras.optimizer import read_settings, write_settings
+from nnlo.keras.backend import import_keras, swap_values
+from nnlo.keras.module import KerasModule
+from nnlo.keras.optimizer import read_settings, write_settings
 from nnlo.tensors.named import compute_checksum, named_tensors
 from nnlo.torch_compat import tensor_version
 from nnlo.training.callbacks import Callback, Logs
@@ -220,17 +221,11 @@ def _overrides(callback: Any, hook: str) -> bool:
     return getattr(getattr(callback, hook), "__func__", None) is not getattr(import_keras().callbacks.Callback, hook)
 
 
-def wrap_keras_callbacks(callbacks: Iterable[Any]) -> list[Any]:
-    """The callbacks, with those of Keras joined into one of nnlo's at the end."""
-    callbacks = list(callbacks)
-    own = [callback for callback in callbacks if not is_keras(callback, "Callback")]
-    of_keras = [callback for callback in callbacks if is_keras(callback, "Callback")]
-    if not of_keras:
-        return own
+def join_callbacks(callbacks: Sequence[Any]) -> KerasCallbacks:
+    """Keras' callbacks as one callback of nnlo's."""
     sees_batches = any(
         _overrides(callback, hook) and not is_keras(callback, "ModelCheckpoint")
-        for callback in of_keras
+        for callback in callbacks
         for hook in ("on_train_batch_end", "on_batch_end")
     )
-    adapter = KerasBatchCallbacks if sees_batches else KerasCallbacks
-    return [*own, adapter(of_keras)]
+    return KerasBatchCallbacks(callbacks) if sees_batches else KerasCallbacks(callbacks)

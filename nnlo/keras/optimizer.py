@@ -9,14 +9,15 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from nnlo.adapter import WrappedOptimizer, is_keras
 from nnlo.errors import OptionsError
-from nnlo.model.keras.backend import is_keras, swap_values
-from nnlo.model.keras.module import KerasModule
+from nnlo.keras.backend import swap_values
+from nnlo.keras.module import KerasModule
 from nnlo.optim import FlatOptimizer, OptimizerSpec, ParameterGroup
 from nnlo.optim.groups import ModelGroups
 
 
-class CompiledOptimizer:
+class CompiledOptimizer(WrappedOptimizer):
     """A user's Keras optimizer as a `get_optimizer`.
 
     Attributes:
@@ -95,6 +96,8 @@ def write_settings(optimizer: Any, group: dict[str, Any]) -> None:
 @dataclass(frozen=True)
 class ConstrainedSpec(OptimizerSpec):
     """An optimizer that applies the constraints of a `KerasModule` after each step, as those of Keras do."""
+
+    applies_constraints = True
 
     def build(self, vector: Tensor, groups: Sequence[ParameterGroup] = ()) -> FlatOptimizer:
         optimizer = super().build(vector, groups)

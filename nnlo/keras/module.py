@@ -9,19 +9,18 @@ from __future__ import annotations
 import inspect
 import keyword
 import re
-import tempfile
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cached_property, partial
-from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from nnlo.adapter import WrappedModel, is_keras
 from nnlo.errors import OptionsError
-from nnlo.model.keras.backend import import_keras, is_keras, swap_values
+from nnlo.keras.backend import import_keras, swap_values
 from nnlo.torch_compat import own_buffers, own_parameters
 
 #: The parameter that makes a model which is not built yet a lazy module.
@@ -87,7 +86,7 @@ def _check_layer(layer: Any) -> None:
         raise OptionsError(f"Keras layer '{layer.name}' wraps a torch module: use Keras layers alone, or torch alone")
 
 
-class KerasModule(nn.Module):
+class KerasModule(WrappedModel):
     """A Keras model with parameters, buffers, and `train()` and `eval()` that work.
 
     Its trainable weights are the parameters, and all others the buffers; they are named "0_kernel", "1_bias" and so on.
@@ -117,18 +116,6 @@ class KerasModule(nn.Module):
     def is_built(self) -> bool:
         """Whether it has its weights; a model without `keras.Input` gets them from the first batch."""
         return _UNBUILT not in own_parameters(self)
-
-    def is_copy_of(self, other: object) -> bool:
-        """Whether it takes turns with `other` in using one Keras model."""
-        return isinstance(other, KerasModule) and other is not self and other._shared is self._shared
-
-    def duplicates(self, other: object) -> bool:
-        """Whether `other` was made of the same Keras model by another call, so that both may have the same tensors."""
-        return (
-            isinstance(other, KerasModule)
-            and other._shared is not self._shared
-            and other._shared.model is self._shared.model
-        )
 
     def register_weights(self) -> None:
         """Take the weights that the Keras model has created, unless it has them already."""
@@ -249,22 +236,6 @@ class KerasModule(nn.Module):
         with torch.no_grad(), self._shared.keras.device(str(weights.device)):
             return self.constraints[name](weights)
 
-    def enforce_constraints(self) -> None:
-        """Apply the constraints where they do not hold, as in a mean of weights; others keep their bits."""
-        for name, constraint in self.constraints.items():
-            weights = self.get_parameter(name).detach()
-            allowed = self.constrain(name, weights)
-            is_soft = getattr(constraint, "rate", 1) < 1
-            if not (is_soft or torch.allclose(allowed, weights, rtol=1e-6, atol=0)):
-                weights.copy_(allowed)
-
-    def to_archive(self) -> bytes:
-        """The content of a .keras file with this module's weights."""
-        with self.bound() as model, tempfile.TemporaryDirectory(prefix="nnlo-keras-") as folder:
-            path = Path(folder) / "model.keras"  # Keras insists on this ending
-            model.save(path)
-            return path.read_bytes()
-
 
 def call_model(model: Any, x: Any, training: bool) -> Any:
     """Call a Keras model as its own steps do."""
@@ -288,8 +259,3 @@ def _name_inputs(model: Any) -> tuple[str, ...]:
         name if name.isidentifier() and not keyword.iskeyword(name) else f"input_at_{position}"
         for position, name in enumerate(names)
     )
-
-
-def as_torch_module(model: Any) -> Any:
-    """A Keras model as a `KerasModule`; anything else as it is."""
-    return KerasModule(model) if is_keras(model, "Model") else model

@@ -1,0 +1,119 @@
+"""All that nnlo does differently for Keras. `nnlo.keras` is loaded when an object or a file of Keras turns up."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from importlib import import_module
+from pathlib import Path
+from typing import Any, TypeVar
+
+from torch import nn
+
+#: The endings of Keras' files that hold weights.
+KERAS_SUFFIXES = (".h5", ".hdf5", ".keras")
+_Job = TypeVar("_Job")
+
+
+class WrappedModel(nn.Module):
+    """A torch module that stands for a Keras model."""
+
+
+class WrappedOptimizer:
+    """A function from a model to a torch optimizer, which stands for the Keras optimizer in `optimizer`."""
+
+    optimizer: Any
+
+
+class ModelAdapter:
+    """What depends on the framework of a model. This class answers for torch, and `KerasAdapter` for Keras.
+
+    Attributes:
+        compiled: The "optimizer" and the "loss" of `compile()`, which may be None; empty for a torch model.
+    """
+
+    is_keras = False
+
+    def __init__(self, module: nn.Module) -> None:
+        self.module = module
+        self.compiled: Mapping[str, Any] = {}
+
+    def unwrap(self) -> Any:
+        """Give the user's model the module's weights, and return the model."""
+        return self.module
+
+    def shares_model(self, other: object) -> bool:
+        """Whether `other` is a second module around the same model of the user's."""
+        return False
+
+    def adapt_step(self, job: _Job, sample: Any) -> _Job:
+        """The job with a step that can create the model's weights from `sample`, a first batch."""
+        return job
+
+    def adapt_job(self, job: _Job, sample: Any, warns: bool = False) -> _Job:
+        """The job with the model's own loss, metrics and optimizer; `warns` logs unused ones. Raises OptionsError."""
+        return job
+
+    def computes_loss(self, job: Any) -> bool:
+        """Whether the loss of `compile()` is used, which then gets the weights of samples and classes too."""
+        return False
+
+    def enforce_constraints(self) -> None:
+        """Apply the model's constraints where they do not hold, as in a mean; other weights keep their bits."""
+
+    async def share_optimizer_state(self, transport: Any, job: Any, has_trained: bool) -> None:
+        """Make the user's optimizer object the same on all ranks, for a later training. All ranks call this."""
+
+    def describe_build(self) -> dict[str, Any]:
+        """Metadata for a `state_dict`, from which `build_from` can create the weights."""
+        return {}
+
+    def build_from(self, metadata: Mapping[str, Any]) -> None:
+        """Create the weights, if the model has none yet and the metadata of a `state_dict` tell how."""
+
+    def load_archive(self, path: Path) -> bool:
+        """Load weights from a file of Keras; False for any other file or model. Raises DataError."""
+        return False
+
+    def to_archive(self) -> bytes:
+        """The content of a .keras file with the module's weights; empty for a torch model."""
+        return b""
+
+
+def keras_adapter() -> Any:
+    """The class `KerasAdapter`. It builds on `nnlo.training`, and so cannot be imported along with this module."""
+    return import_module("nnlo.keras.adapter").KerasAdapter
+
+
+def adapter_of(module: nn.Module) -> ModelAdapter:
+    """The adapter for a result of `as_torch_module`, or for a copy."""
+    return keras_adapter()(module) if isinstance(module, WrappedModel) else ModelAdapter(module)
+
+
+def as_torch_module(model: Any) -> Any:
+    """A Keras model as a torch module; anything else as it is."""
+    return keras_adapter().wrap_model(model) if is_keras(model, "Model") else model
+
+
+def as_optimizer_function(optimizer: Any) -> Any:
+    """A Keras optimizer, or its class, as a function of the model; anything else as it is."""
+    if isinstance(optimizer, type) and is_keras_class(optimizer, "BaseOptimizer"):
+        optimizer = optimizer()
+    return keras_adapter().wrap_optimizer(optimizer) if is_keras(optimizer, "BaseOptimizer") else optimizer
+
+
+def select_backend() -> None:
+    """Have Keras use torch when it is imported, whatever the environment or its own settings say."""
+    os.environ["KERAS_BACKEND"] = "torch"
+
+
+def is_keras(value: object, kind: str) -> bool:
+    """Whether `value` is an instance of the Keras class of that name, such as "Model" or "Callback"."""
+    return is_keras_class(type(value), kind)
+
+
+def is_keras_class(cls: type, kind: str) -> bool:
+    """Whether `cls` is the Keras class of that name, or a subclass."""
+    return any(
+        base.__name__ == kind and base.__module__.partition(".")[0] in ("keras", "tf_keras") for base in cls.__mro__
+    )

@@ -1,0 +1,128 @@
+"""`KerasAdapter`: what this package offers to the rest of nnlo."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from nnlo.adapter import KERAS_SUFFIXES, ModelAdapter, is_keras
+from nnlo.comm.agreement import all_gather_object
+from nnlo.comm.base import Transport
+from nnlo.data.plan import ProbeBatch
+from nnlo.errors import DataError
+from nnlo.keras.backend import import_keras
+from nnlo.keras.callbacks import join_callbacks
+from nnlo.keras.files import load_keras_weights, read_model
+from nnlo.keras.job import adapt_to_keras, find_compiled_optimizer, make_keras_step, uses_compiled_loss
+from nnlo.keras.module import KerasModule
+from nnlo.keras.optimizer import CompiledOptimizer, read_settings, write_settings
+from nnlo.model.inspect.walker import is_users
+from nnlo.storage.checkpoint.serialize import deserialize, serialize
+from nnlo.training.job import Job
+
+#: The key of a model's build configuration in the metadata of a file of weights.
+_BUILD_KEY = "nnlo.keras_build"
+
+
+class KerasAdapter(ModelAdapter):
+    """The `ModelAdapter` of a Keras model. Its static methods take in Keras' objects and files."""
+
+    module: KerasModule
+    is_keras = True
+    require_keras = staticmethod(import_keras)
+    read_model = staticmethod(read_model)
+    wrap_model = KerasModule
+    wrap_optimizer = CompiledOptimizer
+    wrap_callbacks = staticmethod(join_callbacks)
+
+    def __init__(self, module: KerasModule) -> None:
+        super().__init__(module)
+        self.compiled = {name: getattr(module.shared_model, name, None) for name in ("optimizer", "loss")}
+
+    def unwrap(self) -> Any:
+        return self.module.keras_model
+
+    def shares_model(self, other: object) -> bool:
+        module = self.module
+        return isinstance(other, KerasModule) and other is not module and other.shared_model is module.shared_model
+
+    def adapt_step(self, job: Any, sample: ProbeBatch) -> Any:
+        return replace(job, loss=job.loss.with_step(make_keras_step(job, self.module, sample)))
+
+    def adapt_job(self, job: Any, sample: ProbeBatch, warns: bool = False) -> Any:
+        return adapt_to_keras(job, self.module, sample, warns)
+
+    def computes_loss(self, job: Job) -> bool:
+        return uses_compiled_loss(job, self.module)
+
+    def enforce_constraints(self) -> None:
+        for name, constraint in self.module.constraints.items():
+            weights = self.module.get_parameter(name).detach()
+            allowed = self.module.constrain(name, weights)
+            is_soft = getattr(constraint, "rate", 1) < 1
+            if not (is_soft or torch.allclose(allowed, weights, rtol=1e-6, atol=0)):
+                weights.copy_(allowed)
+
+    async def share_optimizer_state(self, transport: Transport, job: Job, has_trained: bool) -> None:
+        """Give the object rank 0's settings, and the variables of the rank that has taken most steps."""
+        if (compiled := find_compiled_optimizer(job)) is None:
+            return
+        optimizer = compiled.optimizer
+        state = compiled.stepped if has_trained else []  # the steps of the set-up are only trials
+        state = state or [variable.value.detach() for variable in optimizer.variables]
+        compiled.stepped = []
+        numbers = {name: value for name, value in read_settings(optimizer).items() if type(value) is float}
+        gathered = await all_gather_object(transport, [int(state[0]), transport.id, numbers])
+        steps, source, _ = max(gathered)
+        message = b"".join(
+            await transport.all_gather_bytes(serialize(state) if steps and transport.id == source else b"")
+        )
+        if message:
+            optimizer.set_weights(deserialize(message, f"rank {source}"))
+        write_settings(optimizer, gathered[0][2])
+
+    def describe_build(self) -> dict[str, Any]:
+        return {_BUILD_KEY: self.module.shared_model.get_build_config() or {}}
+
+    def build_from(self, metadata: Mapping[str, Any]) -> None:
+        if not self.module.is_built and metadata.get(_BUILD_KEY):
+            self.module.shared_model.build_from_config(metadata[_BUILD_KEY])
+            self.module.register_weights()
+
+    def load_archive(self, path: Path) -> bool:
+        if not self.module.is_built:
+            raise DataError(f"weights file '{path}': the Keras model has no weights yet: begin it with keras.Input")
+        if is_archive := path.suffix in KERAS_SUFFIXES and path.is_file():
+            load_keras_weights(self.module, path)
+        return is_archive
+
+    def to_archive(self) -> bytes:
+        with self.module.bound() as model, tempfile.TemporaryDirectory(prefix="nnlo-keras-") as folder:
+            path = Path(folder) / "model.keras"  # Keras insists on this ending
+            model.save(path)
+            return path.read_bytes()
+
+    @staticmethod
+    def list_settings(value: Any) -> dict[str, Any]:
+        """The settings of a Keras model, layer or variable, without what `evaluate` and `predict` set."""
+        if isinstance(value, KerasModule):  # by position, since the names of layers may differ between ranks
+            model = value.shared_model
+            layers = {f"layer_{position}": layer for position, layer in enumerate(model._flatten_layers())}
+            return {**layers, "compiled_loss": model._compile_loss, "optimizer": getattr(model, "optimizer", None)}
+        if is_keras(value, "Variable"):
+            return {"value": value._value}
+        members = {"_trainable": value._trainable}
+        if is_users(type(value).__module__):
+            members |= {name: item for name, item in vars(type(value)).items() if name[0] != "_"}
+        for name, item in vars(value).items():
+            is_internal = (
+                name.startswith(("_", "stop_")) or name.endswith("_function") or name in ("training", "history")
+            )
+            if not is_internal and not is_keras(item, "Variable") and not is_keras(item, "Metric"):
+                members[name] = item
+        return members

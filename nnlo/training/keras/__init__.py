@@ -1,1 +1,0 @@
-"""What a training does differently for a Keras model, and Keras' callbacks."""
