@@ -61,6 +61,7 @@ def search(argv: Sequence[str] | None = None) -> None:
     config = run_on_all_sync(lambda: SearchConfig(parser, user_options, comm), undo=lambda _: None)
     space = config.space = _load_space(config)
     plan = run_on_all_sync(lambda: config.build_plan(space), undo=lambda _: None)
+    config.follow_stored_search(comm)
     servers = user_options.get("n_servers", RanksArguments.n_servers)
     if config.blocks is not None:
         config.device_options = assign_device(comm, config.blocks, config.devices, servers)

@@ -16,7 +16,7 @@ from nnlo.data import as_data
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.fold import Fold
 from nnlo.data.lists import summarize_files
-from nnlo.errors import OptionsError
+from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG, configure_logging
 from nnlo.manager import MPIManager
 from nnlo.manager.checks import check_split
@@ -30,7 +30,7 @@ from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.journal import read_trial_journal
 from nnlo.optimize.launch import divide_ranks
 from nnlo.optimize.objective import BEST, LAST, FigureOfMerit
-from nnlo.optimize.plan import SearchPlan
+from nnlo.optimize.plan import SYNCHRONOUS_RECIPES, SearchPlan
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Condition, Dimension, Space
@@ -95,6 +95,7 @@ class SearchConfig:
     """
 
     space: Space
+    _keeps_mode = False
 
     def __init__(
         self, option_set: OptionSet, user_options: Mapping[str, Any], comm: Any, source: ModelSpec | None = None
@@ -349,6 +350,7 @@ class SearchConfig:
         """The arguments of `build_manager` that override a trial's options, with those that its trainer has `given`."""
         overrides: dict[str, Any] = {"output": None, "verbose": False, "report": False, "checkpoint": None, "track": ()}
         overrides["is_batch_searched"] = "batch" in self.space.names
+        overrides["keeps_mode"] = self._keeps_mode
         overrides |= self.device_options
         overrides |= given
         if overrides["output"] is None:  # the name is that of the search
@@ -379,6 +381,8 @@ class SearchConfig:
                 parameters[name] = trial.parameters[name]
             elif option in used:
                 parameters[option] = to_plain_value(used[option])
+        if self._keeps_mode and self.blocks:
+            options["mode"] = self.resolved.training.mode
         if "output" in self._options:
             options["output"] = to_plain_value(self._options["output"])
         command = build_command(parameters, options, self.source.parameters)
@@ -394,6 +398,15 @@ class SearchConfig:
         """The output folder of the search; None if it writes no files."""
         stem = f"{self.source.name}_{self.output.trial_name}" if self.output.trial_name else self.source.name
         return self.checkpoints.checkpoint or self.output.output / f"{stem}_search"
+
+    def follow_stored_search(self, comm: Any) -> None:
+        """Have a search that began with asynchronous trials go on with such trials. All ranks of `comm` call this."""
+        if self.rank == 0 and self.folder and self.search.opt_restore:
+            with suppress(DataError):  # which the dispatcher reports
+                stored = read_trial_journal(self.folder)
+                self._keeps_mode = stored is not None and SYNCHRONOUS_RECIPES not in stored.settings
+        if self.blocks is not None:
+            self._keeps_mode = comm.bcast(self._keeps_mode)
 
     def build_plan(self, space: Space, verbose: bool = True) -> SearchPlan:
         """Describe the search over `space`. Raises OptionsError."""
@@ -411,6 +424,7 @@ class SearchConfig:
             settings={  # the keys are stored in the journal
                 **{name: getattr(search, name) for name in names},
                 "training": self._stored_options(),
+                SYNCHRONOUS_RECIPES: True,
                 "of the model": to_plain_value(self.source.defaults),
                 **self._data_summaries(),
                 "provenance": self._describe_provenance(space),

@@ -35,6 +35,9 @@ from nnlo.storage.provenance import Provenance, find_changed_params, has_other_s
 from nnlo.topology import Blocks, Topology
 from nnlo.training.signals import SignalCatcher
 
+#: The setting of a journal whose trials take synchronous steps for a recipe; see `nnlo.training.scale`.
+SYNCHRONOUS_RECIPES = "synchronous_recipes"
+
 SearchFactory = Callable[[Callable[[], float]], tuple[Search, SearchObserver]]
 
 
@@ -249,6 +252,7 @@ class SearchPlan:
         current = {name: value for name, value in self._settings.items() if name != "space"}
         current["rank_by"] = self._rank_by or previous.get("rank_by", LAST)
         previous.setdefault("rank_by", LAST)
+        current[SYNCHRONOUS_RECIPES] = previous.get(SYNCHRONOUS_RECIPES)
         differences += _compare_provenance(current.pop("provenance", {}), previous.pop("provenance", {}))
         differences += _describe_changes(current, previous)
         if differences:

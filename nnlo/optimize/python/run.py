@@ -81,6 +81,7 @@ def run_python_search(
         return config, await run_on_all(transport, lambda: config.build_plan(config.load_space(), verbose))
 
     config, plan = _run_everywhere(world, prepare)
+    config.follow_stored_search(comm)
     plan.keeps_weights = True
     if config.blocks is not None:
         servers = options.get("n_servers") or RanksArguments.n_servers
