@@ -9,6 +9,7 @@ import inspect
 from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
+from enum import Enum
 from functools import lru_cache, partial
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
@@ -40,7 +41,7 @@ def is_plain(value: Any) -> bool:
 
 def list_settings(path: str, value: Any) -> dict[Any, Any]:
     """The members of the object at `path` that may be a user's settings, or lead to some."""
-    if is_plain(value) or isinstance(value, (set, deque)):
+    if is_plain(value) or isinstance(value, (set, deque, Enum)):
         return {}
     if isinstance(value, partial):
         return {"func": value.func, "args": value.args, "keywords": value.keywords}
@@ -82,7 +83,8 @@ def _list_methods(cls: type) -> dict[str, Any]:
         if name not in methods and isinstance(method, FunctionType) and is_users(method.__module__):
             methods[name] = method
             pending += _list_names(method.__code__)
-    return methods
+    # A key that begins with "_" marks a cache, which the variables of a private method are not.
+    return {name if name in ("forward", "__call__") else f"method_{name}": item for name, item in methods.items()}
 
 
 def _list_function_variables(function: FunctionType) -> dict[str, Any]:

@@ -8,6 +8,7 @@ import logging
 import sys
 from collections import UserDict, deque
 from dataclasses import dataclass
+from enum import Enum
 from types import SimpleNamespace
 
 import pytest
@@ -45,9 +46,9 @@ class Net(Base):
         self._bias = 0
 
     def forward(self, x):
-        return self.shift(x) ** self.power * self.knobs.gain + self._bias
+        return self._shift(x) ** self.power * self.knobs.gain + self._bias
 
-    def shift(self, x):
+    def _shift(self, x):
         return sum(part + SHIFT for part in [x])
 
 def step(x):
@@ -122,7 +123,7 @@ def carry(change, part, workers_part, times=1):
 
 @pytest.mark.parametrize(
     ("statement", "output"),
-    [("net.knobs.gain = 5", 10), ("net._bias = 5", 7), ("SHIFT = 1", 3), ("Base.power = 3", 8)],
+    [("net.knobs.gain = 5", 10), ("net._bias = 5", 7), ("SHIFT = 1; net(0)", 3), ("Base.power = 3", 8)],
 )
 def test_a_setting_of_a_packages_model_is_carried(load, statement, output):
     package, workers = load(), load().Net()
@@ -194,6 +195,11 @@ def test_a_librarys_logger_is_not_looked_into(create, change, caplog):
 def test_another_logger_gives_one_warning(logger, on_all_ranks, caplog):
     carry(lambda part: part.log(0.5), logger(), logger() if on_all_ranks else None, times=3)
     assert caplog.text.count("on rank 0 alone") == 1
+
+
+def test_an_enum_does_not_lead_to_its_other_members():
+    kind = Enum("Kind", "SUM MEAN")
+    assert [member.path for member in walk({"loss": kind.SUM}, list_settings)] == ["loss"]
 
 
 def test_a_stored_path_need_not_be_the_first_to_its_object():
