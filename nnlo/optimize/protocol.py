@@ -21,12 +21,13 @@ from nnlo.optimize.trial import Parameters, Status
 from nnlo.storage.checkpoint.serialize import deserialize, serialize
 from nnlo.storage.io.atomic import atomic_write
 from nnlo.storage.io.weights import WeightFiles, copy_state_dict, drop_tied_tensors, pack_keras, safetensors_metadata
+from nnlo.torch_compat import get_metadata
 
 
 def copy_weights(module: nn.Module) -> dict[str, Any]:
     """A copy of a module's weights, with what a Keras model without `keras.Input` needs to take them."""
     state = copy_state_dict(module)
-    getattr(state, "_metadata", {}).update(adapter_of(module).describe_build())
+    get_metadata(state).update(adapter_of(module).describe_build())
     return state
 
 
