@@ -99,7 +99,9 @@ class _Home:
         storage = self._storage()
         if storage is values.untyped_storage():
             return values
-        memory = torch.empty_like(outline, device=self.device)
+        # For a meta tensor, `empty_like` would import sympy. The template's memory is never touched.
+        template = torch.empty_strided(outline.shape, outline.stride(), dtype=outline.dtype, device="cpu")
+        memory = torch.empty_like(template, device=self.device)
         if storage is not None and self._requires_grad and memory.stride() == outline.stride():
             memory.set_(storage, self._offset, outline.shape, outline.stride())
         return memory.copy_(values)

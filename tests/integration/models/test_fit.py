@@ -138,11 +138,11 @@ def test_every_rank_gets_the_same_random_split_from_a_model_file(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_single_process_needs_no_mpi():
+def test_a_single_process_imports_neither_mpi_nor_sympy():
     program = (
         "import sys, nnlo; assert 'torch' not in sys.modules; import torch\n"
         "model = torch.nn.Linear(2, 2); x = torch.randn(4, 2)\n"
         "nnlo.fit(model, (x, x.argmax(1)), epochs=1); nnlo.predict(model, x)\n"
-        "sys.exit('mpi4py' in sys.modules)"
+        "assert 'mpi4py' not in sys.modules; assert 'sympy' not in sys.modules, 'which is slow to import'"
     )
     assert subprocess.run([sys.executable, "-c", program], timeout=120).returncode == 0
