@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import time
 from unittest import mock
 
@@ -9,30 +10,85 @@ import pytest
 
 import nnlo
 from nnlo.errors import OptionsError
+from nnlo.optimize.training import callbacks
 from nnlo.runtime import watchdog
-from tests.support.search_calls import OVERFITTING, TRAIN, VAL, Faulty, build, check_best_model, column
+from tests.support.search_calls import OVERFITTING, TRAIN, VAL, build, check_best_model, column
+
+GRID = {"hyper_opt": "grid", "verbose": False}
+BY_BEST_EPOCH = {**GRID, **OVERFITTING, "rank_by": "best"}
+TRIAL_SECONDS = 60
 
 
 def body_every_rank_gets_the_weights_of_the_best_epoch(comm):
-    options = {**OVERFITTING, "rank_by": "best", "hyper_opt": "grid", "verbose": False, "comm": comm}
-    result = nnlo.search(build, {"width": [32, 2]}, TRAIN, VAL, pruner="hyperband", **options)
+    result = nnlo.search(build, {"width": [32, 2]}, TRAIN, VAL, pruner="hyperband", comm=comm, **BY_BEST_EPOCH)
     check_best_model(result)
     assert comm.allgather(result.trials) == [result.trials] * comm.size
-    folds = nnlo.search(build, {"width": [4]}, TRAIN, n_fold=2, **options)
-    assert len(set(comm.allgather(folds.best_model[0].weight.sum().item()))) == 1
+
+
+def body_every_rank_gets_the_same_weights_of_a_cross_validation(comm):
+    result = nnlo.search(build, {"width": [4]}, TRAIN, n_fold=2, comm=comm, **BY_BEST_EPOCH)
+    assert len(set(comm.allgather(result.best_model[0].weight.sum().item()))) == 1
+
+
+def body_every_rank_refuses_a_misspelt_parameter(comm):
     with pytest.raises(OptionsError, match="the search space has widht"):
-        nnlo.search(build, {"widht": [4]}, TRAIN, VAL, **options)
+        nnlo.search(build, {"widht": [4]}, TRAIN, VAL, comm=comm, **BY_BEST_EPOCH)
 
 
-def body_a_block_goes_on_after_trials_that_are_slow_or_hang(comm):
-    def build_or_hang(fault):
-        if fault == "hangs in build" and comm.rank == 1:
-            time.sleep(1000)
-        return Faulty(fault)
+def search_three_trials(comm, build_model):
+    """Their statuses. The second trial is the faulty one, since the first model is also built before the search."""
+    numbers = [0, 1, 2]
+    points = [{"number": number} for number in numbers]
+    options = {"epochs": 4, "batch": 30, "trial_timeout": TRIAL_SECONDS, "points_to_evaluate": points, **GRID}
+    result = nnlo.search(lambda number: build_model(number == 1), {"number": numbers}, TRAIN, VAL, comm=comm, **options)
+    assert column(result, "number") == numbers
+    return column(result, "status")
 
-    space = {"fault": ["slow", "hangs", "hangs in build", None]}
-    options = {"epochs": 4, "batch": 30, "trial_timeout": 2, "hyper_opt": "grid", "verbose": False, "comm": comm}
-    with mock.patch.object(watchdog, "MIN_SECONDS", 2.0):
-        result = nnlo.search(build_or_hang, space, TRAIN, VAL, **options)
-    statuses = dict(zip(column(result, "fault"), column(result, "status"), strict=True))
-    assert [statuses[fault] for fault in space["fault"]] == ["pruned", "failed", "failed", "done"], result.trials
+
+def body_a_block_goes_on_after_a_slow_trial(comm):
+    """The time limit has a clock that races in the slow trial, and stands still in the others."""
+
+    def build_model(is_faulty):
+        clock.monotonic.side_effect = itertools.count(step=TRIAL_SECONDS + 1 if is_faulty else 0)
+        return build()
+
+    with mock.patch.object(callbacks, "time") as clock:
+        clock.monotonic.return_value = 0
+        assert search_three_trials(comm, build_model) == ["done", "pruned", "done"]
+
+
+class WatchdogClock:
+    """Stands still, except that a hang takes it past the time of the interrupt, but not to the time of the kill."""
+
+    def __init__(self):
+        self._now = 0
+        self._end = 0
+
+    def monotonic(self):
+        self._now = min(self._now + 1, self._end)  # the watchdog would take a leap for a suspended process
+        return self._now
+
+    def hang(self):
+        self._end += TRIAL_SECONDS + 2 * watchdog.MIN_SECONDS
+        time.sleep(1000)
+
+
+@pytest.mark.parametrize("place", ["build", "batch"])
+def body_a_block_goes_on_after_a_trial_that_hangs(comm, place):
+    clock = WatchdogClock()
+    batches = itertools.count(1)
+
+    def hang_in_third_batch(model, inputs):
+        if model.training and next(batches) == 3:
+            clock.hang()
+
+    def build_model(is_faulty):
+        model = build()
+        if is_faulty and place == "batch":
+            model.register_forward_pre_hook(hang_in_third_batch)
+        elif is_faulty and comm.rank == 1:
+            clock.hang()
+        return model
+
+    with mock.patch.multiple(watchdog, time=clock, CHECKS=1000):
+        assert search_three_trials(comm, build_model) == ["done", "failed", "done"]

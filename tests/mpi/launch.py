@@ -21,7 +21,7 @@ import sys
 import tempfile
 import time
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
@@ -143,6 +143,14 @@ class Job:
         self.kill()
         self._out.close()
         self._err.close()
+
+    def wait_until(self, holds: Callable[[], bool], timeout: float = 60.0) -> None:
+        """Waits for an event in the running job. JobFailure: the job ends before it, or `timeout` seconds pass."""
+        deadline = time.monotonic() + timeout
+        while not holds():
+            if self.process.poll() is not None or time.monotonic() > deadline:
+                raise JobFailure(f"the awaited event did not come: {self._line()}", self.result())
+            time.sleep(0.02)
 
     def finish(self, timeout: float = 60.0) -> Result:
         """Waits for mpirun and then for its ranks. JobFailure: not done in `timeout` seconds, or processes left."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import signal
-import time
 from pathlib import Path
 
 from nnlo.data.prepare import prepare
@@ -15,6 +14,9 @@ from pathlib import Path
 from nnlo import Callback
 
 class Closes(Callback):
+    def on_epoch_end(self, epoch, logs):
+        Path(__file__).with_name("trains").touch()
+
     def close(self):
         Path(__file__).with_name("closed").touch()
 """
@@ -27,11 +29,7 @@ def test_ctrl_c_ends_all_ranks_with_one_line(tmp_path: Path) -> None:
     flags = ["--epochs", "100000", "--output", str(tmp_path / "out"), "--log-file", str(log)]
     flags += ["--callback", f"{tmp_path / 'mine.py'}:Closes"]
     with Job(3, ["TrainingDriver", *flags], mpi="mpich", env={"NNLO_DATA": str(tmp_path)}) as job:
-        until = time.monotonic() + 60
-        while not (log.exists() and "a master and 2 workers" in log.read_text()):
-            assert time.monotonic() < until, job.result()
-            time.sleep(0.1)
-        time.sleep(0.5)
+        job.wait_until((tmp_path / "trains").exists)
         job.send_signal(signal.SIGINT)
         result = job.finish(timeout=15)
     assert result.code != 0
@@ -50,10 +48,20 @@ from pathlib import Path
 
 if os.environ["PMI_RANK"] == "1":
     try:
-        time.sleep(60)
+        Path(__file__).with_name("late").touch()
+        time.sleep(600)
     except KeyboardInterrupt:
         sys.exit(1)
-Path(sys.argv[1]).touch()
+
+import mpi4py
+mpi4py.rc.initialize = False
+from mpi4py import MPI
+
+def announce_start(level, start=MPI.Init_thread):
+    Path(__file__).with_name("starts").touch()
+    return start(level)
+
+MPI.Init_thread = announce_start
 import nnlo.comm.mpi.lifecycle
 """
 
@@ -61,12 +69,7 @@ import nnlo.comm.mpi.lifecycle
 def test_ctrl_c_while_mpi_starts_ends_the_ranks_that_wait_there(tmp_path: Path) -> None:
     """They would wait for the one that has ended before it got there."""
     (tmp_path / "late.py").write_text(LATE)
-    begins = tmp_path / "begins"
-    with Job(2, [str(tmp_path / "late.py"), str(begins)], mpi="mpich") as job:
-        until = time.monotonic() + 60
-        while not begins.exists():
-            assert time.monotonic() < until, job.result()
-            time.sleep(0.1)
-        time.sleep(2)
+    with Job(2, [str(tmp_path / "late.py")], mpi="mpich") as job:
+        job.wait_until(lambda: (tmp_path / "late").exists() and (tmp_path / "starts").exists())
         job.send_signal(signal.SIGINT)
         assert job.finish(timeout=10).code != 0

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import signal
-import time
 from pathlib import Path
 from typing import Any
 
@@ -121,11 +120,7 @@ def test_nodes_of_a_graph_go_on_without_those_they_have_lost(transport: str, tmp
 def test_no_rank_outlives_its_launcher(mpi: str, tmp_path: Path) -> None:
     endless = command(tmp_path, num_epochs=10**6)
     with Job(3, endless, mpi=mpi, forks=False) as job:
-        until = time.monotonic() + 60
-        while not all((tmp_path / str(rank)).exists() for rank in range(3)):
-            assert time.monotonic() < until, job.result()
-            time.sleep(0.1)
-        time.sleep(3)
+        job.wait_until(lambda: all((tmp_path / f"{rank}.trains").exists() for rank in (1, 2)))
         job.send_signal(signal.SIGKILL)
         job.finish(timeout=15)
 

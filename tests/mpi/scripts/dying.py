@@ -3,7 +3,7 @@
 {"kills": [[rank, step, whom], ...], "signal": number, "algo": {...}, "manager": {...}, "inside": rank}: at that step of
 its own a rank sends this signal to another one, or to itself; rank 0 when the training is over; the rank `inside` dies
 when it is to take its third step of the centre weights. Sample n takes 1 off weight n each time that it is trained on.
-Rank 0 leaves found.json.
+Rank 0 leaves found.json, and a worker RANK.trains once its first steps are done.
 """
 
 from __future__ import annotations
@@ -73,6 +73,8 @@ class Mortal(nn.Module):
         return output
 
     def on_backward(self, gradient: torch.Tensor) -> None:
+        if self.steps == 5:
+            (FOLDER / f"{COMM.rank}.trains").touch()
         kill(COMM.rank, self.steps)
         self.steps += 1
         time.sleep(0.01)  # so that no rank has done everything before the others begin

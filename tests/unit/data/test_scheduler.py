@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import sys
 
 import pytest
 from hypothesis import example, given
@@ -259,16 +260,31 @@ def test_what_was_not_assigned_cannot_be_done(covered):
         scheduler.mark_done(1, covered)
 
 
-def test_a_thousand_workers_are_scheduled_quickly(benchmark_seconds=2.0):
-    import time
+def count_scheduling_events(workers):
+    """The lines, calls and returns that Python runs to schedule ten batches for each of so many workers."""
+    events = 0
 
-    workers = list(range(1, 1001))
-    scheduler = make_scheduler([10_000], workers, epochs=1, synchronous=True)
-    began = time.perf_counter()
-    ranges = {worker: scheduler.assign(worker) for worker in workers}
-    for worker, granted in ranges.items():
-        for k in range(granted.first, granted.stop):
-            scheduler.mark_done(worker, BatchSpan(0, k, 1))
-            assert not scheduler.is_finished or worker == 1000
+    def trace(frame, event, argument):
+        nonlocal events
+        events += 1
+        return trace
+
+    peers = list(range(1, workers + 1))
+    scheduler = make_scheduler([10 * workers], peers, epochs=1, synchronous=True)
+    previous = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        ranges = {worker: scheduler.assign(worker) for worker in peers}
+        for worker, granted in ranges.items():
+            for k in range(granted.first, granted.stop):
+                scheduler.mark_done(worker, BatchSpan(0, k, 1))
+                assert not scheduler.is_finished or worker == workers
+    finally:
+        sys.settrace(previous)
     assert scheduler.is_finished
-    assert time.perf_counter() - began < benchmark_seconds
+    return events
+
+
+def test_a_thousand_workers_are_scheduled_quickly():
+    """A search through all workers for each batch would take at least 1,000 events a batch."""
+    assert count_scheduling_events(1000) / 10_000 < 500
