@@ -26,7 +26,14 @@ def read_result(folder):
     return json.loads((folder / "result.json").read_text())
 
 
-@pytest.mark.parametrize(("event", "text"), [("raise", "a fault of the script"), ("mean", "on all workers")])
+@pytest.mark.parametrize(
+    ("event", "text"),
+    [
+        ("raise", "a fault of the script"),
+        ("mean", "on all workers"),
+        ("diverge", "workers 0 and 1 have different weights"),
+    ],
+)
 def test_a_fault_of_one_worker_ends_the_job(tmp_path, event, text):
     result = run_script(tmp_path, "allreduce", 1, event)
     assert result.code != 0 and text in result.stderr, result

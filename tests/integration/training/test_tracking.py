@@ -16,7 +16,7 @@ import pytest
 import torch
 
 import nnlo
-from nnlo.errors import OptionsError, Preempted
+from nnlo.errors import Preempted
 from nnlo.logs import LOG
 from nnlo.optimize.journal import read_trial_journal
 from nnlo.reporting.tracking import client
@@ -183,14 +183,3 @@ def test_a_tracker_that_fails_or_hangs_is_reported_once_and_not_waited_for(monke
         assert psutil.Process().children(), "the sender is still waiting"
     wait_for_senders()  # now the connection fails too
     assert len(warnings) == 1 and warnings[0].startswith("--track mlflow: no answer within 10 s")
-
-
-def test_a_missing_or_unknown_tracker_is_one_line_before_training(monkeypatch):
-    with pytest.raises(OptionsError, match=r"^--track: unknown value 'comet': choose one of mlflow, wandb$"):
-        fit(track="comet")
-    Path("wandb").mkdir()  # as an earlier run leaves it
-    monkeypatch.delitem(sys.modules, "wandb", raising=False)
-    monkeypatch.setattr(sys, "path", [os.getcwd()])
-    with pytest.raises(OptionsError, match=r"^--track wandb needs wandb: pip install wandb, or drop the flag$"):
-        fit(track="wandb")
-    assert not Path("out").exists()

@@ -31,6 +31,8 @@ for epoch in run.epochs(3):
             sys.exit(0)
         if is_chosen and steps == 4 and event == "mean":
             run.mean(1.0)
+        if is_chosen and steps == 4 and event == "diverge":
+            model[0].bias.data += 0.01
         if is_chosen and steps == 4 and event.startswith("SIG"):
             os.kill(os.getpid(), signal.Signals[event])
         if is_chosen and epoch == 2 and event == "late":

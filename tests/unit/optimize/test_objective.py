@@ -90,3 +90,11 @@ def test_the_metric_value_of_an_epoch() -> None:
     assert ACCURACY.value_of({"epoch": 1, "loss": 0.5, "val_loss": 0.0, "val_acc": 1.0}) == 1.0
     assert math.isnan(LOSS.value_of({"epoch": 1, "loss": 0.5}))
     assert math.isnan(LOSS.value_of({"epoch": 1, "val_loss": None}))
+
+
+@pytest.mark.parametrize(
+    ("name", "mode", "rank_by", "expected"),
+    [("val_loss", "min", "best", 0.2), ("val_acc", "max", "best", 0.9), ("val_acc", "max", "last", 0.6)],
+)
+def test_the_epoch_with_which_a_trial_counts(name: str, mode: str, rank_by: str, expected: float) -> None:
+    assert FigureOfMerit(name, mode, rank_by).ranked_value([0.5, 0.9, math.nan, 0.2, 0.6]) == expected
