@@ -61,6 +61,10 @@ class ModelAdapter:
     def enforce_constraints(self) -> None:
         """Apply the model's constraints where they do not hold, as in a mean; other weights keep their bits."""
 
+    def find_schedule_length(self, job: Any) -> Any:
+        """The `SchedulerLength` of a schedule that is a part of the job's optimizer; None if there is none."""
+        return None
+
     async def share_optimizer_state(self, transport: Any, job: Any, has_trained: bool) -> None:
         """Make the user's optimizer object the same on all ranks, for a later training. All ranks call this."""
 

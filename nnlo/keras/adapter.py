@@ -22,6 +22,7 @@ from nnlo.keras.job import adapt_to_keras, find_compiled_optimizer, make_keras_s
 from nnlo.keras.module import KerasModule
 from nnlo.keras.optimizer import CompiledOptimizer, read_settings, write_settings
 from nnlo.model.inspect.walker import is_users
+from nnlo.optim.scheduler_length import SchedulerLength
 from nnlo.storage.checkpoint.serialize import deserialize, serialize
 from nnlo.training.job import Job
 
@@ -67,6 +68,10 @@ class KerasAdapter(ModelAdapter):
             is_soft = getattr(constraint, "rate", 1) < 1
             if not (is_soft or torch.allclose(allowed, weights, rtol=1e-6, atol=0)):
                 weights.copy_(allowed)
+
+    def find_schedule_length(self, job: Job) -> SchedulerLength | None:
+        compiled = find_compiled_optimizer(job)
+        return compiled.find_schedule_length() if compiled else None
 
     async def share_optimizer_state(self, transport: Transport, job: Job, has_trained: bool) -> None:
         """Give the object rank 0's settings, and the variables of the rank that has taken most steps."""

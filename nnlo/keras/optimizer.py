@@ -11,10 +11,11 @@ from torch import Tensor, nn
 
 from nnlo.adapter import WrappedOptimizer, is_keras
 from nnlo.errors import OptionsError
-from nnlo.keras.backend import swap_values
+from nnlo.keras.backend import import_keras, swap_values
 from nnlo.keras.module import KerasModule
 from nnlo.optim import FlatOptimizer, OptimizerSpec, ParameterGroup
 from nnlo.optim.groups import ModelGroups
+from nnlo.optim.scheduler_length import SchedulerLength
 
 
 class CompiledOptimizer(WrappedOptimizer):
@@ -36,6 +37,19 @@ class CompiledOptimizer(WrappedOptimizer):
         for name in settings.keys() & {"momentum", "weight_decay"}:
             if not getattr(self.optimizer, name, True):
                 setattr(self.optimizer, name, float(settings[name]))
+
+    def find_schedule_length(self) -> SchedulerLength | None:
+        """When the rate's schedule ends; None if it states no end. In other schedules, decay_steps is a period."""
+        schedules = import_keras().optimizers.schedules
+        rate = read_settings(self.optimizer)["lr"]
+        if type(rate) is schedules.CosineDecay:
+            start = 0 if rate.warmup_target is None else int(rate.warmup_steps)
+        elif type(rate) is schedules.PolynomialDecay and not rate.cycle:
+            start = 0
+        else:
+            return None
+        taken = int(self.optimizer.variables[0].numpy())  # unlike `iterations`, with those that only accumulate
+        return SchedulerLength(type(rate).__name__, "decay_steps", int(rate.decay_steps), start, taken)
 
     def __call__(self, module: nn.Module) -> KerasOptimizer:
         if not isinstance(module, KerasModule):

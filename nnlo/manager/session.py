@@ -11,9 +11,7 @@ from typing import Any
 
 import torch
 
-from nnlo.adapter import (
-    adapter_of,
-)
+from nnlo.adapter import adapter_of
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport, World
 from nnlo.comm.virtual.local import LocalWorld
@@ -35,10 +33,17 @@ from nnlo.manager.preflight import prepare_rank
 from nnlo.manager.provenance import with_provenance
 from nnlo.manager.rank_zero import Reporting, RunState, run_rank_zero
 from nnlo.manager.restore import earlier_fingerprint, is_restart, load_checkpoint, open_checkpoint_folder
+from nnlo.manager.schedule_check import (
+    check_loop_schedulers,
+    check_optimizer_schedule,
+    check_scheduler,
+    count_epoch_steps,
+)
 from nnlo.manager.setup.loop import connect_loop
 from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.manager.setup.sample_order import choose_order
 from nnlo.manager.weighting import has_balanced_weights
+from nnlo.optim.scheduler_length import SchedulerLength, find_length
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.checkpointer import keep_best_monitor, measured_names
 from nnlo.roles.coordinator.controller import TrainingController
@@ -49,6 +54,7 @@ from nnlo.roles.replay import open_message_order
 from nnlo.runtime.threads import Placement, binding_warning, has_own_core, own_placement, set_threads
 from nnlo.storage.io.weights import select_saved_tensors
 from nnlo.tensors.flat import Layout
+from nnlo.text.formatting import pluralize
 from nnlo.topology import Role
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.history import History, begin_history, describe_file_list
@@ -138,6 +144,7 @@ class Session:
                 context = with_provenance(job, context)
             job = await run_on_all(transport, partial(job.with_rounds_in_epochs, context.train_data.samples))
             await run_on_rank_zero(transport, partial(self._check_callbacks, job, context))
+            scheduler_length = await run_on_rank_zero(transport, partial(_try_scheduler, job, context))
             with report_if_slow("reading the checkpoint"):
                 context = await self._open_checkpoints(transport, job, context, overwrite)
             with report_if_slow("choosing the order of the samples"):
@@ -160,7 +167,10 @@ class Session:
                 await self._run_other_rank(transport, job, context, places[transport.rank][0])
                 await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=True)
                 return None
-            self._log_start(context, assignment)
+            self._log_start(job, context, assignment)
+            if not context.resuming:
+                check_scheduler(job, context.train_data, scheduler_length)
+                check_optimizer_schedule(job, context.train_data, adapter_of(context.module).find_schedule_length(job))
             history = self._begin_history(job.seeds, transport.peers, context, places, threads, assignment.devices)
             if attempts := self.state.guard.list_attempts():
                 history["attempts"] = attempts
@@ -205,7 +215,6 @@ class Session:
     def _check_callbacks(self, job: Job, context: RankContext) -> None:
         CallbackList(self.reporting.callbacks).check(measured_names(job, context))
         keep_best_monitor(job, context)
-        TrainingController(job, context, CallbackList(), lambda: 0).publish()  # tries the scheduler
 
     async def _set_threads(self, transport: Transport, places: Sequence[Placement]) -> list[int]:
         """Fit this rank's threads, and how it waits, to its cores; returns the number of threads of each rank."""
@@ -263,7 +272,10 @@ class Session:
         watchdog = self.state.guard.watchdog
         watchdog.name = f"rank {transport.id} on {host}"
         try:
-            await run_role(transport, job, replace(context, watchdog=watchdog))
+            with ExitStack() as checks:
+                if job.loop and transport.rank == job.topology.leads[0] and not context.resuming:
+                    checks.enter_context(check_loop_schedulers(job, context.train_data, job.loop))
+                await run_role(transport, job, replace(context, watchdog=watchdog))
         finally:
             watchdog.end()
             if context.team:
@@ -282,7 +294,7 @@ class Session:
         await self.reporting.observation.end(transport)
         await raise_on_all(transport, None)
 
-    def _log_start(self, context: RankContext, assignment: DeviceAssignment) -> None:
+    def _log_start(self, job: Job, context: RankContext, assignment: DeviceAssignment) -> None:
         """Log a summary of the model, the data and the ranks."""
         is_alone = isinstance(self.world, LocalWorld)
         ranks = "one process (for more: mpirun -np 3 ...)" if is_alone else str(self.job.topology)
@@ -291,7 +303,9 @@ class Session:
         samples = f"{context.train_data.samples:,} training samples"
         if context.val_data and context.val_data.samples:
             samples += f", {context.val_data.samples:,} to validate on"
-        LOG.info("%s", f"{self.job.builder.name}: {context.layout.numel:,} parameters, {samples}; {ranks}")
+        steps = pluralize(count_epoch_steps(job, context.train_data), "step")
+        summary = f"{job.builder.name}: {context.layout.numel:,} parameters, {samples}; {ranks}; {steps} an epoch"
+        announce(summary, job.config.verbose and (job.scheduler is not None or job.loop is not None))
         LOG.info("exchange: %s", context.plan)
         if assignment.description:
             LOG.info("GPUs: %s", assignment.description)
@@ -327,6 +341,13 @@ class Session:
             train_samples=context.train_data.samples,
             val_samples=context.val_data.samples if context.val_data else 0,
         )
+
+
+def _try_scheduler(job: Job, context: RankContext) -> SchedulerLength | None:
+    """Build the job's scheduler, if it has one; returns the length that it states. Raises OptionsError."""
+    controller = TrainingController(job, context, CallbackList(), lambda: 0)
+    controller.publish()
+    return find_length(controller.scheduler)
 
 
 async def _follow_earlier_run(transport: Transport, job: Job) -> Job:

@@ -79,6 +79,7 @@ class TrainingController:
     Attributes:
         control: The settings of the next step.
         attributes: Follows what callbacks set in the model, the loss and the step.
+        scheduler: The learning rate scheduler; None if the job has none.
         is_stepwise: Whether rank 0 has to see each step before the next is taken.
         awaits_validation: Whether training has to wait for each validation, whose result may change it.
         applied_lr: The first group's learning rate in the last step; None if only the schedule has changed it.
@@ -97,9 +98,9 @@ class TrainingController:
         self._watches_callbacks = callbacks.may_change_training
         self._fingerprint: ModelFingerprint | None = None
         self.attributes = AttributeWatcher(job, context)
-        self._scheduler = self._build_scheduler()
+        self.scheduler = self._build_scheduler()
         self._monitor = self._find_monitor()
-        self._steps_scheduler = self._scheduler is not None and job.config.scheduler_interval == "step"
+        self._steps_scheduler = self.scheduler is not None and job.config.scheduler_interval == "step"
         self.is_stepwise = (
             self._steps_scheduler
             or job.config.schedule.is_user_code
@@ -161,16 +162,16 @@ class TrainingController:
 
     def _find_monitor(self) -> str | None:
         """What a plateau scheduler follows: the loss or, in its mode "max", the first metric that is no error."""
-        if not isinstance(self._scheduler, ReduceLROnPlateau):
+        if not isinstance(self.scheduler, ReduceLROnPlateau):
             return None
         if self._job.config.scheduler_interval == "step":
             raise OptionsError("a plateau scheduler is stepped by epoch: drop --scheduler-interval step")
         measured = MeasuredNames(self._job.metrics, False, self._job.loss.step)
         names = self._job.validation_names if self._context.val_data else self._job.metric_names
         scores = [name for name in names if known_mode(name, measured) != "min"]
-        if self._scheduler.mode == "max" and not scores:
+        if self.scheduler.mode == "max" and not scores:
             raise OptionsError("scheduler: ReduceLROnPlateau(mode='max') has no metric to follow: give one, as acc")
-        name = scores[0] if self._scheduler.mode == "max" else "loss"
+        name = scores[0] if self.scheduler.mode == "max" else "loss"
         if self._context.val_data:
             name = f"val_{name}"
         if not isinstance(self._job.config.schedule, Plateau):
@@ -179,7 +180,7 @@ class TrainingController:
 
     def _step_scheduler(self, *value: float) -> None:
         try:
-            self._scheduler.step(*value)
+            self.scheduler.step(*value)
         except Exception as error:
             raise TrainingError(f"scheduler, step: {describe_error(error)}") from error
 
@@ -202,7 +203,7 @@ class TrainingController:
 
     def end_epoch(self) -> None:
         """Step a scheduler that goes by epochs and needs no validation."""
-        if self._scheduler is not None and not (self._steps_scheduler or self._monitor):
+        if self.scheduler is not None and not (self._steps_scheduler or self._monitor):
             self._step_scheduler()
             self.publish()
 
@@ -356,7 +357,7 @@ class TrainingController:
             "groups": list(self.control.groups),
             "initial_lrs": [group.get("lr") for group in self._initial],
             "frozen": [name for name in names if not self._parameters[name].requires_grad],
-            "scheduler": None if self._scheduler is None else self._scheduler.state_dict(),
+            "scheduler": None if self.scheduler is None else self.scheduler.state_dict(),
             "applied_lr": self.applied_lr,
             "attributes": dict(self.attributes.changes),
         }
@@ -370,15 +371,15 @@ class TrainingController:
         for slot in self._context.layout.parameters:
             self._parameters[slot.name].requires_grad_(slot.name not in state["frozen"])
         self._watches_callbacks |= bool(state["frozen"])
-        if self._scheduler is not None and state["scheduler"] is not None:
-            self._scheduler.load_state_dict(copy.deepcopy(state["scheduler"]))
+        if self.scheduler is not None and state["scheduler"] is not None:
+            self.scheduler.load_state_dict(copy.deepcopy(state["scheduler"]))
         self.applied_lr = state["applied_lr"]
         self.attributes.restore(state.get("attributes", {}))
         self.control = replace(self.control, number=self.control.number + 1, groups=tuple(state["groups"]))
 
     def check_restored(self, state: Tree) -> None:
         """Raises OptionsError if a saved state would override what this job asks for."""
-        if self._scheduler is not None and state["scheduler"] is None:
+        if self.scheduler is not None and state["scheduler"] is None:
             LOG.warning("--restore: its run had no scheduler, so this one starts from its beginning")
         if state["groups"] and state["initial_lrs"] != [group["lr"] for group in self._initial]:
             raise OptionsError(

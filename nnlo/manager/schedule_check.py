@@ -1,0 +1,109 @@
+"""Warns of a learning rate schedule that does not end when the training does.
+
+A resumed run is not checked: its schedule goes on as the checkpoint has it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from nnlo.algos import Pattern
+from nnlo.data.plan import TrainingDataPlan
+from nnlo.logs import LOG
+from nnlo.optim.scheduler_length import SchedulerLength, find_length
+from nnlo.training.job import Job
+from nnlo.training.loop.handover import OPEN_END, Loop
+
+
+def count_epoch_steps(job: Job, data: TrainingDataPlan) -> int:
+    """The steps of an epoch that a scheduler can go by: a worker's batches in an own loop, else the counted steps."""
+    return _divide_epoch(job, data, job.topology.workers if job.loop else job.round_batches)
+
+
+def _divide_epoch(job: Job, data: TrainingDataPlan, step_batches: int) -> int:
+    """The steps of an epoch, if each takes `step_batches` batches."""
+    if job.data.is_full_batch:
+        return 1
+    batches = data.batches
+    if job.algorithm.synchronous and step_batches >= job.topology.workers and not data.generated_batches:
+        batches = max(data.epoch_batches) * len(data.epoch_batches)  # the longest part decides
+    return math.ceil(batches / step_batches)
+
+
+def _count_steps(job: Job, data: TrainingDataPlan, step_batches: int) -> tuple[int, int]:
+    """The steps of the run, if each takes `step_batches` batches; and how many of them have fewer batches."""
+    if job.rounds is not None:
+        return math.ceil(job.rounds * job.round_batches / step_batches), 0
+    has_remainder = data.batches > step_batches and data.batches % step_batches
+    return job.epochs * _divide_epoch(job, data, step_batches), job.epochs if has_remainder else 0
+
+
+def check_scheduler(job: Job, data: TrainingDataPlan, length: SchedulerLength | None) -> None:
+    """Warn if the scheduler that rank 0 steps has a length that does not fit the run."""
+    if length is None:
+        return
+    steps, rounding = _count_steps(job, data, job.round_batches)
+    if job.config.scheduler_interval == "step":
+        if not length.fits(steps, rounding):
+            LOG.warning("%s, and this run has %d: %s", length, steps, length.advise(steps))
+    elif not length.fits(job.epochs):
+        by_step = "give --scheduler-interval step"
+        if not length.fits(steps, rounding):
+            by_step += f" and {length.advise(steps)}"
+        fault = f"is stepped once an epoch, {job.epochs} times in all"
+        LOG.warning("%s, and %s: %s, or %s", length, fault, by_step, length.advise(job.epochs))
+
+
+def check_optimizer_schedule(job: Job, data: TrainingDataPlan, length: SchedulerLength | None) -> None:
+    """Warn if a schedule within the optimizer, which counts the optimizer's own steps, does not fit the run."""
+    if length is None:
+        return
+    algorithm = job.algorithm
+    if algorithm.worker_optimizer is not None or algorithm.pattern is Pattern.GOSSIP:
+        step_batches = job.topology.workers
+    elif algorithm.synchronous:
+        step_batches = job.step_batches
+    else:
+        step_batches = job.step_batches * job.server.aggregate
+    steps, rounding = _count_steps(job, data, step_batches)
+    if not length.fits(steps, rounding):
+        LOG.warning("%s, and this run has %d: %s", length, steps, length.advise(steps))
+
+
+@contextmanager
+def check_loop_schedulers(job: Job, data: TrainingDataPlan, loop: Loop) -> Iterator[None]:
+    """A context around a worker's training, which warns of prepared schedulers that do not fit the user's own loop.
+
+    The loop may step them for each batch, for several batches or for each epoch. So before the training, only a
+    schedule with more steps than there are batches is known to be wrong. The others are judged by the steps they took.
+    """
+    steps, _ = _count_steps(job, data, job.topology.workers)
+    undecided = []
+    for scheduler in loop.objects.others:
+        length = find_length(scheduler)
+        if length is None:
+            continue
+        if length.remaining > steps and not length.fits(steps):
+            fault = f"a worker gets {steps} batches, {count_epoch_steps(job, data)} an epoch"
+            LOG.warning("%s, and %s: to step it for each batch, %s", length, fault, length.advise(steps))
+        else:
+            undecided.append((scheduler, length))
+    yield
+    if job.algorithm.synchronous or job.topology.workers == 1:  # otherwise a worker's steps depend on its speed
+        for scheduler, length in undecided:
+            steps = (find_length(scheduler) or length).taken - length.taken
+            if steps and _has_missed_end(job, loop, length, steps):
+                LOG.warning("%s, and the loop has taken %d: %s", length, steps, length.advise(steps))
+
+
+def _has_missed_end(job: Job, loop: Loop, length: SchedulerLength, steps: int) -> bool:
+    """Whether a loop's steps do not fit the schedule, for another reason than an early stop."""
+    if length.fits(steps, rounding=loop.epoch if steps > loop.epoch else 0):
+        return False
+    if job.epochs != OPEN_END:
+        return loop.epoch >= job.epochs
+    workers = job.topology.workers
+    is_for_one_process = (steps - loop.epoch) * workers < length.remaining <= steps * workers
+    return steps > loop.epoch and is_for_one_process
