@@ -20,6 +20,7 @@ from torch import Tensor
 from nnlo.compress import Codec, CodecSpec
 from nnlo.compress.levels import IntegerLevels
 from nnlo.optim import FlatOptimizer, OptimizerSpec, ParameterGroup
+from nnlo.optim.groups import OptimizedModel
 from nnlo.options import Options, option
 from nnlo.tensors.flat import Layout
 
@@ -72,7 +73,7 @@ class InitContext:
     layout: Layout
     seed: int = 0
     optimizer: OptimizerSpec | None = None
-    groups: tuple[ParameterGroup, ...] = ()
+    groups: OptimizedModel | tuple[ParameterGroup, ...] = ()
     neighbours: int = 0
 
     @property

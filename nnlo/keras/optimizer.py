@@ -14,7 +14,7 @@ from nnlo.errors import OptionsError
 from nnlo.keras.backend import import_keras, swap_values
 from nnlo.keras.module import KerasModule
 from nnlo.optim import FlatOptimizer, OptimizerSpec, ParameterGroup
-from nnlo.optim.groups import ModelGroups
+from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.scheduler_length import SchedulerLength
 
 
@@ -113,12 +113,13 @@ class ConstrainedSpec(OptimizerSpec):
 
     applies_constraints = True
 
-    def build(self, vector: Tensor, groups: Sequence[ParameterGroup] = ()) -> FlatOptimizer:
+    def build(self, vector: Tensor, groups: OptimizedModel | Sequence[ParameterGroup] = ()) -> FlatOptimizer:
         optimizer = super().build(vector, groups)
-        module = groups.module if isinstance(groups, ModelGroups) else None
+        if not isinstance(groups, OptimizedModel):
+            return optimizer
+        module = groups.module
         if not isinstance(module, KerasModule) or isinstance(optimizer.optimizer, KerasOptimizer):
             return optimizer
-        assert isinstance(groups, ModelGroups)
         slots = [slot for slot in groups.layout.parameters if slot.name in module.constraints]
         free_step = optimizer.step
 

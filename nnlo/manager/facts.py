@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from torch import nn
-
 from nnlo import compatibility as terms
 from nnlo.adapter import (
     adapter_of,
@@ -18,7 +16,7 @@ from nnlo.data.base import Data
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.logs import LOG
 from nnlo.model.manual.trial import TrialStep
-from nnlo.optim.groups import ModelGroups
+from nnlo.optim.groups import OptimizedModel
 from nnlo.training.job import Job
 
 
@@ -42,17 +40,17 @@ def describe_data(data: Data) -> Facts:
     }
 
 
-def describe_steps(job: Job, module: nn.Module, groups: ModelGroups) -> Facts:
+def describe_steps(job: Job, model: OptimizedModel) -> Facts:
     """The facts that trying the model and its optimizer has shown."""
     is_manual = isinstance(job.loss.step.training, TrialStep)
     is_alone = job.topology.workers == 1 and job.topology.masters == 1
     return {
-        terms.KERAS: adapter_of(module).is_keras,
+        terms.KERAS: adapter_of(model.module).is_keras,
         terms.MANUAL: is_manual,
-        terms.CLOSURE: groups.needs_closure and not is_manual,
-        terms.GROUPS: bool(groups),
-        terms.MUTATION: bool(groups.layout.mutated),
-        "parameter": min((slot.name for slot in groups.layout.mutated), default=""),
+        terms.CLOSURE: model.needs_closure and not is_manual,
+        terms.GROUPS: bool(model.groups),
+        terms.MUTATION: bool(model.layout.mutated),
+        "parameter": min((slot.name for slot in model.layout.mutated), default=""),
         terms.SAMPLES: job.topology.workers > 1 and job.weight_index is not None,
         terms.ALLREDUCE: type(job.algorithm) is Allreduce or (type(job.algorithm) is Downpour and is_alone),
     }

@@ -42,7 +42,7 @@ from nnlo.model.local_state import LocalState
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.replica import place_objective
 from nnlo.optim import OptimizerSpec, groups_of
-from nnlo.optim.groups import ModelGroups
+from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.module_optimizer import ModuleOptimizer, NeedsClosure
 from nnlo.optim.shared_state import can_share_state, state_bytes
 from nnlo.roles.context import RankContext
@@ -174,9 +174,9 @@ async def build_rank(
     job = agreement.job
     layout = agreement.layout
     node = job.topology.nodes[transport.rank]
-    groups = await run_on_all(transport, partial(_make_groups, agreement, module))
+    model = await run_on_all(transport, partial(_describe_for_optimizer, agreement, module))
     release_freed_memory(layout.numel * layout.dtype.itemsize)  # that of the trials
-    job, plan = await run_on_all(transport, partial(plan_steps, job, agreement.plan, groups, module, train_data, node))
+    job, plan = await run_on_all(transport, partial(plan_steps, job, agreement.plan, model, module, train_data, node))
     plan = plan_norms(job, plan, module, warns=transport.rank == 0)
     plan = replace(plan, may_pace=_may_pace(job, train_data) and not transport.is_one_process)
     leader = transport.peers[node.team[0]] if node.team else transport.id
@@ -187,7 +187,7 @@ async def build_rank(
     if plan.is_in_place:
         await run_on_all(transport, partial(check_facts, job, {SHARED_MEMORY: not group or group.has_shared_memory}))
     local_state = LocalState(module, layout, warns=node.worker == 1, watches=node.worker > 0)
-    context = RankContext(plan, module, layout, groups, train_data, val_data, group, team, local_state, device=device)
+    context = RankContext(plan, module, layout, model, train_data, val_data, group, team, local_state, device=device)
     if transport.shares_process and transport.rank == 0:
         context = replace(context, turn=ModelTurn(module, layout))
     if job.topology.servers > 1:
@@ -244,8 +244,7 @@ async def _with_device_store(context: RankContext, job: Job) -> RankContext:
     nbytes = Arena.nbytes(context.layout, sums) if group.rank == 0 else 0
     weights = torch.zeros(nbytes, dtype=torch.uint8, device=context.device)
     shared = await group.share(DeviceStoreMemory(weights, sums, group.peers[1]))
-    assert isinstance(context.groups, ModelGroups)
-    context.groups.missing = await group.share(context.groups.missing)
+    context.optimized.missing = await group.share(context.optimized.missing)
     return replace(context, plan=replace(plan, backend=Backend.SHARED_MEMORY), shared=shared)
 
 
@@ -262,7 +261,7 @@ async def _with_shared_store(context: RankContext, job: Job) -> RankContext:
     if not plan.is_in_place:
         plan = replace(plan, backend=Backend.SHARED_MEMORY)
         if job.optimizer is not None:
-            optimizer = job.optimizer.build(torch.empty(layout.numel, dtype=layout.dtype), context.groups)
+            optimizer = job.optimizer.build(torch.empty(layout.numel, dtype=layout.dtype), context.optimized)
             may_gain_momentum = job.scheduler is not None and optimizer.optimizer.param_groups[0].get("momentum") == 0
             if may_gain_momentum or not can_share_state(optimizer):
                 return context
@@ -286,33 +285,33 @@ async def _with_shared_store(context: RankContext, job: Job) -> RankContext:
     return replace(context, plan=plan, shared=shared, barrier=barrier)
 
 
-def _make_groups(agreement: Agreement, module: nn.Module) -> ModelGroups:
-    """The model's parameter groups. Raises OptionsError if there is no optimizer for them, or if it does not work."""
+def _describe_for_optimizer(agreement: Agreement, module: nn.Module) -> OptimizedModel:
+    """The model as optimizers see it. Raises OptionsError if the optimizer fails, or param_groups() has none."""
     job = agreement.job
     layout = agreement.layout
     job.algorithm.wire(layout)
     with user_code("param_groups()"):
         wanted = groups_of(module, layout, job.builder.param_groups(module))
-    groups = ModelGroups.of(wanted, module, layout, job.algorithm.keeps_missing, job.builder.get_optimizer)
+    model = OptimizedModel(wanted, module, layout, job.algorithm.keeps_missing, job.builder.get_optimizer)
     if job.loop and job.loop.stepping is not Stepping.SENT:
-        groups.optimizers = job.loop.optimizer
+        model.optimizers = job.loop.optimizer
     spec = job.torch_optimizer
     is_function = spec is not None and spec.kind is None
-    groups.gives_module = is_function and not job.loop and not adapter_of(module).is_keras
-    check_facts(job, {GROUPS: bool(groups), TORCH_OPTIMIZER: spec is not None})
-    if spec is not None and (groups or not spec.is_flat) and not isinstance(job.loss.step.training, TrialStep):
-        _try_optimizer(job, spec, groups)
-    if spec is not None and spec.may_decay(groups):
-        groups.unused = agreement.unused
-    return groups
+    model.gives_module = is_function and not job.loop and not adapter_of(module).is_keras
+    check_facts(job, {GROUPS: bool(model.groups), TORCH_OPTIMIZER: spec is not None})
+    if spec is not None and (model.groups or not spec.is_flat) and not isinstance(job.loss.step.training, TrialStep):
+        _try_optimizer(job, spec, model)
+    if spec is not None and spec.may_decay(model.groups):
+        model.unused = agreement.unused
+    return model
 
 
-def _try_optimizer(job: Job, spec: OptimizerSpec, groups: ModelGroups) -> None:
-    """Build the job's optimizer and try its step; notes in `groups` if that needs a closure. Raises OptionsError."""
-    optimizer = spec.build(torch.empty(groups.layout.numel, dtype=groups.layout.dtype), groups)
+def _try_optimizer(job: Job, spec: OptimizerSpec, model: OptimizedModel) -> None:
+    """Build the job's optimizer and try its step; notes in `model` if that needs a closure. Raises OptionsError."""
+    optimizer = spec.build(torch.empty(model.layout.numel, dtype=model.layout.dtype), model)
     if not isinstance(optimizer, ModuleOptimizer):
         return
-    groups.steps_module = optimizer.borrows_parameters
+    model.steps_module = optimizer.borrows_parameters
     if job.algorithm.worker_optimizer is not None:
         job.algorithm.rate = optimizer.lr
     if optimizer.has_known_state:
@@ -322,8 +321,8 @@ def _try_optimizer(job: Job, spec: OptimizerSpec, groups: ModelGroups) -> None:
     except NeedsClosure:
         if job.loop:
             raise
-        groups.needs_closure = True
-        _try_optimizer(job, spec, groups)
+        model.needs_closure = True
+        _try_optimizer(job, spec, model)
         return
     if job.config.checkpoints.checkpoint is not None:
         with user_code(f"--checkpoint: the state of optimizer '{spec.name}'"):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from torch import nn
@@ -27,10 +27,14 @@ class ParameterGroup:
         return [slot for slot in slots if any(start <= slot.offset < stop for start, stop in self.runs)]
 
 
-class ModelGroups(tuple[ParameterGroup, ...]):
-    """The parameter groups of a model, which may be none, with all else that an optimizer has to know of the model.
+@dataclass(eq=False)
+class OptimizedModel:
+    """What an optimizer has to know of a rank's model. The set-up fills in what trying the optimizer shows.
+
+    Users' algorithms get this object as `InitContext.groups`, and so can index it and iterate over it like `groups`.
 
     Attributes:
+        groups: the parameter groups, which may be none.
         module: the model.
         layout: its layout.
         keeps_missing: whether the marks of missing gradients reach the optimizer.
@@ -43,34 +47,44 @@ class ModelGroups(tuple[ParameterGroup, ...]):
         optimizers: those of a manual step or a loop, which belong to the model that is trained and so exist only once.
     """
 
+    groups: Sequence[ParameterGroup]
     module: nn.Module
     layout: Layout
-    keeps_missing: bool
-    missing: MissingLog
-    get_optimizer: Callable[[nn.Module], Any] | None
+    keeps_missing: bool = True
+    get_optimizer: Callable[[nn.Module], Any] | None = None
+    missing: MissingLog = field(default_factory=MissingLog)
     unused: Collection[str] = ()
-    needs_closure = False
-    gives_module = False
-    steps_module = False
+    needs_closure: bool = False
+    gives_module: bool = False
+    steps_module: bool = False
     optimizers: Any = None
 
-    @classmethod
-    def of(
-        cls,
-        groups: Iterable[ParameterGroup],
-        module: nn.Module,
-        layout: Layout,
-        keeps_missing: bool = True,
-        get_optimizer: Callable[[nn.Module], Any] | None = None,
-    ) -> ModelGroups:
-        """Join `groups` with the attributes of these names."""
-        joined = cls(groups)
-        joined.module = module
-        joined.layout = layout
-        joined.keeps_missing = keeps_missing
-        joined.missing = MissingLog()
-        joined.get_optimizer = get_optimizer
-        return joined
+    def __len__(self) -> int:
+        return len(self.groups)
+
+    def __getitem__(self, index: int) -> ParameterGroup:
+        return self.groups[index]
+
+    @property
+    def covering_groups(self) -> Sequence[ParameterGroup]:
+        """The groups or, if there are none, a group of all parameters."""
+        return self.groups or [ParameterGroup({}, ((0, self.layout.numel),))]
+
+    @property
+    def flat_groups(self) -> Sequence[ParameterGroup]:
+        """The groups of an optimizer that steps the flat vector as a whole."""
+        return self.split_unused() if self.unused and not self.keeps_missing else self.covering_groups
+
+    def split_unused(self) -> tuple[ParameterGroup, ...]:
+        """The groups, with the unused parameters in further groups that have no weight decay."""
+        result: list[ParameterGroup] = []
+        for group in self.covering_groups:
+            members = group.select(self.layout.parameters)
+            decayed = [slot for slot in members if slot.name not in self.unused]
+            exempt = [slot for slot in members if slot.name in self.unused]
+            result.append(ParameterGroup(group.settings, _merge_ranges(decayed)))
+            result.append(ParameterGroup({**group.settings, "weight_decay": 0.0}, _merge_ranges(exempt)))
+        return tuple(group for group in result if group.runs)
 
 
 def groups_of(
@@ -130,22 +144,6 @@ def _claim_parameters(params: Any, known: set[int], taken: set[int]) -> list[int
             )
         taken.add(id(member))
     return [id(member) for member in members]
-
-
-def exclude_from_decay(
-    groups: Sequence[ParameterGroup], layout: Layout, names: Collection[str]
-) -> tuple[ParameterGroup, ...]:
-    """The groups, but with a weight decay of 0 for the parameters of these names."""
-    result: list[ParameterGroup] = []
-    for group in groups or [ParameterGroup({}, _merge_ranges(layout.parameters))]:
-        members = group.select(layout.parameters)
-        decayed = [slot for slot in members if slot.name not in names]
-        exempt = [slot for slot in members if slot.name in names]
-        result += [
-            ParameterGroup(group.settings, _merge_ranges(decayed)),
-            ParameterGroup({**group.settings, "weight_decay": 0.0}, _merge_ranges(exempt)),
-        ]
-    return tuple(group for group in result if group.runs)
 
 
 def _merge_ranges(slots: Sequence[TensorSlot]) -> tuple[tuple[int, int], ...]:

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from nnlo.errors import NnloError, OptionsError, TrainingError, describe_with_location
 from nnlo.optim.clip import Clip
 from nnlo.optim.flat_optimizer import FlatOptimizer
-from nnlo.optim.groups import ModelGroups
+from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.muon import Muon
 from nnlo.optim.user_function import call_with_model
 from nnlo.tensors.missing import MissingFinder
@@ -68,7 +68,7 @@ class ModuleOptimizer(FlatOptimizer):
         self,
         name: str,
         create: Callable[[nn.Module], Any],
-        model: ModelGroups,
+        model: OptimizedModel,
         clip: Clip,
         device: torch.device | str = "cpu",
     ) -> None:

@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.optim.clip import Clip
 from nnlo.optim.flat_optimizer import FlatOptimizer
-from nnlo.optim.groups import ModelGroups
+from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.module_optimizer import ModuleOptimizer, explain_creation
 from nnlo.tensors.missing import find_missing, is_missing, mark_missing, mark_present
 from nnlo.tensors.named import as_real
@@ -69,8 +69,7 @@ class OptimizerSet(FlatOptimizer):
     Args:
         name: what messages call them.
         create: creates one torch optimizer, or a list of them, for a model.
-        module: the model that is trained.
-        model: its description.
+        model: the model that is trained.
         clip: the clipping, for each optimizer by itself.
 
     Attributes:
@@ -80,9 +79,8 @@ class OptimizerSet(FlatOptimizer):
         OptionsError: if `create` fails, or gives something that cannot be used.
     """
 
-    def __init__(
-        self, name: str, create: Callable[[nn.Module], Any], module: nn.Module, model: ModelGroups, clip: Clip
-    ) -> None:
+    def __init__(self, name: str, create: Callable[[nn.Module], Any], model: OptimizedModel, clip: Clip) -> None:
+        module = model.module
         self._name = name
         self._create = partial(create, module)
         self._clip = clip
@@ -91,7 +89,7 @@ class OptimizerSet(FlatOptimizer):
         self._average: tuple[Average, Tensor] | None = None
         self.frozen = ()
         self.given = self._create_hooked()
-        own = ModelGroups.of((), module, model.layout)
+        own = OptimizedModel((), module, model.layout)
         self._optimizers = [
             _Member(name, partial(self._select, index), own, clip) for index in range(len(as_list(self.given)))
         ]

@@ -17,7 +17,7 @@ from nnlo.errors import OptionsError
 from nnlo.optim.clip import NO_CLIP, Clip
 from nnlo.optim.closure import ClosureOptimizer
 from nnlo.optim.flat_optimizer import KERNELS, FlatOptimizer, Kernel, ParameterSlice
-from nnlo.optim.groups import GROUPS_SOURCE, ModelGroups, ParameterGroup, exclude_from_decay
+from nnlo.optim.groups import GROUPS_SOURCE, OptimizedModel, ParameterGroup
 from nnlo.optim.module_optimizer import ModuleOptimizer
 from nnlo.optim.muon import Muon, create_muon
 from nnlo.optim.optimizer_set import as_list
@@ -236,11 +236,14 @@ class OptimizerSpec:
         return any(group.settings.get("weight_decay", general) for group in groups or [ParameterGroup({}, ())])
 
     @skip_compiler_import()
-    def build(self, vector: Tensor, groups: Sequence[ParameterGroup] = ()) -> FlatOptimizer:
+    def build(self, vector: Tensor, groups: OptimizedModel | Sequence[ParameterGroup] = ()) -> FlatOptimizer:
         """An optimizer for `vector`, shape (n,); `groups`, if there are any, cover all of it. Raises OptionsError."""
-        model = groups if isinstance(groups, ModelGroups) else None
-        if model is not None and isinstance(model.optimizers, FlatOptimizer):
-            return model.optimizers
+        model = None
+        if isinstance(groups, OptimizedModel):
+            model = groups
+            groups = model.groups
+            if isinstance(model.optimizers, FlatOptimizer):
+                return model.optimizers
         if not self.is_flat:
             if model is None:
                 raise OptionsError(f"optimizer '{self.name}' needs the model: build it with the job's groups")
@@ -249,7 +252,7 @@ class OptimizerSpec:
         kind = OPTIMIZERS[self.name]
         fused, kernel = kind.find_fused(vector.device) if self.fused and vector.dtype in FUSED_TYPES else (False, None)
         implementation: dict[str, Any] = {"fused": True} if fused else {"foreach": False}
-        split = exclude_from_decay(model, model.layout, model.unused) if model is not None and model.unused else ()
+        split = model.split_unused() if model is not None and model.unused else ()
         slots = model.layout.parameters if model is not None and model.keeps_missing else ()
         parts, param_groups = _make_param_groups(self.name, vector, groups if slots else split or groups)
         try:
@@ -260,20 +263,20 @@ class OptimizerSpec:
         log = None if model is None else model.missing
         return FlatOptimizer(optimizer, parts, self.clip, kernel if fused else None, slots, split, log)
 
-    def _create(self, groups: ModelGroups, module: nn.Module) -> torch.optim.Optimizer:
-        """The torch optimizer of `module`, the model of `groups` or a copy. Raises OptionsError."""
+    def _create(self, model: OptimizedModel, module: nn.Module) -> torch.optim.Optimizer:
+        """The torch optimizer of `module`, which is `model.module` or a copy. Raises OptionsError."""
         if (kind := self.kind) is not None:
             param_groups: list[dict[str, Any]] = [
                 {
-                    "params": [module.get_parameter(slot.name) for slot in group.select(groups.layout.parameters)],
+                    "params": [module.get_parameter(slot.name) for slot in group.select(model.layout.parameters)],
                     **_normalize_settings(self.name, kind, group.settings),
                 }
-                for group in groups or [ParameterGroup({}, ((0, groups.layout.numel),))]
+                for group in model.covering_groups
             ]
-            return kind.create(module, param_groups if groups else param_groups[0]["params"], self.settings)
-        if groups:
+            return kind.create(module, param_groups if model.groups else param_groups[0]["params"], self.settings)
+        if model.groups:
             raise OptionsError(f"optimizer '{self.name}' has groups of its own: move those of {GROUPS_SOURCE} into it")
-        function = self.source or groups.get_optimizer
+        function = self.source or model.get_optimizer
         if function is None:
             raise OptionsError("the model has no get_optimizer(model): define it, or name another optimizer")
         optimizer = function(module)

@@ -13,7 +13,7 @@ from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.torch_group import TorchGroup
 from nnlo.data.plan import TrainingDataPlan, ValidationDataPlan
 from nnlo.model.local_state import LocalState
-from nnlo.optim import ParameterGroup
+from nnlo.optim.groups import OptimizedModel
 from nnlo.roles.loop.epochs import EpochAnnouncer, EpochFollower
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.replay import MessageOrder
@@ -41,7 +41,7 @@ class RankContext:
         plan: The exchange protocol.
         module: The model, on `device`; on a server other than rank 0, nothing of its values.
         layout: Where its parameters and buffers lie in flat memory.
-        groups: Its parameter groups.
+        optimized: What optimizers have to know of it.
         train_data: The training data.
         val_data: The validation data, if there are any.
         exchange_group: The ranks that exchange updates; None on the members of a team.
@@ -69,7 +69,7 @@ class RankContext:
     plan: ExchangePlan
     module: nn.Module
     layout: Layout
-    groups: tuple[ParameterGroup, ...]
+    optimized: OptimizedModel
     train_data: TrainingDataPlan
     val_data: ValidationDataPlan | None
     exchange_group: Transport | None

@@ -25,7 +25,8 @@ from nnlo.model.manual.trial import TrialStep, takes_optimizers
 from nnlo.model.metric_sums import weight_index
 from nnlo.model.metrics import batch_metrics
 from nnlo.model.step import sum_names
-from nnlo.optim import OptimizerSpec, ParameterGroup
+from nnlo.optim import OptimizerSpec
+from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.schedules import SchedulerFunction, choose_scheduler
 from nnlo.tensors.flat import Layout
 from nnlo.topology import Topology
@@ -236,11 +237,11 @@ class Job:
         return self.algorithm
 
     def init_context(
-        self, index: int, workers: int, layout: Layout, groups: tuple[ParameterGroup, ...], neighbours: int = 0
+        self, index: int, workers: int, layout: Layout, model: OptimizedModel, neighbours: int = 0
     ) -> InitContext:
         """What an algorithm needs to create its state, on the master (`index` 0) or on one of its `workers`."""
         seed = derive_seed(self.seed, SeedPurpose.ALGORITHM)
-        return InitContext(index, workers, layout, seed, self.optimizer, groups, neighbours)
+        return InitContext(index, workers, layout, seed, self.optimizer, model, neighbours)
 
     def schedule_factor(self, clock: int, samples: int) -> float:
         """The schedule's factor for learning rates when the master's clock is at `clock`, with `samples` per epoch."""
@@ -304,11 +305,11 @@ class Job:
         """The optimizer that parameter groups are for: the workers' own, or that of `--optimizer`; None without one."""
         return self.algorithm.worker_optimizer or self.optimizer
 
-    def base_rate(self, layout: Layout, groups: tuple[ParameterGroup, ...]) -> float:
+    def base_rate(self, layout: Layout, model: OptimizedModel) -> float:
         """The learning rate that schedules scale: that of the workers if they have one, else that of `--optimizer`."""
         if not math.isnan(self.algorithm.rate) or self.optimizer is None:
             return self.algorithm.rate
-        return self.optimizer.build(torch.empty(layout.numel, dtype=layout.dtype), groups).lr
+        return self.optimizer.build(torch.empty(layout.numel, dtype=layout.dtype), model).lr
 
 
 def _with_hooks(loss: Loss, builder: ModelBuilder, optimizer: OptimizerSpec | None) -> Loss:

@@ -13,7 +13,7 @@ from nnlo.compress.levels import LevelSettings, PackedLevels
 from nnlo.compress.packing import pack, packed_bytes, unpack
 from nnlo.optim import OptimizerSpec
 from nnlo.optim.clip import Clip
-from nnlo.optim.groups import ModelGroups
+from nnlo.optim.groups import OptimizedModel
 from nnlo.storage.checkpoint.serialize import deserialize, serialize
 from nnlo.tensors.draws import draw_uniform
 from nnlo.tensors.flat import Layout
@@ -140,7 +140,7 @@ def test_optimizers_skip_what_the_log_names_and_resume(device, name, settings):
     spec = OptimizerSpec.of(name, {"weight_decay": 0.1, **settings}, clip=Clip(norm=1.0, value=0.5))
     results = []
     for where in (device, CPU):
-        groups = ModelGroups.of((), MODULE, LAYOUT)
+        groups = OptimizedModel((), MODULE, LAYOUT)
         groups.missing.is_complete = True
         x, *gradients = vectors(6, where)
         optimizer = spec.build(x, groups)
@@ -160,7 +160,7 @@ def test_optimizers_skip_what_the_log_names_and_resume(device, name, settings):
 
 
 def test_a_mean_is_read_only_where_this_rank_had_no_gradient(device, count):
-    groups = ModelGroups.of((), MODULE, LAYOUT)
+    groups = OptimizedModel((), MODULE, LAYOUT)
     x, gradient = vectors(2, device)
     optimizer = OptimizerSpec.of("sgd", {"weight_decay": 0.1}).build(x, groups)
     first, second, *_ = LAYOUT.parameters
@@ -182,7 +182,7 @@ class Pair:
     def __init__(self, mode, options, device):
         self.algorithm = algorithm = MODES[mode].build(MODES[mode].options(**options))
         self.w, *self.gradients = vectors(7, device)
-        self.groups = [ModelGroups.of((), MODULE, LAYOUT, algorithm.keeps_missing) for _ in range(3)]
+        self.groups = [OptimizedModel((), MODULE, LAYOUT, algorithm.keeps_missing) for _ in range(3)]
         spec = OptimizerSpec.of("momentum", {})
         places = [InitContext(index, 2, LAYOUT, 0, spec, self.groups[index], 1) for index in range(3)]
         self.workers = []

@@ -17,7 +17,7 @@ from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.facts import check_facts, describe_steps
 from nnlo.model.manual.trial import TrialStep
-from nnlo.optim.groups import ModelGroups
+from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.optimizer_set import OptimizerSet
 from nnlo.roles.compute.compiled import require_compiler
 from nnlo.roles.plan import ExchangePlan, StepKind
@@ -27,14 +27,14 @@ from nnlo.training.job import Job
 
 
 def plan_steps(
-    job: Job, plan: ExchangePlan, groups: ModelGroups, module: nn.Module, data: TrainingDataPlan, node: Node
+    job: Job, plan: ExchangePlan, model: OptimizedModel, module: nn.Module, data: TrainingDataPlan, node: Node
 ) -> tuple[Job, ExchangePlan]:
     """Fit the job and its plan to the kind of step, and return both; for ordinary steps they stay as they are.
 
     Args:
         job: The job.
         plan: The plan of its algorithm.
-        groups: The description of the model, which gets the optimizers of a manual step.
+        model: The description of the model, which gets the optimizers of a manual step.
         module: The model, which a worker has on its device.
         data: The training data.
         node: This rank.
@@ -42,14 +42,14 @@ def plan_steps(
     Raises:
         OptionsError: If the mode or an option does not work with such steps.
     """
-    check_facts(job, describe_steps(job, module, groups))
+    check_facts(job, describe_steps(job, model))
     if job.config.devices.compile and node.worker:
         require_compiler(module)
-    kind = StepKind.CLOSURE if groups.needs_closure else StepKind.GRADIENT
+    kind = StepKind.CLOSURE if model.needs_closure else StepKind.GRADIENT
     if isinstance(job.loss.step.training, TrialStep):
         kind = StepKind.MANUAL
-        job = _prepare_manual_step(job, job.loss.step.training, groups, module, node.worker > 0 and data.sample is None)
-    elif groups.needs_closure:
+        job = _prepare_manual_step(job, job.loss.step.training, model, node.worker > 0 and data.sample is None)
+    elif model.needs_closure:
         job = _with_allreduce(job, job.algorithm.sync_every)
     if job.data.is_full_batch:
         job = _prepare_full_batch(job, module, data, warns=node.rank == 0)
@@ -82,12 +82,13 @@ def plan_norms(job: Job, plan: ExchangePlan, module: nn.Module, warns: bool) -> 
     return plan
 
 
-def _prepare_manual_step(job: Job, step: TrialStep, groups: ModelGroups, module: nn.Module, lacks_samples: bool) -> Job:
+def _prepare_manual_step(job: Job, step: TrialStep, model: OptimizedModel, lacks_samples: bool) -> Job:
     spec = job.torch_optimizer
     assert spec is not None
-    groups.optimizers = OptimizerSet(spec.name, step.create_optimizers, module, groups, spec.clip)
+    module = model.module
+    model.optimizers = OptimizerSet(spec.name, step.create_optimizers, model, spec.clip)
     if job.algorithm.worker_optimizer is not None:
-        job.algorithm.rate = groups.optimizers.lr
+        job.algorithm.rate = model.optimizers.lr
         return job
     if lacks_samples:
         raise OptionsError(

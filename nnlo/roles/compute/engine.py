@@ -17,7 +17,6 @@ from nnlo.model import BatchGradient
 from nnlo.model.manual.step import ManualStep
 from nnlo.model.metric_sums import update_weight
 from nnlo.model.replica import place_objective
-from nnlo.optim.groups import ModelGroups
 from nnlo.roles.compute.compiled import CompiledGradient
 from nnlo.roles.compute.prefetch import Prefetcher
 from nnlo.roles.context import RankContext
@@ -25,7 +24,6 @@ from nnlo.roles.plan import StepKind
 from nnlo.runtime.accelerator import device_generator
 from nnlo.runtime.worker_info import WorkerContext
 from nnlo.tensors.flat import Arena, FlatModel
-from nnlo.tensors.missing import MissingLog
 from nnlo.tensors.placement import HOST
 from nnlo.tensors.staging import StagedBatch, Staging
 from nnlo.training.job import Job
@@ -104,7 +102,7 @@ class GradientEngine:
         self.flat = FlatModel(context.module, context.layout, x, arena.buffers, adopts=context.shared is not None)
         self._step = self._make_step(job, context)
         self.saved_buffers = arena.buffers.clone()
-        self.missing = context.groups.missing if isinstance(context.groups, ModelGroups) else MissingLog()
+        self.missing = context.optimized.missing
         self.before_discard: Callable[[], None] = lambda: None
         self._local_state = context.local_state
         self._locator = context.train_data.locator
@@ -119,8 +117,7 @@ class GradientEngine:
         if self._staging:
             loss, metrics = place_objective(loss, metrics, self._device)
         if context.plan.step is StepKind.MANUAL:
-            assert isinstance(context.groups, ModelGroups)
-            return ManualStep(self.flat, context.groups.optimizers, loss, metrics)
+            return ManualStep(self.flat, context.optimized.optimizers, loss, metrics)
         if job.config.devices.compile:
             return CompiledGradient(job, context, self._gradient, loss, metrics)
         return BatchGradient(context.module, context.layout, self._gradient, loss, metrics, job.amp)

@@ -120,7 +120,7 @@ class TrainingController:
         layout = self._context.layout
         optimizer: Optimizer
         if spec := self._job.torch_optimizer:
-            optimizer = spec.build(torch.empty(layout.numel, dtype=layout.dtype), self._context.groups).optimizer
+            optimizer = spec.build(torch.empty(layout.numel, dtype=layout.dtype), self._context.optimized).optimizer
         else:
             rate = self._job.algorithm.rate
             optimizer = torch.optim.SGD([torch.zeros(1)], lr=1.0 if math.isnan(rate) else rate)

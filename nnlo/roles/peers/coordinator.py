@@ -45,7 +45,7 @@ class PeerCoordinator(Coordinator):
         self._table_size = len(self._workers) * self._row_size
         self._full_report_bytes = full_report_bytes(job, context, len(self._workers))
         self._open_reports(transport)
-        self._base_lr = self._learning_rate = job.base_rate(context.layout, context.groups)
+        self._base_lr = self._learning_rate = job.base_rate(context.layout, context.optimized)
         super().__init__(transport, job, context, observers)
 
         self._membership = Membership(transport, self._workers, self._failure_detector)

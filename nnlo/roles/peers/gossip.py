@@ -70,7 +70,7 @@ class GossipWorker(PeerWorker):
         node = self._nodes.index(self.transport.id)
         nodes = len(self._nodes)
         neighbours = len(self._mixing(0).in_neighbours(node))
-        return self._job.init_context(node + 1, nodes, self._context.layout, self._context.groups, neighbours)
+        return self._job.init_context(node + 1, nodes, self._context.layout, self._context.optimized, neighbours)
 
     def _mixing(self, number: int) -> Mixing:
         return self._job.gossip.mixing(number, self._workers.size, self._present)

@@ -84,7 +84,7 @@ class PeerWorker(ABC):
     def _init_context(self) -> InitContext:
         """This worker's place among the current workers."""
         return self._job.init_context(
-            self._workers.rank + 1, self._workers.size, self._context.layout, self._context.groups
+            self._workers.rank + 1, self._workers.size, self._context.layout, self._context.optimized
         )
 
     def _set_group(self, workers: CollectiveTransport) -> None:

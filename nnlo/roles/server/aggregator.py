@@ -75,7 +75,9 @@ class Aggregator:
         self._pool = SendBufferPool(lambda: wire.weights_arena(transport.alloc(wire.weights_bytes)))
         self._deltas = None
         if wire.reply_codec and plan.replies_delta:
-            self._deltas = DeltaEncoder(transport.alloc, wire, job.init_context(0, 0, context.layout, ()).seed)
+            self._deltas = DeltaEncoder(
+                transport.alloc, wire, job.init_context(0, 0, context.layout, context.optimized).seed
+            )
 
         self._pending: dict[int, Header] = {}  # messages that have not been forwarded yet
         self._awaited = set(self._workers)  # workers that are due to send one

@@ -16,7 +16,7 @@ from nnlo.algos import InitContext, ServerAlgorithm
 from nnlo.comm.base import Channel
 from nnlo.comm.messages import Opening
 from nnlo.compress import Codec
-from nnlo.optim.groups import ModelGroups
+from nnlo.optim.groups import OptimizedModel
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.server.send_buffers import CopyOnWriteWeights, SendBuffer
@@ -88,7 +88,7 @@ class DeviceStore(MasterStore):
         allocate: Callable[[int], Tensor],
         device: torch.device,
     ) -> None:
-        assert isinstance(init.groups, ModelGroups)
+        assert isinstance(init.groups, OptimizedModel)
         self._staging = Staging(device)
         self._finder = MissingFinder(wire.layout.parameters, init.groups.missing)
         self._finder.log.is_complete = True  # it is told of every update

@@ -116,7 +116,7 @@ class Master(Coordinator):
             wire = WireFormat.for_aggregator(job, plan, context.layout, behind)
         else:
             wire = WireFormat.for_worker(job, plan, context.layout)
-        init = job.init_context(0, job.topology.workers, context.layout, context.groups)
+        init = job.init_context(0, job.topology.workers, context.layout, context.optimized)
         if job.config.devices.master_gpu and context.device != HOST and not context.shared:
             return DeviceStore(job.server, plan, wire, init, transport.alloc, context.device)
         shared_weights = None

@@ -109,7 +109,7 @@ class Worker:
             self.x = torch.zeros_like(self._update)
         self._gradient = self._update if plan.gradient_is_update else torch.zeros_like(self.x)
         self._decoded_reply = torch.zeros_like(self.x) if wire.reply_codec else self._centre.vector
-        self._init = job.init_context(node.worker, tree.workers, context.layout, context.groups)
+        self._init = job.init_context(node.worker, tree.workers, context.layout, context.optimized)
         self._compressor = None
         if codec := wire.update_codec:
             self._compressor = Compressor(

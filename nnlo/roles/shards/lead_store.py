@@ -12,7 +12,6 @@ from nnlo.comm.base import Channel, Transport
 from nnlo.comm.messages import Opening
 from nnlo.errors import PeerLost
 from nnlo.optim import FlatOptimizer
-from nnlo.optim.groups import ModelGroups
 from nnlo.roles.blob_channel import BlobChannel, Timeout
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control
@@ -55,8 +54,7 @@ class LeadStore(SliceStore):
         self._other_states: list[Tree] = []  # from `gather` for `state_dict`, or from `load_state_dict` for `start`
         self._optimizer_states = None
         if job.optimizer and isinstance(optimizer := self.state.get("optimizer"), FlatOptimizer):
-            assert isinstance(context.groups, ModelGroups)
-            self._optimizer_states = OptimizerStates(job.optimizer, context.groups, context.slices, optimizer)
+            self._optimizer_states = OptimizerStates(job.optimizer, context.optimized, context.slices, optimizer)
         wires = [slice_wire(job, layout, part) for part in context.slices[1:]]
         self._other_weights_bytes = sum(wire.weights_bytes for wire in wires)
         self._other_reply_bytes = sum(wire.reply_bytes for wire in wires)

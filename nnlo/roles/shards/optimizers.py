@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from nnlo.optim import FlatOptimizer, OptimizerSpec, ParameterGroup
-from nnlo.optim.groups import ModelGroups, exclude_from_decay
+from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.module_optimizer import ModuleOptimizer
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.slices import LayoutSlice
@@ -27,10 +27,10 @@ class SliceOptimizerSpec(OptimizerSpec):
         """The optimizer of one slice. It does not clip by norm, since the norm is that of all slices."""
         return cls(spec.name, spec.settings, spec.fused, replace(spec.clip, norm=None), spec.source, part=part)
 
-    def build(self, vector: Tensor, groups: Sequence[ParameterGroup] = ()) -> FlatOptimizer:
-        assert isinstance(groups, ModelGroups)
-        clipped = [ParameterGroup(group.settings, self.part.clip(group.runs)) for group in flat_groups(groups)]
-        own = ModelGroups.of(clipped, groups.module, self.part.layout, groups.keeps_missing)
+    def build(self, vector: Tensor, groups: OptimizedModel | Sequence[ParameterGroup] = ()) -> FlatOptimizer:
+        assert isinstance(groups, OptimizedModel)
+        clipped = [ParameterGroup(group.settings, self.part.clip(group.runs)) for group in groups.flat_groups]
+        own = OptimizedModel(clipped, groups.module, self.part.layout, groups.keeps_missing)
         if self.is_flat:
             return super().build(vector, own)
         own.unused = groups.unused  # the optimizer is that of the whole model, and other parameters get no gradient
@@ -45,31 +45,24 @@ class _SliceModuleOptimizer(ModuleOptimizer):
         return [names[parameter] for group in self.optimizer.param_groups for parameter in group["params"]]
 
 
-def flat_groups(groups: ModelGroups) -> Sequence[ParameterGroup]:
-    """The groups that `OptimizerSpec.build` gives a flat optimizer of the whole vector."""
-    if groups.unused and not groups.keeps_missing:
-        return exclude_from_decay(groups, groups.layout, groups.unused)
-    return groups or [ParameterGroup({}, ((0, groups.layout.numel),))]
-
-
 class OptimizerStates:
     """Converts between the `state_dict` of the whole vector's optimizer and those of the slices.
 
     Args:
         spec: The optimizer.
-        groups: The groups of the model.
+        model: The whole model.
         slices: All slices.
         first: The optimizer of the first slice.
     """
 
     def __init__(
-        self, spec: OptimizerSpec, groups: ModelGroups, slices: Sequence[LayoutSlice], first: FlatOptimizer
+        self, spec: OptimizerSpec, model: OptimizedModel, slices: Sequence[LayoutSlice], first: FlatOptimizer
     ) -> None:
         self._spec = spec
-        self._groups = groups
+        self._model = model
         self._slices = slices
         self._first = first
-        self._runs = [run for group in flat_groups(groups) for run in group.runs]
+        self._runs = [run for group in model.flat_groups for run in group.runs]
         #: For each slice, the runs that reach into it: the number of each, and where within it the slice's part lies.
         self._pieces = [
             [
@@ -82,7 +75,7 @@ class OptimizerStates:
 
     def _skip_counters(self, part: LayoutSlice) -> slice:
         """Which counters of skipped steps belong to a slice: each parameter that has elements has one."""
-        slots = self._groups.layout.parameters
+        slots = self._model.layout.parameters
         return slice(
             *(sum(slot.size > 0 for slot in slots[:end]) for end in (part.parameters.start, part.parameters.stop))
         )
@@ -93,7 +86,7 @@ class OptimizerStates:
             entries = {number: entry for state in states for number, entry in state["optimizer"]["state"].items()}
             return {**states[0], "optimizer": {**states[0]["optimizer"], "state": dict(sorted(entries.items()))}}
         entries = {}
-        skipped = torch.zeros(sum(slot.size > 0 for slot in self._groups.layout.parameters), dtype=torch.int64)
+        skipped = torch.zeros(sum(slot.size > 0 for slot in self._model.layout.parameters), dtype=torch.int64)
         for part, pieces, state in reversed(list(zip(self._slices, self._pieces, states, strict=True))):
             skipped[self._skip_counters(part)] = state.get("skipped", 0)
             for index, entry in state["state"].items():
@@ -109,7 +102,7 @@ class OptimizerStates:
         numbers = iter(range(len(self._runs)))
         param_groups = [
             {**saved, "params": [next(numbers) for _ in group.runs]}
-            for saved, group in zip(states[0]["param_groups"], flat_groups(self._groups), strict=True)
+            for saved, group in zip(states[0]["param_groups"], self._model.flat_groups, strict=True)
         ]
         joined = {"state": dict(sorted(entries.items())), "param_groups": param_groups, "factor": states[0]["factor"]}
         return {**joined, "skipped": skipped} if skipped.any() else joined
@@ -117,15 +110,15 @@ class OptimizerStates:
     def split(self, saved: Tree) -> list[Tree]:
         """Split the state of the whole vector into one for each slice. Raises OptionsError if its groups differ."""
         if isinstance(self._first, _SliceModuleOptimizer):
-            self._spec.build(torch.empty(0), self._groups).load_state_dict(saved)  # checks the groups
+            self._spec.build(torch.empty(0), self._model).load_state_dict(saved)  # checks the groups
             names = self._first.parameter_names()
             entries = saved["optimizer"]["state"].items()
             held = [{slot.name for slot in part.layout.parameters} for part in self._slices]
             own = [{number: entry for number, entry in entries if names[number] in each} for each in held]
             return [{**saved, "optimizer": {**saved["optimizer"], "state": state}} for state in own]
-        if len(saved["param_groups"]) != len(flat_groups(self._groups)):  # stored format 1 may have further groups
-            layout = self._groups.layout
-            whole = self._spec.build(torch.zeros(layout.numel, dtype=layout.dtype), self._groups)
+        if len(saved["param_groups"]) != len(self._model.flat_groups):  # stored format 1 may have further groups
+            layout = self._model.layout
+            whole = self._spec.build(torch.zeros(layout.numel, dtype=layout.dtype), self._model)
             whole.load_state_dict(saved)
             saved = whole.state_dict()
         states = []

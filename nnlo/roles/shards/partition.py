@@ -13,11 +13,9 @@ from nnlo.compatibility import Facts, check_rules
 from nnlo.compress.base import Scope, SliceableCodec
 from nnlo.errors import OptionsError
 from nnlo.model.local_state import LocalState
-from nnlo.optim.groups import ModelGroups
 from nnlo.optim.module_optimizer import ModuleOptimizer
 from nnlo.roles.context import RankContext
 from nnlo.roles.server.wire import WireFormat
-from nnlo.roles.shards.optimizers import flat_groups
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.named import copy_structure, with_data, without_values
 from nnlo.tensors.placement import HOST
@@ -30,10 +28,9 @@ def plan_slices(job: Job, context: RankContext) -> tuple[LayoutSlice, ...]:
     servers = job.topology.servers
     flag = f"--n-servers {servers}"
     check_rules(job.config.facts | _describe_slicing(job, context))
-    assert isinstance(context.groups, ModelGroups)
     runs = []
     if job.optimizer:
-        runs = [start for group in flat_groups(context.groups) for start, _ in group.runs]
+        runs = [start for group in context.optimized.flat_groups for start, _ in group.runs]
     slices = slices_of(job, context.layout, runs)
     if len(slices) < servers:
         unit = "weights"
@@ -65,7 +62,7 @@ def _describe_slicing(job: Job, context: RankContext) -> Facts:
     reply_codec = job.server.reply_wire(layout)
     has_known_state = True
     if job.optimizer is not None and _needs_shapes(job):
-        optimizer = job.optimizer.build(torch.empty(0), context.groups)
+        optimizer = job.optimizer.build(torch.empty(0), context.optimized)
         has_known_state = isinstance(optimizer, ModuleOptimizer) and optimizer.has_known_state
     return {
         terms.GPU_MASTER: job.config.devices.master_gpu and context.device != HOST,
@@ -102,10 +99,8 @@ def without_model(job: Job, context: RankContext) -> RankContext:
     module = nn.Module()
     if _needs_shapes(job):
         module = copy_structure(context.module, lambda tensor: with_data(tensor, without_values(tensor)))
-    groups = context.groups
-    assert isinstance(groups, ModelGroups)
-    if not groups.gives_module:
-        groups.module = module
+    if not context.optimized.gives_module:
+        context.optimized.module = module
     local_state = LocalState(nn.Module(), context.layout)
     local_state.may_change = context.local_state.may_change  # all ranks have to agree on it
     return replace(context, module=module, local_state=local_state)

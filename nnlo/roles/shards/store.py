@@ -49,7 +49,7 @@ class SliceStore(MasterStore):
         self._clip = job.optimizer.clip if job.optimizer else Clip()
         workers = job.topology.workers
         index = workers + transport.rank if transport.rank else 0  # further servers are numbered after the workers
-        init = job.init_context(index, workers, part.layout, context.groups)
+        init = job.init_context(index, workers, part.layout, context.optimized)
         init = replace(init, optimizer=job.optimizer and SliceOptimizerSpec.for_slice(job.optimizer, part))
         super().__init__(job.server, context.plan, slice_wire(job, context.layout, part), init, transport.alloc)
 

@@ -18,7 +18,6 @@ from nnlo.comm.base import Task, Transport, Waitable
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.data.loader import GeneratorLoader
 from nnlo.logs import LOG
-from nnlo.optim.groups import ModelGroups
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.sync_points import SnapshotSchedule, schedule_sync_points
@@ -138,8 +137,7 @@ class ValidationScheduler:
         self.on_finished: Callable[[], None] | None = None
         allows_one_thread = context.device != HOST and not has_streams(context.device)
         self._needs_main_thread = allows_one_thread and job.config.devices.master_gpu
-        steps_module = isinstance(context.groups, ModelGroups) and context.groups.steps_module
-        if steps_module and job.optimizer is not None and not isinstance(transport, VirtualTransport):
+        if context.optimized.steps_module and job.optimizer is not None and not isinstance(transport, VirtualTransport):
             self.validator.is_exclusive = True
             self._needs_main_thread = True  # where the master's optimizer steps, with the same parameters
         self._has_val_data = val_loader is not None
