@@ -123,6 +123,8 @@ class FlatOptimizer:
 
     #: How often the loss was evaluated for the steps so far, if these take a closure.
     evaluations = 0
+    #: Whether `outline_state` and `begin` can create the state; otherwise they do nothing.
+    has_known_state = True
     _condition: Tensor | None = None
 
     def __init__(
@@ -295,7 +297,7 @@ class FlatOptimizer:
     def outline_state(self) -> None:
         """If there is no state, create one whose tensors take no memory; they have to be replaced before a step."""
         self._has_state = True
-        if self.optimizer.state:
+        if self.optimizer.state or not self.has_known_state:
             return
         originals = [part.parameter.data for part in self._slices]
         for part in self._slices:

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from nnlo.optim.clip import NO_CLIP
 from nnlo.optim.flat_optimizer import FlatOptimizer
 from nnlo.tensors.structure import map_tensors
 
@@ -29,16 +30,15 @@ class LoopOptimizer(FlatOptimizer):
         take_step: Steps a vector with a gradient, both of shape (n,); None if the loop has taken the step itself.
     """
 
+    has_known_state = False
     take_step: Callable[[Tensor, Tensor], None] | None = None
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
+        super().__init__(torch.optim.SGD([torch.zeros(1)], lr=1.0), (), NO_CLIP)  # all that callbacks get to see
         self._optimizers = optimizers
-        self.factor = 1.0
-        self.frozen = ()
-        self.optimizer = torch.optim.SGD([torch.zeros(1)], lr=1.0)  # all that callbacks get to see
 
     def step(self, vector: Tensor, gradient: Tensor) -> None:
-        if self.take_step is None:
+        if self.take_step is None or (self._condition is not None and not self._condition):
             return
         groups = self._optimizers[0].param_groups if self.factor != 1.0 else []
         rates = [group["lr"] for group in groups]

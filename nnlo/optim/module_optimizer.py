@@ -95,6 +95,8 @@ class ModuleOptimizer(FlatOptimizer):
                 "the optimizer from the function's argument, and make all that is trained a part of the model"
             )
         is_torchs = type(optimizer).__module__.startswith("torch.optim.") and not _has_hooks(optimizer)
+        classes = (Muon, *(getattr(torch.optim, name, None) for name in _ZERO_STATE))
+        self.has_known_state = type(optimizer) in classes and not _has_hooks(optimizer)
         self.borrows_parameters = self._model.gives_module and not is_torchs
         if self._model.gives_module and is_torchs:
             self._move_to_stand_ins(optimizer)
@@ -217,12 +219,6 @@ class ModuleOptimizer(FlatOptimizer):
         unused = [slot for slot in self._finder.slots if slot.name in self._model.unused]
         are_used = torch.stack([slot.view(gradient).any() for slot in unused]).tolist() if unused else []
         return {slot.name for slot, is_used in zip(unused, are_used, strict=True) if not is_used}
-
-    @property
-    def has_known_state(self) -> bool:
-        """Whether `begin` can create the state; that of other optimizers may be anything, and hooks may have some."""
-        known = (Muon, *(getattr(torch.optim, name, None) for name in _ZERO_STATE))
-        return type(self.optimizer) in known and not _has_hooks(self.optimizer)
 
     def outline_state(self) -> None:
         """Outline the state of the parameters that have none yet, one at a time, if `has_known_state`."""

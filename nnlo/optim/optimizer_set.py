@@ -16,8 +16,7 @@ from nnlo.optim.clip import Clip
 from nnlo.optim.flat_optimizer import FlatOptimizer
 from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.module_optimizer import ModuleOptimizer, explain_creation
-from nnlo.tensors.missing import find_missing, is_missing, mark_missing, mark_present
-from nnlo.tensors.named import as_real
+from nnlo.tensors.gradients import GradientVector
 from nnlo.tensors.structure import map_tensors
 
 #: Given the number of an optimizer, its gradient, shape (k,), and the loss of its closure or None, replaces the
@@ -74,25 +73,27 @@ class OptimizerSet(FlatOptimizer):
 
     Attributes:
         given: the third argument of the step.
+        optimizer: takes no steps, and has the initial groups of all optimizers in their order.
 
     Raises:
         OptionsError: if `create` fails, or gives something that cannot be used.
     """
 
+    has_known_state = False
+
     def __init__(self, name: str, create: Callable[[nn.Module], Any], model: OptimizedModel, clip: Clip) -> None:
         module = model.module
         self._name = name
         self._create = partial(create, module)
-        self._clip = clip
         self._slots = {module.get_parameter(slot.name): slot for slot in model.layout.parameters}
         self._untrained = {value: key for key, value in module.named_parameters() if value not in self._slots}
         self._average: tuple[Average, Tensor] | None = None
-        self.frozen = ()
         self.given = self._create_hooked()
         own = OptimizedModel((), module, model.layout)
         self._optimizers = [
             _Member(name, partial(self._select, index), own, clip) for index in range(len(as_list(self.given)))
         ]
+        super().__init__(_AllGroups(as_list(self.given)), (), clip)
 
     def _create_hooked(self) -> Any:
         with explain_creation(self._name):
@@ -121,6 +122,7 @@ class OptimizerSet(FlatOptimizer):
     def _evaluate(self, index: int, closure: Callable[[], Any]) -> Any:
         loss = closure()
         self._optimizers[index].evaluations += 1
+        self.evaluations += 1
         mean = self._prepare_gradients(index, float(loss.detach() if isinstance(loss, Tensor) else loss or 0.0))
         if mean is None or loss is None:
             return loss
@@ -147,34 +149,15 @@ class OptimizerSet(FlatOptimizer):
     def _average_gradients(self, index: int, parameters: Sequence[nn.Parameter], loss: float | None) -> float:
         assert self._average is not None
         average, memory = self._average
-        sizes = [self._slots[parameter].size for parameter in parameters]
-        packed = memory[: sum(sizes)]
-        pairs = [pair for pair in zip(parameters, torch.split(packed, sizes), strict=True) if pair[1].numel()]
-        for parameter, part in pairs:
-            if parameter.grad is None:
-                mark_missing(part)
-            else:
-                mark_present(part.copy_(as_real(parameter.grad.to_dense()).flatten()))
-        mean = average(index, packed, loss)
-        parts = [part for _, part in pairs]
-        marks = [not part[0] and is_missing(part) for part in parts] if packed.is_cpu else find_missing(parts)
-        for (parameter, part), is_marked in zip(pairs, marks, strict=True):
-            parameter.grad = None if is_marked else torch.empty_like(parameter)
-            if parameter.grad is not None:
-                as_real(parameter.grad).copy_(part.view(self._slots[parameter].shape))
+        gradients = GradientVector({parameter: self._slots[parameter] for parameter in parameters}, memory)
+        gradients.pack()
+        mean = average(index, gradients.vector, loss)
+        gradients.clear()  # the step may still use the old tensors
+        gradients.unpack(gradients.find_marked(range(len(gradients.parameters))))
         return mean
 
     def step(self, vector: Tensor, gradient: Tensor) -> None:
         """Does nothing: the manual step has changed the weights already."""
-
-    @property
-    def optimizer(self) -> Optimizer:  # type: ignore[override]
-        """A new optimizer that takes no steps, with the groups of all in their order."""
-        return _AllGroups(as_list(self.given))
-
-    @property
-    def evaluations(self) -> int:  # type: ignore[override]
-        return sum(member.evaluations for member in self._optimizers)
 
     @property
     def lr(self) -> float:
@@ -193,6 +176,7 @@ class OptimizerSet(FlatOptimizer):
             member.reset()
 
     def scale(self, factor: float) -> None:
+        self.factor = factor
         for member in self._optimizers:
             member.scale(factor)
 
@@ -216,3 +200,5 @@ class OptimizerSet(FlatOptimizer):
             )
         for member, saved in zip(self._optimizers, state["optimizers"], strict=True):
             member.adopt_state(saved)
+        self.factor = self._optimizers[0].factor
+        self.evaluations = sum(member.evaluations for member in self._optimizers)

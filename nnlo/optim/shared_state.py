@@ -5,15 +5,12 @@ from __future__ import annotations
 from torch import Tensor
 
 from nnlo.optim.flat_optimizer import FlatOptimizer
-from nnlo.optim.module_optimizer import ModuleOptimizer
 from nnlo.tensors.flat import align_up
 
 
 def can_share_state(optimizer: FlatOptimizer) -> bool:
     """Whether the state can exist before the first step, as it must if several processes are to share it."""
-    if isinstance(optimizer, ModuleOptimizer) and not optimizer.has_known_state:
-        return False
-    return not any(group.get("dampening") for group in optimizer.optimizer.param_groups)
+    return optimizer.has_known_state and not any(group.get("dampening") for group in optimizer.optimizer.param_groups)
 
 
 def state_bytes(optimizer: FlatOptimizer) -> int:

@@ -124,13 +124,13 @@ class Layout:
         trained = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
         _check_tensors(module, trained)
         dtype = reduce(torch.promote_types, (parameter.dtype.to_real() for parameter in trained.values()))
-        parameters = _make_slots((name, as_real(parameter).shape) for name, parameter in trained.items())
+        parameters = make_slots((name, as_real(parameter).shape) for name, parameter in trained.items())
         state = {name: tensor for name, tensor in named_tensors(module).items() if name not in trained}
         floats, others = _split_state(state, changes, dtype)
         mutated = tuple(slot for slot in parameters if slot.name in changes.mutated)
         mutations = [(slot.name, (2, *slot.shape)) for slot in mutated if changes.sends_mutations]
-        buffers = _make_slots([*floats, *mutations])
-        slots = (parameters, buffers, _make_slots(others))
+        buffers = make_slots([*floats, *mutations])
+        slots = (parameters, buffers, make_slots(others))
         constants = {name: tensor for name, tensor in state.items() if name not in changes.changing}
         digest = _compute_digest(dtype, slots, constants)
         return cls(dtype, *slots, digest, mutated, buffers[len(floats) :], parameter_dtype(module))
@@ -186,7 +186,8 @@ def _is_integer(tensor: Tensor) -> bool:
     return not (tensor.is_floating_point() or tensor.is_complex())
 
 
-def _make_slots(shapes: Iterable[NamedShape]) -> tuple[TensorSlot, ...]:
+def make_slots(shapes: Iterable[NamedShape]) -> tuple[TensorSlot, ...]:
+    """Slots for tensors of these names and shapes, one after another."""
     slots = []
     offset = 0
     for name, shape in shapes:

@@ -2,31 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import torch
 from torch import Tensor, nn
 
-from nnlo.tensors.flat import Layout
+from nnlo.tensors.flat import TensorSlot, count_elements, make_slots
 from nnlo.tensors.missing import find_missing, mark_missing
 from nnlo.tensors.named import as_real
 from nnlo.torch_compat import copy_all
 
 
 class GradientVector:
-    """The `.grad` of a module's trainable parameters and `vector`, shape (n,), which share no memory.
+    """The `.grad` of some parameters, and a flat vector that shares no memory with them.
 
     Attributes:
-        parameters: Those that have elements, in the order of the layout.
+        parameters: The given parameters that have elements.
+        vector: As much of the start of `memory` as the gradients take, one after another.
     """
 
-    def __init__(self, module: nn.Module, layout: Layout, vector: Tensor) -> None:
-        slots = [slot for slot in layout.parameters if slot.size]
-        self.vector = vector
-        self.parameters = [module.get_parameter(slot.name) for slot in slots]
-        self._views = [slot.view(vector) for slot in slots]
-        self._firsts = torch.tensor([slot.offset for slot in slots], device=vector.device)
-        self._zeros = vector.new_zeros(len(slots))
+    def __init__(self, slots: Mapping[nn.Parameter, TensorSlot], memory: Tensor) -> None:
+        self.parameters = [parameter for parameter, slot in slots.items() if slot.size]
+        packed = make_slots((slot.name, slot.shape) for slot in slots.values() if slot.size)
+        self.vector = memory[: count_elements(packed)]
+        self._views = [slot.view(memory) for slot in packed]
+        self._firsts = torch.tensor([slot.offset for slot in packed], dtype=torch.int64, device=memory.device)
+        self._zeros = memory.new_zeros(len(packed))
         self._has_complex = any(parameter.is_complex() for parameter in self.parameters)
         self._sparse: dict[int, int] = {}  # the sparse dimensions of gradients that have had any
 
@@ -51,6 +52,12 @@ class GradientVector:
         for index in missing:
             mark_missing(self._views[index])
         return missing
+
+    def clear(self) -> None:
+        """Drop the gradients, so that `unpack` creates new, dense tensors."""
+        self._sparse.clear()
+        for parameter in self.parameters:
+            parameter.grad = None
 
     def find_marked(self, candidates: Sequence[int]) -> set[int]:
         """Those of these parameters that the vector marks as missing."""

@@ -37,8 +37,10 @@ def is_missing(gradient: Tensor) -> bool:
 
 def find_missing(gradients: Sequence[Tensor]) -> list[bool]:
     """`is_missing` of each, with a single wait for an accelerator."""
+    if all(gradient.is_cpu for gradient in gradients):  # where the first element mostly settles it
+        return [not gradient.as_strided((), ()) and is_missing(gradient) for gradient in gradients]
     flags = [gradient.signbit().logical_and_(gradient == 0).all() for gradient in gradients]
-    return torch.stack(flags).tolist() if flags else []
+    return torch.stack(flags).tolist()
 
 
 class MissingLog:

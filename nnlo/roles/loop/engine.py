@@ -35,7 +35,8 @@ class LoopEngine(GradientEngine):
         assert job.loop is not None and context.follower is not None
         self._loop = loop = job.loop
         super().__init__(transport, job, context, *arguments)
-        self.gradients = GradientVector(context.module, context.layout, self._gradient)
+        slots = {context.module.get_parameter(slot.name): slot for slot in context.layout.parameters}
+        self.gradients = GradientVector(slots, self._gradient)
         self._used_batches = 0
         self._accumulated_weight = 0.0
         self._state_at_epoch_begin: dict[str, Any] | None = None

@@ -13,7 +13,6 @@ from nnlo.compatibility import Facts, check_rules
 from nnlo.compress.base import Scope, SliceableCodec
 from nnlo.errors import OptionsError
 from nnlo.model.local_state import LocalState
-from nnlo.optim.module_optimizer import ModuleOptimizer
 from nnlo.roles.context import RankContext
 from nnlo.roles.server.wire import WireFormat
 from nnlo.tensors.flat import Layout
@@ -62,8 +61,7 @@ def _describe_slicing(job: Job, context: RankContext) -> Facts:
     reply_codec = job.server.reply_wire(layout)
     has_known_state = True
     if job.optimizer is not None and _needs_shapes(job):
-        optimizer = job.optimizer.build(torch.empty(0), context.optimized)
-        has_known_state = isinstance(optimizer, ModuleOptimizer) and optimizer.has_known_state
+        has_known_state = job.optimizer.build(torch.empty(0), context.optimized).has_known_state
     return {
         terms.GPU_MASTER: job.config.devices.master_gpu and context.device != HOST,
         terms.SENT_MUTATION: bool(layout.mutations),
