@@ -1,6 +1,6 @@
 """The benefit of keeping freed memory: a plain torch training step with glibc's defaults and with nnlo's settings.
 
-python benchmarks/allocation.py --rounds 5 --out allocation.json
+python benchmarks/allocation.py --rounds 5 --out .
 """
 
 from __future__ import annotations
@@ -9,14 +9,14 @@ import argparse
 import json
 import resource
 import statistics
-import sys
 import time
 from functools import partial
 from pathlib import Path
 
 import torch
-from launch import figures
+from launch import PYTHON, figures
 from paired import interleaved, report
+from quick import parse_with_quick
 from torch import nn
 from workloads import BATCH, RATE, WORKLOADS
 
@@ -48,7 +48,7 @@ def steps(workload: str) -> dict[str, float]:
 
 
 def measure_allocation(workload: str, keeps: bool) -> dict[str, float]:
-    command = [sys.executable, __file__, "--here", workload, *(["--keep"] if keeps else [])]
+    command = [PYTHON, __file__, "--here", workload, *(["--keep"] if keeps else [])]
     found: dict[str, float] = figures(command)
     return found
 
@@ -56,16 +56,17 @@ def measure_allocation(workload: str, keeps: bool) -> dict[str, float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
     parser.add_argument("--out", type=Path, help="folder for a JSON file a workload")
     parser.add_argument("--here", choices=WORKLOADS, help=argparse.SUPPRESS)
     parser.add_argument("--keep", action="store_true", help=argparse.SUPPRESS)
-    arguments = parser.parse_args()
+    arguments = parse_with_quick(parser, rounds=1, workloads=["tiny"])
     if arguments.here:
         if arguments.keep:
             keep_freed_memory()
         print(json.dumps(steps(arguments.here)))
         return
-    for workload in WORKLOADS:
+    for workload in arguments.workloads:
         contenders = {
             DEFAULT: partial(measure_allocation, workload, False),
             "freed memory kept": partial(measure_allocation, workload, True),

@@ -33,9 +33,10 @@ from typing import Any
 
 from bandwidth_report import BASE, Everything, draw, table
 from hosts import Hosts, missing
-from launch import LONGEST, said
+from launch import LONGEST, PYTHON, said
 from paired import repeated
-from workloads import WORKLOADS
+from quick import parse_with_quick
+from workloads import WORKLOADS, Workload
 
 from nnlo.cli.command import run
 from nnlo.data.prepare import prepare
@@ -48,19 +49,21 @@ QUESTION = 1000
 """Messages of up to this many bytes are not updates."""
 
 MLP = replace(WORKLOADS["mlp"], samples=1_600)
+QUICK_MLP = replace(MLP, params={"hidden": 32})
 MNIST = f"--model mnist --model-params dropout=0 --epochs 3 --validate-every 150 --target-metric val_acc,>=,{TARGET}"
 SGD = "--optimizer sgd --lr 0.01"
+DOWNPOUR = f"--mode downpour {SGD}"
 DILOCO = "--mode local --worker-optimizer adamw --outer-lr 0.7 --outer-momentum 0.9 --nesterov-outer --sync-every"
 
 #: Flags of `TrainingDriver`; where the mode allows it, all use the same plain SGD.
 EXCHANGES = {
-    BASE: SGD,
-    "dense, --pipeline": f"{SGD} --pipeline",
-    "dense, --synchronous": f"{SGD} --synchronous",
+    BASE: DOWNPOUR,
+    "dense, --pipeline": f"{DOWNPOUR} --pipeline",
+    "dense, --synchronous": f"{DOWNPOUR} --synchronous",
     "dense, allreduce": f"--mode allreduce {SGD}",
-    "fp16, both ways": f"{SGD} --compress fp16 --compress-down fp16",
-    "topk 1 %, both ways": f"{SGD} --compress topk:ratio=0.01 --compress-down topk:ratio=0.01",
-    "sign codec, both ways": f"{SGD} --compress sign --compress-down sign",
+    "fp16, both ways": f"{DOWNPOUR} --compress fp16 --compress-down fp16",
+    "topk 1 %, both ways": f"{DOWNPOUR} --compress topk:ratio=0.01 --compress-down topk:ratio=0.01",
+    "sign codec, both ways": f"{DOWNPOUR} --compress sign --compress-down sign",
     "sign votes, 1 bit": "--mode sign --zero plus",
     "sign votes, 1 bit, among workers": "--mode sign --zero plus --exchange collective",
     "sign votes, 2 bits": "--mode sign",
@@ -97,7 +100,7 @@ def one_round(hosts: Hosts, part: BenchmarkPart, names: list[str]) -> list[tuple
         folders = {name: Path(folder, str(place)) for place, name in enumerate(names)}
         files = ["--trial-name", "run", "--no-save-model", "--output"]
         lines = [[*files, str(folders[name]), *part.common, *part.contenders[name].split()] for name in names]
-        said(hosts.mpirun(RANKS, [sys.executable, __file__, "--rank", json.dumps(lines)]), LONGEST * len(names))
+        said(hosts.mpirun(RANKS, [PYTHON, __file__, "--rank", json.dumps(lines)]), LONGEST * len(names))
         return [(name, part.figures(folders[name])) for name in names]
 
 
@@ -147,10 +150,10 @@ def reached(validations: list[dict[str, float]]) -> dict[str, float]:
     return {"target": next(when, math.inf), "epoch": last["seconds"] / last["epoch"]}
 
 
-def parts(wanted: list[str], source: Path, folder: Path) -> Iterator[tuple[str, BenchmarkPart]]:
+def parts(wanted: list[str], source: Path, folder: Path, mlp: Workload) -> Iterator[tuple[str, BenchmarkPart]]:
     """Each part with its name; writes the data to `folder`."""
     if "mlp" in wanted:
-        flags = ["--train-data", str(MLP.write(folder)), "--timeline", "--epochs", "1", *MLP.flags]
+        flags = ["--train-data", str(mlp.write(folder)), "--timeline", "--epochs", "1", *mlp.flags]
         yield "mlp", BenchmarkPart(flags, EXCHANGES, exchange)
     if "mnist" in wanted and not source.is_dir():
         print(f"no mnist: --source {source} is no folder")
@@ -162,7 +165,8 @@ def parts(wanted: list[str], source: Path, folder: Path) -> Iterator[tuple[str, 
 
 def measure(arguments: argparse.Namespace, hosts: Hosts, folder: Path) -> None:
     everything: Everything = {}
-    for name, part in list(parts(arguments.parts, arguments.source, folder)):
+    mlp = QUICK_MLP if arguments.quick else MLP
+    for name, part in list(parts(arguments.parts, arguments.source, folder, mlp)):
         everything[name] = {}
         chosen = [one for one in part.contenders if not arguments.only or one in (*arguments.only, BASE)]
         for rate in arguments.rates:
@@ -186,7 +190,7 @@ def main() -> None:
     parser.add_argument("--source", type=Path, default=SOURCE, help="folder of MNIST's IDX files")
     parser.add_argument("--out", type=Path, help="folder for bandwidth.json and bandwidth.png")
     parser.add_argument("--rank", type=json.loads, help=argparse.SUPPRESS)
-    arguments = parser.parse_args()
+    arguments = parse_with_quick(parser, rounds=1, rates=["1gbit"], parts=["mlp"])
     if arguments.rank:
         run(TrainingDriver.PROG, partial(rank, arguments.rank))
     if reason := missing():

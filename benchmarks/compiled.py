@@ -15,6 +15,7 @@ from unittest import mock
 
 import torch
 from paired import interleaved, medians
+from quick import parse_with_quick
 from torch import nn
 
 from nnlo.algos.easgd import Easgd, EasgdOptions
@@ -27,15 +28,15 @@ from nnlo.tensors import fused
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.ops import write_weighted_mean
 
-ELEMENTS, REPEATS = 10_000_000, 7
+REPEATS = 7
 #: K of `--mode vote` by default.
 MOST = 4
 TORCH, LOOPS = "torch", "loops in C"
 
 
-def vector_operations() -> Mapping[str, Callable[[], object]]:
-    """What workers and masters do with a vector, by name."""
-    n, layout = ELEMENTS, Layout.of(nn.Linear(ELEMENTS, 1, bias=False))
+def vector_operations(n: int) -> Mapping[str, Callable[[], object]]:
+    """What workers and masters do with a vector of `n` elements, by name."""
+    layout = Layout.of(nn.Linear(n, 1, bias=False))
     gradient, x, centre = 1e-3 * torch.randn(n), torch.randn(n), torch.randn(n)
     gem = {"update": gradient.clone(), "stale": x.clone(), "momentum": torch.zeros(n), "batches": 1, "factor": 1.0}
     dead = gem | {"update": torch.zeros(n), "momentum": torch.full((n,), 1e-40)}  # stays subnormal for ever
@@ -75,12 +76,13 @@ def milliseconds(act: Callable[[], object]) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--elements", type=int, default=10_000_000)
     parser.add_argument("--out", type=Path, help="JSON file for all results")
-    arguments = parser.parse_args()
+    arguments = parse_with_quick(parser, rounds=1, elements=100_000)
     if fused.LIBRARY is None:
         parser.exit(1, "nnlo's loops in C are not compiled: `nnlo doctor` says why\n")
     torch.set_num_threads(1)
-    known = vector_operations()
+    known = vector_operations(arguments.elements)
 
     def measured(library: object) -> dict[str, float]:
         with mock.patch.object(fused, "LIBRARY", library):
@@ -88,7 +90,7 @@ def main() -> None:
 
     found = interleaved({TORCH: lambda: measured(None), LOOPS: lambda: measured(fused.LIBRARY)}, arguments.rounds)
     middle = medians(found)
-    print(f"\nmilliseconds for {ELEMENTS:,} elements\n\n| | {TORCH} | {LOOPS} |\n| --- | --- | --- |")
+    print(f"\nmilliseconds for {arguments.elements:,} elements\n\n| | {TORCH} | {LOOPS} |\n| --- | --- | --- |")
     for name in known:
         print(f"| {name} | {middle[TORCH][name]:.1f} | {middle[LOOPS][name]:.1f} |")
     if arguments.out is not None:

@@ -1,11 +1,10 @@
 """The accuracy of each mode on MNIST with 2 to 16 workers after the same number of samples, and the bytes it sends.
 
     python benchmarks/convergence.py --source ../shared/data/mnist --out convergence.json
-    python benchmarks/convergence.py --quick
     python benchmarks/convergence.py --shapes --out shapes.json    # results of papers, for docs.pictures.modes
 
 Workers run on the virtual clock, so there can be more of them than cores, and the same seed gives the same results. The
-table takes about a quarter of an hour on a free core, and so do the shapes; with --quick each takes a minute or two.
+table takes about a quarter of an hour on a free core, and so do the shapes.
 """
 
 from __future__ import annotations
@@ -18,24 +17,23 @@ from pathlib import Path
 from typing import Any
 
 import shapes
+from quick import parse_with_quick
 from settings import BATCH, EPOCHS, SETTINGS, WORKERS
 from trainings import train
 
 from nnlo import H5Data
-from nnlo.data.lists import read_list
 from nnlo.data.prepare import Prepared, prepare
 
-QUICK_FILES, QUICK_WORKERS = 4, (2, 4)
+QUICK_WORKERS = (2,)
 LINE = "{name:23}{workers:3} workers  {val_acc:.4f} {staleness:5.1f} late {bytes_a_sample:8,.1f} B/sample {wall:4.0f}s"
 
 
 def measure(name: str, workers: int, lists: Prepared, quick: bool) -> dict[str, Any]:
-    """The results of one training; `quick`: one epoch on a sixth of the samples."""
+    """The results of one training; `quick`: one epoch."""
     began = time.perf_counter()
-    files = read_list(lists.train_list, "--train-data")[: QUICK_FILES if quick else None]
     flags = SETTINGS[name](workers)
     epochs = 1 if quick else EPOCHS
-    history = train(flags, workers, H5Data(BATCH), lists.test_list, epochs=epochs, train_list=files)
+    history = train(flags, workers, H5Data(BATCH), lists.test_list, epochs=epochs, train_list=lists.train_list)
     return {"name": name, "workers": workers, "flags": flags, **figures(history), "wall": time.perf_counter() - began}
 
 
@@ -87,12 +85,11 @@ def make_table(lists: Prepared, names: list[str], quick: bool, save: shapes.Save
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--source", type=Path, help="folder of MNIST's IDX files")
-    parser.add_argument("--quick", action="store_true", help="a sixth of the data and few workers: a minute or two")
     parser.add_argument("--modes", nargs="+", choices=SETTINGS, default=list(SETTINGS), metavar="NAME")
     parser.add_argument("--shapes", action="store_true", help="what papers show, instead of the table")
     parser.add_argument("--out", type=Path, help="JSON file for all results")
-    arguments = parser.parse_args()
-    lists = prepare("mnist", source=arguments.source)
+    arguments = parse_with_quick(parser, modes=["downpour", "dsgd"])
+    lists = prepare("digits") if arguments.quick else prepare("mnist", source=arguments.source)
     save = partial(write, arguments.out)
     if arguments.shapes:
         shapes.measure(lists, arguments.quick, save)

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import sys
 import tempfile
 import time
 from pathlib import Path
@@ -25,8 +24,9 @@ from typing import Any
 import h5py
 import numpy as np
 import torch
-from launch import ranks_of
-from throughput import SCRIPTS, SGD, training
+from launch import PYTHON, ranks_of
+from quick import parse_with_quick
+from throughput import DOWNPOUR, SCRIPTS, training
 from turns import SPEED, Command, Speeds, compared
 from workloads import BATCH, FILES, RATE, WORKLOADS
 
@@ -39,7 +39,6 @@ from nnlo.data.stretches import MIXING_LEVELS, stretch_edges
 from nnlo.training.job import BUFFER_BYTES
 
 MNIST, WORKERS = WORKLOADS["mnist"], 2
-EACH = MNIST.samples // FILES
 CHUNK = (64, *MNIST.shape)
 LAYOUTS: dict[str, dict[str, Any]] = {
     "contiguous": {},
@@ -55,18 +54,18 @@ TOO_MANY = 4
 LONGER = (1, 10, 50)
 
 
-def samples(number: int) -> tuple[np.ndarray, np.ndarray]:
+def samples(number: int, count: int) -> tuple[np.ndarray, np.ndarray]:
     """The samples of one file: floats, four fifths of them 0, as in images of digits."""
     rng = np.random.default_rng(number)
-    x = rng.integers(0, 256, (EACH, *MNIST.shape)) * (rng.random((EACH, *MNIST.shape)) < 0.2)
-    return (x / np.float32(255)).astype(np.float32), rng.integers(0, 10, EACH)
+    x = rng.integers(0, 256, (count, *MNIST.shape)) * (rng.random((count, *MNIST.shape)) < 0.2)
+    return (x / np.float32(255)).astype(np.float32), rng.integers(0, 10, count)
 
 
-def write(folder: Path, layout: str) -> Path:
-    """Write the files; returns the list that names them."""
+def write(folder: Path, layout: str, count: int) -> Path:
+    """Write the files, of `count` samples each; returns the list that names them."""
     names = [folder / f"{layout}_{number}.h5" for number in range(FILES)]
     for number, name in enumerate(names):
-        x, y = samples(number)
+        x, y = samples(number, count)
         with h5py.File(name, "w") as file:
             file.create_dataset("features", data=x, **LAYOUTS[layout])
             file["labels"] = y
@@ -86,13 +85,13 @@ def commands(lists: dict[str, Path]) -> dict[str, Command]:
     """The command of each contender, by its name."""
 
     def held(layout: str, *flags: str) -> Command:
-        script = [sys.executable, str(SCRIPTS / "held.py"), str(lists[layout]), *flags]
+        script = [PYTHON, str(SCRIPTS / "held.py"), str(lists[layout]), *flags]
         return ["mpirun", "-np", str(WORKERS + 1), *script], WORKERS + 1
 
     def read(listed: Path) -> Command:
-        return training(MNIST, listed, SGD, WORKERS), WORKERS + 1
+        return training(MNIST, listed, DOWNPOUR, WORKERS), WORKERS + 1
 
-    limits = {name: held(layout, "--unpack") for layout, name in LIMITS.items()}
+    limits = {name: held(layout, "--unpack") for layout, name in LIMITS.items() if layout in lists}
     files = {name: read(write_repeated_list(listed, TOO_MANY)) for name, listed in lists.items()}
     return {MEMORY: held("contiguous"), **limits, KEPT: read(lists["gzip"]), **files}
 
@@ -131,10 +130,10 @@ def rank(listed: str) -> None:
         print(json.dumps({"peak_mib": peak / 2**20, "first_s": first.seconds}), flush=True)
 
 
-def longer_lists(listed: Path) -> dict[str, dict[str, float]]:
+def longer_lists(listed: Path, repeats: tuple[int, ...]) -> dict[str, dict[str, float]]:
     """Train for one epoch on the list and on longer ones."""
     found = {}
-    for times in LONGER:
+    for times in repeats:
         found[f"{times} x"] = ranks_of(__file__, WORKERS + 1, write_repeated_list(listed, times))
         print(f"{times:3} x {FILES} files: a worker's peak {found[f'{times} x']['peak_mib']:.0f} MiB, ", end="")
         print(f"first update after {found[f'{times} x']['first_s']:.2f} s", flush=True)
@@ -177,18 +176,21 @@ def main() -> None:
     parser.add_argument("--out", type=Path, help="JSON file for all results")
     parser.add_argument("--reading", action="store_true", help="only measure the CPU time of reading, by order")
     parser.add_argument("--rank", help=argparse.SUPPRESS)
-    arguments = parser.parse_args()
+    arguments = parse_with_quick(parser, rounds=1, seconds=0.2)
     if arguments.rank:
         rank(arguments.rank)
         return
     with tempfile.TemporaryDirectory() as folder:
-        lists = {layout: write(Path(folder), layout) for layout in LAYOUTS}
+        count = BATCH if arguments.quick else MNIST.samples // FILES
+        layouts = ("contiguous", "gzip") if arguments.quick else LAYOUTS
+        lists = {layout: write(Path(folder), layout, count) for layout in layouts}
         if arguments.reading:
             print_reading_costs(lists)
             return
-        speeds = compared(commands(lists), [MEMORY, *LIMITS.values()], arguments.rounds, arguments.seconds)
+        limits = [name for layout, name in LIMITS.items() if layout in lists]
+        speeds = compared(commands(lists), [MEMORY, *limits], arguments.rounds, arguments.seconds)
         print(f"\n{table(speeds)}\n")
-        memory = longer_lists(lists["contiguous"])
+        memory = longer_lists(lists["contiguous"], LONGER[:1] if arguments.quick else LONGER)
     if arguments.out is not None:
         arguments.out.write_text(json.dumps({"speeds": speeds, "longer lists": memory}, indent=1))
 

@@ -16,6 +16,7 @@ from contextlib import closing, nullcontext
 from unittest import mock
 
 import torch
+from quick import parse_with_quick
 from torch import Tensor
 from workloads import WORKLOADS, Workload
 
@@ -40,11 +41,13 @@ def measure_seconds(work: Callable[[], object]) -> float:
     return seconds / calls
 
 
-def add_sums_with_torch(sums: Tensor, value: Tensor, output: Tensor, y: Tensor, metrics: Sequence[Metric]) -> None:
+def add_sums_with_torch(
+    sums: Tensor, value: Tensor, result: step.StepResult, metrics: Sequence[Metric], names: Sequence[str], weight: float
+) -> None:
     """The same bits as `step._add_sums` on a CPU, by torch's calls; `alpha` would round float64 differently."""
-    sums[0].add_(value.detach().double() * len(y))
+    sums[0].add_(value.detach().double() * weight)
     for index, metric in enumerate(metrics, 1):
-        sums[index].add_(metric(output.detach(), y).detach())
+        sums[index].add_(metric(result.output.detach(), result.labels))
 
 
 class Batch:
@@ -99,7 +102,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=40)
     parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
-    arguments = parser.parse_args()
+    arguments = parse_with_quick(parser, rounds=1, workloads=["tiny"])
     torch.set_num_threads(1)
     keep_freed_memory()
     print(f"| | ms a gradient | with {DIRECT_LINEAR_GRAD}=0 | with sums by torch | `vote` with a step in floats |")

@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from quick import parse_with_quick
 from torch import nn
 
 from nnlo import Algo, Data, ModelBuilder, MPIManager
@@ -127,7 +128,7 @@ def main() -> None:
     parser.add_argument("--count", type=int, default=1000, help="trainings")
     parser.add_argument("--first", type=int, default=0, help="number of the first schedule")
     parser.add_argument("--seconds", type=float, default=float("inf"), help="begin no more after so long")
-    arguments = parser.parse_args()
+    arguments = parse_with_quick(parser, count=len(MODES))
     logging.getLogger("nnlo").setLevel(logging.ERROR)
     until, done, lost, faults = time.monotonic() + arguments.seconds, Counter[str](), 0, 0
     for number in range(arguments.first, arguments.first + arguments.count):

@@ -16,11 +16,13 @@ from pathlib import Path
 from typing import Any
 
 from launch import said
+from quick import parse_with_quick
 
 from nnlo import Algo, H5Data, ModelPytorch, MPIManager
 from nnlo.data.prepare import prepare
 
 SEEDS = range(5)
+QUICK = ("--epochs", "1")
 
 
 def train(model: str, seed: int, folder: Path, *flags: str) -> dict[str, Any]:
@@ -30,10 +32,10 @@ def train(model: str, seed: int, folder: Path, *flags: str) -> dict[str, Any]:
     return json.loads((folder / f"{model}_{seed}_history.json").read_text())["epochs"][-1]
 
 
-def measure_ring(folder: Path) -> bool:
+def measure_ring(folder: Path, quick: bool) -> bool:
     successes = 0
-    for seed in SEEDS:
-        last = train("gan", seed, folder)
+    for seed in SEEDS[:1] if quick else SEEDS:
+        last = train("gan", seed, folder, *(QUICK if quick else ()))
         modes = last["val_modes"]
         distance = last["val_sliced_wasserstein"]
         successes += modes >= 5 and distance < 0.4
@@ -41,12 +43,13 @@ def measure_ring(folder: Path) -> bool:
     return successes >= 4
 
 
-def measure_showers(folder: Path) -> bool:
-    lists = prepare("showers", folder)
+def measure_showers(folder: Path, quick: bool) -> bool:
+    lists = prepare("showers", folder / "quick", samples=64, overwrite=True) if quick else prepare("showers", folder)
     builder = ModelPytorch(None, "gan3d")
     manager = MPIManager(None, H5Data(100, "X", "y"), Algo(mode="easgd"), builder, 1, None, lists.test_list)
     before = manager.evaluate()["val_shower_error"]
-    last = train("gan3d", 0, folder, "--train-data", str(lists.train_list), "--val-data", str(lists.test_list))
+    data = ["--train-data", str(lists.train_list), "--val-data", str(lists.test_list)]
+    last = train("gan3d", 0, folder, *data, *(QUICK if quick else ()))
     after = last["val_shower_error"]
     print(f"gan3d: error {after:.3f}, untrained {before:.3f}, ratio {after / before:.2f}, {last['seconds']:.0f} s")
     return after <= before / 3
@@ -57,10 +60,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--models", nargs="+", choices=measurements, default=list(measurements))
     parser.add_argument("--out", type=Path, help="folder for the histories and pictures (default: keep none)")
-    arguments = parser.parse_args()
+    arguments = parse_with_quick(parser)
     with tempfile.TemporaryDirectory() as scratch:
-        missed = [name for name in arguments.models if not measurements[name](arguments.out or Path(scratch))]
-    sys.exit(f"target missed: {', '.join(missed)}" if missed else 0)
+        folder = arguments.out or Path(scratch)
+        missed = [name for name in arguments.models if not measurements[name](folder, arguments.quick)]
+    sys.exit(f"target missed: {', '.join(missed)}" if missed and not arguments.quick else 0)
 
 
 if __name__ == "__main__":

@@ -22,6 +22,7 @@ from typing import Any
 import h5py
 import numpy as np
 import torch
+from quick import parse_with_quick
 
 from nnlo import Algo, H5Data, ModelPytorch, MPIManager
 from nnlo.comm.base import Transport
@@ -119,7 +120,7 @@ def main() -> int:
     for name, (_, size) in works.items():
         parser.add_argument(f"--{name}", type=int, default=size, help=f"the smaller number of {name}; 0 for none")
     parser.add_argument("--out", type=Path, help="write the results to this JSON file")
-    arguments = parser.parse_args()
+    arguments = parse_with_quick(parser, epochs=2, trials=1, runs=1)
     torch.set_num_threads(1)
     print("| work | sizes | wall, s | ratio | processor, s | ratio |\n" + "| --- " * 6 + "|")
     figures = {}
@@ -134,7 +135,7 @@ def main() -> int:
         print(f"| {name} | {size}, {FACTOR * size} | {' | '.join(cells)} |", flush=True)
     if arguments.out:
         arguments.out.write_text(json.dumps(figures, indent=1) + "\n")
-    return int(any(many["wall"] > LIMIT * few["wall"] for few, many in figures.values()))
+    return int(not arguments.quick and any(many["wall"] > LIMIT * few["wall"] for few, many in figures.values()))
 
 
 if __name__ == "__main__":

@@ -28,21 +28,23 @@ from typing import Any
 import h5py
 import numpy as np
 from launch import ONE_THREAD
+from quick import parse_with_quick
 
 SAMPLES, FEATURES, BATCH, EPOCHS = 6_000, 64, 20, 15
 SGD = "--optimizer sgd --lr 0.01"
+DOWNPOUR = f"--mode downpour {SGD}"
 MODES = {
-    "downpour": SGD,
-    "downpour --synchronous": f"{SGD} --synchronous",
-    "downpour --pipeline": f"{SGD} --pipeline",
-    "downpour --hogwild": f"{SGD} --hogwild",
+    "downpour": DOWNPOUR,
+    "downpour --synchronous": f"{DOWNPOUR} --synchronous",
+    "downpour --pipeline": f"{DOWNPOUR} --pipeline",
+    "downpour --hogwild": f"{DOWNPOUR} --hogwild",
     "easgd": "--mode easgd --elastic-lr 0.01",
     "gem": "--mode gem",
     "sign": "--mode sign",
     "vote": "--mode vote",
-    "downpour --n-masters 3": f"{SGD} --n-masters 3",
-    "downpour --n-servers 2": f"{SGD} --n-servers 2",
-    "downpour --synchronous --n-servers 2": f"{SGD} --synchronous --n-servers 2",
+    "downpour --n-masters 3": f"{DOWNPOUR} --n-masters 3",
+    "downpour --n-servers 2": f"{DOWNPOUR} --n-servers 2",
+    "downpour --synchronous --n-servers 2": f"{DOWNPOUR} --synchronous --n-servers 2",
     "gem --n-servers 2": "--mode gem --n-servers 2",
     "sign --n-servers 2": "--mode sign --n-servers 2",
     "allreduce": f"{SGD} --mode allreduce",
@@ -64,7 +66,7 @@ def main() -> None:
     parser.add_argument("--mpirun", default="mpirun", help="Open MPI's, where another one is on the PATH")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--out", type=Path, help="JSON file for all results")
-    arguments = parser.parse_args()
+    arguments = parse_with_quick(parser, kills=1, workers=2, modes=["downpour"])
     found: dict[str, list[dict[str, Any]]] = {mode: [] for mode in arguments.modes}
     with tempfile.TemporaryDirectory() as folder:
         listed = write_data(Path(folder))
@@ -151,7 +153,7 @@ class KillScenario:
         model = ["--model", "mlp", "--model-params", f"inputs={FEATURES},hidden=64", "--train-data", str(listed)]
         training = ["--batch", str(BATCH), "--epochs", str(EPOCHS), "--no-save-model", "--seed", "1"]
         files = ["--output", str(folder), "--trial-name", "t", "--overwrite", "--log-file", str(folder / "log")]
-        return [*mpirun, sys.executable, "-m", "nnlo.drivers.TrainingDriver", *model, *training, *files, *self._flags]
+        return [*mpirun, "TrainingDriver", *model, *training, *files, *self._flags]
 
     def _kill(self, job: subprocess.Popen[bytes], log: Path) -> list[float]:
         """Kill the workers at their moments; returns the seconds until each death was noticed, if it was."""

@@ -17,9 +17,6 @@ import gc
 import itertools
 import json
 import math
-import os
-import subprocess
-import sys
 import tempfile
 import threading
 import time
@@ -29,6 +26,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
+from launch import PYTHON, figures
+from quick import parse_with_quick
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -37,7 +36,6 @@ from nnlo.comm import world_comm
 
 WORDS = 8192
 WIDTH = 512
-LAYERS = 8
 LENGTH = 64
 BATCH = 4
 LORA_RANK = 8
@@ -46,7 +44,7 @@ LR = 1e-4
 ROWS: dict[str, tuple[int, dict[str, Any], str]] = {
     "one": (1, {}, "plain"),
     "allreduce": (2, {"mode": "allreduce"}, "ddp"),
-    "default": (2, {}, "ddp"),
+    "downpour": (2, {"mode": "downpour"}, "ddp"),
 }
 WEIGHTS = ("all", "lora")
 SHORT_STEPS = 4
@@ -84,7 +82,7 @@ class Block(nn.Module):
         return x + self.mlp(x)
 
 
-def build_model(weights: str, layers: int = LAYERS, words: int = WORDS) -> nn.Module:
+def build_model(weights: str, layers: int, words: int = WORDS) -> nn.Module:
     torch.manual_seed(0)
     blocks = [Block() for _ in range(layers)]
     model = nn.Sequential(nn.Embedding(words, WIDTH), *blocks, nn.LayerNorm(WIDTH), nn.Linear(WIDTH, words))
@@ -153,12 +151,14 @@ class PeakMemory:
         return self._peak - self._start
 
 
-def run_rank(program: str, weights: str, workers: int, steps: int, options: dict[str, Any], folder: str) -> None:
+def run_rank(
+    program: str, weights: str, layers: int, workers: int, steps: int, options: dict[str, Any], folder: str
+) -> None:
     """One process of a run; the first prints the result."""
     comm = world_comm() if workers > 1 else None
     rank = comm.rank if comm else 0
     if program == "ddp":
-        dist.init_process_group("gloo", f"file://{folder}/store-{os.getppid()}", rank=rank, world_size=workers)
+        dist.init_process_group("gloo", f"file://{folder}/store", rank=rank, world_size=workers)
 
     def train(model: nn.Module, steps: int, words: int, options: dict[str, Any]) -> None:
         texts = (make_texts(steps * workers * BATCH, words), make_texts(workers * BATCH, words))
@@ -171,7 +171,7 @@ def run_rank(program: str, weights: str, workers: int, steps: int, options: dict
     train(build_model(weights, 0 if weights == "all" else 1, 8), 1, 8, {"epochs": 1, "mode": "allreduce"})
     release_free_memory()
     memory = PeakMemory()
-    model = build_model(weights)
+    model = build_model(weights, layers)
     if comm:
         comm.Barrier()
     began = time.perf_counter()
@@ -189,21 +189,20 @@ def release_free_memory() -> None:
     ctypes.CDLL(None).malloc_trim(0)
 
 
-def run(program: str, weights: str, workers: int, steps: int, options: dict[str, Any], folder: str) -> dict[str, Any]:
+def run(
+    program: str, weights: str, layers: int, workers: int, steps: int, options: dict[str, Any], folder: str
+) -> dict[str, Any]:
     """Start a run with one thread for each process, and return its result."""
-    command = [sys.executable, __file__, "--rank", json.dumps([program, weights, workers, steps, options, folder])]
+    command = [PYTHON, __file__, "--rank", json.dumps([program, weights, layers, workers, steps, options, folder])]
     if workers > 1:
-        mpirun = str(Path(sys.executable).with_name("mpirun"))
-        command = [mpirun, "-np", str(workers + (program == "nnlo")), *command]
-    environment = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-    output = subprocess.run(command, env=environment, stdout=subprocess.PIPE, check=True, timeout=900).stdout
-    return json.loads(output.splitlines()[-1])
+        command = ["mpirun", "-np", str(workers + (program == "nnlo")), *command]
+    return figures(command, seconds=900, GLOO_SOCKET_IFNAME="lo")
 
 
-def count_steps(weights: str, seconds: float) -> int:
+def count_steps(weights: str, layers: int, seconds: float) -> int:
     """How many steps a worker takes in so many seconds, by the quickest of a few steps of a plain loop."""
     torch.set_num_threads(1)
-    model = build_model(weights)
+    model = build_model(weights, layers)
     times = []
     model.register_forward_pre_hook(lambda *_: times.append(time.perf_counter()))
     train_by_torch(model, make_texts(SHORT_STEPS * BATCH), make_texts(BATCH), 0, 1)
@@ -225,9 +224,10 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=30.0, help="how long the steps of a plain loop take")
     parser.add_argument("--short", action="store_true", help=f"take {SHORT_STEPS} steps, which shows the memory")
     parser.add_argument("--checkpoint", action="store_true", help="add runs that save a checkpoint and resume")
+    parser.add_argument("--layers", type=int, default=8)
     parser.add_argument("--out", type=Path, help="a JSON file for the results")
     parser.add_argument("--rank", help=argparse.SUPPRESS)
-    arguments = parser.parse_args()
+    arguments = parse_with_quick(parser, rows=["downpour"], weights=["lora"], short=True, layers=1)
     if arguments.rank:
         run_rank(*json.loads(arguments.rank))
         return
@@ -235,19 +235,19 @@ def main() -> None:
     print("| --- " * 8 + "|")
     results: dict[str, Any] = {}
     for weights in arguments.weights:
-        steps = SHORT_STEPS if arguments.short else count_steps(weights, arguments.seconds)
+        steps = SHORT_STEPS if arguments.short else count_steps(weights, arguments.layers, arguments.seconds)
         for row in arguments.rows:
             workers, options, other = ROWS[row]
             with tempfile.TemporaryDirectory() as folder:
                 if f"{other} {weights}" not in results:
-                    results[f"{other} {weights}"] = run(other, weights, workers, steps, {}, folder)
+                    results[f"{other} {weights}"] = run(other, weights, arguments.layers, workers, steps, {}, folder)
                 variants = {row: {"epochs": 1}}
                 if arguments.checkpoint:
                     variants[f"{row}, saving"] = {"epochs": 1, "checkpoint": folder + "/saved"}
                     variants[f"{row}, resumed"] = {"epochs": 2, "checkpoint": folder + "/saved", "restore": "auto"}
                 for name, further in variants.items():
                     ours = results[f"{name} {weights}"] = run(
-                        "nnlo", weights, workers, steps, options | further, folder
+                        "nnlo", weights, arguments.layers, workers, steps, options | further, folder
                     )
                     print(format_line(name, weights, ours, results[f"{other} {weights}"], other), flush=True)
     if arguments.out:

@@ -10,7 +10,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-PATH = os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)])
+#: Runs the scripts, and has nnlo's commands beside it. The tests name a wrapper that saves the time of the imports.
+PYTHON = os.environ.get("NNLO_BENCHMARK_PYTHON", sys.executable)
+PATH = os.pathsep.join([str(Path(PYTHON).parent), os.environ.get("PATH", os.defpath)])
 ONE_THREAD = {**os.environ, "PATH": PATH, "OMP_NUM_THREADS": "1", "PYTHONWARNINGS": "ignore"}
 LONGEST = 600
 """The time limit of a run in seconds."""
@@ -27,14 +29,14 @@ def said(command: Sequence[str], seconds: float = LONGEST, **variables: str) -> 
     return done.stdout
 
 
-def figures(command: Sequence[str], **variables: str) -> Any:
+def figures(command: Sequence[str], seconds: float = LONGEST, **variables: str) -> Any:
     """The last line that the command prints, as JSON."""
-    return json.loads(said(command, **variables).splitlines()[-1])
+    return json.loads(said(command, seconds, **variables).splitlines()[-1])
 
 
 def ranks_of(script: str, ranks: int, *arguments: object, **variables: str) -> Any:
     """The results that `script --rank ARGUMENTS` prints on this many ranks."""
-    command = ["mpirun", "-np", str(ranks), sys.executable, script, "--rank", *map(str, arguments)]
+    command = ["mpirun", "-np", str(ranks), PYTHON, script, "--rank", *map(str, arguments)]
     return figures(command, **variables)
 
 

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from quick import parse_with_quick
 from scaling_report import table
 from trainings import COSTS, VALIDATED_TOGETHER, in_memory
 
@@ -59,6 +60,8 @@ ROWS = {
     "--mode next": _FEW,
     "--mode choco --compress sign --choco-gamma 0.4": _FEW,
 }
+QUICK_COLUMNS = (("digits", 2), ("digits", 3))
+QUICK_ROWS = {"--mode downpour": QUICK_COLUMNS, "--mode easgd": QUICK_COLUMNS}
 MARK = "<!-- many_workers.py -->"
 Row = dict[str, Any]
 Samples = tuple[np.ndarray, np.ndarray]
@@ -76,6 +79,7 @@ class Problem:
 PROBLEMS = {
     "pooled": Problem("MLP", "--model mlp --model-params inputs=196,hidden=96,layers=2 --validate-every 100", 0.93),
     "mnist": Problem("CNN", "--model mnist --validate-every 300", 0.975),
+    "digits": Problem("digits", "--model mlp --model-params hidden=32,layers=1", 0.5),  # for --quick
     "teacher": Problem(
         "teacher", "--model mlp --model-params inputs=32,hidden=128,layers=2 --validate-every 100", 0.75
     ),
@@ -84,9 +88,9 @@ PROBLEMS = {
 
 @cache
 def samples_of(problem: str, source: Path | None) -> tuple[Samples, Samples]:
-    """The 60,000 training samples and the 10,000 validation samples of a problem."""
-    if problem == "mnist":
-        lists = prepare("mnist", source=source)
+    """The training samples and the validation samples of a problem: 60,000 and 10,000, except for the digits."""
+    if problem in ("mnist", "digits"):
+        lists = prepare(problem, source=source if problem == "mnist" else None)
         return tuple(in_memory(tuple(read_list(part, "--source"))) for part in (lists.train_list, lists.test_list))
     if problem == "pooled":
         return tuple((x.reshape(-1, 14, 2, 14, 2).mean((2, 4)), y) for x, y in samples_of("mnist", source))
@@ -158,13 +162,18 @@ def median_seconds(runs: Sequence[Row]) -> str:
     return "never" if np.isinf(seconds) else f"{seconds:.2f}"
 
 
-def tabulate(rows: Sequence[Row], settings: Sequence[str], cell: Callable[[Sequence[Row]], str]) -> str:
-    """A table with a line for each of these flags, and a `cell` for each of the `COLUMNS` that has runs."""
+def tabulate(
+    rows: Sequence[Row],
+    settings: Sequence[str],
+    columns: Sequence[tuple[str, int]],
+    cell: Callable[[Sequence[Row]], str],
+) -> str:
+    """A table with a line for each of these flags, and a `cell` for each of the `columns` that has runs."""
     lines = []
     for flags in settings:
-        runs = [select(rows, problem, flags, workers) for problem, workers in COLUMNS]
+        runs = [select(rows, problem, flags, workers) for problem, workers in columns]
         lines.append([f"`{flags}`", *(cell(each) if each else "" for each in runs)])
-    return table(["flags", *(f"{PROBLEMS[problem].title}, {workers}" for problem, workers in COLUMNS)], lines)
+    return table(["flags", *(f"{PROBLEMS[problem].title}, {workers}" for problem, workers in columns)], lines)
 
 
 def renew(page: Path, text: str) -> None:
@@ -176,21 +185,27 @@ def renew(page: Path, text: str) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--source", type=Path, help="folder of MNIST's IDX files")
-    parser.add_argument("--out", type=Path, required=True, help="file with a result on each line")
+    parser.add_argument("--out", type=Path, help="file with a result on each line")
     parser.add_argument("--seeds", type=int, default=1, help="trainings for each cell; the tables have their medians")
     parser.add_argument("--docs", type=Path, help="folder of the pages whose tables to renew")
-    arguments = parser.parse_args()
-    done = {(row["problem"], row["flags"], row["workers"], row["seed"]) for row in read(arguments.out)}
-    cells = [(problem, flags, workers) for flags, columns in ROWS.items() for problem, workers in columns]
+    arguments = parse_with_quick(parser)
+    if arguments.quick and arguments.docs:
+        parser.error("--docs needs the whole tables: drop --quick")
+    settings, columns = (QUICK_ROWS, QUICK_COLUMNS) if arguments.quick else (ROWS, COLUMNS)
+    rows = read(arguments.out) if arguments.out else []
+    done = {(row["problem"], row["flags"], row["workers"], row["seed"]) for row in rows}
+    cells = [(problem, flags, workers) for flags, own in settings.items() for problem, workers in own]
     for training in [(*cell, seed) for seed in range(arguments.seeds) for cell in cells]:
-        if training not in done:
-            line = json.dumps(measure(*training, arguments.source))
-            print(line, flush=True)
+        if training in done:
+            continue
+        rows.append(measure(*training, arguments.source))
+        line = json.dumps(rows[-1])
+        print(line, flush=True)
+        if arguments.out:
             with arguments.out.open("a") as file:
                 print(line, file=file)
-    rows = read(arguments.out)
-    accuracies = tabulate(rows, list(ROWS), median_accuracy)
-    times = tabulate(rows, [flags for flags, columns in ROWS.items() if len(columns) > 1], median_seconds)
+    accuracies = tabulate(rows, list(settings), columns, median_accuracy)
+    times = tabulate(rows, [flags for flags, own in settings.items() if len(own) > 1], columns, median_seconds)
     print(f"{accuracies}\n\n{times}")
     if arguments.docs:
         renew(arguments.docs / "reference" / "modes.md", accuracies)

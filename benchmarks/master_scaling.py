@@ -23,6 +23,7 @@ from statistics import fmean
 from typing import Any
 
 from paired import line
+from quick import parse_with_quick
 from scaling_forecast import Figures, Machine, Prices, forecast, prices_of
 from scaling_ranks import Setting, Tally
 from scaling_report import draw, markdown
@@ -65,11 +66,11 @@ Found = dict[str, list[dict[str, float]]]
 Rows = list[dict[str, Any]]
 
 
-def measure(rounds: int, seconds: float) -> Found:
-    """The results of each round, by name."""
+def measure(rounds: int, seconds: float, quick: bool) -> Found:
+    """The results of each round, by name; `quick`: only the runs that give the costs, and no codec."""
     large = {name: (1, Setting(LARGE, options)) for name, options in CODECS.items()}
     found: Found = {}
-    for group in ({**KNOWN, **TRIED}, large):
+    for group in (KNOWN, {"none": large["none"]}) if quick else (KNOWN | TRIED, large):
         with started({name: setting.command(workers) for name, (workers, setting) in group.items()}) as contenders:
             for _ in range(rounds):
                 tallies = {name: Tally(contender, *group[name]) for name, contender in contenders.items()}
@@ -99,6 +100,8 @@ def tried(found: Found) -> Rows:
     """
     rows, figures = [], means(found)
     for name, (workers, setting) in {**KNOWN, **TRIED}.items():
+        if name not in found:
+            continue
         expected = forecast(workers, setting, prices(figures), machine_of(figures[name]))
         share, error = ratio(*([one["rate"] for one in found[which]] for which in (name, ONE)))
         rows.append({
@@ -113,9 +116,10 @@ def machine_of(figures: Figures) -> Machine:
     return Machine((os.cpu_count() or 1) - max(0.0, figures["others"]))
 
 
-def alone(own: Prices, machine: Machine) -> Rows:
+def alone(own: Prices, machine: Machine, most: int) -> Rows:
     """The updates/s of one master by its number of workers, with a core for each rank."""
-    return [{"workers": workers, "forecast": forecast(workers, Setting(), own, machine)} for workers in WORKERS]
+    numbers = [workers for workers in WORKERS if workers < most]
+    return [{"workers": workers, "forecast": forecast(workers, Setting(), own, machine)} for workers in numbers]
 
 
 def shapes(ranks: int) -> dict[str, tuple[int, Setting]]:
@@ -144,12 +148,14 @@ def many(own: Prices, machine: Machine, batch: float, most: int) -> Rows:
     return rows
 
 
-def compressed(found: Found, machine: Machine, batch: float) -> Rows:
+def compressed(found: Found, machine: Machine, batch: float, most: int) -> Rows:
     """The same for a large model by the codec of updates and replies, with each worker on its own host."""
     rows, figures = [], means(found)
     for name, options in CODECS.items():
+        if name not in found:
+            continue
         own = prices_of(figures[name])
-        for workers in (1, 4, 16, 64):
+        for workers in (number for number in (1, 4, 16, 64) if number < most):
             rate = forecast(workers, Setting(LARGE, options), own, machine, batch + own.batch)
             rows.append({"workers": workers, "name": name, "forecast": rate, "ideal": workers / batch})
             print(f"{workers:5} workers, {LARGE:,} parameters, --compress {name:16} {rate:8,.0f} batches/s", flush=True)
@@ -168,21 +174,24 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--bandwidth", type=float, default=1.25e10, help="bytes a second between hosts")
     parser.add_argument("--slow", type=float, default=1.25e8, help="the same of the network that compression is for")
     parser.add_argument("--out", type=Path, help="folder for master_scaling.json and master_scaling.png")
-    return parser.parse_args()
+    return parse_with_quick(parser, rounds=1, seconds=0.2, ranks=4)
 
 
 def main() -> None:
     given = arguments()
-    found = json.loads(given.measured.read_text())["rounds"] if given.measured else measure(given.rounds, given.seconds)
+    if given.measured:
+        found = json.loads(given.measured.read_text())["rounds"]
+    else:
+        found = measure(given.rounds, given.seconds, given.quick)
     own = prices(means(found))
     machine = Machine(given.cores, given.cores, given.latency, given.bandwidth)
     everything = {
         "rounds": found,
         "prices": vars(own),
         "tried": tried(found),
-        "alone": alone(own, machine),
+        "alone": alone(own, machine, given.ranks),
         "many": many(own, machine, given.batch_seconds, given.ranks),
-        "compressed": compressed(found, Machine(1, 1, given.latency, given.slow), given.batch_seconds),
+        "compressed": compressed(found, Machine(1, 1, given.latency, given.slow), given.batch_seconds, given.ranks),
     }
     print(f"\n{markdown(everything)}")
     if given.out is not None:

@@ -18,8 +18,10 @@ from pathlib import Path
 
 import h5py
 from launch import said
+from quick import parse_with_quick
 from workloads import in_memory
 
+from nnlo.data.prepare import prepare
 from nnlo.data.prepare.home import data_home
 
 #: The time limit of a training.
@@ -52,14 +54,18 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--data", type=Path, default=data_home(), help="folder of GetData")
     parser.add_argument("flags", nargs="*", help="for TrainingDriver")
-    arguments = parser.parse_args()
+    arguments = parse_with_quick(parser, flags=["--epochs", "1"])
     usual = arguments.data / "train_mnist.list"
+    val_list = arguments.data / "test_mnist.list"
+    if arguments.quick:
+        digits = prepare("digits", arguments.data)
+        usual, val_list = digits.train_list, digits.test_list
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         lists = {"usual order": usual, "one file per digit": write_digits(usual, folder)}
         print("| stored in | val_acc by epoch |\n| --- | --- |")
         for stored, listed in lists.items():
-            found = accuracies(listed, arguments.data / "test_mnist.list", folder / listed.stem, arguments.flags)
+            found = accuracies(listed, val_list, folder / listed.stem, arguments.flags)
             print(f"| {stored} | {', '.join(f'{value:.4f}' for value in found)} |", flush=True)
 
 

@@ -19,6 +19,7 @@ from pathlib import Path
 import numpy as np
 import torch
 from many_workers import PROBLEMS, Arrival, train
+from quick import parse_with_quick
 from scaling_report import table
 from torch import nn
 
@@ -50,11 +51,11 @@ def step_seconds(model: nn.Module, name: str) -> float:
     return core_seconds(lambda: optimizer.step(weights, gradient))
 
 
-def steps_to_target(optimizer: str, workers: int, seed: int, source: Path | None) -> float:
+def steps_to_target(problem: str, optimizer: str, workers: int, seed: int, source: Path | None) -> float:
     """By interpolating between two validations; infinite if the target is not reached."""
-    arrival = Arrival(PROBLEMS["mnist"].target, stops=True)
+    arrival = Arrival(PROBLEMS[problem].target, stops=True)
     flags = f"--mode allreduce --optimizer {optimizer} --seed {seed} --validate-every {64 + 2 * workers}"
-    last = train("mnist", flags, workers, source, arrival)["validations"][-1]
+    last = train(problem, flags, workers, source, arrival)["validations"][-1]
     if arrival.seconds is None:
         return np.inf
     return last["samples"] / (BATCH * workers) * arrival.seconds / last["seconds"]
@@ -66,20 +67,23 @@ def main() -> None:
     parser.add_argument("--workers", type=int, nargs="+", default=[32])
     parser.add_argument("--seeds", type=int, default=1, help="trainings for each line; the table has their medians")
     parser.add_argument("--costs", action="store_true", help="only time batches and steps")
-    arguments = parser.parse_args()
+    arguments = parse_with_quick(parser, workers=[2])
     torch.set_num_threads(1)
     costs = {}
-    for name, params in MODELS.items():
-        model = load_model(name).get_model(**params)
+    for name in ["mnist"] if arguments.quick else MODELS:
+        model = load_model(name).get_model(**MODELS[name])
         costs[name] = {"batch": batch_seconds(model), **{each: step_seconds(model, each) for each in OPTIMIZERS}}
     lines = [[name, *(f"{1e3 * seconds:.3g}" for seconds in cost.values())] for name, cost in costs.items()]
     print(table(["ms", "batch", *OPTIMIZERS], lines), flush=True)
     if arguments.costs:
         return
+    problem = "digits" if arguments.quick else "mnist"
     lines = []
     for workers in arguments.workers:
         for optimizer in OPTIMIZERS:
-            runs = [steps_to_target(optimizer, workers, seed, arguments.source) for seed in range(arguments.seeds)]
+            runs = [
+                steps_to_target(problem, optimizer, workers, seed, arguments.source) for seed in range(arguments.seeds)
+            ]
             steps = statistics.median(runs)
             seconds = steps * (costs["mnist"]["batch"] + costs["mnist"][optimizer])
             lines.append([str(workers), optimizer, f"{steps:.0f}", f"{seconds:.2f}"])

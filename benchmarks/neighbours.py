@@ -16,6 +16,7 @@ from pathlib import Path
 
 import numpy as np
 import torch
+from quick import parse_with_quick
 from torch import Tensor, nn
 
 import nnlo
@@ -58,7 +59,7 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, nargs="+", default=[8, 16, 64])
     parser.add_argument("--rounds", type=int, default=400)
     parser.add_argument("--out", type=Path, help="write the results to this JSON file")
-    arguments = parser.parse_args()
+    arguments = parse_with_quick(parser, nodes=[4], rounds=20)
     print("| nodes | a round | limit | with a barrier | messages of a node |\n| --- | --- | --- | --- | --- |")
     results = []
     for nodes in arguments.nodes:

@@ -27,6 +27,7 @@ from typing import Any
 import pruning
 from functions import FUNCTIONS
 from launch import ONE_THREAD
+from quick import parse_with_quick
 from searches import ALONE, OURS, figures, on_blocks
 
 BUDGETS = {"branin": 60, "hartmann6": 120}
@@ -122,7 +123,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--trials", type=int, default=8, help="of --real without a pruner")
     parser.add_argument("--epochs", type=int, default=9, help="of --real")
     parser.add_argument("--out", type=Path, help="JSON file for all results")
-    return parser.parse_args()
+    return parse_with_quick(parser, branin=10, hartmann6=0, blocks=[2], seeds=1, jobs=1, rounds=1, trials=1, epochs=3)
 
 
 def main() -> None:

@@ -12,6 +12,7 @@ import argparse
 import tempfile
 from pathlib import Path
 
+from quick import parse_with_quick
 from throughput import MODES, training
 from turns import median_ratio, started, take_turns
 from workloads import WORKLOADS, Workload
@@ -22,7 +23,7 @@ DEFAULT_MODES = ["downpour", "downpour --transport mpi", "downpour --synchronous
 def compare(workload: Workload, listed: Path, mode: str, arguments: argparse.Namespace) -> tuple[float, float]:
     """The ratio of this checkout's throughput to the other's, and its standard error."""
     flags, workers = MODES[mode]
-    checkouts = {"this": Path(__file__).resolve().parents[1], "other": arguments.checkout.resolve()}
+    checkouts = {"this": None, "other": arguments.checkout.resolve()}
     commands = {
         name: (training(workload, listed, flags, workers, root), 1 + workers) for name, root in checkouts.items()
     }
@@ -38,7 +39,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=2.0, help="that each checkout computes in a round")
     parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
     parser.add_argument("--only", nargs="+", choices=MODES, default=DEFAULT_MODES)
-    arguments = parser.parse_args()
+    arguments = parse_with_quick(parser, rounds=1, seconds=0.2, workloads=["tiny"], only=["downpour"])
     if not (arguments.checkout / ".venv").is_dir():
         parser.error(f"{arguments.checkout} has no .venv: run `make demo` there")
     with tempfile.TemporaryDirectory() as folder:

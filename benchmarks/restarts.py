@@ -31,13 +31,14 @@ from typing import Any, NamedTuple
 
 import psutil
 from hosts import Hosts, missing, mpich_flags, openmpi_flags
-from launch import ONE_THREAD
+from launch import ONE_THREAD, PYTHON
+from quick import parse_with_quick
 
 #: For each job: whether Open MPI starts it, and the options of `fit`.
 JOBS: dict[str, tuple[bool, dict[str, Any]]] = {
     "synchronous": (False, {"synchronous": True}),
     "allreduce": (True, {"mode": "allreduce"}),
-    "asynchronous": (False, {}),
+    "asynchronous": (False, {"mode": "downpour"}),
 }
 VICTIMS = ("a worker", "rank 0", "a host")
 RANKS, SAMPLES, BATCH, RATE = 3, 1000, 10, 2.0**-4
@@ -99,7 +100,7 @@ class SupervisedJob:
         uses_open_mpi, options = JOBS[name]
         self._hosts = hosts
         self._folder = folder
-        self._keeps_size = bool(options)
+        self._keeps_size = name != "asynchronous"
         folder.mkdir()
         if is_slow:
             (folder / "slow").touch()
@@ -111,7 +112,7 @@ class SupervisedJob:
             prefix = open_mpi
             variables, flags = openmpi_flags(enter, Path("{hostfile}"), prefix / "lib" / "libmpi.so.40")
         ranks = str(RANKS) if self._keeps_size else "{ranks}"
-        script = [sys.executable, str(Path(__file__).absolute()), "--train", json.dumps(options | {"epochs": epochs})]
+        script = [PYTHON, str(Path(__file__).absolute()), "--train", json.dumps(options | {"epochs": epochs})]
         supervise = ["nnlo", "supervise", "--checkpoint", "cp", "--hosts", "hosts", "--ssh", enter]
         line = ["env", *variables, *supervise, "--", str(prefix / "bin" / "mpirun"), *flags, "-np", ranks, *script]
         with open(folder / "log", "w") as log:
@@ -188,7 +189,7 @@ def measure(name: str, victims: list[str], open_mpi: Path, chance: random.Random
 
 def find_faults(name: str, result: dict[str, Any], expected: dict[str, Any], epochs: int, events: int) -> list[str]:
     history = result["history"]
-    is_synchronous = bool(JOBS[name][1])
+    is_synchronous = name != "asynchronous"
     count = epochs * RATE / (RANKS - 1 if is_synchronous else 1)
     checks = {
         "a sample was not trained on once an epoch": set(result["weights"]["counts"]) == {count},
@@ -219,7 +220,7 @@ def main() -> None:
     parser.add_argument("--open-mpi", type=Path, default=Path(sys.prefix, "openmpi"), help="where it is installed")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--train", type=json.loads, help=argparse.SUPPRESS)
-    arguments = parser.parse_args()
+    arguments = parse_with_quick(parser, kills=1, jobs=["synchronous"])
     if arguments.train is not None:
         train(arguments.train)
         return
@@ -234,7 +235,8 @@ def main() -> None:
         timed, wrong = measure(name, victims[place :: len(arguments.jobs)], arguments.open_mpi.absolute(), chance)
         restarts += timed
         faults += wrong
-    if slow := [restart for restart in restarts if restart.to_step > restart.start_up + ALLOWED]:
+    slow = [restart for restart in restarts if restart.to_step > restart.start_up + ALLOWED]
+    if slow and not arguments.quick:
         faults.append(f"{len(slow)} of {len(restarts)} restarts took more than the start-up time and {ALLOWED:g} s")
     print(table(restarts), *(faults or ["Every job has passed."]), sep="\n")
     sys.exit(bool(faults))

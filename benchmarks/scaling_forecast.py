@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from exchange import Builder, Vector
 from scaling_ranks import Batches, Setting
 from torch import Tensor
+from vector import Builder, Vector
 
 from nnlo import Callback, MPIManager
 from nnlo.comm.costs import Costs, Host

@@ -1,6 +1,6 @@
 """One rank of a training without end whose workers only exchange, and what such a training achieves in a round.
 
-The gradient of `exchange.Vector` needs no computation. The master applies all updates, as it does for workers on other
+The gradient of `vector.Vector` needs no computation. The master applies all updates, as it does for workers on other
 hosts (`--transport shm`).
 """
 
@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -17,8 +16,9 @@ from typing import Any
 
 import numpy as np
 from cores import idle, spent
-from exchange import Builder
+from launch import PYTHON
 from turns import SHORT, Command, Contender, Counter
+from vector import Builder
 
 from nnlo import Algo, Data, MPIManager
 from nnlo.topology import Topology
@@ -44,7 +44,7 @@ class Setting:
 
     def command(self, workers: int) -> Command:
         told, ranks = json.dumps([self.parameters, dict(self.options), self.masters]), workers + self.masters
-        return ["mpirun", "-np", str(ranks), sys.executable, __file__, told], ranks
+        return ["mpirun", "-np", str(ranks), PYTHON, __file__, told], ranks
 
 
 class Batches(Data):
@@ -87,6 +87,8 @@ class Tally:
 
         rows: how many updates an aggregator sends as one message. others: the cores that other processes used.
         """
+        while self._contender.samples() == self._batches:  # a short round on a busy machine
+            self.turn()
         setting, used, batches = self._setting, self._spent() - self._before, self._contender.samples() - self._batches
         topology = Topology.of(self._workers + setting.masters, setting.masters)
         relays = [node.rank for node in topology.nodes if node.rank and not node.worker]

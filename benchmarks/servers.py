@@ -22,7 +22,8 @@ from typing import Any
 
 import torch
 from hosts import Hosts, missing
-from launch import said
+from launch import PYTHON, said
+from quick import parse_with_quick
 from scaling_ranks import Batches
 from torch import Tensor, nn
 
@@ -64,17 +65,18 @@ class MeanBuilder(ModelBuilder):
 
 
 class Alarm(Callback):
-    """Stops training so many seconds after its first step."""
+    """Stops training so many seconds after its first step, but not before so many batches."""
 
     changes_training = False
 
-    def __init__(self, seconds: float) -> None:
+    def __init__(self, seconds: float, batches: int) -> None:
+        self.batches = batches
         self.seconds = seconds
         self.began: float | None = None
 
     def on_train_batch_end(self, batch: int, logs: dict[str, Any]) -> None:
         self.began = self.began or time.monotonic()
-        if time.monotonic() > self.began + self.seconds:
+        if time.monotonic() > self.began + self.seconds and logs["samples"] >= self.batches:
             self.manager.stop("the time is up", at_once=True)
 
 
@@ -114,7 +116,8 @@ def measure(world: Any, arguments: argparse.Namespace, name: str, slowness: floa
         train_ddp(comm, arguments, delay)
     elif takes_part:
         algo = Algo("sgd", lr=RATE, loss="mse", metrics=(), **options)
-        given = {"num_servers": servers, "delay": delay, "callbacks": [Alarm(arguments.seconds)], "output": None}
+        alarm = Alarm(arguments.seconds, (WARM_UP + 2) * arguments.workers)
+        given = {"num_servers": servers, "delay": delay, "callbacks": [alarm], "output": None}
         MPIManager(comm, Batches(), algo, MeanBuilder(arguments.parameters), 1, None, None, **given).train()
     done = world.Ibarrier()
     while not done.Test():
@@ -160,7 +163,7 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", default=list(CONTENDERS), choices=CONTENDERS, metavar="NAME")
     parser.add_argument("--out", type=Path, help="JSON file for all results")
     parser.add_argument("--rank", type=Path, help=argparse.SUPPRESS)
-    arguments = parser.parse_args()
+    arguments = parse_with_quick(parser, workers=2, parameters=10_000, batch_seconds=0.01, seconds=0.2, slowness=[1])
     if arguments.rank:
         rank(arguments)
         return
@@ -169,7 +172,7 @@ def main() -> None:
     ranks = FIRST_WORKER + arguments.workers
     with tempfile.TemporaryDirectory() as folder, Hosts(ranks) as hosts:
         hosts.limit(f"{arguments.mbit}mbit")
-        said(hosts.mpirun(ranks, [sys.executable, __file__, *sys.argv[1:], "--rank", folder]))
+        said(hosts.mpirun(ranks, [PYTHON, __file__, *sys.argv[1:], "--rank", folder]))
         rates = json.loads((arguments.out or Path(folder, "rates.json")).read_text())
     print(table(rates, arguments))
 

@@ -27,12 +27,13 @@ from itertools import pairwise
 from typing import Any
 
 import torch
-from exchange import Batches as CountedBatches
 from launch import ranks_of
+from quick import parse_with_quick
 from scaling_forecast import JITTER, LEAST, WARM_UP, Enough, Steady
 from scaling_ranks import Batches, Setting
 from servers import MeanBuilder
 from torch import Tensor
+from vector import Batches as CountedBatches
 
 from nnlo import MPIManager
 from nnlo.comm.base import Effect, Transport, Waitable
@@ -223,7 +224,7 @@ def main() -> None:
     parser.add_argument("--gbit", type=float, default=100, help="Gbit/s of each rank's link, each way")
     parser.add_argument("--prices", type=json.loads, help="the list that an earlier run has printed")
     parser.add_argument("--rank", type=int, help=argparse.SUPPRESS)
-    arguments = parser.parse_args()
+    arguments = parse_with_quick(parser, workers=4, servers=[1, 2], parameters=100_000)
     if arguments.rank:
         rank(arguments.rank)
         return

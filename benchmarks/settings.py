@@ -26,8 +26,8 @@ def smaller(rate: float, workers: int) -> str:
 
 
 SETTINGS: dict[str, Callable[[int], str]] = {
-    "downpour": lambda m: f"--lr {smaller(2e-3, m)}",
-    "downpour --synchronous": lambda m: f"--synchronous --lr {larger(2e-3, m)}",
+    "downpour": lambda m: f"--mode downpour --lr {smaller(2e-3, m)}",
+    "downpour --synchronous": lambda m: f"--mode downpour --synchronous --lr {larger(2e-3, m)}",
     "allreduce": lambda m: f"--mode allreduce --lr {larger(2e-3, m)}",
     "easgd": lambda m: "--mode easgd --elastic-lr 0.1 --elastic-momentum 0.9 --sync-every 4",
     "gem": lambda m: "--mode gem --gem-lr 0.05",
@@ -44,10 +44,14 @@ SETTINGS: dict[str, Callable[[int], str]] = {
     "prox-pda": lambda m: "--mode prox-pda",
     "next": lambda m: "--mode next",
     "choco, sign": lambda m: f"--mode choco --compress sign --choco-gamma 0.4 --lr {larger(0.1, m)}",
-    "downpour, topk 1 %": lambda m: f"--compress topk:ratio=0.01 --lr {smaller(2e-3, m)}",
-    "downpour, qsgd": lambda m: f"--compress qsgd --lr {smaller(2e-3, m)}",
-    "downpour, sign": lambda m: f"--compress sign --lr {smaller(2e-3, m)}",
-    "downpour, qsgd, both ways": lambda m: f"--compress qsgd --compress-down qsgd --lr {smaller(2e-3, m)}",
-    "downpour, sign, both ways": lambda m: f"--compress sign --compress-down sign --lr {smaller(2e-3, m)}",
+    "downpour, topk 1 %": lambda m: f"--mode downpour --compress topk:ratio=0.01 --lr {smaller(2e-3, m)}",
+    "downpour, qsgd": lambda m: f"--mode downpour --compress qsgd --lr {smaller(2e-3, m)}",
+    "downpour, sign": lambda m: f"--mode downpour --compress sign --lr {smaller(2e-3, m)}",
+    "downpour, qsgd, both ways": lambda m: (
+        f"--mode downpour --compress qsgd --compress-down qsgd --lr {smaller(2e-3, m)}"
+    ),
+    "downpour, sign, both ways": lambda m: (
+        f"--mode downpour --compress sign --compress-down sign --lr {smaller(2e-3, m)}"
+    ),
     "allreduce, powersgd": lambda m: f"--mode allreduce --compress powersgd --lr {larger(2e-3, m)}",
 }

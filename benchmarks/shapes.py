@@ -24,8 +24,8 @@ WITHOUT_DROPOUT = {"dropout": 0.0}
 
 STALE_WORKERS, STALE_BATCHES = (5, 10, 20, 30), 150
 STALE = {
-    "downpour": "--optimizer sgd --lr 0.05",
-    "downpour, rate / (delay + 1)": "--optimizer sgd --lr 0.05 --staleness inverse-plus-one",
+    "downpour": "--mode downpour --optimizer sgd --lr 0.05",
+    "downpour, rate / (delay + 1)": "--mode downpour --optimizer sgd --lr 0.05 --staleness inverse-plus-one",
     "gem": "--mode gem --gem-lr 0.05 --gem-kappa 1",
 }
 
@@ -44,14 +44,13 @@ Save = Callable[[list[dict[str, Any]]], None]
 def measure(lists: Prepared, quick: bool, save: Save) -> None:
     """Print and `save` the results after each training; `quick`: few workers and batches."""
     rows: list[dict[str, Any]] = []
-    divisor = 10 if quick else 1
     # Votes are judged by their accuracy on the training samples, as published.
     plans = (("staleness", STALE, STALE_WORKERS, STALE_BATCHES, lists.test_list),
              ("votes", VOTES, VOTE_WORKERS, VOTE_BATCHES, lists.train_list))  # fmt: skip
     for shape, settings, numbers, batches, judged_on in plans:
-        data = Draws(lists.train_list, BATCH, batches // divisor)
+        data = Draws(lists.train_list, BATCH, 2 if quick else batches)
         for name, flags in settings.items():
-            for workers in numbers[:2] if quick else numbers:
+            for workers in numbers[:1] if quick else numbers:
                 rows.append({"shape": shape, "name": name, **train_one(flags, workers, data, judged_on)})
                 told = "{shape:9} {name:28} {workers:3} workers  accuracy {accuracy:.4f}  last loss {last:.3f}"
                 print(told.format(**rows[-1], last=rows[-1]["losses"][-1]), f" {rows[-1]['wall']:4.0f} s", flush=True)

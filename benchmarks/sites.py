@@ -15,9 +15,10 @@ import argparse
 from typing import Any
 
 import torch
-from exchange import Builder
+from quick import parse_with_quick
 from scaling_forecast import Enough, Steady
 from scaling_ranks import Batches
+from vector import Builder
 
 from nnlo import Algo, MPIManager
 from nnlo.comm.costs import Costs, Host
@@ -84,7 +85,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--latency", type=float, default=0.01, help="seconds between the sites")
     parser.add_argument("--inside", type=float, default=1e11, help="bits a second within a site")
     parser.add_argument("--only", default="", help="options with these words alone")
-    return parser.parse_args()
+    return parse_with_quick(parser, parameters=100_000, workers=2)
 
 
 def main() -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import shutil
 import sys
 import tempfile
 import time
@@ -19,6 +20,7 @@ from typing import Any
 import numpy as np
 import torch
 from mpi4py import MPI
+from quick import parse_with_quick
 
 from nnlo import Algo, Callback, Data, ModelBuilder, MPIManager
 from nnlo.algos import MODES
@@ -69,7 +71,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--exchanges", type=int, default=100_000)
     parser.add_argument("--mode", default="downpour")
-    given = parser.parse_args()
+    given = parse_with_quick(parser, exchanges=400)
     comm, watched = MPI.COMM_WORLD, MemoryRecorder(max(1, given.exchanges // 200))
     algo = Algo("sgd", lr=0.01, mode=given.mode) if MODES[given.mode].needs_optimizer else Algo(None, mode=given.mode)
     folder = tempfile.mkdtemp() if comm.rank == 0 else None
@@ -82,11 +84,12 @@ def main() -> None:
     )  # fmt: skip
     manager.train()
     if comm.rank == 0:
+        shutil.rmtree(base)
         first, last = growth(watched.seen)
         grown, seconds = last / first - 1, time.perf_counter() - began
         sizes = f"{first / 2**20:.1f} MiB in the first tenth, {last / 2**20:.1f} MiB in the last"
         print(f"{given.mode}: {watched.seen[-1][0]:,} updates in {seconds:.0f} s: {sizes}: {grown:+.2%}", flush=True)
-        sys.exit(int(grown >= LIMIT))
+        sys.exit(int(grown >= LIMIT and not given.quick))
 
 
 if __name__ == "__main__":

@@ -18,6 +18,7 @@ from functools import partial
 import torch
 from launch import ranks_of
 from paired import interleaved, medians, ratios
+from quick import parse_with_quick
 from scaling_report import table
 from torch import Tensor, nn
 
@@ -25,7 +26,6 @@ WORKERS = 8
 SLOWNESS = 4
 BATCH = 32
 EPOCHS = 2
-BATCHES = 400  # in an epoch
 DDP = "DDP"
 #: When each batch of this rank has begun and ended, on the clock that all processes share.
 TIMES: list[float] = []
@@ -57,10 +57,9 @@ def train_with_ddp(model: nn.Module, x: Tensor, y: Tensor, rank: int, meeting: s
         optimizer.zero_grad()
         nn.functional.cross_entropy(wrapped(features), labels).backward()
         optimizer.step()
-    torch.distributed.destroy_process_group()
 
 
-def run_rank(contender: str, seconds: float, meeting: str) -> None:
+def run_rank(contender: str, seconds: float, batches: int, meeting: str) -> None:
     """Train as DDP or with this transport of nnlo; rank 0 prints the samples per second."""
     from mpi4py import MPI
 
@@ -68,7 +67,7 @@ def run_rank(contender: str, seconds: float, meeting: str) -> None:
 
     comm = MPI.COMM_WORLD
     torch.manual_seed(0)
-    x = torch.randn(BATCHES * BATCH, 32)
+    x = torch.randn(batches * BATCH, 32)
     y = (x @ torch.randn(32, 10)).argmax(1)
     model = Sleeping(seconds * SLOWNESS if comm.rank == comm.size - 1 else seconds)
     if contender == DDP:
@@ -78,25 +77,31 @@ def run_rank(contender: str, seconds: float, meeting: str) -> None:
     if gathered := comm.gather(TIMES):
         times = [moment for of_rank in gathered for moment in of_rank]
         print(json.dumps({"rate": EPOCHS * len(x) / (max(times) - min(times))}))
+    if contender == DDP:  # right after a step, with the wrapper still alive, this sometimes hangs
+        comm.Barrier()
+        torch.distributed.destroy_process_group()
 
 
-def launch(contender: str, seconds: float) -> dict[str, float]:
+def launch(contender: str, seconds: float, batches: int) -> dict[str, float]:
     with tempfile.TemporaryDirectory() as folder:
-        return ranks_of(__file__, WORKERS + (contender != DDP), contender, seconds, f"{folder}/meeting")
+        return ranks_of(__file__, WORKERS + (contender != DDP), contender, seconds, batches, f"{folder}/meeting")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=0.08, help="of a batch on the fast workers")
-    parser.add_argument("--rank", nargs=3, help=argparse.SUPPRESS)
-    arguments = parser.parse_args()
+    parser.add_argument("--batches", type=int, default=400, help="in an epoch")
+    parser.add_argument("--rank", nargs=4, help=argparse.SUPPRESS)
+    arguments = parse_with_quick(parser, rounds=1, seconds=0.002, batches=16)
     if arguments.rank:
-        contender, seconds, meeting = arguments.rank
-        run_rank(contender, float(seconds), meeting)
+        contender, seconds, batches, meeting = arguments.rank
+        run_rank(contender, float(seconds), int(batches), meeting)
         return
     names = {DDP: DDP, "nnlo, in shared memory": "auto", "nnlo, by MPI messages": "mpi"}
-    contenders = {name: partial(launch, contender, arguments.seconds) for name, contender in names.items()}
+    contenders = {
+        name: partial(launch, contender, arguments.seconds, arguments.batches) for name, contender in names.items()
+    }
     found = interleaved(contenders, arguments.rounds)
     rows = [
         [name, f"{middle['rate']:.0f}", f"{statistics.median(ratios(found, name, DDP, 'rate')):.2f}"]

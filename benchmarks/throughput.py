@@ -15,11 +15,12 @@ from __future__ import annotations
 
 import argparse
 import json
-import sys
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
+from launch import PYTHON
+from quick import parse_with_quick
 from turns import SPEED, Command, Speeds, compared, long_turns, short_turns
 from workloads import ENDLESS, WORKLOADS, Workload
 
@@ -33,6 +34,7 @@ FIT = "fit on a TensorDataset, allreduce"
 RPC = "RPC parameter server, 2 workers"
 CPU_ONLY = (RPC, FIT)
 SGD = "--optimizer sgd --lr 0.01"
+DOWNPOUR = f"--mode downpour {SGD}"
 
 #: The script in `contenders` with its flags, and the number of processes that count samples.
 PEERS = {
@@ -45,20 +47,20 @@ PEERS = {
 }
 #: The flags of `TrainingDriver`, and the number of workers. A workload with another optimizer replaces SGD by that.
 MODES = {
-    "downpour": (SGD, 2),
-    "downpour --transport mpi": (f"{SGD} --transport mpi", 2),
-    "downpour --transport shm": (f"{SGD} --transport shm", 2),
-    "downpour --pipeline": (f"{SGD} --pipeline", 2),
-    "downpour --hogwild": (f"{SGD} --hogwild", 2),
-    "downpour --hogwild --sync-every 8": (f"{SGD} --hogwild --sync-every 8", 2),
+    "downpour": (DOWNPOUR, 2),
+    "downpour --transport mpi": (f"{DOWNPOUR} --transport mpi", 2),
+    "downpour --transport shm": (f"{DOWNPOUR} --transport shm", 2),
+    "downpour --pipeline": (f"{DOWNPOUR} --pipeline", 2),
+    "downpour --hogwild": (f"{DOWNPOUR} --hogwild", 2),
+    "downpour --hogwild --sync-every 8": (f"{DOWNPOUR} --hogwild --sync-every 8", 2),
     "easgd": ("--mode easgd --elastic-lr 0.01", 2),
     "gem": ("--mode gem --gem-lr 0.01", 2),
-    "downpour --synchronous": (f"{SGD} --synchronous", 2),
+    "downpour --synchronous": (f"{DOWNPOUR} --synchronous", 2),
     "vote": ("--mode vote --lr 0.01", 2),
     "allreduce": (f"--mode allreduce {SGD}", 2),
     "local --sync-every 8": ("--mode local --sync-every 8 --worker-optimizer sgd --worker-optimizer-params lr=0.01", 2),
-    "downpour, 4 workers": (SGD, 4),
-    "downpour, 8 workers": (SGD, 8),
+    "downpour, 4 workers": (DOWNPOUR, 4),
+    "downpour, 8 workers": (DOWNPOUR, 8),
 }
 
 
@@ -68,10 +70,10 @@ def commands(workload: Workload, listed: Path, wanted: Sequence[str], device: st
     for name, (line, processes) in PEERS.items():
         script, *flags = line.split()
         flags += ["--device", device] * (name not in CPU_ONLY)
-        found[name] = [sys.executable, str(SCRIPTS / script), workload.model, str(listed), *flags], processes
+        found[name] = [PYTHON, str(SCRIPTS / script), workload.model, str(listed), *flags], processes
     for name, (line, workers) in MODES.items():
         found[name] = training(workload, listed, f"{line} --device {device}", workers), 1 + workers
-    fitting = [sys.executable, str(SCRIPTS / "fitting.py"), workload.model, str(listed)]
+    fitting = [PYTHON, str(SCRIPTS / "fitting.py"), workload.model, str(listed)]
     found[FIT] = ["mpirun", "-np", "3", *fitting], 3
     left_out = () if device == "cpu" else CPU_ONLY + tuple(name for name in MODES if "--hogwild" in name)
     names = [name for name in found if name not in left_out and (not wanted or name in (*wanted, *BASES))]
@@ -85,7 +87,7 @@ def name_on(device: str, name: str) -> str:
 
 def training(workload: Workload, listed: Path, flags: str, workers: int, checkout: Path | None = None) -> Sequence[str]:
     """The command that trains with nnlo: this one, or that of `checkout` in its .venv."""
-    python = checkout / ".venv/bin/python" if checkout else sys.executable
+    python = checkout / ".venv/bin/python" if checkout else PYTHON
     scripts = checkout / "benchmarks/contenders" if checkout else SCRIPTS
     command = ["mpirun", "-np", str(workers + 1), str(python), str(scripts / "training.py")]
     flags = flags.replace("--optimizer sgd", f"--optimizer {workload.optimizer}")
@@ -111,7 +113,7 @@ def main() -> None:
     )
     parser.add_argument("--device", default="cpu", help="a type of device, such as cuda")
     parser.add_argument("--out", type=Path, help="folder for throughput.json")
-    arguments = parser.parse_args()
+    arguments = parse_with_quick(parser, rounds=1, seconds=0.2, workloads=["tiny"], only=["downpour", FIT])
     device = arguments.device
     if device != "cpu" and (accelerator_type() != device or count_devices() < 2 or not default_backend(device)):
         parser.error(f"--device {device}: DDP needs two such devices, and a backend of torch.distributed for them")

@@ -2,7 +2,7 @@
 
     python benchmarks/torch_compile.py --rounds 10
 
-The time for compiling is not counted.
+The time for compiling is not counted. With --quick, torch's compiler is switched off.
 """
 
 from __future__ import annotations
@@ -12,7 +12,9 @@ import json
 import tempfile
 from pathlib import Path
 
-from throughput import SGD, training
+from launch import ONE_THREAD
+from quick import parse_with_quick
+from throughput import DOWNPOUR, training
 from turns import SPEED, compared
 from workloads import WORKLOADS
 
@@ -26,14 +28,16 @@ def main() -> None:
     parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
     parser.add_argument("--workers", type=int, default=2)
     parser.add_argument("--out", type=Path, help="JSON file for all results")
-    arguments = parser.parse_args()
+    arguments = parse_with_quick(parser, rounds=1, seconds=0.2, workloads=["tiny"], workers=1)
+    if arguments.quick:
+        ONE_THREAD["TORCHDYNAMO_DISABLE"] = "1"
     found = {}
     with tempfile.TemporaryDirectory() as folder:
         for name in arguments.workloads:
             listed = WORKLOADS[name].write(Path(folder))
             commands = {
                 contender: (training(WORKLOADS[name], listed, flags, arguments.workers), 1 + arguments.workers)
-                for contender, flags in ((PLAIN, SGD), (COMPILED, f"{SGD} --compile"))
+                for contender, flags in ((PLAIN, DOWNPOUR), (COMPILED, f"{DOWNPOUR} --compile"))
             }
             found[name] = compared(commands, [PLAIN], arguments.rounds, arguments.seconds)
     print("\n| workload | samples/s | with `--compile` | ratio |\n| --- | --- | --- | --- |")

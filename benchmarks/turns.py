@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
-from typing import TypeAlias
+from typing import NoReturn, TypeAlias
 
 from launch import LONGEST, ONE_THREAD
 
@@ -79,9 +79,12 @@ class Contender:
         deadline = time.monotonic() + LONGEST
         while len(self.pids()) < processes or not self.samples():
             if self._started.poll() is not None or time.monotonic() > deadline:
-                self._said.seek(0)
-                sys.exit(f"{self._said.read()}{' '.join(self._command)}: does not train")
+                self._give_up()
             time.sleep(0.1)
+
+    def _give_up(self) -> NoReturn:
+        self._said.seek(0)
+        sys.exit(f"{self._said.read()}{' '.join(self._command)}: does not train")
 
     def pids(self) -> list[int]:
         """The ids of its processes, by rank."""
@@ -108,6 +111,8 @@ class Contender:
 
     def run(self, seconds: float) -> float:
         """Let it compute for about this long; returns how long it did."""
+        if self._started.poll() is not None:
+            self._give_up()
         began = time.perf_counter()
         self._signal(signal.SIGCONT)
         time.sleep(seconds)
@@ -138,6 +143,9 @@ def short_turns(contenders: Mapping[str, Contender], seconds: float) -> dict[str
     before, took = {name: one.samples() for name, one in contenders.items()}, dict.fromkeys(contenders, 0.0)
     for _ in range(math.ceil(seconds / SHORT)):
         for name, contender in contenders.items():
+            took[name] += contender.run(SHORT)
+    for name, contender in contenders.items():
+        while contender.samples() == before[name]:  # a short round on a busy machine
             took[name] += contender.run(SHORT)
     return {name: (one.samples() - before[name]) / took[name] for name, one in contenders.items()}
 

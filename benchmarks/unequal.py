@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 import numpy as np
 from many_workers import EPOCHS, PROBLEMS, Arrival, samples_of
+from quick import parse_with_quick
 from scaling_report import table
 from trainings import COSTS, VALIDATED_TOGETHER
 
@@ -104,7 +105,7 @@ def main() -> None:
     parser.add_argument("--workers", type=int, default=32)
     parser.add_argument("--seeds", type=int, default=2)
     parser.add_argument("--speeds", type=int, default=len(SPEEDS), help="take only so many of the patterns of speeds")
-    arguments = parser.parse_args()
+    arguments = parse_with_quick(parser, problems=["digits"], workers=8, seeds=1, speeds=1)
     for problem in arguments.problems:
         print(compare(problem, arguments), end="\n\n", flush=True)
 

@@ -16,6 +16,7 @@ from typing import Any
 from unittest.mock import patch
 
 from launch import ranks_of
+from quick import parse_with_quick
 
 RANKS = 3
 VALIDATION_FACTOR = 10
@@ -68,7 +69,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--virtual", action="store_true", help="simulate the times")
     parser.add_argument("--rank", action="store_true", help=argparse.SUPPRESS)
-    options = parser.parse_args()
+    options = parse_with_quick(parser, samples=200, epochs=1, rounds=1)
     if options.rank:
         from nnlo.runtime.launcher import launched_rank
 

@@ -29,21 +29,29 @@ from itertools import cycle, islice
 from multiprocessing import Pipe, Process
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from launch import ranks_of
 from paired import interleaved, medians, ratios
+from quick import parse_with_quick
 
 from nnlo.comm.base import Channel, Transport
 from nnlo.comm.messages import Header, Kind
 from nnlo.tensors.flat import HEADER_BYTES
 
-SECONDS = 3.0
-WAKES = 200
+#: Seconds; two rings of a doorbell may count as one, so that the last wait would never end.
+LONGEST_WAIT = 3.0
 TAG = 1
 ALONE, EACH, BARE, WARM = "nobody waits", "a core each", "without nnlo", "spin, warm"
 STAMP = struct.Struct("q")
+
+
+class Length(NamedTuple):
+    """How long ranks compute and wait, and how many wake-ups are timed after that."""
+
+    seconds: float
+    wakes: int
 
 
 class WorkItem:
@@ -68,7 +76,7 @@ def cpu_seconds() -> float:
     return used.ru_utime + used.ru_stime
 
 
-async def measure(transport: Transport, busy: int, warm: bool) -> dict[str, Any] | None:
+async def measure(transport: Transport, busy: int, warm: bool, length: Length) -> dict[str, Any] | None:
     """Ranks 1 to `busy` compute, the others wait, and rank 1 wakes them in turn. Returns the summary on rank 0."""
     waiting = [rank for rank in range(transport.size) if not 1 <= rank <= busy]
     computes, wakes = transport.rank not in waiting, transport.rank == 1
@@ -81,22 +89,22 @@ async def measure(transport: Transport, busy: int, warm: bool) -> dict[str, Any]
         transport.progress()
     found: dict[str, Any] = {}
     if computes:
-        found["pieces"] = compute(SECONDS)
+        found["pieces"] = compute(length.seconds)
     else:
-        found["idle"] = await idle(transport, channels[1])
+        found["idle"] = await idle(transport, channels[1], length.seconds)
     if wakes:
-        wake(transport, list(channels.values()), watch_the_clock if warm else WorkItem())
+        wake(transport, list(channels.values()), watch_the_clock if warm else WorkItem(), length.wakes)
     elif not computes:
         found["late"] = await wake_latencies(transport, channels[1])
     else:
-        compute(SECONDS / 3)
+        compute(length.seconds / 3)
     everything = [json.loads(told) for told in await transport.all_gather_bytes(json.dumps(found).encode())]
     return summary(everything) if transport.rank == 0 else None
 
 
-def wake(transport: Transport, channels: list[Channel], between: Callable[[], None]) -> None:
+def wake(transport: Transport, channels: list[Channel], between: Callable[[], None], times: int) -> None:
     """Send the time to each waiting rank in turn."""
-    for channel in islice(cycle(channels), WAKES):
+    for channel in islice(cycle(channels), times):
         transport.progress()
         between()
         header = Header(Kind.REPLY)
@@ -115,11 +123,11 @@ def compute(seconds: float) -> int:
     return pieces
 
 
-async def idle(transport: Transport, channel: Any) -> float:
+async def idle(transport: Transport, channel: Any, seconds: float) -> float:
     """The share of a core that waiting takes."""
     channel.post_recv()
     began, used = time.perf_counter(), cpu_seconds()
-    await transport.wait([channel], transport.clock() + 0.8 * SECONDS)
+    await transport.wait([channel], transport.clock() + 0.8 * seconds)
     return (cpu_seconds() - used) / (time.perf_counter() - began)
 
 
@@ -167,16 +175,16 @@ class Doorbell:
         os.eventfd_write(self._bell, 1)
 
     def wait(self) -> int:
-        self._poll.poll(SECONDS)
+        self._poll.poll(LONGEST_WAIT)
         return self._time[0]
 
 
-def bare(kind: type[Socket | Doorbell], busy: int, waiting: int) -> dict[str, float]:
+def bare(length: Length, kind: type[Socket | Doorbell], busy: int, waiting: int) -> dict[str, float]:
     """`busy` processes compute, and the first of them wakes one of the `waiting` ones after each piece of work."""
     bells, (told, tell) = [kind() for _ in range(waiting)], Pipe(duplex=False)
-    others = [Process(target=hear, args=(bell, WAKES // waiting, tell)) for bell in bells]
-    others += [Process(target=compute, args=(SECONDS,)) for _ in range(1, busy)]
-    others += [Process(target=ring, args=(bells * (WAKES // waiting),))]
+    others = [Process(target=hear, args=(bell, length.wakes // waiting, tell)) for bell in bells]
+    others += [Process(target=compute, args=(length.seconds,)) for _ in range(1, busy)]
+    others += [Process(target=ring, args=(bells * (length.wakes // waiting),))]
     for one in others:
         one.start()
     late = [microseconds for _ in bells for microseconds in told.recv()]
@@ -200,24 +208,25 @@ def hear(bell: Socket | Doorbell, times: int, tell: Connection) -> None:
     tell.send(late)
 
 
-def rank(transport: str, wait: str, busy: int) -> None:
+def rank(transport: str, wait: str, busy: int, length: Length) -> None:
     from mpi4py import MPI
 
     from nnlo.comm.mpi.world import MpiWorld
 
     if wait == ALONE:
         MPI.COMM_WORLD.Barrier()
-        pieces = MPI.COMM_WORLD.reduce(compute(SECONDS))
+        pieces = MPI.COMM_WORLD.reduce(compute(length.seconds))
         found = None if pieces is None else {"idle_cpu": 0.0, "pieces": pieces, "wake_us": 0.0}
     else:
         world = MpiWorld(MPI.COMM_WORLD, wait != "sleep", transport)
-        found = world.run(partial(measure, busy=busy, warm=wait == WARM))
+        found = world.run(partial(measure, busy=busy, warm=wait == WARM, length=length))
     if found is not None:
         print(json.dumps(found), flush=True)
 
 
-def launch_ranks(ranks: int, busy: int, transport: str, wait: str) -> dict[str, float]:
-    found: dict[str, float] = ranks_of(__file__, ranks, transport, wait, busy)
+def launch_ranks(length: Length, ranks: int, busy: int, transport: str, wait: str) -> dict[str, float]:
+    flags = ("--seconds", length.seconds, "--wakes", length.wakes)
+    found: dict[str, float] = ranks_of(__file__, ranks, transport, wait, busy, *flags)
     return found
 
 
@@ -225,25 +234,28 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--ranks", type=int, nargs="+", default=[3, 5, 7, 15])
+    parser.add_argument("--seconds", type=float, default=3.0, help="that ranks compute and wait")
+    parser.add_argument("--wakes", type=int, default=200, help="wake-ups that are timed")
     parser.add_argument("--out", type=Path, help="JSON file for all results")
     parser.add_argument("--rank", nargs=3, help=argparse.SUPPRESS)
-    arguments = parser.parse_args()
+    cores = len(os.sched_getaffinity(0))
+    arguments = parse_with_quick(parser, rounds=1, ranks=[cores + 1], seconds=0.1, wakes=5)
+    length = Length(arguments.seconds, arguments.wakes)
     torch.set_num_threads(1)
     if arguments.rank:
         transport, wait, busy = arguments.rank
-        rank(transport, wait, int(busy))
+        rank(transport, wait, int(busy), length)
         return
-    cores = len(os.sched_getaffinity(0))
-    contenders = {ALONE: partial(launch_ranks, cores, cores, "shm", ALONE)}
+    contenders = {ALONE: partial(launch_ranks, length, cores, cores, "shm", ALONE)}
     for transport in ("shm", "mpi"):
         for ranks in arguments.ranks:
-            contenders[f"{ranks} ranks, {transport}"] = partial(launch_ranks, ranks, cores, transport, "sleep")
+            contenders[f"{ranks} ranks, {transport}"] = partial(launch_ranks, length, ranks, cores, transport, "sleep")
         for wait in ("sleep", "spin", WARM):
-            contenders[f"{EACH}, {transport}, {wait}"] = partial(launch_ranks, 2, 1, transport, wait)
+            contenders[f"{EACH}, {transport}, {wait}"] = partial(launch_ranks, length, 2, 1, transport, wait)
     for name, kind in (("doorbell", Doorbell), ("socket", Socket)):
         for ranks in arguments.ranks:
-            contenders[f"{ranks} ranks, {name} {BARE}"] = partial(bare, kind, cores, ranks - cores)
-        contenders[f"{EACH}, {name} {BARE}"] = partial(bare, kind, 1, 1)
+            contenders[f"{ranks} ranks, {name} {BARE}"] = partial(bare, length, kind, cores, ranks - cores)
+        contenders[f"{EACH}, {name} {BARE}"] = partial(bare, length, kind, 1, 1)
     found = interleaved(contenders, arguments.rounds)
     print(table(found))
     if arguments.out is not None:

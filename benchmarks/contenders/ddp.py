@@ -15,7 +15,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 import torch
 import torch.distributed
 from counting import make_counter
-from launch import side_by_side
+from launch import PYTHON, side_by_side
 from loops import take_device, train
 from workloads import WORKLOADS, in_memory
 
@@ -61,7 +61,7 @@ def main() -> None:
         return
     with tempfile.TemporaryDirectory() as meeting:
         told = [arguments.workload, str(arguments.list), str(arguments.folder), "--device", arguments.device]
-        command = [sys.executable, __file__, *told, "--rank", f"{meeting}/meeting"]
+        command = [PYTHON, __file__, *told, "--rank", f"{meeting}/meeting"]
         sys.exit(side_by_side([[*command, str(place)] for place in range(COUNT)]))
 
 

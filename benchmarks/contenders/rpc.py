@@ -13,7 +13,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import torch
-from launch import side_by_side
+from launch import PYTHON, side_by_side
 from loops import shuffled
 from torch import Tensor, nn
 from torch.distributed import rpc
@@ -92,7 +92,7 @@ def main() -> None:
     if arguments.rank is not None:
         rank(arguments.workload, arguments.list, arguments.folder, arguments.rank)
         return
-    command = [sys.executable, __file__, arguments.workload, str(arguments.list), str(arguments.folder), "--rank"]
+    command = [PYTHON, __file__, arguments.workload, str(arguments.list), str(arguments.folder), "--rank"]
     meeting = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29531"}
     sys.exit(side_by_side([[*command, str(number)] for number in range(1 + WORKERS)], **meeting))
 

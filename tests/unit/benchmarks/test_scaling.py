@@ -11,7 +11,7 @@ from nnlo.comm.messages import BatchedHeader, Header, Kind
 from nnlo.topology import Topology
 
 NAMES = (
-    "exchange",
+    "vector",
     "launch",
     "turns",
     "paired",

@@ -79,25 +79,9 @@ def test_a_counter_is_whole_wherever_its_process_is_stopped(parts: dict[str, Any
         os.waitpid(process, 0)
 
 
-def test_where_the_time_of_the_cores_goes(parts: dict[str, Any], tmp_path: Path) -> None:
-    """Of three processes, one computes all the time, and trains on 100 batches a second."""
-    program = tmp_path / "busy.py"
-    program.write_text(
-        textwrap.dedent(f"""
-        import os, sys, time
-        sys.path.insert(0, {str(Path(parts["turns"].__file__).parent)!r})
-        from pathlib import Path
-        from turns import Counter
-        busy = all([os.fork() for _ in range(2)])
-        counter, began = Counter(Path(sys.argv[1])), time.monotonic()
-        while True:
-            if busy:
-                counter.set(1 + int(10_000 * (time.monotonic() - began)))
-            else:
-                time.sleep(0.01)
-        """)
-    )
-    with parts["turns"].started({"busy": ([sys.executable, str(program)], 3)}) as contenders:
-        found = parts["cores"].turn(contenders["busy"], 0.5)
-    assert found.keys() == {"two busiest", "others", "idle"}
-    assert 2 < found["two busiest"] < 11 and 0 <= found["others"] < 1
+def test_the_core_time_of_a_process_is_that_of_its_own_clock(parts: dict[str, Any]) -> None:
+    before = parts["cores"].spent(os.getpid())
+    began = time.process_time()
+    while time.process_time() < began + 0.2:
+        continue
+    assert parts["cores"].spent(os.getpid()) - before == pytest.approx(200, abs=30)

@@ -1,0 +1,66 @@
+"""Every script in benchmarks/ runs to its results with --quick."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from benchmarks.hosts import missing
+from nnlo.tensors import fused
+from tests.mpi.launch import IMPLEMENTATIONS, available, forking_prefix, launch
+
+FOLDER = Path(__file__).parents[2] / "benchmarks"
+PROGRAMS = {path.stem for path in FOLDER.glob("*.py") if '__name__ == "__main__"' in path.read_text()}
+SCRIPTS = sorted(PROGRAMS - {"scaling_ranks"})  # the ranks of master_scaling.py
+NEED_HOSTS = ("bandwidth", "restarts", "servers")
+#: What a script prints last, if that is not a row of a table.
+RESULTS = {
+    "allocation": r"^freed memory kept +\d",
+    "faults": r"[1-9]\d* workers lost, 0 faults",
+    "gans": r"^gan3d: error \d",
+    "soak": r"400 updates in",
+}
+TABLE_ROW = r"^\|.*\| \d[^|]*\|"
+
+
+def run_quickly(name, folder, *arguments):
+    """The output of a script, all of whose processes are forks."""
+    command = [FOLDER / f"{name}.py", "--quick", *arguments]
+    variables = {"NNLO_BENCHMARK_PYTHON": str(forking_prefix() / "bin" / "python")}
+    result = launch(3 if name == "soak" else None, command, env=variables, cwd=folder, timeout=90)
+    assert result.code == 0, result
+    return result.stdout
+
+
+@pytest.mark.parametrize("name", [name for name in SCRIPTS if name not in ("kills", "regression")])
+def test_script_prints_its_results(name, tmp_path):
+    if name in NEED_HOSTS and (reason := missing()):
+        pytest.skip(reason)
+    if name == "compiled" and fused.LIBRARY is None:
+        pytest.skip("the loops in C are not compiled")
+    output = run_quickly(name, tmp_path)
+    assert re.search(RESULTS.get(name, TABLE_ROW), output, re.MULTILINE), output
+
+
+@pytest.mark.skipif("openmpi" not in available(), reason="Open MPI is not installed here")
+def test_kills_loses_a_worker(tmp_path):
+    output = run_quickly("kills", tmp_path, "--mpirun", IMPLEMENTATIONS["openmpi"].mpirun)
+    assert re.search(r"\| downpour \| (\d+) \| \1 \| 1 \|", output), output
+
+
+def test_regression_compares_with_another_checkout(tmp_path):
+    (tmp_path / ".venv").symlink_to(forking_prefix())
+    (tmp_path / "benchmarks").symlink_to(FOLDER)
+    assert "| tiny | downpour | " in run_quickly("regression", tmp_path, tmp_path)
+
+
+def test_convergence_measures_the_shapes(tmp_path):
+    assert re.search(r"votes +3 bits +1 workers", run_quickly("convergence", tmp_path, "--shapes"))
+
+
+@pytest.mark.quick
+def test_every_script_is_cited_by_the_manual():
+    pages = "".join(path.read_text() for path in FOLDER.with_name("docs").rglob("*.md"))
+    assert [name for name in SCRIPTS if not re.search(rf"(benchmarks/|`){name}\.py", pages)] == []
