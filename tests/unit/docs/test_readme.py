@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from nnlo.cli.training import command
+from nnlo.drivers import GetData, OptimizationDriver, TrainingDriver
 
 ROOT = Path(__file__).parents[3]
 README = (ROOT / "README.md").read_text()
@@ -17,7 +17,8 @@ def read_section(title):
 
 def test_every_flag_exists():
     flags = set(re.findall(r"(?<![\w-])--[a-z][a-z-]+", README)) - {"--with-ft"}  # a flag of mpirun
-    known = {option for action in command().parser._actions for option in action.option_strings}
+    parsers = [driver.command().parser for driver in (TrainingDriver, OptimizationDriver, GetData)]
+    known = {option for parser in parsers for action in parser._actions for option in action.option_strings}
     assert "--model" in flags
     assert flags <= known
 
