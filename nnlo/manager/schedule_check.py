@@ -17,6 +17,11 @@ from nnlo.training.job import Job
 from nnlo.training.loop.handover import OPEN_END, Loop
 
 
+def has_known_steps(job: Job) -> bool:
+    """False if timing decides how many updates an aggregator merges; the steps are then at least those counted here."""
+    return job.algorithm.synchronous or job.topology.masters == 1
+
+
 def count_epoch_steps(job: Job, data: TrainingDataPlan) -> int:
     """The steps of an epoch that a scheduler can go by: a worker's batches in an own loop, else the counted steps."""
     return _divide_epoch(job, data, job.topology.workers if job.loop else job.round_batches)
@@ -46,7 +51,7 @@ def check_scheduler(job: Job, data: TrainingDataPlan, length: SchedulerLength | 
         return
     steps, rounding = _count_steps(job, data, job.round_batches)
     if job.config.scheduler_interval == "step":
-        if not length.fits(steps, rounding):
+        if has_known_steps(job) and not length.fits(steps, rounding):
             LOG.warning("%s, and this run has %d: %s", length, steps, length.advise(steps))
     elif not length.fits(job.epochs):
         by_step = "give --scheduler-interval step"
@@ -58,7 +63,7 @@ def check_scheduler(job: Job, data: TrainingDataPlan, length: SchedulerLength | 
 
 def check_optimizer_schedule(job: Job, data: TrainingDataPlan, length: SchedulerLength | None) -> None:
     """Warn if a schedule within the optimizer, which counts the optimizer's own steps, does not fit the run."""
-    if length is None:
+    if length is None or not has_known_steps(job):
         return
     algorithm = job.algorithm
     if algorithm.worker_optimizer is not None or algorithm.pattern is Pattern.GOSSIP:

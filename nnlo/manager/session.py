@@ -38,6 +38,7 @@ from nnlo.manager.schedule_check import (
     check_optimizer_schedule,
     check_scheduler,
     count_epoch_steps,
+    has_known_steps,
 )
 from nnlo.manager.setup.loop import connect_loop
 from nnlo.manager.setup.own_model import collect_local_state
@@ -304,6 +305,8 @@ class Session:
         if context.val_data and context.val_data.samples:
             samples += f", {context.val_data.samples:,} to validate on"
         steps = pluralize(count_epoch_steps(job, context.train_data), "step")
+        if not has_known_steps(job):
+            steps = f"at least {steps}"
         summary = f"{job.builder.name}: {context.layout.numel:,} parameters, {samples}; {ranks}; {steps} an epoch"
         announce(summary, job.config.verbose and (job.scheduler is not None or job.loop is not None))
         LOG.info("exchange: %s", context.plan)

@@ -92,6 +92,11 @@ def test_the_advised_number_is_that_of_the_steps_taken(options, caplog):
     assert read_advice(caplog) == f"write T_max={made[-1].last_epoch}"
 
 
+def test_no_number_is_advised_where_timing_decides_the_steps(caplog):
+    fit(cosine(36), mode="downpour", n_masters=3, comm=VirtualWorld(7))
+    assert not read_advice(caplog)
+
+
 def test_a_resumed_run_gets_no_warning(tmp_path, caplog):
     fit(cosine(36), checkpoint=tmp_path)
     fit(cosine(36), checkpoint=tmp_path, restore="auto", epochs=4)
