@@ -16,7 +16,7 @@ import pytest
 import torch
 
 from nnlo.algos import InitContext
-from nnlo.compress import CodecSpec
+from nnlo.compress import CODECS, CodecSpec
 from nnlo.errors import OptionsError
 from tests.support.gossip_nodes import X0, Matrix, N, Nodes
 
@@ -56,13 +56,13 @@ def test_one_peer_graphs_give_the_mean_after_a_turn(size: int, exact: bool) -> N
     assert bool((nodes.weights == sum(k * k for k in range(size)) / size).all()) is exact
 
 
-def test_a_node_alone_is_a_plain_loop() -> None:
-    for mode in ("dsgd", "dsgt", "choco", "dinno"):
-        nodes, x = Nodes(mode, 1), X0.copy()
-        for _ in range(5):
-            nodes.round()
-            x = x - 2.0**-4 * nodes.a[0] * (x - nodes.c[0])
-        assert nodes.weights[0] == pytest.approx(x, rel=1e-14)
+@pytest.mark.parametrize("mode", ["dsgd", "dsgt", "choco", "dinno"])
+def test_a_node_alone_is_a_plain_loop(mode) -> None:
+    nodes, x = Nodes(mode, 1), X0.copy()
+    for _ in range(5):
+        nodes.round()
+        x = x - 2.0**-4 * nodes.a[0] * (x - nodes.c[0])
+    assert nodes.weights[0] == pytest.approx(x, rel=1e-14)
 
 
 # Decentralised SGD.
@@ -269,12 +269,11 @@ def test_after_a_loss_what_was_kept_of_others_begins_anew(mode: str) -> None:
     np.testing.assert_allclose(rest.weights, fresh.weights, rtol=0, atol=1e-7)
 
 
-def test_every_codec_that_travels_serves_choco() -> None:
-    from nnlo.compress import CODECS
-
-    for name in CODECS:
-        if not CodecSpec.of(name).reduces:  # type: ignore[union-attr]
-            Nodes("choco", 3, compress=name, choco_gamma=0.1).round()
+@pytest.mark.parametrize("name", [name for name in CODECS if not CodecSpec.of(name).reduces])
+def test_every_codec_that_travels_serves_choco(name) -> None:
+    nodes = Nodes("choco", 3, compress=name, choco_gamma=0.1)
+    nodes.round()
+    assert np.isfinite(nodes.weights).all() and (nodes.weights != X0).any()
 
 
 def test_metropolis_weights_are_networkx_degrees() -> None:

@@ -98,12 +98,12 @@ def test_steps_that_are_too_long_diverge(mode: str, options: dict[str, Any]) -> 
     ("graph", "size", "bound"),
     [("cycle", 2, 1.0), ("cycle", 10, 0.5), ("cycle", 9, 0.4585), ("wheel", 10, 0.2136), ("complete", 10, 1 / 21)],
 )
-def test_the_gradient_form_is_stable_above_its_bound_on_beta(graph: str, size: int, bound: float) -> None:
+@pytest.mark.parametrize("factor", [0.95, 1.05])
+def test_the_gradient_form_is_stable_above_its_bound_on_beta(graph: str, size: int, bound: float, factor) -> None:
     """The bound is h / lambda_min(2.5 D + 1.5 A)."""
-    for factor in (0.95, 1.05):
-        nodes = quadratics("prox-pda", 1, np.arange(size) ** 2.0, graph=graph, lr=1.0, prox_beta=factor * bound)
-        moves = np.abs(np.diff(iterates(nodes, 60), axis=0)).max(1)
-        assert bool(moves[-1] < moves[-11]) is (factor > 1)
+    nodes = quadratics("prox-pda", 1, np.arange(size) ** 2.0, graph=graph, lr=1.0, prox_beta=factor * bound)
+    moves = np.abs(np.diff(iterates(nodes, 60), axis=0)).max(1)
+    assert bool(moves[-1] < moves[-11]) is (factor > 1)
 
 
 def test_the_gradient_form_is_an_extra_recursion() -> None:

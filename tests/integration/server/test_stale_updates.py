@@ -162,15 +162,15 @@ def master(w: Tensor, **options: Any) -> tuple[Downpour, dict[str, Any]]:
     return algorithm, algorithm.init_master(w, place)
 
 
-def test_copies_are_made_where_they_are_needed_alone() -> None:
+@pytest.mark.parametrize("strength", [0.0, 0.5])
+def test_copies_are_made_where_they_are_needed_alone(strength) -> None:
     w = torch.arange(6.0)
-    for strength in (0.0, 0.5):
-        algorithm, state = master(w, delay_compensation=strength)
-        for worker in (1, 2, 1):
-            algorithm.answered(worker, w, state)
-        copies = [value for entry in state.values() if isinstance(entry, dict) for value in entry.values()]
-        assert len(copies) == (2 if strength else 0)
-        assert all(torch.equal(copy, w) and copy.data_ptr() != w.data_ptr() for copy in copies)
+    algorithm, state = master(w, delay_compensation=strength)
+    for worker in (1, 2, 1):
+        algorithm.answered(worker, w, state)
+    copies = [value for entry in state.values() if isinstance(entry, dict) for value in entry.values()]
+    assert len(copies) == (2 if strength else 0)
+    assert all(torch.equal(copy, w) and copy.data_ptr() != w.data_ptr() for copy in copies)
 
 
 def test_a_gradient_too_long_to_square_is_compensated_by_what_moved_little() -> None:
