@@ -25,7 +25,7 @@ from torch import nn
 
 from nnlo.model import load_model
 from nnlo.optim import OptimizerSpec
-from nnlo.optim.groups import ModelGroups
+from nnlo.optim.groups import OptimizedModel
 from nnlo.tensors.flat import Layout
 
 OPTIMIZERS = ("adam", "muon")
@@ -47,7 +47,7 @@ def batch_seconds(model: nn.Module) -> float:
 def step_seconds(model: nn.Module, name: str) -> float:
     layout = Layout.of(model)
     weights, gradient = torch.randn(2, layout.numel)
-    optimizer = OptimizerSpec.of(name, {}).build(weights, ModelGroups.of((), model, layout))
+    optimizer = OptimizerSpec.of(name, {}).build(weights, OptimizedModel((), model, layout))
     return core_seconds(lambda: optimizer.step(weights, gradient))
 
 
