@@ -90,10 +90,9 @@ class Pacer:
         self._began = self._transport.clock()
         unit = self._scheduler.unit
         times = {worker: unit * seconds for worker, seconds in self.speeds.estimate(self._scheduler.assigned).items()}
-        may_grow = not self._scale.keeps_recipe  # at a fixed rate, fewer steps than DDP's would learn less
-        plan = plan_step(times, may_grow)
+        plan = plan_step(times, self._scale.keeps_recipe)
         if not any(plan.shares[worker] for worker in waiting):  # all fast workers are overdue
-            plan = plan_step({worker: times[worker] for worker in waiting}, may_grow)
+            plan = plan_step({worker: times[worker] for worker in waiting}, self._scale.keeps_recipe)
         by_speed = sorted(waiting, key=lambda worker: (times[worker], worker))
         shares = {worker: max(1, plan.shares[worker]) for worker in by_speed}
         if unit * sum(shares.values()) > self.batches_left:  # the last step takes only some of the updates

@@ -103,7 +103,7 @@ class StepPlan(NamedTuple):
     shares: dict[int, int]
 
 
-def plan_step(times: Mapping[int, float], may_grow: bool = True) -> StepPlan:
+def plan_step(times: Mapping[int, float], keeps_size: bool = False) -> StepPlan:
     """Choose the length of a step with which training advances fastest.
 
     A step of K updates gains K / (K + C) of what one with infinitely many would, where C updates make the critical
@@ -111,7 +111,8 @@ def plan_step(times: Mapping[int, float], may_grow: bool = True) -> StepPlan:
 
     Args:
         times: The seconds that each worker needs for an update.
-        may_grow: Whether a step may have more updates than there are workers.
+        keeps_size: Whether a step is to have about as many updates as there are workers, and no more. At a fixed rate,
+            larger steps would learn less in an epoch, and smaller ones would be noisier.
     """
     seconds = np.array(list(times.values()))
     shortest = seconds.min()
@@ -120,9 +121,12 @@ def plan_step(times: Mapping[int, float], may_grow: bool = True) -> StepPlan:
     shares = np.floor(lengths[:, None] / relative)
     extra = np.maximum(shares - 1, 0)
     shares -= extra
-    room = len(times) + _MOST_EXTRA_UPDATES * may_grow - shares.sum(axis=1, keepdims=True)
+    most_updates = len(times) if keeps_size else len(times) + _MOST_EXTRA_UPDATES
+    room = most_updates - shares.sum(axis=1, keepdims=True)
     shares += np.floor(extra * room / np.maximum(room, extra.sum(axis=1, keepdims=True)).clip(min=1))
     durations = lengths * np.linalg.norm(shares * relative / lengths[:, None], _NORM_ORDER, axis=1)
     updates = shares.sum(axis=1)
     best = np.argmax(updates / (updates + max(len(times), _LEAST_CRITICAL_UPDATES)) / durations)
-    return StepPlan(float(durations[best] * shortest), dict(zip(times, map(int, shares[best]), strict=True)))
+    repeats = most_updates // updates[best] if keeps_size else 1
+    by_worker = dict(zip(times, map(int, repeats * shares[best]), strict=True))
+    return StepPlan(float(repeats * durations[best] * shortest), by_worker)

@@ -146,6 +146,13 @@ def test_rounds_the_scheduler_and_the_average_count_batches(make, times, rounds,
     torch.testing.assert_close(trained.state_dict(), average.module.state_dict(), rtol=0, atol=1e-12)
 
 
+def test_a_fast_worker_fills_the_step_for_a_slow_one():
+    seen = StepSizes()
+    history = fit(world_of((4, 1)), **MOMENTUM, callbacks=[seen])
+    assert history["epochs"][-1]["ranks"]["2"]["samples"] == BATCHES
+    assert seen.sizes.count(2) >= BATCHES - 4
+
+
 def test_validations_count_batches():
     history = fit(VirtualWorld(3), lr=0.01, val_data=(X, Y), validate_every=4, epochs=1)
     assert [entry["samples"] for entry in history["validations"]] == [4, 8, 12, 14]
