@@ -128,7 +128,7 @@ class AttributeWatcher:
         self._for_validation = AttributeFollower(job, context)  # whose loss may be a copy on a device
         self._last: dict[str, _Value] | None = None
         self._volatile: set[str] = set()  # what changes without a hook, such as a cache or a counter of calls
-        self._logs: set[str] = set()  # the paths of the loggers that have been warned of
+        self._logs: set[str] = set()  # the loggers and caches that have been warned of
         self._unsent: tuple[str, ...] = ()  # the starts of the paths in loggers that workers lack
         self.changes: dict[str, str] = {}
 
@@ -161,8 +161,11 @@ class AttributeWatcher:
             # A hook that runs the model or reads a sample may fill their caches, and advance their counters.
             is_cache = "._" in path or (not new.is_plain and (old is None or old.member.value is None))
             is_cache |= f".{HOOK}" in path and not new.is_plain  # such as a list of activations
-            is_side_effect = is_cache or not self._volatile.isdisjoint((path, path.rpartition(".")[0]))
-            if is_side_effect and (called or root in _DATA_ROOTS or path not in self._last):
+            is_volatile = not self._volatile.isdisjoint((path, path.rpartition(".")[0]))
+            if (is_cache or is_volatile) and (called or root in _DATA_ROOTS or path not in self._last):
+                was_set = new.is_plain and old is not None and old.member.value is not None
+                if was_set and not is_volatile and root not in (*_DATA_ROOTS, *self._shared):
+                    self._refuse(path, "name it without the leading _", log=str(new.member.key))
                 self._volatile.add(path)
             elif obstacle := self._find_obstacle(root, new.can_replace(old)):
                 self._refuse(path, obstacle, new.member.writer or _find_records(path, before))
@@ -183,7 +186,7 @@ class AttributeWatcher:
         return None if can_send else "only numbers, texts and short lists of them reach the workers: set one of those"
 
     def _refuse(self, path: str, obstacle: str, log: str) -> None:
-        """Raise TrainingError, or warn once if `log` is the path of a logger that the change belongs to."""
+        """Raise TrainingError, or warn once if `log` names a logger or a cache that the change belongs to."""
         if not log:
             raise _refusal(path, obstacle)
         if log not in self._logs:

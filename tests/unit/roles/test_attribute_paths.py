@@ -202,6 +202,15 @@ def test_an_enum_does_not_lead_to_its_other_members():
     assert [member.path for member in walk({"loss": kind.SUM}, list_settings)] == ["loss"]
 
 
+def test_a_private_setting_that_may_be_a_cache_gives_one_warning(load, caplog):
+    def change(net):
+        net(2)
+        net._bias += 1
+
+    assert carry(change, load().Net(), load().Net(), times=3) == {}
+    assert caplog.text.count("'model.part._bias' on rank 0 alone") == 1
+
+
 def test_a_stored_path_need_not_be_the_first_to_its_object():
     settings = SimpleNamespace(gain=1.0)
     model = Holder([Slotted(settings), settings])
