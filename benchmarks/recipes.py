@@ -17,6 +17,7 @@ from itertools import product
 from typing import Any, NamedTuple
 
 import torch
+from quick import parse_with_quick
 from scaling_report import table
 from sklearn.datasets import load_digits
 from torch import Tensor, nn
@@ -98,10 +99,7 @@ def main() -> None:
     parser.add_argument("--workers", nargs="+", type=int, default=[2, 4, 7, 16])
     parser.add_argument("--epochs", type=int, default=10)
     parser.add_argument("--seeds", type=int, default=2)
-    parser.add_argument("--quick", action="store_true", help="a small form that takes seconds")
-    if parser.parse_args().quick:
-        parser.set_defaults(recipes=["SGD 0.04"], workers=[2], epochs=1, seeds=1)
-    arguments = parser.parse_args()
+    arguments = parse_with_quick(parser, recipes=["SGD 0.04"], workers=[2], epochs=1, seeds=1)
     torch.set_num_threads(1)
 
     rows = []

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -75,8 +75,9 @@ class KerasOptimizer(torch.optim.Optimizer):
         numbers = {name: value for name, value in read_settings(compiled.optimizer).items() if type(value) is float}
         super().__init__([module.get_parameter(name) for name in self._names], numbers)
 
-    def step(self, closure: None = None) -> None:  # type: ignore[override]
-        """Apply the gradients in `grad`."""
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:
+        """Apply the gradients in `grad`; returns the loss of `closure`, if there is one."""
+        loss = closure() if closure else None
         optimizer = self.compiled.optimizer
         group = self.param_groups[0]
         state = self.state[group["params"][0]]
@@ -90,6 +91,7 @@ class KerasOptimizer(torch.optim.Optimizer):
             with swap_values(optimizer.variables, self.compiled.stepped):
                 write_settings(optimizer, group)
                 optimizer.apply([optimizer.scale_loss(variable._value.grad) for variable in variables], variables)
+        return loss
 
 
 def read_settings(optimizer: Any) -> dict[str, Any]:
