@@ -83,4 +83,6 @@ class LossTrend:
             has_failed = now > _EXPLODED * max(self._early)
         else:
             has_failed = now > _FALLEN * highest_start
-        return f"began at {first:.3g} and is {now:.3g}" if has_failed or is_frozen else None
+        if not (has_failed or is_frozen):
+            return None
+        return f"began at {first:.3g} and is {now:.3g}" + (", as for guessing," if is_guessing else "")

@@ -131,7 +131,8 @@ class Pacer:
             if not spare[giver]:
                 return
             fraction = times[giver] / (times[giver] + times[worker])  # with which both would end at the same time
-            scheduler.transfer(giver, worker, math.ceil(fraction * spare[giver]))
+            grain = shares[worker] * scheduler.unit if self._scale.keeps_recipe else 1  # a remainder is a small step
+            scheduler.transfer(giver, worker, min(spare[giver], grain * math.ceil(fraction * spare[giver] / grain)))
             self._begin_update(worker, shares[worker])
             spare[giver] = self._count_spare(giver)
             spare[worker] = self._count_spare(worker)
