@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -49,8 +50,13 @@ class WorkerOptimizerOptions(Options):
     def worker_settings(self) -> dict[str, Any]:
         """The settings of the worker's optimizer; a mode that has flags for some of them adds those."""
         given = self.worker_optimizer_params
-        plain = optimizer_name(self.worker_optimizer) == "sgd" and not given.keys() & {"learning_rate", "momentum"}
-        return {"lr": SGD_RATE, **given} if plain else dict(given)
+        optimizer = self.worker_optimizer
+        names = set(given)
+        if isinstance(optimizer, partial):
+            names.update(optimizer.keywords)
+            optimizer = optimizer.func
+        is_plain_sgd = optimizer in ("sgd", torch.optim.SGD) and not names & {"lr", "learning_rate", "momentum"}
+        return {"lr": SGD_RATE, **given} if is_plain_sgd else dict(given)
 
     @property
     def worker_spec(self) -> OptimizerSpec:

@@ -95,6 +95,16 @@ def test_what_stays_asynchronous(options):
     assert "scale" not in history
 
 
+def sgd(model):
+    return torch.optim.SGD(model.parameters(), lr=0.02)
+
+
+@pytest.mark.parametrize("mode", ["local", "easgd"])
+@pytest.mark.parametrize("optimizer", [sgd, partial(torch.optim.SGD, lr=0.02)], ids=["function", "partial"])
+def test_workers_keep_the_rate_of_a_users_sgd(mode, optimizer):
+    assert fit(VirtualWorld(3), mode=mode, optimizer=optimizer)["epochs"][-1]["lr"] == 0.02
+
+
 def test_an_experiment_stays_asynchronous():
     options = {"model": "mlp", "lr": 0.1}
     manager = TrainingRunFactory().build_manager(options, VirtualWorld(3), ((X, Y), None), output=None)
@@ -208,7 +218,7 @@ def test_a_replay_takes_the_steps_of_its_record(mode, tmp_path):
 )
 def test_the_default_learns_as_allreduce_does_and_does_not_wait(workers, recipe):
     one_slow = [4] + [1] * (workers - 1)
-    options = {"epochs": 8, **recipe}
+    options = {"epochs": 10, "schedule": "cosine", **recipe}  # at a constant rate, single epochs differ by 0.03
     allreduce = fit_digits(cnn(), world_of(one_slow), mode="allreduce", **options)
     equal = fit_digits(cnn(), world_of([1] * workers), **options)
     unequal = fit_digits(cnn(), world_of(one_slow), **options)
