@@ -350,6 +350,7 @@ class SearchConfig:
         """The arguments of `build_manager` that override a trial's options, with those that its trainer has `given`."""
         overrides: dict[str, Any] = {"output": None, "verbose": False, "report": False, "checkpoint": None, "track": ()}
         overrides["is_batch_searched"] = "batch" in self.space.names
+        overrides["is_trial"] = True
         overrides["keeps_mode"] = self._keeps_mode
         overrides |= self.device_options
         overrides |= given

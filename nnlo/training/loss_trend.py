@@ -74,7 +74,11 @@ class LossTrend:
             return f"began at {first:.3g}, fell to {self._lowest:.3g}, and is back at {now:.3g}"
 
         highest_start = min(first + 2 * noise, _EXPLODED * max(self._early))
-        if len(epochs) > 1 and max(epochs) <= highest_start and epochs[-1] < _FALLING * min(epochs[:-1]):
+        if len(epochs) > 1:
+            is_falling = epochs[-1] < _FALLING * min(epochs[:-1])
+        else:
+            is_falling = now + 2 * noise / math.sqrt(len(recent)) < epochs[0]
+        if is_falling and max(epochs) <= highest_start:
             return None
         is_frozen = len(epochs) > 1 and math.isclose(min(epochs), max(epochs), rel_tol=1e-6)
         if classes or max(epochs) > _EXPLODED * max(highest_start, now):

@@ -20,7 +20,8 @@ _LEAST_ROUNDS = 5
 class LearningCheck(Callback):
     """Warns once if the loss does not fall, or returns to its start.
 
-    It leaves alone a resumed run, whose start it has not seen, and several optimizers, which may be adversaries.
+    It leaves alone a resumed run, whose start it has not seen; several optimizers, which may be adversaries; and the
+    trials of a search, some of which are expected to fail.
 
     Attributes:
         trend: Has to be given the loss of each step.
@@ -35,7 +36,7 @@ class LearningCheck(Callback):
         self._batches = 0.0
         is_manual = isinstance(job.loss.step.training, TrialStep)
         has_several_optimizers = job.loop is not None and len(job.loop.objects.optimizers) > 1
-        self._is_watching = not (is_resumed or is_manual or has_several_optimizers)
+        self._is_watching = not (is_resumed or is_manual or has_several_optimizers or job.config.is_trial)
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
         self._losses.append(logs["loss"])

@@ -77,6 +77,7 @@ class RunConfig:
         exports: The formats to export the model in.
         callbacks: The user's callbacks.
         verbose: Whether to show progress.
+        is_trial: Whether the run is a trial of a search.
         delay: A function from a rank's number to the extra seconds for its next batch.
         arguments: Further entries for the arguments that the history records.
         facts: What is known of the run, for the rules of `nnlo.compatibility`.
@@ -106,6 +107,7 @@ class RunConfig:
     exports: tuple[str, ...]
     callbacks: tuple[Callback, ...]
     verbose: bool
+    is_trial: bool
     delay: Callable[[int], float] | None
     arguments: Mapping[str, Any]
     facts: Facts
@@ -134,6 +136,7 @@ class RunConfig:
         if isinstance(callbacks, Callback) or is_keras(callbacks, "Callback"):
             raise OptionsError(f"callbacks must be a list: give [{type(callbacks).__name__}()]")
         verbose = overrides.pop("verbose", False)  # the flag of this name sets the log level instead
+        is_trial = overrides.pop("is_trial", False)
         scheduler = overrides.pop("scheduler", None)
         delay = overrides.pop("delay", None)
         arguments = overrides.pop("arguments", None) or {}
@@ -168,6 +171,7 @@ class RunConfig:
             exports=exports,
             callbacks=_join_keras_callbacks(list(callbacks)),
             verbose=verbose,
+            is_trial=is_trial,
             delay=delay,
             arguments=arguments,
         )

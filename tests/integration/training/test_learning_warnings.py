@@ -86,6 +86,14 @@ def test_a_classifier_that_ends_at_chance_is_told_once(workers, options, caplog)
     assert len(said(caplog, "seem to learn")) == 1
 
 
+def test_the_bad_trials_of_a_search_get_no_warning(caplog):
+    result = nnlo.search(
+        cnn, {"lr": (1e-8, 1e-7)}, digits(), trials=1, train_split=0.8, batch=32, epochs=2, verbose=False
+    )
+    assert result.best_value > 2.2
+    assert not said(caplog, "seem to learn")
+
+
 def test_a_fine_tuning_whose_loss_stays_low_gets_no_warning(caplog):
     model = cnn()
     fit_digits(model, None, **MOMENTUM, epochs=2)
