@@ -47,7 +47,12 @@ class ShardedLoader:
     """Yields this worker's share of a DataLoader's batches, on its device. Each batch goes to one worker.
 
     Attributes such as `dataset` are those of the DataLoader. `on_end` is called after each whole pass.
+
+    Attributes:
+        current_batch: The batch that the loop has during a pass for evaluation; else None.
     """
+
+    current_batch: Any = None
 
     def __init__(self, loader: DataLoader[Any], place: Place, device: torch.device, on_end: Callable[[], None]) -> None:
         self.loader = loader
@@ -86,8 +91,12 @@ class ShardedLoader:
         else:
             worker, workers = self._place()
             batches = islice(iterate_isolated(self.loader, 0), worker, None, workers)
-        for batch in batches:
-            yield batch if self._device.type == "cpu" else to_device(batch, self._device)
+        try:
+            for batch in batches:
+                self.current_batch = batch
+                yield batch if self._device.type == "cpu" else to_device(batch, self._device)
+        finally:
+            self.current_batch = None
         self._on_end()
 
 

@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 from types import TracebackType
 from typing import Any, Self, overload
+from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
@@ -22,6 +23,7 @@ from nnlo.adapter import (
 from nnlo.algos import MODES, Pattern
 from nnlo.comm import world_comm
 from nnlo.comm.virtual.local import LocalWorld, has_virtual_clock
+from nnlo.data.loader import adopt_batch
 from nnlo.errors import OptionsError
 from nnlo.logs import configure_logging
 from nnlo.loop.driver import RoleDriver
@@ -125,6 +127,7 @@ class Run:
         self._options = options
         self._keywords = keywords
         self._loader: DataLoader[Any] | None = None
+        self._prepared_loaders: WeakSet[ShardedLoader] = WeakSet()
         self._moved: dict[Tensor, Tensor] = {}
         self._loop = Loop(algo.algorithm)
         self._driver = RoleDriver(self._world, self._topology, devices, self._loop, self._build_manager)
@@ -153,8 +156,14 @@ class Run:
 
     @property
     def samples(self) -> int:
-        """The samples in the current batch; 0 outside the loop, and for a filler batch, which counts for nothing."""
-        return self._loop.turn.samples if self._passes.has_batch else 0
+        """The samples in the current batch; 0 outside the loop, and for a filler batch, which counts for nothing.
+
+        Between epochs, the current batch is that of a prepared loader for validation.
+        """
+        if self._passes.has_batch:
+            return self._loop.turn.samples
+        batches = [loader.current_batch for loader in self._prepared_loaders if loader.current_batch is not None]
+        return max((adopt_batch(batch, None).samples for batch in batches), default=0)
 
     # Before training.
 
@@ -196,14 +205,18 @@ class Run:
         if one is None or isinstance(one, ShardedLoader):
             return one
         if isinstance(one, DataLoader) and self._loader is not None:
-            return ShardedLoader(one, self._find_place, self.device, self._count_pass)
+            loader = ShardedLoader(one, self._find_place, self.device, self._count_pass)
+            self._prepared_loaders.add(loader)
+            return loader
         if any(one is other for other in (*known.modules, *known.optimizers, *known.others)):
             return one
         if self._loop.stage is not Stage.SETUP:
             raise OptionsError(f"run.prepare(): training has begun: prepare the {type(one).__name__} before the loop")
         if isinstance(one, DataLoader):
             self._loader = one
-            return TrainingLoader(one, self._find_place, self.device, self._count_pass, self._passes.take_pass)
+            loader = TrainingLoader(one, self._find_place, self.device, self._count_pass, self._passes.take_pass)
+            self._prepared_loaders.add(loader)
+            return loader
         if isinstance(one, nn.Module):
             self._prepare_model(one)
         elif isinstance(one, Optimizer):

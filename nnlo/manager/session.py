@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
@@ -308,6 +309,8 @@ class Session:
         if not has_known_steps(job):
             steps = f"at least {steps}"
         summary = f"{job.builder.name}: {context.layout.numel:,} parameters, {samples}; {ranks}; {steps} an epoch"
+        if job.counts_batches:
+            summary += f" for a scheduler, {math.ceil(context.train_data.batches / job.step_batches)} for the optimizer"
         announce(summary, job.config.verbose and (job.scheduler is not None or job.loop is not None))
         LOG.info("exchange: %s", context.plan)
         if assignment.description:

@@ -180,7 +180,7 @@ def test_a_run_that_resumes_with_more_workers_keeps_the_rate_of_a_whole_step(tmp
 def test_a_run_of_an_earlier_release_goes_on_waiting_for_all(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(Master, "_make_pacer", lambda self: None)
-        count(world_of(ONE_SLOW), epochs=1, checkpoint=tmp_path)
+        count(world_of(ONE_SLOW), mode="downpour", epochs=1, checkpoint=tmp_path)
     for epochs in (2, 3):
         run = count(world_of(ONE_SLOW), epochs=epochs, checkpoint=tmp_path, restore=tmp_path)
         assert steps(run) == [BATCHES // 8] * epochs

@@ -103,6 +103,12 @@ def test_a_resumed_run_gets_no_warning(tmp_path, caplog):
     assert not read_advice(caplog)
 
 
+def test_the_first_line_tells_counted_steps_from_those_of_the_optimizer(caplog):
+    caplog.set_level(logging.INFO, "nnlo")
+    fit(partial(schedulers.LambdaLR, lr_lambda=lambda step: 1), comm=VirtualWorld(4))
+    assert "12 steps an epoch for a scheduler, 4 for the optimizer" in caplog.text
+
+
 def test_the_first_line_has_the_steps_of_an_epoch(caplog):
     caplog.set_level(logging.INFO, "nnlo")
     fit(partial(schedulers.LambdaLR, lr_lambda=lambda step: 1), mode="allreduce", comm=VirtualWorld(4))

@@ -51,7 +51,7 @@ def test_defaults_suit_the_model(name: str) -> None:
 @pytest.mark.parametrize("name", CLASSIFIERS)
 def test_ranges_name_parameters_and_every_end_builds(name: str) -> None:
     source = load_model(name)
-    known = inspect.signature(source._get_model).parameters
+    known = inspect.signature(source.build).parameters
     assert {one.name for one in source.parameter_range} <= set(known)
     x = torch.rand(1, *SHAPES[name])
     for one in source.parameter_range:
