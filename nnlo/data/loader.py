@@ -196,6 +196,7 @@ def _select_rows(value: Tensors, index: Tensor, dtype: torch.dtype) -> Tensors:
     return map_arrays(value, lambda t: _cast_floats(t.index_select(0, index), dtype))  # type: ignore[no-any-return]
 
 
+@dataclass(eq=False)
 class GeneratorLoader(BatchLoader):
     """The batches of `generate_data`, which is called anew for each epoch.
 
@@ -210,22 +211,15 @@ class GeneratorLoader(BatchLoader):
         locator: Places the batches in the training; None if they are for something else.
     """
 
-    def __init__(
-        self,
-        data: Data,
-        dtype: torch.dtype,
-        turn: tuple[int, int] = (0, 1),
-        monitor: BalanceMonitor | None = None,
-        epoch_seed: Callable[[int], int] | None = None,
-        locator: BatchLocator | None = None,
-    ) -> None:
-        self.locator = locator
-        self.draws_random_numbers = epoch_seed is not None
-        self._epoch_seed = epoch_seed
-        self._monitor = monitor
-        self._data = data
-        self._dtype = dtype
-        self._shard = turn
+    data: Data
+    dtype: torch.dtype
+    turn: tuple[int, int] = (0, 1)
+    monitor: BalanceMonitor | None = None
+    epoch_seed: Callable[[int], int] | None = None
+    locator: BatchLocator | None = None
+
+    def __post_init__(self) -> None:
+        self.draws_random_numbers = self.epoch_seed is not None
         self._epoch: int | None = None
         self._batches: Iterator[tuple[Arrays, Arrays]] = iter(())
 
@@ -237,29 +231,29 @@ class GeneratorLoader(BatchLoader):
         if epoch != self._epoch:
             self._epoch = epoch
             self._batches = filter(lambda batch: count_batch(*batch) > 0, self._own_batches(epoch))
-            if self._epoch_seed:
-                self._batches = iterate_isolated(self._batches, self._epoch_seed(epoch))
+            if self.epoch_seed:
+                self._batches = iterate_isolated(self._batches, self.epoch_seed(epoch))
             deque(islice(self._batches, k), maxlen=0)  # when training resumes within an epoch
         for x, y in self._batches:
-            if not self._data.keeps_types:
-                batch = as_batch(x, y, self._dtype)
+            if not self.data.keeps_types:
+                batch = as_batch(x, y, self.dtype)
             elif y is None:
                 batch = adopt_batch(x)
             else:
                 batch = adopt_batch((x, y))
-            if self._data.marks_numpy_floats:
-                batch = cast_numpy_floats(batch, self._dtype)
-            if self._monitor and batch.y is not None:
-                self._monitor.observe(map_arrays(batch.y, Tensor.cpu))
+            if self.data.marks_numpy_floats:
+                batch = cast_numpy_floats(batch, self.dtype)
+            if self.monitor and batch.y is not None:
+                self.monitor.observe(map_arrays(batch.y, Tensor.cpu))
             return batch
-        if self._monitor:
-            self._monitor.finish()
+        if self.monitor:
+            self.monitor.finish()
         return None
 
     def _own_batches(self, epoch: int) -> Iterator[tuple[Arrays, Arrays]]:
-        if self.locator and hasattr(self._data, "set_epoch"):
-            self._data.set_epoch(epoch)
-        yield from islice(self._data.checked_batches(), self._shard[0], None, self._shard[1])
+        if self.locator and hasattr(self.data, "set_epoch"):
+            self.data.set_epoch(epoch)
+        yield from islice(self.data.checked_batches(), self.turn[0], None, self.turn[1])
 
 
 def as_batch(x: Any, y: Arrays | None, dtype: torch.dtype) -> Batch:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from bisect import insort
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import astuple, dataclass, field
+from dataclasses import KW_ONLY, astuple, dataclass, field
 from typing import Any
 
 from nnlo.runtime.worker_info import WorkerInfo
@@ -122,6 +122,7 @@ class _BatchPool:
         self.served.clear()
 
 
+@dataclass(eq=False)
 class BatchScheduler:
     """Assigns spans of batches to workers, and tracks which batches are done.
 
@@ -139,34 +140,26 @@ class BatchScheduler:
         count_batches: Gives the batches of the common pool for each epoch, if their number may vary.
     """
 
-    def __init__(
-        self,
-        batches: Sequence[int],
-        workers: Sequence[int],
-        epochs: int,
-        *,
-        grain: int,
-        unit: int,
-        synchronous: bool,
-        evenly: bool = True,
-        most_ahead: int = 0,
-        least: int = 1,
-        count_batches: Callable[[int], int] | None = None,
-    ) -> None:
-        self._count_batches = count_batches
-        self.epochs = epochs
-        self.grain = grain
-        self.unit = unit
-        self.synchronous = synchronous
-        self.least = least
-        self.evenly = synchronous and evenly
-        self.most_ahead = most_ahead
-        self.pools = [_BatchPool(count, epoch=0 if count else epochs) for count in batches]
-        self._pool_of = {worker: self.pools[i if len(batches) > 1 else 0] for i, worker in enumerate(workers)}
+    batches: Sequence[int]
+    workers: Sequence[int]
+    epochs: int
+    _: KW_ONLY
+    grain: int
+    unit: int
+    synchronous: bool
+    evenly: bool = True
+    most_ahead: int = 0
+    least: int = 1
+    count_batches: Callable[[int], int] | None = None
+
+    def __post_init__(self) -> None:
+        self.evenly = self.synchronous and self.evenly
+        self.pools = [_BatchPool(count, epoch=0 if count else self.epochs) for count in self.batches]
+        self._pool_of = {worker: self.pools[i if len(self.batches) > 1 else 0] for i, worker in enumerate(self.workers)}
         for worker, pool in self._pool_of.items():
             pool.workers.add(worker)
-        self.assigned: dict[int, list[BatchSpan]] = {worker: [] for worker in workers}
-        self._numbers = {worker: number for number, worker in enumerate(workers, 1)}
+        self.assigned: dict[int, list[BatchSpan]] = {worker: [] for worker in self.workers}
+        self._numbers = {worker: number for number, worker in enumerate(self.workers, 1)}
         self._epoch: int | None = None
 
     @property
@@ -203,8 +196,8 @@ class BatchScheduler:
             return self._take_returned(worker, pool)
         if pool.epoch >= self.epochs or (self.synchronous and pool.epoch > self.epoch):
             return None
-        if self._count_batches:
-            pool.batches = self._count_batches(pool.epoch)
+        if self.count_batches:
+            pool.batches = self.count_batches(pool.epoch)
         count = min(self._span_length(worker, pool), pool.batches - pool.next)
         span = BatchSpan(pool.epoch, pool.next, count)
         pool.next += count

@@ -6,7 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
-from dataclasses import replace
+from dataclasses import KW_ONLY, dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -98,6 +98,7 @@ def _final_error(dispatcher: TrialDispatcher | SerialDispatcher) -> NnloError | 
     return None
 
 
+@dataclass(eq=False)
 class SearchPlan:
     """The description of a search. The dispatcher creates the search from it, or resumes the one in `folder`.
 
@@ -123,55 +124,45 @@ class SearchPlan:
         reporter: The observer of the search, once `create_search` has been called.
     """
 
+    searcher: Searcher
+    pruner: Pruner[Any]
+    objective: FigureOfMerit
+    _: KW_ONLY
+    limits: Limits | None = None
+    folder: Path | None = None
+    restore: bool = False
+    overwrite: bool = False
+    settings: Mapping[str, Any] | None = None
+    files: SearchFiles | None = None
+    verbose: bool = False
+    folds: int = 1
+    topology: Callable[[int], Topology] = Topology.of
+    rank_by: str | None = None
+    trackers: Sequence[str] = ()
+    name: str = "search"
     keeps_weights = False
     reporter: SearchReporter | None = None
 
-    def __init__(
-        self,
-        searcher: Searcher,
-        pruner: Pruner[Any],
-        objective: FigureOfMerit,
-        *,
-        limits: Limits | None = None,
-        folder: Path | None = None,
-        restore: bool = False,
-        overwrite: bool = False,
-        settings: Mapping[str, Any] | None = None,
-        files: SearchFiles | None = None,
-        verbose: bool = False,
-        folds: int = 1,
-        topology: Callable[[int], Topology] = Topology.of,
-        rank_by: str | None = None,
-        trackers: Sequence[str] = (),
-        name: str = "search",
-    ) -> None:
-        self.folds = folds
-        self.topology = topology
-        self._searcher = searcher
-        self._pruner = pruner
-        self.objective = replace(objective, rank_by=rank_by or objective.rank_by)
-        self._rank_by = rank_by
-        self._trackers = trackers
-        self._name = name
-        self._limits = limits or Limits()
-        self._folder = folder
-        self._restore = restore
-        self._overwrite = overwrite
-        self.files = files
-        self._settings = {"space": searcher.space.recorded(), "figure_of_merit": str(objective), **(settings or {})}
-        if searcher.first_points:
-            self._settings["points_to_evaluate"] = list(searcher.first_points)
-        self._verbose = verbose
+    def __post_init__(self) -> None:
+        self._settings: dict[str, Any] = {
+            "space": self.searcher.space.recorded(),
+            "figure_of_merit": str(self.objective),
+        }
+        self._settings.update(self.settings or {})
+        self.objective = replace(self.objective, rank_by=self.rank_by or self.objective.rank_by)
+        self._limits = self.limits or Limits()
+        if self.searcher.first_points:
+            self._settings["points_to_evaluate"] = list(self.searcher.first_points)
 
     @property
     def trials(self) -> int:
         """How many trials the search makes."""
-        return self._searcher.trials
+        return self.searcher.trials
 
     @property
     def pauses_trials(self) -> bool:
         """Whether the pruner pauses trials, which then need checkpoints."""
-        return self._pruner.first_leg(0).until < self._pruner.epochs
+        return self.pruner.first_leg(0).until < self.pruner.epochs
 
     def checkpoint_folder(self, is_requested: bool) -> Path | None:
         """The folder for the trials' checkpoints; None if they are neither requested nor needed to pause trials.
@@ -181,9 +172,9 @@ class SearchPlan:
         """
         if not (is_requested or self.pauses_trials):
             return None
-        if self._folder is None:
+        if self.folder is None:
             raise OptionsError("trials that are paused or resumed need a folder: name one")
-        return self._folder
+        return self.folder
 
     def create_search(self, clock: Callable[[], float]) -> tuple[Search, SearchObserver]:
         """Create or resume the search, and create its observer.
@@ -192,31 +183,31 @@ class SearchPlan:
             OptionsError: If the folder holds another search.
             DataError: If the journal there is damaged.
         """
-        stored = read_trial_journal(self._folder) if self._folder else None
+        stored = read_trial_journal(self.folder) if self.folder else None
         journal = self._open_journal(stored)
-        resumed = stored if self._restore else None
+        resumed = stored if self.restore else None
         elapsed = resumed.seconds if resumed else 0.0
         if resumed:
             self.objective = replace(self.objective, rank_by=resumed.settings.get("rank_by", LAST))
         search = Search(
-            self._searcher, self._pruner, self.objective, lambda: elapsed + clock(), record=journal, limits=self._limits
+            self.searcher, self.pruner, self.objective, lambda: elapsed + clock(), record=journal, limits=self._limits
         )
         newly_ended = []
         if resumed:
             newly_ended = search.go_on(list(map(self._mark_if_stalled, resumed.trials)), resumed.busy_intervals)
         if newly_ended:
             report_status(has_saved=True)  # for a supervisor, this is progress too
-        if self._searcher.warning:
-            LOG.warning("%s", self._searcher.warning)
-        if self._restore:
-            LOG.info("%s: %s", self._folder, f"goes on after {len(search.ended)} trials" if resumed else "begins anew")
-        export = self._searcher.journal(self._folder, self.objective.mode == "min") if self._folder else None
-        reporter = SearchReporter(search, self.files, self._verbose, export)
+        if self.searcher.warning:
+            LOG.warning("%s", self.searcher.warning)
+        if self.restore:
+            LOG.info("%s: %s", self.folder, f"goes on after {len(search.ended)} trials" if resumed else "begins anew")
+        export = self.searcher.journal(self.folder, self.objective.mode == "min") if self.folder else None
+        reporter = SearchReporter(search, self.files, self.verbose, export)
         reporter.needs_weights |= self.keeps_weights
         reporter.keeps_weights = self.keeps_weights
-        if self._trackers:
-            client = TrackerClient(self._trackers, self._folder, resumes=resumed is not None)
-            reporter.tracker = SearchTracker(client, search, self._name, self._settings)
+        if self.trackers:
+            client = TrackerClient(self.trackers, self.folder, resumes=resumed is not None)
+            reporter.tracker = SearchTracker(client, search, self.name, self._settings)
         self.reporter = reporter
         for trial in newly_ended:
             reporter.on_trial_end(trial, None)
@@ -224,33 +215,33 @@ class SearchPlan:
 
     def _mark_if_stalled(self, trial: Trial) -> Trial:
         """With a time limit, a trial is overdue too if --stall-timeout has ended the job in it before that limit."""
-        if self._folder is None or self._limits.trial_seconds == math.inf or trial.status is not Status.RUNNING:
+        if self.folder is None or self._limits.trial_seconds == math.inf or trial.status is not Status.RUNNING:
             return trial
-        statuses = map(read_json, trial_folder(self._folder, trial.number).rglob(STATUS_FILE))
+        statuses = map(read_json, trial_folder(self.folder, trial.number).rglob(STATUS_FILE))
         if any(status.get("cause") == Cause.STALL for status in statuses):
             return replace(trial, reason=OVERDUE)
         return trial
 
     def _open_journal(self, stored: JournalContents | None) -> TrialJournal | None:
         """The journal to write to: that of the resumed search, or a new one; None if there is no folder."""
-        if self._folder is None:
+        if self.folder is None:
             return None
-        if stored is not None and self._restore:
+        if stored is not None and self.restore:
             self._check_same_settings(stored)
             return TrialJournal.resume(stored)
-        if stored is not None and not self._overwrite:
+        if stored is not None and not self.overwrite:
             raise OptionsError(f"{stored.path}: there is a search: give --opt-restore to go on, or --overwrite")
         if stored is not None and self.files is not None:
             self.files.clear()
         ranking = {"rank_by": BEST} if self.objective.rank_by == BEST else {}
-        return TrialJournal.create(self._folder, self._settings | ranking)
+        return TrialJournal.create(self.folder, self._settings | ranking)
 
     def _check_same_settings(self, stored: JournalContents) -> None:
         """Raises OptionsError, which lists the differences, if the journal is that of a search with other settings."""
         previous = dict(stored.settings)
-        differences = self._searcher.space.differences(previous.pop("space", []))
+        differences = self.searcher.space.differences(previous.pop("space", []))
         current = {name: value for name, value in self._settings.items() if name != "space"}
-        current["rank_by"] = self._rank_by or previous.get("rank_by", LAST)
+        current["rank_by"] = self.rank_by or previous.get("rank_by", LAST)
         previous.setdefault("rank_by", LAST)
         current[SYNCHRONOUS_RECIPES] = previous.get(SYNCHRONOUS_RECIPES)
         differences += _compare_provenance(current.pop("provenance", {}), previous.pop("provenance", {}))
@@ -285,6 +276,7 @@ def _describe_changes(current: Mapping[str, Any], previous: Mapping[str, Any]) -
     return differences
 
 
+@dataclass(eq=False)
 class SearchReporter(SearchObserver):
     """Shows the progress of the search, updates its files, and passes ended trials to the searcher's `export`.
 
@@ -294,24 +286,19 @@ class SearchReporter(SearchObserver):
         tracker: Records the search for --track; None without it.
     """
 
+    search: Search
+    files: SearchFiles | None
+    verbose: bool
+    export: Callable[[Trial], None] | None = None
     keeps_weights = False
     best_weights: tuple[Trial, bytes] | None = None
     tracker: SearchTracker | None = None
 
-    def __init__(
-        self,
-        search: Search,
-        files: SearchFiles | None,
-        verbose: bool,
-        export: Callable[[Trial], None] | None = None,
-    ) -> None:
-        self._search = search
-        self._files = files
-        self._export = export
-        self.needs_weights = files is not None
+    def __post_init__(self) -> None:
+        self.needs_weights = self.files is not None
         self._num_exported = 0  # how many of the ended trials were exported
         self._statuses: Counter[Status] = Counter()  # of the ended trials
-        self._progress = SearchProgress(search.searcher.trials, len(search.ended)) if verbose else None
+        self._progress = SearchProgress(self.search.searcher.trials, len(self.search.ended)) if self.verbose else None
 
     def on_trial_end(self, trial: Trial, weights: bytes | None) -> None:
         if trial.status is Status.FAILED:
@@ -320,26 +307,26 @@ class SearchReporter(SearchObserver):
             LOG.warning("trial %d: %s", trial.number, trial.reason)
         if self.keeps_weights and weights is not None:
             self.best_weights = (trial, weights)
-        if self._files is not None:
-            self._files.on_trial_ended(self._search, trial, weights)
+        if self.files is not None:
+            self.files.on_trial_ended(self.search, trial, weights)
 
     def _export_trials(self) -> None:
-        if self._export is None:
+        if self.export is None:
             return
-        for number in self._search.ended[self._num_exported :]:
+        for number in self.search.ended[self._num_exported :]:
             try:
-                self._export(self._search.trials[number])
+                self.export(self.search.trials[number])
             except OSError as error:
                 LOG.warning("the journal of trial %d cannot be written (%s): make room there", number, error.strerror)
-        self._num_exported = len(self._search.ended)
+        self._num_exported = len(self.search.ended)
 
     def on_progress(self) -> None:
         if self.tracker is not None:
             self.tracker.update()
         self._export_trials()
-        if self._files is not None:
-            self._files.refresh_table(self._search)
-        if self._progress is not None and (self._search.running or self._search.ended):
+        if self.files is not None:
+            self.files.refresh_table(self.search)
+        if self._progress is not None and (self.search.running or self.search.ended):
             self._progress.show(self._count())
 
     def on_search_end(self) -> None:
@@ -347,15 +334,15 @@ class SearchReporter(SearchObserver):
         if self._progress is not None:
             self._progress.show(self._count())
             self._progress.close()
-        if self._files is not None:
-            self._files.finish(self._search)
+        if self.files is not None:
+            self.files.finish(self.search)
 
     def close(self, error: BaseException | None) -> None:
         if self.tracker is not None:
-            self.tracker.close(error, self._files.paths if self._files else ())
+            self.tracker.close(error, self.files.paths if self.files else ())
 
     def _count(self) -> TrialCounts:
-        search = self._search
+        search = self.search
         statuses = self._statuses
         statuses.update(search.trials[number].status for number in search.ended[statuses.total() :])
         best = search.best

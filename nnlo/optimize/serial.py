@@ -6,6 +6,7 @@ import math
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 from nnlo.comm.base import Transport
 from nnlo.optimize.dispatcher import SearchObserver
@@ -18,6 +19,7 @@ from nnlo.training.signals import SignalCatcher
 BLOCK = 1
 
 
+@dataclass(eq=False)
 class SerialDispatcher(DispatcherLink):
     """The main loop of a process that searches alone. It is also the link by which its trials report.
 
@@ -26,19 +28,13 @@ class SerialDispatcher(DispatcherLink):
         signal_name: The signal that ends the job.
     """
 
-    def __init__(
-        self,
-        transport: Transport,
-        trainer: TrialTrainer,
-        search: Search,
-        observer: SearchObserver,
-        signals: SignalCatcher,
-    ) -> None:
-        self._transport = transport
-        self._trainer = trainer
-        self.search = search
-        self._observer = observer
-        self._signals = signals
+    transport: Transport
+    trainer: TrialTrainer
+    search: Search
+    observer: SearchObserver
+    signals: SignalCatcher
+
+    def __post_init__(self) -> None:
         self._lock = threading.Lock()  # for `search`, which a timer's thread uses too while a trial runs
         self.halt_decision: EpochDecision | None = None
         self.signal_name: str | None = None
@@ -46,7 +42,7 @@ class SerialDispatcher(DispatcherLink):
     async def run(self) -> None:
         """Search until there is nothing left to do."""
         search = self.search
-        while not (search.halts or self._signals.caught):
+        while not (search.halts or self.signals.caught):
             if assignment := search.next_work(BLOCK):
                 await self._run_trial(assignment)
             elif search.wanted is not None:
@@ -54,26 +50,26 @@ class SerialDispatcher(DispatcherLink):
                 search.propose(number, len(ended), search.searcher.choose(number, ended, running))
             else:
                 break
-        self.signal_name = self._signals.caught
+        self.signal_name = self.signals.caught
         if self.signal_name or search.gave_up:
             self.halt_decision = EpochDecision.INTERRUPT
         else:
             search.finish()
-        self._observer.on_search_end()
+        self.observer.on_search_end()
 
     async def _run_trial(self, assignment: TrialAssignment) -> None:
         self._number = assignment.number
         self.begin_trial(assignment.until)
-        self._observer.on_progress()
+        self.observer.on_progress()
         with self._mark_if_overdue(assignment.seconds):
-            outcome, weights = await self._trainer.train(self._transport, assignment, self)
+            outcome, weights = await self.trainer.train(self.transport, assignment, self)
         assert outcome is not None
         if outcome.status is Status.RUNNING:
             self.search.left(assignment.number, outcome.reason)
             return
         trial = self.search.end(assignment.number, outcome)
-        is_needed = self._observer.needs_weights and self.search.leads(trial)
-        self._observer.on_trial_end(trial, weights() if weights and is_needed else None)
+        is_needed = self.observer.needs_weights and self.search.leads(trial)
+        self.observer.on_trial_end(trial, weights() if weights and is_needed else None)
 
     @contextmanager
     def _mark_if_overdue(self, seconds: float) -> Iterator[None]:
@@ -98,7 +94,7 @@ class SerialDispatcher(DispatcherLink):
         if self.verdict.decision is EpochDecision.CONTINUE:
             with self._lock:
                 self.verdict = self.search.epoch(self._number, epoch, self.verdict.until, value)
-                self._observer.on_progress()
+                self.observer.on_progress()
         return self.verdict
 
     async def report_fold_epoch(self) -> None:
@@ -106,6 +102,6 @@ class SerialDispatcher(DispatcherLink):
             self.search.advances(self._number)
 
     async def poll_verdict(self) -> EpochVerdict:
-        if self.verdict.decision is EpochDecision.CONTINUE and self._signals.caught:
-            self.verdict = EpochVerdict(EpochDecision.INTERRUPT, reason=self._signals.caught)
+        if self.verdict.decision is EpochDecision.CONTINUE and self.signals.caught:
+            self.verdict = EpochVerdict(EpochDecision.INTERRUPT, reason=self.signals.caught)
         return self.verdict

@@ -7,6 +7,7 @@ import os
 import sys
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -46,6 +47,7 @@ Outputs: TypeAlias = dict[str, Tensor]
 _SINGLE_VALUES = (int, float, str, np.generic, type(None))
 
 
+@dataclass(eq=False)
 class Predictor:
     """Runs a model on one rank's share of the inputs. Every rank creates one, and calls the same method.
 
@@ -60,21 +62,15 @@ class Predictor:
         DataError: If the features are groups with different members.
     """
 
-    def __init__(
-        self,
-        model: nn.Module,
-        sources: Sequence[FileInputs | DatasetInputs],
-        batch: int,
-        devices: DeviceArguments,
-        verbose: bool,
-    ) -> None:
-        if len({source.members for source in sources}) > 1:
+    model: nn.Module
+    sources: Sequence[FileInputs | DatasetInputs]
+    batch: int
+    devices: DeviceArguments
+    verbose: bool
+
+    def __post_init__(self) -> None:
+        if len({source.members for source in self.sources}) > 1:
             raise DataError("--predict: the groups of features have other members in some files: predict for each kind")
-        self._model = model
-        self._sources = sources
-        self._batch = batch
-        self._devices = devices
-        self._verbose = verbose
         self._left_out: set[str] = set()
         self._tried_sizes: set[int] = set()
         self._row_shapes: dict[str, tuple[int, ...]] = {}
@@ -89,18 +85,18 @@ class Predictor:
 
     async def write(self, transport: Transport, paths: Sequence[Path], attributes: Sequence[Mapping[str, str]]) -> None:
         """Have rank 0 write the outputs and attributes of each source to its path. Raises NnloError on all ranks."""
-        with _PredictionWriter(paths, [len(source) for source in self._sources], attributes) as writer:
+        with _PredictionWriter(paths, [len(source) for source in self.sources], attributes) as writer:
             async for results in self._predict(transport):
                 await run_on_all(transport, partial(writer.add, [] if transport.rank else results))
 
     async def _predict(self, transport: Transport) -> AsyncIterator[list[tuple[Chunk, Outputs]]]:
         """Yield the chunks of each round, in which every rank computes one, with their outputs."""
-        device = (await assign_devices(transport, self._devices, range(transport.size))).devices[transport.rank]
+        device = (await assign_devices(transport, self.devices, range(transport.size))).devices[transport.rank]
         if transport.size > 1:
             set_threads(transport.rank, await all_gather_tensors(transport, own_placement()), ())
-        lengths = [len(source) for source in self._sources]
-        chunks = split_into_chunks(lengths, self._batch, transport.size)
-        is_quiet = transport.rank > 0 or not self._verbose
+        lengths = [len(source) for source in self.sources]
+        chunks = split_into_chunks(lengths, self.batch, transport.size)
+        is_quiet = transport.rank > 0 or not self.verbose
         interval = 0.1 if sys.stderr.isatty() else 10.0
         with (
             QuietTqdm(desc="predicting", total=sum(lengths), unit="row", mininterval=interval, disable=is_quiet) as bar,
@@ -120,29 +116,29 @@ class Predictor:
     def _place_model(self, device: torch.device, loan: ExitStack) -> None:
         """Move the model to `device` until `loan` is closed, unless it is there."""
         use_device(device)
-        if any(parameter.device != device for parameter in self._model.parameters()):
-            loan.callback(BorrowedModel(self._model).give_back)
-            place_model(self._model, device)
+        if any(parameter.device != device for parameter in self.model.parameters()):
+            loan.callback(BorrowedModel(self.model).give_back)
+            place_model(self.model, device)
 
     def _forward(self, x: Any, device: str) -> Any:
         """As in training, tensors that the model has not registered follow it only if it fails without them."""
         x = to_device(x, device)
         try:
-            return forward(self._model, x)
+            return forward(self.model, x)
         except RuntimeError:
-            move_attributes(self._model, torch.device(device))
-            return forward(self._model, x)
+            move_attributes(self.model, torch.device(device))
+            return forward(self.model, x)
 
     def _compute(self, device: str, chunk: Chunk) -> Outputs:
-        model = self._model
-        source = self._sources[chunk.source]
+        model = self.model
+        source = self.sources[chunk.source]
         parts = []
         with (
             user_code(f"predicting for {getattr(source, 'file', 'the data')}"),
             eval_without_grad(model),
-            deterministic_kernels(self._devices.deterministic),
+            deterministic_kernels(self.devices.deterministic),
         ):
-            for outputs, samples in self._run(device, source, chunk.start, chunk.stop, self._batch):
+            for outputs, samples in self._run(device, source, chunk.start, chunk.stop, self.batch):
                 if any(samples in tensor.shape[1:] for tensor in outputs.values()):
                     self._try_larger_batch(device, source, samples)
                 kept = {name: tensor for name, tensor in outputs.items() if name not in self._left_out}
@@ -159,10 +155,10 @@ class Predictor:
         self, device: str, source: FileInputs | DatasetInputs, start: int, stop: int, batch: int
     ) -> Iterator[tuple[Outputs, int]]:
         """Yield the outputs and the number of samples of each batch, and note the outputs that have other rows."""
-        names = match_input_names(self._model, source.members)
-        for x, samples in source.read(start, stop, batch, parameter_dtype(self._model)):
+        names = match_input_names(self.model, source.members)
+        for x, samples in source.read(start, stop, batch, parameter_dtype(self.model)):
             if isinstance(source, DatasetInputs):
-                x, _ = split_labels(self._model, x)
+                x, _ = split_labels(self.model, x)
             elif names:
                 x = dict(zip(names, x, strict=True))
             outputs = self._take_tensors(self._forward(x, device))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from concurrent.futures import Future
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from itertools import islice
 from typing import Any
@@ -123,6 +124,7 @@ def count_epoch(data: DatasetData, samples: int, trains: bool = True) -> tuple[i
     return -(-samples // data.batch_size), samples
 
 
+@dataclass(eq=False)
 class DatasetLoader(BatchLoader):
     """Reads any batch by its number: in loader processes if there are any, else on the thread that takes it.
 
@@ -136,37 +138,31 @@ class DatasetLoader(BatchLoader):
         locator: Places the batches in the training; None if they are for something else.
     """
 
-    def __init__(
-        self,
-        data: DatasetData,
-        order: BatchOrder,
-        dtype: torch.dtype,
-        stride: int = 1,
-        may_draw: bool = True,
-        locator: BatchLocator | None = None,
-    ) -> None:
-        self._data = data
-        self._order = order
-        self._dtype = dtype
-        self._stride = stride
+    data: DatasetData
+    order: BatchOrder
+    dtype: torch.dtype
+    stride: int = 1
+    may_draw: bool = True
+    locator: BatchLocator | None = None
+
+    def __post_init__(self) -> None:
         self._requests: dict[tuple[int, int], Future[Any]] = {}
-        self.locator = locator
-        self.draws_random_numbers = may_draw and not data.indexes_arrays and not data.processes.count
+        self.draws_random_numbers = self.may_draw and not self.data.indexes_arrays and not self.data.processes.count
 
     def _position(self, epoch: int, k: int) -> int:
-        worker, step = find_share(k, self._order.count_batches(epoch), self._stride)
-        return step * self._stride + worker
+        worker, step = find_share(k, self.order.count_batches(epoch), self.stride)
+        return step * self.stride + worker
 
     def _rows(self, epoch: int, k: int) -> Any:
-        return self._order.rows(epoch, self._position(epoch, k))
+        return self.order.rows(epoch, self._position(epoch, k))
 
     def batch_size(self, k: int) -> int | None:
-        return self._order.batch_size(self._position(0, k)) if isinstance(self._order, DatasetOrder) else None
+        return self.order.batch_size(self._position(0, k)) if isinstance(self.order, DatasetOrder) else None
 
     def read(self, epoch: int, k: int) -> Batch | None:
-        if k >= self._order.count_batches(epoch):
+        if k >= self.order.count_batches(epoch):
             return None
-        if self._data.processes.count:
+        if self.data.processes.count:
             return self._receive(self._rows(epoch, k), self._take_request(epoch, k))
         return self.read_part(epoch, k, slice(None))
 
@@ -177,36 +173,36 @@ class DatasetLoader(BatchLoader):
         """A batch of some of the samples of batch k."""
         rows = self._rows(epoch, k)[part]
         seed = None
-        if self.draws_random_numbers or self._data.processes.count:
-            seed = self._order.seed(epoch, self._position(epoch, k)) + (part.start or 0)
+        if self.draws_random_numbers or self.data.processes.count:
+            seed = self.order.seed(epoch, self._position(epoch, k)) + (part.start or 0)
         with self._worker_context(epoch, k):
-            return self._make_batch(self._data.read_batch(rows, seed, epoch if self.locator else None), len(rows))
+            return self._make_batch(self.data.read_batch(rows, seed, epoch if self.locator else None), len(rows))
 
     def _make_batch(self, collated: Any, samples: int) -> Batch:
-        if not self._data.keeps_types:
-            return as_batch(*split_batch(collated), self._dtype)
+        if not self.data.keeps_types:
+            return as_batch(*split_batch(collated), self.dtype)
         batch = adopt_batch(collated, samples)
-        return cast_numpy_floats(batch, self._dtype) if self._data.marks_numpy_floats else batch
+        return cast_numpy_floats(batch, self.dtype) if self.data.marks_numpy_floats else batch
 
     def read_ahead(self, epoch: int, k: int, upcoming: Sequence[BatchSpan], submit: Submit) -> PendingBatch:
-        if not self._data.processes.count:
+        if not self.data.processes.count:
             return PendingBatch([], partial(self.read, epoch, k))
         task = submit(partial(self._receive, self._rows(epoch, k), self._take_request(epoch, k)))
         self.preload(upcoming)
         return PendingBatch([task], task.result)
 
     def preload(self, upcoming: Sequence[BatchSpan]) -> None:
-        count = self._order.count_batches
+        count = self.order.count_batches
         keys = ((span.epoch, k) for span in upcoming for k in range(span.first, min(span.stop, count(span.epoch))))
-        wanted = islice(keys, _PREFETCH_FACTOR * self._data.processes.count)
+        wanted = islice(keys, _PREFETCH_FACTOR * self.data.processes.count)
         self._requests = {key: self._take_request(*key) for key in wanted}
 
     def _take_request(self, epoch: int, k: int) -> Future[Any]:
         """The request for batch k to a loader process, which is made unless `preload` has made it."""
         if (epoch, k) in self._requests:
             return self._requests.pop((epoch, k))
-        seed = self._order.seed(epoch, self._position(epoch, k))
-        return self._data.request_batch(k, self._rows(epoch, k), seed, self.locator(epoch, k) if self.locator else None)
+        seed = self.order.seed(epoch, self._position(epoch, k))
+        return self.data.request_batch(k, self._rows(epoch, k), seed, self.locator(epoch, k) if self.locator else None)
 
     def _receive(self, rows: Any, request: Future[Any]) -> Batch:
-        return self._make_batch(self._data.add_weights(request.result(), rows), len(rows))
+        return self._make_batch(self.data.add_weights(request.result(), rows), len(rows))

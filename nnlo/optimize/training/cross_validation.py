@@ -126,6 +126,7 @@ def mean_and_spread(values: Sequence[float]) -> tuple[float, float]:
 FoldResult = list[float] | str | None
 
 
+@dataclass(eq=False)
 class FoldTrainer(TrialTrainer):
     """Trains the folds of each trial on the ranks of a block. The weights of a trial are those of its first fold.
 
@@ -138,44 +139,37 @@ class FoldTrainer(TrialTrainer):
         only_pt: That of `pack_weights`.
     """
 
-    def __init__(
-        self,
-        runner: TrainingRunner,
-        own_folds: Sequence[int],
-        folds: int,
-        objective: FigureOfMerit,
-        folder: Path | None,
-        only_pt: bool,
-    ) -> None:
-        self._only_pt = only_pt
-        self._runner = runner
-        self._own_folds = own_folds
-        self._num_folds = folds
-        self._objective = objective
-        self._folder = folder
+    runner: TrainingRunner
+    own_folds: Sequence[int]
+    folds: int
+    objective: FigureOfMerit
+    folder: Path | None
+    only_pt: bool
+
+    def __post_init__(self) -> None:
         self._weights = b""
 
     async def train(
         self, group: Transport, assignment: TrialAssignment, link: DispatcherLink | None
     ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
         """Train all folds. Raises PeerLost on all remaining ranks if one has died, since folds need every rank."""
-        self._objective = replace(self._objective, rank_by=assignment.rank_by)
+        self.objective = replace(self.objective, rank_by=assignment.rank_by)
         self._weights = b""
         limit = TimeLimit(assignment.seconds)
         try:
             with interrupt_hangs(assignment.seconds):
-                own_results = {fold: self._train_fold(assignment, fold, link, limit) for fold in self._own_folds}
-            has_lost_rank = self._runner.has_lost_rank
+                own_results = {fold: self._train_fold(assignment, fold, link, limit) for fold in self.own_folds}
+            has_lost_rank = self.runner.has_lost_rank
         except PeerLost:
             own_results = {}
             has_lost_rank = True
-        reports = await all_gather_object(group, [own_results if self._runner.is_first else {}, has_lost_rank])
+        reports = await all_gather_object(group, [own_results if self.runner.is_first else {}, has_lost_rank])
         if len(reports) < group.size or any(lost for _, lost in reports):
             raise PeerLost(group.peers[0], "folds need all ranks of a block, and one has died")
         results = {int(fold): result for by_fold, _ in reports for fold, result in by_fold.items()}
         if link is None:
             return None, None
-        outcome = _combine_folds([results[fold] for fold in range(self._num_folds)], self._objective)
+        outcome = _combine_folds([results[fold] for fold in range(self.folds)], self.objective)
         if not self._weights:
             return outcome, None
         return outcome, lambda: self._weights
@@ -183,13 +177,13 @@ class FoldTrainer(TrialTrainer):
     def _train_fold(
         self, assignment: TrialAssignment, fold: int, link: DispatcherLink | None, limit: TimeLimit
     ) -> FoldResult:
-        checkpoints = self._folder and trial_folder(self._folder, assignment.number) / f"fold-{fold}"
-        keepers = [WeightKeeper(self._objective)] if link and fold == 0 else []
+        checkpoints = self.folder and trial_folder(self.folder, assignment.number) / f"fold-{fold}"
+        keepers = [WeightKeeper(self.objective)] if link and fold == 0 else []
         try:
-            split = Fold(fold, self._num_folds)
-            manager = self._runner.build_manager(assignment.parameters, checkpoints, limit, train_split=split)
+            split = Fold(fold, self.folds)
+            manager = self.runner.build_manager(assignment.parameters, checkpoints, limit, train_split=split)
             manager.callbacks += [FoldProgressCallback(link), *keepers] if link else []
-            history = self._runner.train(manager)
+            history = self.runner.train(manager)
         except Finished:
             history = _read_finished_fold(checkpoints, keepers)
         except PeerLost:
@@ -203,8 +197,8 @@ class FoldTrainer(TrialTrainer):
         if history.get("stop_reason") == TIMED_OUT:
             return TIMED_OUT
         if keepers and keepers[0].ranked.state is not None:
-            self._weights = pack_weights(manager.model, keepers[0].ranked.state, self._only_pt)
-        return [self._objective.value_of(entry) for entry in history["epochs"]]
+            self._weights = pack_weights(manager.model, keepers[0].ranked.state, self.only_pt)
+        return [self.objective.value_of(entry) for entry in history["epochs"]]
 
 
 def _read_finished_fold(checkpoints: Path | None, callbacks: Sequence[Callback]) -> Mapping[str, Any] | None:

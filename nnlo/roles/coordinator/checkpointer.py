@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -36,6 +37,7 @@ from nnlo.training.metric_monitor import MeasuredNames, MetricMonitor, make_moni
 from nnlo.version import __version__
 
 
+@dataclass(eq=False)
 class Checkpointer:
     """Saves a checkpoint in three calls: `begin`, `collect` and `commit`.
 
@@ -56,37 +58,28 @@ class Checkpointer:
         fault: The error of the last attempt to write a checkpoint, if it failed.
     """
 
+    transport: Transport
+    job: Job
+    context: RankContext
+    validation: ValidationScheduler
+    owner: Any
+    history: History
+    seconds: Callable[[], float]
     newest: str | None = None
     fault: DataError | None = None
 
-    def __init__(
-        self,
-        transport: Transport,
-        job: Job,
-        context: RankContext,
-        validation: ValidationScheduler,
-        owner: Any,
-        history: History,
-        seconds: Callable[[], float],
-    ) -> None:
-        options = job.config.checkpoints
-        self._transport = transport
-        self._job = job
-        self._context = context
-        self._validation = validation
-        self._owner = owner
-        self._history = history
-        self._seconds = seconds
+    def __post_init__(self) -> None:
+        options = self.job.config.checkpoints
         self._store = CheckpointStore(options.checkpoint, options.keep) if options.checkpoint else None
         self.is_enabled = self._store is not None
         self._interval_epochs = options.checkpoint_interval
         self._interval_seconds = options.seconds
         self._saved_epochs = 0
-        self._saved_seconds = seconds()
+        self._saved_seconds = self.seconds()
         self._saved_before = (self._saved_epochs, self._saved_seconds)
-        if context.restored:
-            self._saved_epochs = context.restored.master["marks"]["epochs_closed"]
-            self._saved_seconds = context.restored.master["seconds"]
+        if self.context.restored:
+            self._saved_epochs = self.context.restored.master["marks"]["epochs_closed"]
+            self._saved_seconds = self.context.restored.master["seconds"]
         self._draft: CheckpointDraft | None = None
         self._log = HistoryLog(RECORD_FILE, options.keep)
         self._about: dict[str, Any] = {}
@@ -96,14 +89,14 @@ class Checkpointer:
         self.last = None
         if self._store:
             self.last = next(reversed(self._store.list_names()), None)
-        self._monitor = keep_best_monitor(job, context)
-        if self._monitor and context.restored and context.restored.record["keep_best"] == self._monitor.name:
-            self.best = context.restored.record["best"]
+        self._monitor = keep_best_monitor(self.job, self.context)
+        if self._monitor and self.context.restored and self.context.restored.record["keep_best"] == self._monitor.name:
+            self.best = self.context.restored.record["best"]
 
     def check(self) -> None:
         """Raise TrainingError now if the state of a callback cannot be saved, and not at the first checkpoint."""
         if self._store is not None:
-            _callback_states(self._owner.callbacks)
+            _callback_states(self.owner.callbacks)
 
     # When to save a checkpoint.
 
@@ -112,13 +105,13 @@ class Checkpointer:
         if self._store is None:
             return False
         interval = self._interval_seconds
-        by_time = interval is not None and self._seconds() - self._saved_seconds >= interval
+        by_time = interval is not None and self.seconds() - self._saved_seconds >= interval
         return over or signalled or self._is_due_by_epoch or by_time
 
     @property
     def _is_due_by_epoch(self) -> bool:
         interval = self._interval_epochs
-        return self._validation.sync_points.epochs_closed // interval > self._saved_epochs // interval
+        return self.validation.sync_points.epochs_closed // interval > self._saved_epochs // interval
 
     # Writing a checkpoint.
 
@@ -132,27 +125,27 @@ class Checkpointer:
             preempting: The job ends here. Rather than wait for a validation that can be deferred, this drops the
                 checkpoint before.
         """
-        if self._draft is not None and preempting and self._validation.can_defer:
+        if self._draft is not None and preempting and self.validation.can_defer:
             self._discard()
         elif self._draft is not None:
-            await self._validation.wait()
+            await self.validation.wait()
         await self._wait_for_write()
-        self._owner.guard.verify()
+        self.owner.guard.verify()
         assert self._store is not None
-        closed = self._validation.sync_points.epochs_closed
+        closed = self.validation.sync_points.epochs_closed
         self._saved_before = (self._saved_epochs, self._saved_seconds)
         self._at_end = self._is_due_by_epoch or (over and closed > self._saved_epochs)
         self._saved_epochs = closed
-        self._saved_seconds = self._seconds()
+        self._saved_seconds = self.seconds()
         self._draft = self._store.create_draft()
         self._about = {
             "nnlo": __version__,
-            "model": self._job.builder.name,
+            "model": self.job.builder.name,
             "samples": samples,
-            "epoch": samples / self._validation.epoch_samples,
+            "epoch": samples / self.validation.epoch_samples,
             "rounds": steps,
             "over": over,
-            "job": self._context.fingerprint(self._job),
+            "job": self.context.fingerprint(self.job),
         }
 
     async def collect(self, numbered: Sequence[tuple[int, BlobChannel]], require_all: bool = False) -> bool:
@@ -186,11 +179,11 @@ class Checkpointer:
 
         When `preempting`, that validation is deferred instead where possible, and starts over when training resumes.
         """
-        deferred = self._validation.defer() if preempting else None
+        deferred = self.validation.defer() if preempting else None
         self._at_end &= deferred is None
         self._add(MASTER_FILE, {**tree, "validation": deferred})
-        if self._validation.is_running:
-            self._validation.on_finished = self._finish
+        if self.validation.is_running:
+            self.validation.on_finished = self._finish
         else:
             self._finish()
 
@@ -207,22 +200,22 @@ class Checkpointer:
             return
         best = self._is_best()
         # Only a user's callbacks can change earlier entries of the history.
-        append_only = all(type(callback).__module__.startswith("nnlo.") for callback in self._owner.callbacks)
-        self._add(RECORD_FILE, self._record(self._log.write(self._draft, self._history, append_only)))
+        append_only = all(type(callback).__module__.startswith("nnlo.") for callback in self.owner.callbacks)
+        self._add(RECORD_FILE, self._record(self._log.write(self._draft, self.history, append_only)))
         write = partial(self._write, self._draft, {**self._about, "is_best": best}, best, self._saved_seconds)
         self._draft = None
-        self._task = self._transport.offload(write, "checkpoint")
+        self._task = self.transport.offload(write, "checkpoint")
 
     def _record(self, history: History) -> Tree:
         """Build the checkpoint's record: `history` without its entries, the callbacks' states and a request to stop.
 
         A request to stop at once is left out, since such a run may be resumed later.
         """
-        stopping = self._owner.stop_training and not self._owner.stop_at_once
+        stopping = self.owner.stop_training and not self.owner.stop_at_once
         return {
             "history": history,
-            "callbacks": _callback_states(self._owner.callbacks),
-            "stop": self._owner.stop_reason if stopping else None,
+            "callbacks": _callback_states(self.owner.callbacks),
+            "stop": self.owner.stop_reason if stopping else None,
             "stopping": stopping,
             "best": self.best,
             "keep_best": self._monitor and self._monitor.name,
@@ -232,7 +225,7 @@ class Checkpointer:
         """Whether this is the end of an epoch, the best so far by --keep-best; sets `best`."""
         if self._monitor is None or not self._at_end:
             return False
-        value = self._history["epochs"][-1].get(self._monitor.name, math.nan)
+        value = self.history["epochs"][-1].get(self._monitor.name, math.nan)
         better = self._monitor.is_better(value, self.best)
         if better:
             self.best = value
@@ -243,12 +236,12 @@ class Checkpointer:
         assert self._store is not None
         try:
             name = self._store.next_name()
-            self._owner.guard.verify()  # a job that takes over after this removes the draft before it restores
+            self.owner.guard.verify()  # a job that takes over after this removes the draft before it restores
             path = draft.finish(about, name)
             if best:
                 self._store.mark_best(name)
             self.last = self.newest = name
-            self._owner.guard.report_checkpoint(name, about["samples"], seconds)
+            self.owner.guard.report_checkpoint(name, about["samples"], seconds)
             self._store.prune()
         except Superseded:
             draft.discard()
@@ -264,21 +257,21 @@ class Checkpointer:
 
     async def wait_until_written(self) -> None:
         """Wait until the last checkpoint is on disk."""
-        await self._validation.wait()
+        await self.validation.wait()
         await self._wait_for_write()
 
     async def _wait_for_write(self) -> None:
         if self._task is not None:
-            await self._transport.wait([self._task])
+            await self.transport.wait([self._task])
             self._task.result()
             self._task = None
 
     def report_start(self, progress: dict[str, Any]) -> None:
         """Say in status.json that training begins, with the samples and seconds that it has restored."""
         fields = {"state": "running", "checkpoint": self.last, "results": None, **progress}
-        if self._owner.files:  # tells a job that starts again before the first checkpoint which files are its own
-            fields["output"] = self._owner.files.prefix
-        self._owner.guard.report(**fields)
+        if self.owner.files:  # tells a job that starts again before the first checkpoint which files are its own
+            fields["output"] = self.owner.files.prefix
+        self.owner.guard.report(**fields)
 
 
 def _callback_states(callbacks: Sequence[Callback]) -> list[list[Any]]:

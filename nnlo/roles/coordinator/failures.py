@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 
 from nnlo.comm.base import Transport
 from nnlo.errors import PeerLost, Stalled, TrainingError
@@ -17,6 +18,7 @@ _TIMEOUT_FACTOR = 2
 _CHECKS_PER_TIMEOUT = 4
 
 
+@dataclass(eq=False)
 class FailureDetector:
     """Times out silent workers, and records lost ones in the history.
 
@@ -31,31 +33,26 @@ class FailureDetector:
         next_check: The time on the transport's clock at which to call `find_silent` again.
     """
 
-    def __init__(
-        self,
-        transport: Transport,
-        options: FaultToleranceArguments,
-        sync_every: int,
-        history: History,
-        seconds: Callable[[], float],
-    ) -> None:
-        self._transport = transport
-        self._options = options
-        self._history = history
-        self._seconds = seconds
-        self._timeout = _TIMEOUT_FACTOR * options.stall_timeout * sync_every
+    transport: Transport
+    options: FaultToleranceArguments
+    sync_every: int
+    history: History
+    seconds: Callable[[], float]
+
+    def __post_init__(self) -> None:
+        self._timeout = _TIMEOUT_FACTOR * self.options.stall_timeout * self.sync_every
         self._silent_checks: dict[int, int] = {}
         self._schedule_check()
 
     def _schedule_check(self) -> None:
         if self._timeout:
-            self.next_check = self._transport.clock() + self._timeout / _CHECKS_PER_TIMEOUT
+            self.next_check = self.transport.clock() + self._timeout / _CHECKS_PER_TIMEOUT
         else:
             self.next_check = math.inf
 
     def deadline(self) -> float | None:
         """Until when to wait for a message that is due now, on the transport's clock; None for no limit."""
-        return self._transport.clock() + self._timeout if self._timeout else None
+        return self.transport.clock() + self._timeout if self._timeout else None
 
     def on_message(self, peer: int) -> None:
         self._silent_checks.pop(peer, None)
@@ -68,14 +65,14 @@ class FailureDetector:
 
     def evict(self, peers: Sequence[int]) -> None:
         """Treat these silent ranks as lost. Raises TrainingError if the transport cannot go on without them."""
-        if not all(self._transport.evict(peer) for peer in peers):
+        if not all(self.transport.evict(peer) for peer in peers):
             raise self.timeout_error(peers)
         LOG.warning("%s: given up", self.timeout_error(peers))
 
     def timeout_error(self, peers: Sequence[int]) -> TrainingError:
         """Build the error for silent ranks. Raise it at once: a rank that hangs cannot take part in an orderly end."""
-        hosts = self._history["hosts"]
-        ranks = ", ".join(f"rank {self._transport.rank_in_job(peer)} on {hosts[peer]}" for peer in peers)
+        hosts = self.history["hosts"]
+        ranks = ", ".join(f"rank {self.transport.rank_in_job(peer)} on {hosts[peer]}" for peer in peers)
         return Stalled(f"nothing was heard of {ranks} for {self._timeout:g} s (twice --stall-timeout a batch)")
 
     def record_lost(self, workers: Sequence[int], lost: PeerLost, remaining: int, samples_done: int) -> str | None:
@@ -90,16 +87,16 @@ class FailureDetector:
         Returns:
             The reason why the job has to stop; None if it goes on.
         """
-        hosts = self._history["hosts"]
-        rank_in_job = self._transport.rank_in_job
-        when = {"seconds": self._seconds(), "samples": samples_done}
-        self._history["lost"].extend({"rank": worker, "host": hosts[worker], **when} for worker in workers)
+        hosts = self.history["hosts"]
+        rank_in_job = self.transport.rank_in_job
+        when = {"seconds": self.seconds(), "samples": samples_done}
+        self.history["lost"].extend({"rank": worker, "host": hosts[worker], **when} for worker in workers)
         others = [str(rank_in_job(worker)) for worker in workers if worker != lost.peer]
         behind = f", and with it what trains behind it: {', '.join(others)}" if others else ""
         error = PeerLost(rank_in_job(lost.peer), lost.reason)
         LOG.warning("%s (on %s)%s; workers left: %d", error, hosts[lost.peer], behind, remaining)
-        if self._options.on_worker_loss == "stop":
+        if self.options.on_worker_loss == "stop":
             return f"{error}, and the job stops for it (--on-worker-loss stop)"
-        if 0 < remaining < self._options.min_workers:
-            return f"{error}, and {remaining} left are fewer than --min-workers {self._options.min_workers}"
+        if 0 < remaining < self.options.min_workers:
+            return f"{error}, and {remaining} left are fewer than --min-workers {self.options.min_workers}"
         return None

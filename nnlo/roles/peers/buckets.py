@@ -8,6 +8,7 @@ one before it, and those that have not started when the backward pass is over ar
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Generic, NamedTuple, TypeVar
 
 from torch import Tensor
@@ -36,6 +37,7 @@ class BucketSource(NamedTuple):
     get_weight: Callable[[], float | None] | None = None
 
 
+@dataclass(eq=False)
 class Buckets(Generic[T]):
     """Starts the reduction of each bucket, multiplied by the weight of the batch, as soon as it is complete.
 
@@ -50,20 +52,15 @@ class Buckets(Generic[T]):
             starts, zeros are summed instead.
     """
 
-    def __init__(
-        self,
-        source: BucketSource,
-        reduce: Callable[[Tensor], T],
-        progress: Callable[[], None],
-        is_finite: Callable[[Tensor], bool] = is_all_finite,
-    ) -> None:
+    source: BucketSource
+    reduce: Callable[[Tensor], T]
+    progress: Callable[[], None]
+    is_finite: Callable[[Tensor], bool] = is_all_finite
+
+    def __post_init__(self) -> None:
         self.poisoned_sum = False
-        self._source = source
-        self._reduce = reduce
-        self._progress = progress
-        self._is_finite = is_finite
-        self._tracker = source.gradients.track(source.nbytes, self._on_gradient)
-        self._buckets = [source.gradients.vector[part] for part in self._tracker.parts]
+        self._tracker = self.source.gradients.track(self.source.nbytes, self._on_gradient)
+        self._buckets = [self.source.gradients.vector[part] for part in self._tracker.parts]
         self._samples = 0
         self._started: list[T] = []
 
@@ -79,9 +76,9 @@ class Buckets(Generic[T]):
         """
         if not self._started:
             self.poisoned_sum = False
-            if weight and not all(map(self._is_finite, (self._source.gradients.vector, self._source.buffers))):
+            if weight and not all(map(self.is_finite, (self.source.gradients.vector, self.source.buffers))):
                 weight = 0
-            self._started = [self._reduce(multiply_by_samples(bucket, weight)) for bucket in self._buckets]
+            self._started = [self.reduce(multiply_by_samples(bucket, weight)) for bucket in self._buckets]
         while len(self._started) < len(self._buckets):
             self._start_next(weight)
         started = self._started
@@ -90,30 +87,30 @@ class Buckets(Generic[T]):
 
     def close(self) -> None:
         """Remove the hooks from the module."""
-        self._source.gradients.stop_tracking()
+        self.source.gradients.stop_tracking()
 
     def _on_gradient(self, index: int) -> None:
         if self._tracker.part_of[index] < len(self._started):
-            name = self._source.gradients.layout.parameters[index].name
+            name = self.source.gradients.layout.parameters[index].name
             raise TrainingError(
                 f"the backward pass adds to the gradient of '{name}' in several steps, when it is on its way already: "
                 "give --bucket-mib 0"
             )
         while len(self._started) < len(self._buckets) and self._tracker.is_complete(len(self._started)):
-            weight = self._source.get_weight() if self._source.get_weight else self._samples
+            weight = self.source.get_weight() if self.source.get_weight else self._samples
             if not weight:  # the gradient of a mean over nothing is replaced after the pass
                 break
             if self._started:
                 self._start_next(weight)
-            elif self._is_finite(self._buckets[0]) and self._is_finite(self._source.buffers):
+            elif self.is_finite(self._buckets[0]) and self.is_finite(self.source.buffers):
                 self.poisoned_sum = False
-                self._started.append(self._reduce(multiply_by_samples(self._buckets[0], weight)))
+                self._started.append(self.reduce(multiply_by_samples(self._buckets[0], weight)))
             else:
                 break
         if self._started:
-            self._progress()
+            self.progress()
 
     def _start_next(self, weight: float) -> None:
         bucket = self._buckets[len(self._started)]
-        self.poisoned_sum = self.poisoned_sum or not self._is_finite(bucket)
-        self._started.append(self._reduce(multiply_by_samples(bucket, weight)))
+        self.poisoned_sum = self.poisoned_sum or not self.is_finite(bucket)
+        self._started.append(self.reduce(multiply_by_samples(bucket, weight)))

@@ -60,6 +60,7 @@ def restarts_after_rejection(plan: ExchangePlan, header: Header) -> bool:
     return plan.reply_into_weights or (header.samples > 0 and not plan.is_lockstep)
 
 
+@dataclass(eq=False)
 class ReplyQueue:
     """Chooses replies, and holds them until they can be sent: a worker that is out of batches waits for new ones.
 
@@ -81,58 +82,49 @@ class ReplyQueue:
         after_step: The reply to an applied update, if that is the centre weights or a delta.
     """
 
-    def __init__(
-        self,
-        plan: ExchangePlan,
-        wire: WireFormat,
-        scheduler: BatchScheduler,
-        store: MasterStore,
-        recorder: EpochRecorder,
-        links: Mapping[int, WorkerLink],
-        controller: TrainingController,
-        control_sender: ControlSender,
-        pacer: Pacer | None,
-    ) -> None:
-        self._pacer = pacer
-        self._controller = controller
-        self._control_sender = control_sender
-        self._plan = plan
-        self._scheduler = scheduler
-        self._store = store
-        self._recorder = recorder
-        self._links = links
-        self._low_water_mark = low_water_mark(plan)
-        self._restart = Reply(Kind.WEIGHTS, wire.weights_message_bytes)
+    plan: ExchangePlan
+    wire: WireFormat
+    scheduler: BatchScheduler
+    store: MasterStore
+    recorder: EpochRecorder
+    links: Mapping[int, WorkerLink]
+    controller: TrainingController
+    control_sender: ControlSender
+    pacer: Pacer | None
+
+    def __post_init__(self) -> None:
+        self._low_water_mark = low_water_mark(self.plan)
+        self._restart = Reply(Kind.WEIGHTS, self.wire.weights_message_bytes)
         #: The reply to each kind of request.
         self.for_request = {
             Kind.HELLO: self._restart,
-            Kind.REQUEST: Reply(Kind.REPLY, wire.weights_message_bytes),
+            Kind.REQUEST: Reply(Kind.REPLY, self.wire.weights_message_bytes),
             Kind.IDLE: _BATCHES_ONLY,
         }
-        self.after_step = Reply(Kind.REPLY, wire.reply_message_bytes)
+        self.after_step = Reply(Kind.REPLY, self.wire.reply_message_bytes)
         self.awaiting_reply: dict[int, Reply] = {}
         self.requests_state = False
         self.pending_weights: dict[int, Reply] = {}
 
     def reply_for_applied(self, buffer: SendBuffer | None, lr_samples: int) -> Reply | None:
         """The reply to the updates of a step that has returned `buffer`; None if their senders expect none."""
-        if self._plan.pulls_first:
+        if self.plan.pulls_first:
             return None
-        if self._plan.is_lockstep:
-            return replace(self.after_step, lr_samples=lr_samples, buffer=buffer, control=self._store.control)
+        if self.plan.is_lockstep:
+            return replace(self.after_step, lr_samples=lr_samples, buffer=buffer, control=self.store.control)
         if buffer:
             return replace(self.after_step, buffer=buffer)
         return self.after_step
 
     def reply_for_rejected(self, header: Header) -> Reply | None:
         """The reply to an update that was not applied; None if its sender expects none."""
-        if self._plan.pulls_first and header.has_payload:
+        if self.plan.pulls_first and header.has_payload:
             return None
-        has_missed_a_step = not header.samples and header.version != self._store.version  # its generator has ended
+        has_missed_a_step = not header.samples and header.version != self.store.version  # its generator has ended
         needs_weights = header.flags & Flag.UNREAD or has_missed_a_step
-        if needs_weights and self._plan.refreshes_idle_workers and not self._plan.reply_into_weights:
+        if needs_weights and self.plan.refreshes_idle_workers and not self.plan.reply_into_weights:
             return self.after_step
-        if restarts_after_rejection(self._plan, header):
+        if restarts_after_rejection(self.plan, header):
             return self._restart
         return _BATCHES_ONLY
 
@@ -154,12 +146,12 @@ class ReplyQueue:
             stopping: Whether training ends, so that workers are told to stop.
             pending: The workers whose update waits for a step.
         """
-        plan = self._plan
+        plan = self.plan
         if plan.pulls_first and plan.is_synchronous and not self.requests_state and self._awaits_request(pending):
             return
-        stopping = stopping or self._scheduler.is_finished
-        pacer = self._pacer
-        if pacer and pacer.speeds.are_unequal and len(self.awaiting_reply) == len(self._links):
+        stopping = stopping or self.scheduler.is_finished
+        pacer = self.pacer
+        if pacer and pacer.speeds.are_unequal and len(self.awaiting_reply) == len(self.links):
             pacer.is_active = True
         if pacer and pacer.is_active and (self.requests_state or not stopping):
             self._flush_paced(pacer, lr_samples, pending)
@@ -192,21 +184,21 @@ class ReplyQueue:
             if span is not None:
                 flags |= Flag.REASSIGN
             header = replace(self._header(peer, reply, flags, lr_samples, span or NO_BATCHES), share=share)
-            self._send(self._links[peer], reply, {peer: header}, Flag.NONE)
+            self._send(self.links[peer], reply, {peer: header}, Flag.NONE)
 
     def _awaits_request(self, pending: Container[int]) -> bool:
         """Whether a worker has yet to ask for its share of an epoch: shares go by rank, not by who asks first."""
         return any(
-            peer not in self.awaiting_reply and peer not in pending and not self._scheduler.outstanding(peer)
-            for peer in self._links
+            peer not in self.awaiting_reply and peer not in pending and not self.scheduler.outstanding(peer)
+            for peer in self.links
         )
 
     def _add_to_outbox(self, outbox: _Outbox, peer: int, lr_samples: int, stopping: bool) -> bool:
         """Add a worker's reply, with new batches if it needs some; False if the worker has to wait for batches."""
         reply = self.awaiting_reply[peer]
-        scheduler = self._scheduler
+        scheduler = self.scheduler
         if self.requests_state:
-            if self._plan.refreshes_idle_workers and not reply.buffer and not scheduler.outstanding(peer):
+            if self.plan.refreshes_idle_workers and not reply.buffer and not scheduler.outstanding(peer):
                 self.pending_weights[peer] = reply  # it gets them with its next batches, as they are by then
                 reply = _BATCHES_ONLY
             header = self._header(peer, reply, Flag.SAVE, lr_samples, NO_BATCHES)
@@ -218,15 +210,15 @@ class ReplyQueue:
         else:
             outstanding = scheduler.outstanding(peer)
             span = self._assign_batches(peer, outstanding)
-            if not (span or outstanding or (self._plan.is_lockstep and scheduler.has_assignments)):
+            if not (span or outstanding or (self.plan.is_lockstep and scheduler.has_assignments)):
                 return False
             header = self._header(peer, reply, Flag.NONE, lr_samples, span or NO_BATCHES)
-        outbox.setdefault((self._links[peer], reply), {})[peer] = header
+        outbox.setdefault((self.links[peer], reply), {})[peer] = header
         return True
 
     def _assign_batches(self, peer: int, outstanding: int) -> BatchSpan | None:
         """More batches for a worker that has `outstanding` ones, if it needs some and there are any."""
-        scheduler = self._scheduler
+        scheduler = self.scheduler
         spare = outstanding - self._low_water_mark
         if spare >= scheduler.most_ahead or spare >= scheduler.lookahead(peer):
             return None
@@ -237,24 +229,24 @@ class ReplyQueue:
 
     def _header(self, peer: int, reply: Reply, flags: int, lr_samples: int, span: BatchSpan) -> Header:
         """The header of a reply that is about to be sent; any new settings are sent ahead of it."""
-        control = self._controller.control
+        control = self.controller.control
         if reply.control and reply.control is not control:
             # The worker repeats the step with that step's settings; attributes are for its next batch.
             control = replace(reply.control, attributes=control.attributes)
         if control.number or control.attributes:
-            flags |= self._control_sender.send(peer, control)
+            flags |= self.control_sender.send(peer, control)
         samples = lr_samples if reply.lr_samples is None else reply.lr_samples
-        return Header(reply.kind, flags, self._store.version, samples, reply.nbytes, span.epoch, span.first, span.count)
+        return Header(reply.kind, flags, self.store.version, samples, reply.nbytes, span.epoch, span.first, span.count)
 
     def _send(self, link: WorkerLink, reply: Reply, headers: Mapping[int, Header], flags: int) -> None:
         """Send one reply to workers behind one link, as one message."""
         header = link.pack(headers, flags)
         if reply.buffer:
             reply.buffer.reserved -= len(headers) - 1
-            self._store.send_buffer(link.channel, header, reply.buffer)
+            self.store.send_buffer(link.channel, header, reply.buffer)
         elif reply.nbytes > HEADER_BYTES:
-            self._store.send_weights(link.channel, header, headers, restart=reply.kind is Kind.WEIGHTS)
+            self.store.send_weights(link.channel, header, headers, restart=reply.kind is Kind.WEIGHTS)
         else:
             link.channel.send_header(header)
         if reply is not _STOP:
-            self._recorder.record_sent(next(iter(headers)), header.nbytes)
+            self.recorder.record_sent(next(iter(headers)), header.nbytes)
