@@ -15,7 +15,7 @@ from nnlo.adapter import (
     adapter_of,
 )
 from nnlo.comm import world_comm
-from nnlo.comm.agreement import run_on_all
+from nnlo.comm.agreement import run_everywhere, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data import names_files
@@ -23,12 +23,13 @@ from nnlo.data.base import piece_size
 from nnlo.data.hdf5.selection import FEATURES_FLAG, ArraySpec
 from nnlo.errors import OptionsError
 from nnlo.logs import configure_logging
+from nnlo.manager.checks import choose_masterless_world
 from nnlo.manager.sharing import broadcast_model
 from nnlo.optimize.python.run import SearchResult, run_python_search
 from nnlo.options import build_options
 from nnlo.prediction.inputs import DatasetInputs, FileInputs
 from nnlo.prediction.predictor import Predictor
-from nnlo.prediction.setup import open_inputs, prediction_world
+from nnlo.prediction.setup import open_inputs
 from nnlo.resolve.fit import build_fit_manager, check_keywords, check_model
 from nnlo.resolve.training import Values, training_options
 from nnlo.runtime.launcher import is_launched, launched_rank
@@ -229,18 +230,16 @@ def predict(
     if unknown := sorted(options.keys() - _PREDICTION_OPTIONS):
         raise OptionsError(f"predict() has no option '{unknown[0]}': it has {', '.join(_PREDICTION_OPTIONS)}")
     options = {"batch": getattr(data, "batch_size", None) or DataArguments.batch, **training_options().checked(options)}
-    world = prediction_world(_choose_comm(comm))
-    results: list[Tensor | dict[str, Tensor]] = []
+    world = choose_masterless_world(_choose_comm(comm))
 
-    async def run(transport: Transport) -> None:
+    async def run(transport: Transport) -> Tensor | dict[str, Tensor]:
         if not isinstance(world, VirtualWorld):
             await broadcast_model(transport, model, model)
         predictor = await run_on_all(transport, partial(_make_predictor, model, data, options, verbose))
-        results[:] = [await predictor.collect(transport)]
+        return await predictor.collect(transport)
 
     with keep_random_state():
-        world.run(run)
-    return results[0]
+        return run_everywhere(world, run)
 
 
 def _make_predictor(model: nn.Module, data: Any, options: Values, verbose: bool) -> Predictor:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import cache, partial
@@ -137,13 +138,13 @@ def run_experiment(arguments: ExperimentArguments) -> None:
     configure_logging("warning", None, launched_rank())
     on_all_ranks: Callable[[Any], Any]
     if arguments.virtual:
-        on_all_ranks = _call_directly
+        on_all_ranks = operator.call
     else:
         on_all_ranks = partial(run_on_all_sync, undo=lambda _: None)
     planner = on_all_ranks(lambda: load_planner(arguments))
     train_all_runs(
         planner,
-        _call_directly if arguments.virtual else broadcast_result,
+        operator.call if arguments.virtual else broadcast_result,
         partial(train_run_by_name, arguments),
         arguments.processes,
     )
@@ -161,7 +162,3 @@ def train_run_by_name(arguments: ExperimentArguments, name: str) -> RunOutput:
     output = train_run(planner, next(run for run in planner.runs if run.name == name))
     assert output is not None
     return output
-
-
-def _call_directly(work: Callable[[], Any]) -> Any:
-    return work()

@@ -15,11 +15,11 @@ from nnlo.comm.agreement import run_on_all, run_on_all_sync
 from nnlo.comm.base import Transport
 from nnlo.errors import OptionsError
 from nnlo.landscape.analysis import Analysis
-from nnlo.landscape.api import analysis_world
 from nnlo.landscape.comparison import columns_of
 from nnlo.landscape.options import LandscapeOptions
 from nnlo.landscape.plots import PICTURES, draw
 from nnlo.logs import configure_logging
+from nnlo.manager.checks import choose_masterless_world
 from nnlo.options import Options, build_options, option
 from nnlo.resolve.training import build_manager, training_options
 from nnlo.runtime.launcher import launched_rank
@@ -121,7 +121,7 @@ def run_landscape(argv: Sequence[str] | None) -> None:
         results = await analysis.run(transport)
         await run_on_all(transport, lambda: None if transport.rank else _report(results, folder))
 
-    analysis_world(world_comm()).run(measure)
+    choose_masterless_world(world_comm()).run(measure)
 
 
 def main(argv: Sequence[str] | None = None) -> NoReturn:

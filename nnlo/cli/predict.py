@@ -14,11 +14,12 @@ from nnlo.data.base import piece_size
 from nnlo.data.hdf5.selection import FEATURES_FLAG, ArraySpec
 from nnlo.errors import DataError
 from nnlo.logs import LOG
+from nnlo.manager.checks import choose_masterless_world
 from nnlo.manager.provenance import describe_params
 from nnlo.model import load_model
 from nnlo.options import build_options
 from nnlo.prediction.predictor import Predictor, prediction_paths
-from nnlo.prediction.setup import open_inputs, prediction_world
+from nnlo.prediction.setup import open_inputs
 from nnlo.resolve.model_params import read_model_params
 from nnlo.resolve.stored_model import make_builder
 from nnlo.resolve.training import Values, choose_dataset, resolve_layers
@@ -49,7 +50,7 @@ def write_predictions(command_line: Command, user_options: Values, comm: Any) ->
         await predictor.write(transport, paths, attributes)
         return paths
 
-    return prediction_world(comm).run(run)
+    return choose_masterless_world(comm).run(run)
 
 
 def _prepare(

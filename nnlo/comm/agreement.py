@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from nnlo import errors
-from nnlo.comm.base import Main, Transport
+from nnlo.comm.base import Main, Transport, World
 from nnlo.errors import NnloError
 from nnlo.runtime.watchdog import SET_UP, watched
 
@@ -77,6 +77,27 @@ async def run_on_all(transport: Transport, work: Callable[[], T]) -> T:
 async def run_on_rank_zero(transport: Transport, work: Callable[[], Any]) -> Any:
     """Do `work` on rank 0 and return its result there, None elsewhere. All ranks raise what it raises."""
     return await run_on_all(transport, work if transport.rank == 0 else lambda: None)
+
+
+async def run_and_gather(transport: Transport, work: Callable[[], Any]) -> list[Any]:
+    """Like `run_on_all`, but returns the results (plain JSON) of all ranks, in the order of the group."""
+    return await all_gather_object(transport, await run_on_all(transport, work))
+
+
+async def run_and_broadcast(transport: Transport, work: Callable[[], Any]) -> Any:
+    """Like `run_on_rank_zero`, but every rank gets the result (plain JSON)."""
+    return (await all_gather_object(transport, await run_on_rank_zero(transport, work)))[0]
+
+
+def run_everywhere(world: World, main: Main[T]) -> T:
+    """Like `world.run`, but each process gets the result of its own rank; of several ranks, the last to end."""
+    results: list[T] = []
+
+    async def keep_result(transport: Transport) -> None:
+        results[:] = [await main(transport)]
+
+    world.run(keep_result)
+    return results[0]
 
 
 def run_on_all_sync(work: Callable[[], T], undo: Callable[[T], None]) -> T:

@@ -58,7 +58,7 @@ def summarize_samples(batches: Iterable[tuple[Any, Any]]) -> list[list[int]]:
     sums: dict[int, int] = defaultdict(int)
     distinct: dict[int, set[int]] = defaultdict(set)
     for batch in batches:
-        for number, array in enumerate(map(_to_numpy, list_arrays(batch))):
+        for number, array in enumerate(map(to_numpy, list_arrays(batch))):
             limit = _COMPARED_TOKENS if array.dtype.kind == "i" else None
             hashes = [zlib.crc32(row.flat[:limit].tobytes()) for row in np.atleast_1d(array)[:, None]]
             sums[number] += sum(hashes)
@@ -75,7 +75,7 @@ def has_same_samples(summaries: Sequence[list[list[int]]]) -> bool:
     return any(2 * len({*smallest} & {*other[0]}) > len(smallest) or {*sums} & {*other[1]} for other in others)
 
 
-def _to_numpy(array: Any) -> np.ndarray[Any, Any]:
+def to_numpy(array: Any) -> np.ndarray[Any, Any]:
     if isinstance(array, torch.Tensor):
         array = array.detach().cpu().to_dense()
         if array.dtype is torch.bfloat16:
@@ -86,7 +86,7 @@ def _to_numpy(array: Any) -> np.ndarray[Any, Any]:
 
 def _pick_numbers(array: Any) -> np.ndarray[Any, Any]:
     """Some numbers from all over an array, as doubles; floats are rounded."""
-    array = _to_numpy(array)
+    array = to_numpy(array)
     places = np.linspace(0, array.size - 1, min(array.size, _COMPARED_NUMBERS)).astype(int)
     numbers = np.asarray(array.flat[places].real, np.float64)
     if array.dtype.kind in "biu":

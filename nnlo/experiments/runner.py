@@ -5,14 +5,11 @@ On the virtual clock, further processes train some of the runs at the same time.
 
 from __future__ import annotations
 
-import io
 import threading
 from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
-
-import torch
 
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.errors import DataError, OptionsError, TrainingError
@@ -30,6 +27,7 @@ from nnlo.experiments.runs import Run
 from nnlo.experiments.summary import format_table
 from nnlo.lidar.maps import MapRecorder
 from nnlo.runtime.threads import allowed_cores
+from nnlo.storage.checkpoint.serialize import save_to_bytes
 from nnlo.training.history import package_versions
 
 RankZeroCall = Callable[[Callable[[], Any]], Any]
@@ -149,17 +147,10 @@ def train_run(planner: ExperimentPlanner, run: Run) -> RunOutput | None:
             else:
                 stem = "{}"
             files |= {stem + ending: contents for ending, contents in recorder.contents().items()}
-        result = replace(result, files={name: _saved_bytes(contents) for name, contents in files.items()})
+        result = replace(result, files={name: save_to_bytes(contents) for name, contents in files.items()})
     if probe and landscape:
         result = probe.add_to(result, run, planner.build_reader(run, world, landscape.batch))
     return None if result is None else (result, update_log)
-
-
-def _saved_bytes(contents: Any) -> bytes:
-    """What `torch.save` writes; unlike tensors, bytes pass between processes without shared memory."""
-    file = io.BytesIO()
-    torch.save(contents, file)
-    return file.getvalue()
 
 
 def _format_result(result: RunResult, show: tuple[str, ...]) -> str:

@@ -13,20 +13,19 @@ from nnlo.adapter import (
     as_torch_module,
 )
 from nnlo.comm import world_comm
-from nnlo.comm.base import Transport, World
-from nnlo.comm.virtual.local import LocalWorld
+from nnlo.comm.agreement import run_everywhere
 from nnlo.data import as_data, names_files
 from nnlo.errors import OptionsError
 from nnlo.landscape.analysis import Analysis, Weights
 from nnlo.landscape.options import LandscapeOptions
 from nnlo.manager import MPIManager
-from nnlo.manager.checks import choose_world
+from nnlo.manager.checks import choose_masterless_world
 from nnlo.model import ModelBuilder, user_code
 from nnlo.options import build_options
 from nnlo.runtime.launcher import is_launched
 from nnlo.tensors.placement import HOST, copy_to
 from nnlo.training.algo import Algo
-from nnlo.training.config.core import TrainingArguments, option_names
+from nnlo.training.config.core import option_names
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.snapshots import list_snapshots
 
@@ -114,19 +113,8 @@ def analyze(
         devices=build_options(DeviceArguments, {"device": str(next(model.parameters()).device), **options}),
         verbose=verbose,
     )
-    results: dict[str, Any] = {}
-
-    async def run(transport: Transport) -> None:
-        results.update(await analysis.run(transport))
-
-    analysis_world(world_comm() if comm is None and is_launched() else comm).run(run)
-    return results
-
-
-def analysis_world(comm: Any) -> World:
-    """The world of an analysis, in which no rank is a master."""
-    world = choose_world(comm, TrainingArguments.wait, "mpi")
-    return LocalWorld(1) if isinstance(world, LocalWorld) else world
+    world = choose_masterless_world(world_comm() if comm is None and is_launched() else comm)
+    return run_everywhere(world, analysis.run)
 
 
 def _list_run(run: Run) -> Sequence[tuple[float, Weights]]:

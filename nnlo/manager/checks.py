@@ -17,6 +17,7 @@ from nnlo.model import ModelBuilder
 from nnlo.runtime.accelerator import accelerator_type
 from nnlo.topology import Topology
 from nnlo.training.algo import Algo
+from nnlo.training.config.core import TrainingArguments
 from nnlo.training.config.devices import CPU, DeviceArguments
 from nnlo.training.config.ranks import RanksArguments
 
@@ -109,3 +110,9 @@ def choose_world(comm: Any, wait: str, transport: str, master_trains: bool = Fal
         return LocalWorld(2)
     world_class = HostingWorld if master_trains else MpiWorld
     return world_class(comm, spin=wait == "spin", transport=transport)
+
+
+def choose_masterless_world(comm: Any) -> World:
+    """The world of a prediction or an analysis, in which no rank is a master."""
+    world = choose_world(comm, TrainingArguments.wait, "mpi")
+    return LocalWorld(1) if isinstance(world, LocalWorld) else world

@@ -15,7 +15,10 @@ from typing import Any
 
 import numpy as np
 
-from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
+from nnlo.comm.agreement import (
+    raise_on_all,
+    run_and_gather,
+)
 from nnlo.comm.base import Transport
 from nnlo.data.base import Data, count_batch, split_batch
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
@@ -104,9 +107,7 @@ async def inspect_files(transport: Transport, data: Data, files: Sequence[str], 
     """
     await check_same_files(transport, files, flag)
     own_files = files[transport.rank :: transport.size]
-    shares = await all_gather_object(
-        transport, await run_on_all(transport, lambda: [asdict(_inspect(data, file)) for file in own_files])
-    )
+    shares = await run_and_gather(transport, lambda: [asdict(_inspect(data, file)) for file in own_files])
     summaries = []
     for number, file in enumerate(files):
         fields = shares[number % transport.size][number // transport.size]
@@ -175,9 +176,7 @@ async def count_dataset(transport: Transport, data: DatasetData, flag: str) -> S
             place = f"{socket.gethostname()} {os.getpid()} {id(data.dataset)}"
             return [place, data.count_epoch_samples(), data.sampler and data.sampler.digest(0)]
 
-    places, counts, digests = zip(
-        *await all_gather_object(transport, await run_on_all(transport, describe)), strict=True
-    )
+    places, counts, digests = zip(*await run_and_gather(transport, describe), strict=True)
     fault = None
     if data.sampler and (rank := _find_other(digests)):
         fault = (
@@ -218,7 +217,7 @@ async def _compare_samples(transport: Transport, data: DatasetData) -> int:
 
     for times in (1, _REREADS):
         # The axes are ranks, readings, samples, and parts of a sample.
-        numbers = np.array(await all_gather_object(transport, await run_on_all(transport, partial(read, times))))
+        numbers = np.array(await run_and_gather(transport, partial(read, times)))
         is_stable = np.isclose(numbers, numbers[:, :1], rtol=1e-4).all(axis=(0, 1, 2))
         is_same = np.isclose(numbers, numbers[:1], rtol=1e-4)[..., is_stable].all(axis=(1, 2, 3))
         if is_same.all():

@@ -212,10 +212,7 @@ async def _plan_files(transport: Transport, job: Job, data: Data) -> TrainingDat
     node = job.topology.nodes[transport.rank]
     parts = await run_on_all(transport, partial(_partition_samples, job, data, index))
     own_index = parts[data.worker] if parts else index
-    if parts:
-        seed = derive_seed(job.seed, SeedPurpose.SHUFFLE, data.worker)
-    else:
-        seed = derive_seed(job.seed, SeedPurpose.SHUFFLE)
+    seed = derive_seed(job.seed, SeedPurpose.SHUFFLE, data.worker if parts else 0)
     shuffle = WindowShuffle(own_index.samples, data.batch_size, min(buffer, own_index.samples), seed)
     grain = max(1, min(buffer, index.samples) // data.batch_size)
     measured_index = own_index if node.worker else index

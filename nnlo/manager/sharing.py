@@ -15,6 +15,7 @@ from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport
 from nnlo.errors import OptionsError
 from nnlo.model import user_code
+from nnlo.storage.checkpoint.serialize import save_to_bytes
 from nnlo.tensors.named import view_bytes
 from nnlo.torch_compat import own_buffers
 
@@ -24,9 +25,7 @@ PIECE_BYTES = 1 << 22
 
 async def all_gather_tensors(transport: Transport, value: Any) -> list[Any]:
     """Every rank's `value`, which may be anything that torch can save, in the order of the group."""
-    buffer = io.BytesIO()
-    torch.save(value, buffer)
-    parts = await transport.all_gather_bytes(buffer.getvalue())
+    parts = await transport.all_gather_bytes(save_to_bytes(value))
     return [torch.load(io.BytesIO(part), map_location="cpu", weights_only=False) for part in parts]
 
 

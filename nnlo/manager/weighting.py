@@ -14,7 +14,7 @@ from torch import nn
 from nnlo.adapter import (
     adapter_of,
 )
-from nnlo.comm.agreement import all_gather_object, run_on_all
+from nnlo.comm.agreement import run_and_gather, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import Arrays, Data, as_list, count_batch, count_rows, split_batch
 from nnlo.data.datasets.loader import make_evaluation_order
@@ -121,9 +121,7 @@ async def resolve_weights(transport: Transport, job: Job, module: nn.Module, tra
         labels = _own_batch_labels(transport, data, index, module)
     else:
         labels = _own_file_labels(transport, data, index, elements, job.config.fault_tolerance.on_bad_file == "skip")
-    rank_counts = await all_gather_object(
-        transport, await run_on_all(transport, partial(_count, loss.weighting, forms, labels))
-    )
+    rank_counts = await run_and_gather(transport, partial(_count, loss.weighting, forms, labels))
     scales = await run_on_all(transport, partial(_output_scales, loss.weighting, rank_counts))
     return replace(job, loss=LabelWeightedLoss(loss.unweighted, loss.weighting, scales))
 

@@ -22,6 +22,7 @@ import numpy as np
 
 from nnlo.errors import OptionsError
 from nnlo.options import to_python_number
+from nnlo.text.formatting import is_finite_number
 
 Value: TypeAlias = int | float | str | bool | list[Any] | dict[str, Any] | None
 
@@ -166,7 +167,7 @@ class Real(NumericRange):
 
     def to_unit(self, value: Any) -> float:
         margin = (self.step or 0) / 2
-        return _position_of(value, self.low - margin, self.high + margin, self.log)
+        return position_of(value, self.low - margin, self.high + margin, self.log)
 
     def grid(self, points: int) -> Sequence[Value]:
         if self.step:
@@ -174,7 +175,7 @@ class Real(NumericRange):
         return [self.from_unit(k / (points - 1)) for k in range(points)]
 
     def check(self, value: Any) -> None:
-        if not _is_number(value) or not self.low <= value <= self.high:
+        if not is_finite_number(value) or not self.low <= value <= self.high:
             raise OptionsError(f"{self.name} must be a number from {self.low} to {self.high}, not {value!r}")
         self._check_step(value)
 
@@ -183,7 +184,7 @@ class Real(NumericRange):
         return float(value)
 
     def _parse_bound(self, end: str, value: Any) -> float:
-        if not _is_number(value):
+        if not is_finite_number(value):
             raise OptionsError(f"{self.name}: {end} must be a finite number, not {value!r}")
         return float(value)
 
@@ -205,7 +206,7 @@ class Integer(NumericRange):
 
     def to_unit(self, value: Any) -> float:
         margin = (self.step or 1) / 2
-        return _position_of(value, self.low - margin, self.high + margin, self.log)
+        return position_of(value, self.low - margin, self.high + margin, self.log)
 
     def grid(self, points: int) -> Sequence[Value]:
         if self.step:
@@ -224,7 +225,7 @@ class Integer(NumericRange):
         return min(max(math.floor(value + 0.5), self.low), self.high)
 
     def _parse_bound(self, end: str, value: Any) -> int:
-        if not _is_number(value) or value != int(value):
+        if not is_finite_number(value) or value != int(value):
             raise OptionsError(f"{self.name}: {end} must be a whole number, not {value!r}: or make it real")
         if abs(value) > LARGEST_INTEGER:
             raise OptionsError(f"{self.name}: {end} must be within 2^40 of 0, not {value}")
@@ -324,11 +325,6 @@ def _normalize_name(name: Any) -> str:
     return identifier
 
 
-def _is_number(value: Any) -> bool:
-    """Whether `value` is a finite int or float; a bool is neither."""
-    return isinstance(value, (int, float)) and not isinstance(value, bool) and math.isfinite(value)
-
-
 def _interpolate(position: float, low: float, high: float, log: bool) -> float:
     """Interpolate from `low` at position 0 to `high` at position 1, geometrically if `log`; exact at both ends."""
     if log:
@@ -336,7 +332,7 @@ def _interpolate(position: float, low: float, high: float, log: bool) -> float:
     return (1.0 - position) * low + position * high
 
 
-def _position_of(value: float, low: float, high: float, log: bool) -> float:
+def position_of(value: float, low: float, high: float, log: bool) -> float:
     """The inverse of `_interpolate`: the position of `value`."""
     if log:
         return math.log(value / low) / math.log(high / low)

@@ -9,14 +9,14 @@ from typing import Any
 
 import numpy as np
 
-from nnlo.comm.agreement import run_on_all_sync, try_call
-from nnlo.comm.base import Transport, World
+from nnlo.comm.agreement import run_everywhere, run_on_all_sync, try_call
+from nnlo.comm.base import World
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.data.fold import Fold
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager
-from nnlo.manager.devices import DeviceAssignment, assign_devices, warn_of_unused_master_gpu
+from nnlo.manager.devices import assign_devices, warn_of_unused_master_gpu
 from nnlo.optimize.plan import SearchPlan, run_search
 from nnlo.optimize.search import Search
 from nnlo.optimize.space import Space
@@ -116,17 +116,13 @@ def assign_device(comm: Any, blocks: Blocks, options: DeviceArguments, servers: 
     """
     masters = [blocks.head(number) for number in range(1, blocks.count + 1)]
     workers = [rank for rank in range(1, comm.size) if rank - blocks.head(blocks.block(rank)) >= servers]
-    assignments: list[DeviceAssignment] = []
-
-    async def main(transport: Transport) -> None:
-        assignments.append(await assign_devices(transport, options, workers, masters))
-
-    search_world(comm).run(main)
-    if comm.rank == 0 and assignments[0].description:
-        LOG.info("GPUs: %s", assignments[0].description)
+    world = search_world(comm)
+    assignment = run_everywhere(world, lambda transport: assign_devices(transport, options, workers, masters))
+    if comm.rank == 0 and assignment.description:
+        LOG.info("GPUs: %s", assignment.description)
     if comm.rank == 0:
-        warn_of_unused_master_gpu(options, assignments[0])
-    device = assignments[0].devices[comm.rank]
+        warn_of_unused_master_gpu(options, assignment)
+    device = assignment.devices[comm.rank]
     return {
         "device": device,
         "max_gpus": None,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -18,7 +17,7 @@ from nnlo.adapter import (
 )
 from nnlo.optimize.objective import LAST
 from nnlo.optimize.trial import Parameters, Status
-from nnlo.storage.checkpoint.serialize import deserialize, serialize
+from nnlo.storage.checkpoint.serialize import deserialize, save_to_bytes, serialize
 from nnlo.storage.io.atomic import atomic_write
 from nnlo.storage.io.weights import WeightFiles, copy_state_dict, drop_tied_tensors, pack_keras, safetensors_metadata
 from nnlo.torch_compat import get_metadata
@@ -44,11 +43,10 @@ def pack_weights(module: nn.Module | None, state: Mapping[str, Any] | None = Non
         state = copy_weights(module)
     elif module is not None and adapter_of(module).is_keras and not only_pt:
         module.load_state_dict(state, strict=False)
-    pickled = io.BytesIO()
-    torch.save(state, pickled)
+    pickled = save_to_bytes(state)
     if only_pt:
-        return serialize({"pt": _as_tensor(pickled.getvalue())})
-    files = {"safetensors": save(drop_tied_tensors(state), safetensors_metadata(state)), "pt": pickled.getvalue()}
+        return serialize({"pt": _as_tensor(pickled)})
+    files = {"safetensors": save(drop_tied_tensors(state), safetensors_metadata(state)), "pt": pickled}
     files["keras"] = b"" if module is None else pack_keras(module)
     return serialize({name: _as_tensor(data) for name, data in files.items() if data})
 

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-import numpy as np
-
 from nnlo.errors import OptionsError
 from nnlo.optimize.space import Categorical, Dimension, Integer, Real, Space
+from nnlo.options import to_python_number
 
 
 def space_from_skopt(dimensions: Iterable[Any], owner: str) -> Space:
@@ -29,11 +28,7 @@ def _convert_dimension(dimension: Any) -> Dimension:
     if isinstance(dimension, skopt.Categorical):
         if dimension.prior is not None:
             raise OptionsError(f"{dimension.name}: all choices are equally likely here: drop prior=...")
-        return Categorical(dimension.name, tuple(_to_python(choice) for choice in dimension.categories))
+        return Categorical(dimension.name, tuple(map(to_python_number, dimension.categories)))
     kind = Integer if isinstance(dimension, skopt.Integer) else Real
-    return kind(dimension.name, _to_python(dimension.low), _to_python(dimension.high), dimension.prior == "log-uniform")
-
-
-def _to_python(value: Any) -> Any:
-    """Convert a numpy scalar to the Python value."""
-    return value.item() if isinstance(value, np.generic) else value
+    low, high = map(to_python_number, (dimension.low, dimension.high))
+    return kind(dimension.name, low, high, dimension.prior == "log-uniform")

@@ -4,22 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from nnlo.comm.base import World
-from nnlo.comm.virtual.local import LocalWorld
 from nnlo.data.hdf5.selection import FEATURES_FLAG, ArraySpec
 from nnlo.data.lists import FileList, resolve_files
 from nnlo.errors import DataError
-from nnlo.manager.checks import choose_world
 from nnlo.prediction.inputs import FileInputs
 from nnlo.prediction.predictor import drop_predictions
-from nnlo.training.config.core import TrainingArguments
 from nnlo.training.config.reading import DataLoadingArguments
-
-
-def prediction_world(comm: Any) -> World:
-    """The world of a prediction, in which no rank is a master."""
-    world = choose_world(comm, TrainingArguments.wait, "mpi")
-    return LocalWorld(1) if isinstance(world, LocalWorld) else world
 
 
 def open_inputs(files: FileList, features: Any, reading: DataLoadingArguments) -> list[FileInputs]:

@@ -64,11 +64,8 @@ class StatusFile:
         text = json.dumps(status, indent=1)
         try:
             temporary.write_text(text, encoding="utf-8")
-            descriptor = os.open(temporary, os.O_RDONLY)
-            try:
-                os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
+            with temporary.open("rb") as file:
+                os.fsync(file.fileno())
             os.replace(temporary, path)
         except OSError:
             with suppress(OSError):

@@ -8,8 +8,8 @@ from numbers import Number
 from typing import Any
 
 import numpy as np
-import torch
 
+from nnlo.data.order_digest import to_numpy
 from nnlo.tensors.structure import is_array, map_leaves
 
 #: The numbers of a fingerprint. Each part of a sample adds to one of them, in turn.
@@ -36,12 +36,7 @@ def _summarize(part: Any) -> float:
     if isinstance(part, str):  # of a path only the name, since hosts may keep their files in different folders
         text = os.path.basename(part) if os.path.exists(part) else part
         return zlib.crc32(text.encode(errors="replace")) % 1000
-    if isinstance(part, torch.Tensor):
-        part = part.detach().cpu().to_dense()
-        if part.dtype is torch.bfloat16:
-            part = part.float()
-        part = part.numpy(force=True)
-    array = np.asarray(part)
+    array = to_numpy(part)
     if not is_array(array):
         return 0.0
     values = np.real(array.flat[:: array.size // _ELEMENTS | 1]).astype(np.float64)

@@ -8,7 +8,12 @@ from functools import partial
 
 from torch import nn
 
-from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all, run_on_rank_zero
+from nnlo.comm.agreement import (
+    all_gather_object,
+    raise_on_all,
+    run_and_broadcast,
+    run_on_all,
+)
 from nnlo.comm.base import Transport
 from nnlo.compatibility import LOSES_MUTATION, MUTATION
 from nnlo.errors import OptionsError
@@ -118,8 +123,7 @@ async def _adopt_earlier_layout(transport: Transport, job: Job, module: nn.Modul
     full = Layout.of(module)
     if full.digest == layout.digest:
         return layout
-    digest = await run_on_rank_zero(transport, partial(_read_earlier_digest, job))
-    if (await all_gather_object(transport, digest))[0] != full.digest:
+    if await run_and_broadcast(transport, partial(_read_earlier_digest, job)) != full.digest:
         return layout
     if layout.mutations and transport.rank == 0:
         LOG.warning("what forward() changes in '%s' is lost, as in the earlier run", layout.mutations[0].name)

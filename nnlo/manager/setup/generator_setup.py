@@ -14,7 +14,12 @@ from typing import Any
 import numpy as np
 import torch
 
-from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
+from nnlo.comm.agreement import (
+    all_gather_object,
+    raise_on_all,
+    run_and_gather,
+    run_on_all,
+)
 from nnlo.comm.base import Transport
 from nnlo.data.balance import BalanceMonitor
 from nnlo.data.base import Data, count_batch, count_epoch_samples
@@ -160,8 +165,7 @@ async def _refuse_different_orders(transport: Transport, job: Job, data: Data) -
         with _as_worker(data):
             return summarize_samples(data.checked_batches())
 
-    summary = await run_on_all(transport, summarize)
-    summaries = [found for found in await all_gather_object(transport, summary) if found is not None]
+    summaries = [found for found in await run_and_gather(transport, summarize) if found is not None]
     what = f"{type(data).__name__} yields other batches on each worker"
     fix = (
         "shuffle with the global generator of torch, numpy or random, or with one seed on all ranks; "

@@ -10,7 +10,10 @@ from functools import partial
 import numpy as np
 import torch
 
-from nnlo.comm.agreement import all_gather_object, run_on_all, run_on_rank_zero
+from nnlo.comm.agreement import (
+    run_and_broadcast,
+    run_and_gather,
+)
 from nnlo.comm.base import Transport
 from nnlo.data.balance import HARMFUL_SKEW, has_simple_labels, label_skew, read_label_groups
 from nnlo.data.buffer import KEPT_WINDOWS, can_keep_all, storage_dtype
@@ -48,8 +51,7 @@ async def choose_order(transport: Transport, job: Job, context: RankContext) -> 
         return context
     stored = []
     if context.resuming or job.config.replay.replay is not None:
-        stored_on_rank = await run_on_rank_zero(transport, partial(_stored_order, job, context))
-        stored = (await all_gather_object(transport, stored_on_rank))[0]
+        stored = await run_and_broadcast(transport, partial(_stored_order, job, context))
     if source is None:
         return _keep_stride(context, stored[0] if stored else None)
     if stored == [None]:
@@ -132,8 +134,7 @@ async def _share_chunk_rows(transport: Transport, source: FileSource) -> dict[st
     if source.data.whole_files:
         return dict.fromkeys(files, 0)
     own_files = files[transport.rank :: transport.size]
-    own_rows = await run_on_all(transport, lambda: [source.data.chunk_rows(file) for file in own_files])
-    shares = await all_gather_object(transport, own_rows)
+    shares = await run_and_gather(transport, lambda: [source.data.chunk_rows(file) for file in own_files])
     return {file: shares[number % transport.size][number // transport.size] for number, file in enumerate(files)}
 
 
@@ -145,8 +146,7 @@ async def _measure_skew(transport: Transport, job: Job, context: RankContext, or
     if len(context.train_data.epoch_batches) > 1:
         probes = transport.rank in job.topology.leads
     probe = partial(_probe, source, order or source.order, is_classification(job))
-    own_skew = await run_on_all(transport, probe if probes else lambda: 0.0)
-    skews: list[float] = await all_gather_object(transport, own_skew)
+    skews: list[float] = await run_and_gather(transport, probe if probes else lambda: 0.0)
     return max(skews)
 
 

@@ -10,6 +10,7 @@ import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
+from nnlo.optimize.dimensions import position_of
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.space import Categorical, Dimension, Integer, NumericRange
 from nnlo.reporting.plots.marks import WIDE_RANGE
@@ -140,9 +141,7 @@ class MetricScale(NamedTuple):
     def place(self, value: float) -> float:
         """The position of a value: 0 at `low`, 1 at `high`; values outside the range are moved to its nearer end."""
         inside = min(max(value, self.low), self.high)
-        if self.log:
-            return math.log(inside / self.low) / math.log(self.high / self.low)
-        return (inside - self.low) / (self.high - self.low)
+        return position_of(inside, self.low, self.high, self.log)
 
     def at(self, position: float) -> float:
         """The value at a position, which may be below 0 or above 1."""

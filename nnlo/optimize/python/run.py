@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -18,8 +18,14 @@ from nnlo.adapter import (
     adapter_of,
 )
 from nnlo.comm import excepthook
-from nnlo.comm.agreement import all_gather_object, run_on_all, run_on_rank_zero
-from nnlo.comm.base import Main, Transport, World
+from nnlo.comm.agreement import (
+    all_gather_object,
+    run_and_broadcast,
+    run_everywhere,
+    run_on_all,
+    run_on_rank_zero,
+)
+from nnlo.comm.base import Transport
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.sharing import all_gather_tensors
@@ -36,8 +42,6 @@ from nnlo.storage.io.atomic import merge_write_errors
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.seeds import read_script_seed
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -74,13 +78,12 @@ def run_python_search(
 
     async def prepare(transport: Transport) -> tuple[PythonSearchConfig, SearchPlan]:
         config = await run_on_all(transport, partial(PythonSearchConfig, build, space, data, trials, comm, options))
-        seed = await run_on_rank_zero(transport, partial(config.choose_seed, script_seed))
-        seed = (await all_gather_object(transport, seed))[0]
+        seed = await run_and_broadcast(transport, partial(config.choose_seed, script_seed))
         if seed is not None:
             config.set_seed(seed)
         return config, await run_on_all(transport, lambda: config.build_plan(config.load_space(), verbose))
 
-    config, plan = _run_everywhere(world, prepare)
+    config, plan = run_everywhere(world, prepare)
     config.follow_stored_search(comm)
     plan.keeps_weights = True
     if config.blocks is not None:
@@ -94,27 +97,16 @@ def run_python_search(
     with ExitStack() as stack:
         stack.callback(config.restore_objects)
         if plan.pauses_trials and not has_folder:
-            checkpoints: Path | None = _run_everywhere(world, partial(_make_scratch_folder, stack))
+            checkpoints: Path | None = run_everywhere(world, partial(_make_scratch_folder, stack))
         else:
             checkpoints = plan.checkpoint_folder(config.checkpoints.checkpoint is not None)
         stall_timeout = options.get("stall_timeout", FaultToleranceArguments.stall_timeout)
         with report_to_supervisor(config.rank, stall_timeout):
             search = launch_search(comm, config.blocks, plan, config.build_manager, checkpoints, has_folder)
-    result = _run_everywhere(world, partial(_share_result, config, plan, search))
+    result = run_everywhere(world, partial(_share_result, config, plan, search))
     if config.rank == 0:
         report_success()
     return result
-
-
-def _run_everywhere(world: World, main: Main[T]) -> T:
-    """Like `world.run`, but each rank gets its own result."""
-    results = []
-
-    async def keep_result(transport: Transport) -> None:
-        results.append(await main(transport))
-
-    world.run(keep_result)
-    return results[0]
 
 
 async def _make_scratch_folder(stack: ExitStack, transport: Transport) -> Path:
@@ -126,8 +118,7 @@ async def _make_scratch_folder(stack: ExitStack, transport: Transport) -> Path:
             raise OptionsError("this pruner pauses trials: give checkpoint= a folder that all hosts share")
         return stack.enter_context(tempfile.TemporaryDirectory(prefix="nnlo-search-", ignore_cleanup_errors=True))
 
-    folder = await run_on_rank_zero(transport, make)
-    return Path((await all_gather_object(transport, folder))[0])
+    return Path(await run_and_broadcast(transport, make))
 
 
 async def _share_result(

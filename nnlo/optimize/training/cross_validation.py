@@ -21,6 +21,7 @@ from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
 from nnlo.data.fold import Fold
 from nnlo.data.lists import FileList, resolve_files
+from nnlo.data.scheduler import even_share
 from nnlo.errors import Finished, NnloError, OptionsError, PeerLost, Preempted
 from nnlo.optimize.files import trial_folder
 from nnlo.optimize.objective import FigureOfMerit
@@ -91,12 +92,12 @@ def fold_groups(ranks: Sequence[int], folds: int, topology: TopologyFactory = To
     If ranks or folds cannot be divided evenly, the first groups get one more.
     """
     groups = _count_groups(len(ranks), folds, topology)
-    return [
-        FoldGroup(tuple(group_ranks), tuple(group_folds))
-        for group_ranks, group_folds in zip(
-            _split_evenly(ranks, groups), _split_evenly(range(folds), groups), strict=True
-        )
-    ]
+    result = []
+    for number in range(groups):
+        first, stop = even_share(len(ranks), number, groups)
+        own_folds = range(*even_share(folds, number, groups))
+        result.append(FoldGroup(tuple(ranks[first:stop]), tuple(own_folds)))
+    return result
 
 
 def _count_groups(ranks: int, folds: int, topology: TopologyFactory) -> int:
@@ -106,13 +107,6 @@ def _count_groups(ranks: int, folds: int, topology: TopologyFactory) -> int:
                 topology(size)
             return groups
     return 1
-
-
-def _split_evenly(items: Sequence[int], parts: int) -> list[Sequence[int]]:
-    """Split `items` into consecutive parts; the first ones have one item more if they cannot be equal."""
-    size, longer = divmod(len(items), parts)
-    ends = [(index + 1) * size + min(index + 1, longer) for index in range(parts)]
-    return [items[begin:end] for begin, end in zip([0, *ends], ends, strict=False)]
 
 
 def mean_and_spread(values: Sequence[float]) -> tuple[float, float]:

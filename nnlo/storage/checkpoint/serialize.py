@@ -6,6 +6,7 @@ creates only these types, so a file can never execute code. The state of an algo
 
 from __future__ import annotations
 
+import io
 import json
 from collections.abc import Collection, Iterator
 from typing import Any, TypeAlias
@@ -186,6 +187,13 @@ def deserialize(data: bytes, source: str) -> Tree:
     reader = TreeReader(source)
     reader.feed(data)
     return reader.result()
+
+
+def save_to_bytes(contents: Any) -> bytes:
+    """What `torch.save` writes; unlike tensors, bytes pass between processes without shared memory."""
+    file = io.BytesIO()
+    torch.save(contents, file)
+    return file.getvalue()
 
 
 def _encode(value: Tree, tensors: dict[str, Tensor]) -> Any:
