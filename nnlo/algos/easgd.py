@@ -83,10 +83,6 @@ class EasgdOptions(ServerOptions, WorkerOptimizerOptions, CompressOptions):
             raise OptionsError(str(error).replace("--elastic-alpha", "elastic_force (alpha)")) from None
 
     def check(self) -> None:
-        self._check_duplicate_settings()
-        super().check()
-
-    def _check_duplicate_settings(self) -> None:
         """Raises OptionsError for a setting of the workers' SGD that is also given by its own flag."""
         flags = {"lr": "--elastic-lr", "learning_rate": "--elastic-lr"} if self.elastic_lr is not None else {}
         if self.elastic_momentum is not None:
@@ -94,6 +90,7 @@ class EasgdOptions(ServerOptions, WorkerOptimizerOptions, CompressOptions):
         for name in self.worker_optimizer_params:
             if name in flags:
                 raise OptionsError(f"--worker-optimizer-params: {name} and {flags[name]} set the same: drop one")
+        super().check()
 
     @property
     def worker_settings(self) -> dict[str, Any]:

@@ -52,13 +52,12 @@ def run_now(work: Callable[[], T]) -> Task[T]:
 
 
 class BackgroundExecutor:
-    """Runs work on threads that yield to training: one torch thread each, and low priority for names in `niced`.
+    """Runs work on threads that yield to training: one torch thread each, and low priority for "validation".
 
     Unlike with the threads of `concurrent.futures`, the process can exit while work hangs, as a validation may.
     """
 
-    def __init__(self, niced: frozenset[str] = frozenset({"validation"})) -> None:
-        self._niced = niced
+    def __init__(self) -> None:
         self._queues: dict[str, SimpleQueue[_Order | None]] = {}
         self._closed = threading.Event()
         self._end_threads = weakref.finalize(self, _end_threads, self._queues, self._closed)
@@ -67,7 +66,7 @@ class BackgroundExecutor:
         """Queue `work` on the thread of this name, which is started on first use."""
         if name not in self._queues:
             self._queues[name] = SimpleQueue()
-            arguments = (self._queues[name], self._closed, name in self._niced)
+            arguments = (self._queues[name], self._closed, name == "validation")
             thread = threading.Thread(target=_serve, args=arguments, name=name, daemon=True)
             _threads[thread] = self._queues[name]
             thread.start()
@@ -87,7 +86,10 @@ def _end_threads(queues: dict[str, SimpleQueue[_Order | None]], closed: threadin
 
 
 def _serve(queue: SimpleQueue[_Order | None], closed: threading.Event, niced: bool) -> None:
-    _init_thread(niced)
+    torch.set_num_threads(1)
+    if niced and sys.platform == "linux":  # elsewhere, all threads of a process have one priority
+        with suppress(OSError):  # a sandbox may forbid it
+            os.nice(NICENESS)
     while order := queue.get():
         if closed.is_set():
             order[1].cancel()
@@ -110,10 +112,3 @@ def _wait_for_threads() -> None:
     for thread, queue in list(_threads.items()):
         queue.put(None)
         thread.join(max(0.0, deadline - time.monotonic()))
-
-
-def _init_thread(niced: bool) -> None:
-    torch.set_num_threads(1)
-    if niced and sys.platform == "linux":  # elsewhere, all threads of a process have one priority
-        with suppress(OSError):  # a sandbox may forbid it
-            os.nice(NICENESS)

@@ -166,7 +166,11 @@ class ShuffleBuffer:
             self._cache.move_to_end(last)
 
     def _read_reusing(self, window: int, evicted: PendingWindow | None) -> WindowMemory:
-        return self._read(window, _reclaim_memory(evicted))
+        try:
+            memory = evicted.result() if evicted else None
+        except Exception:  # reading the replaced window has failed, so it has no memory
+            memory = None
+        return self._read(window, memory)
 
     def _read(self, window: int, memory: WindowMemory | None) -> WindowMemory:
         begin, end = self._order.bounds(window)
@@ -236,14 +240,6 @@ def can_keep_all(nbytes: int) -> bool:
 
 def _count_samples(spans: Sequence[Span]) -> int:
     return sum(stop - start for start, stop in spans)
-
-
-def _reclaim_memory(evicted: PendingWindow | None) -> WindowMemory | None:
-    """The memory of a window that is replaced; None if there is none, or if reading it failed."""
-    try:
-        return evicted.result() if evicted else None
-    except Exception:
-        return None
 
 
 def _run_now(read: Callable[[], WindowMemory]) -> Future[WindowMemory]:

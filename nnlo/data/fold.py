@@ -31,7 +31,14 @@ class FoldSet(SplitSet):
     number: int
 
     def held_out(self, file_number: int, rng: np.random.Generator) -> list[Span]:
-        return _fold_runs(self.number, self.folds[file_number], rng)
+        sizes = self.folds[file_number]
+        # Each row is a stretch. Columns are folds in `lengths`, and positions within the stretch in the other arrays.
+        stretches = max(1, min(STRETCHES, max(sizes)))
+        lengths = np.diff(np.arange(stretches + 1)[:, None] * np.array(sizes) // stretches, axis=0)
+        orders = rng.permuted(np.tile(np.arange(len(sizes)), (stretches, 1)), axis=1)
+        stops = np.take_along_axis(lengths, orders, axis=1).cumsum()[orders.ravel() == self.number]
+        begins = stops - lengths[:, self.number]
+        return list(zip(begins.tolist(), stops.tolist(), strict=True))
 
 
 @dataclass(frozen=True)
@@ -74,16 +81,3 @@ def _cycle_shuffled(folds: int, rng: np.random.Generator) -> Iterator[int]:
     """Yield all folds in random order, then again in another order, endlessly."""
     while True:
         yield from map(int, rng.permutation(folds))
-
-
-def _fold_runs(number: int, sizes: Sequence[int], rng: np.random.Generator) -> list[Span]:
-    """The runs, in order, of fold `number` in a file of which fold i has `sizes[i]` samples.
-
-    Each row of the arrays is a stretch. Columns are folds in `lengths`, and positions within the stretch in the others.
-    """
-    stretches = max(1, min(STRETCHES, max(sizes)))
-    lengths = np.diff(np.arange(stretches + 1)[:, None] * np.array(sizes) // stretches, axis=0)
-    orders = rng.permuted(np.tile(np.arange(len(sizes)), (stretches, 1)), axis=1)
-    stops = np.take_along_axis(lengths, orders, axis=1).cumsum()[orders.ravel() == number]
-    begins = stops - lengths[:, number]
-    return list(zip(begins.tolist(), stops.tolist(), strict=True))

@@ -46,7 +46,14 @@ class SplitSet(SampleIndex):
 
     def held_out(self, file_number: int, rng: np.random.Generator) -> list[Span]:
         """The rows of a file that are held out for validation, in order."""
-        return _draw_held_out_runs(*self.sizes[file_number], rng)
+        train_samples, val_samples = self.sizes[file_number]
+        count = min(RUNS, val_samples)
+        borders = [(i * train_samples // count, i * val_samples // count) for i in range(count + 1)] if count else []
+        runs = []
+        for (train_begin, val_begin), (train_end, val_end) in pairwise(borders):
+            begin = train_begin + val_begin + int(rng.integers(0, train_end - train_begin, endpoint=True))
+            runs.append((begin, begin + val_end - val_begin))
+        return runs
 
 
 def split_index(index: SampleIndex, fraction: float, seed: int) -> tuple[SplitSet, SplitSet]:
@@ -63,14 +70,3 @@ def split_index(index: SampleIndex, fraction: float, seed: int) -> tuple[SplitSe
         SplitSet(index.files, ends[0], sizes, numbers, seed, validates=False),
         SplitSet(index.files, ends[1], sizes, numbers, seed, validates=True),
     )
-
-
-def _draw_held_out_runs(train_samples: int, val_samples: int, rng: np.random.Generator) -> list[Span]:
-    """The runs of held-out samples, in order, in a file with these numbers of training and validation samples."""
-    count = min(RUNS, val_samples)
-    borders = [(i * train_samples // count, i * val_samples // count) for i in range(count + 1)] if count else []
-    runs = []
-    for (train_begin, val_begin), (train_end, val_end) in pairwise(borders):
-        begin = train_begin + val_begin + int(rng.integers(0, train_end - train_begin, endpoint=True))
-        runs.append((begin, begin + val_end - val_begin))
-    return runs

@@ -63,7 +63,8 @@ def adapt_to_keras(job: Job, module: KerasModule, sample: ProbeBatch, warns: boo
         metrics = () if job.has_default_metrics else metrics
     link = "" if step.training or (is_compiled and not metrics) else _LINKS.get(loss.name, "")
     moves_classes = link == "softmax" and loss.name != "kl_divergence"
-    counts_terms = step.is_compiled and _averages_gradients(job) and not _overrides(model, "compute_loss")
+    averages_gradients = job.step_batches > 1 or job.topology.processes > 1
+    counts_terms = step.is_compiled and averages_gradients and not _overrides(model, "compute_loss")
     step = replace(step, counts_terms=counts_terms, link=link, moves_classes=moves_classes, is_compiled=is_compiled)
     if job.has_default_metrics and not has_step and (is_compiled or not step.weighting.flags):
         tracker = KerasMetrics(module, accuracy)
@@ -125,10 +126,6 @@ def _check_supported(job: Job, model: Any) -> None:
 
 def _overrides(model: Any, method: str) -> bool:
     return getattr(type(model), method) is not getattr(import_keras().Model, method)
-
-
-def _averages_gradients(job: Job) -> bool:
-    return job.step_batches > 1 or job.topology.processes > 1
 
 
 def _validate(module: KerasModule, loss: Loss, sample: ProbeBatch) -> StepResult:

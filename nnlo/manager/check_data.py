@@ -18,7 +18,7 @@ from torch import nn
 from nnlo.adapter import (
     adapter_of,
 )
-from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
+from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_gather, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import Arrays, Data, count_rows
 from nnlo.data.buffer import map_arrays
@@ -99,10 +99,9 @@ async def _check_list(
     summaries = await inspect_files(transport, data, files, flag)
     originals = dict(zip(files, names, strict=True))
     own_files = list(zip(files, summaries, strict=True))[transport.rank :: transport.size]
-    own_reports = await run_on_all(
-        transport, lambda: [_check_file(data, *entry, originals, checker) for entry in own_files]
+    shares = await run_and_gather(
+        transport, lambda: [dataclasses.asdict(_check_file(data, *entry, originals, checker)) for entry in own_files]
     )
-    shares = await all_gather_object(transport, [dataclasses.asdict(entry) for entry in own_reports])
     return [_report_from_dict(shares[i % transport.size][i // transport.size]) for i in range(len(files))]
 
 

@@ -35,12 +35,10 @@ class CachedFiles:
         for folder in self._folders:
             folder.remove()
         if isinstance(error, NnloError):
-            error.args = (self._with_original_names(str(error)),)
-
-    def _with_original_names(self, message: str) -> str:
-        for path, name in self._original_names.items():
-            message = message.replace(path, name)
-        return message
+            message = str(error)
+            for path, name in self._original_names.items():
+                message = message.replace(path, name)
+            error.args = (message,)
 
     async def copy_files(self, transport: Transport) -> Job:
         """Copy the files if the job asks for that; returns the job that reads the copies. Errors are raised on all."""

@@ -9,7 +9,7 @@ from dataclasses import asdict, astuple
 from functools import partial
 from typing import Any
 
-from nnlo.comm.base import Task, Transport, Waitable
+from nnlo.comm.base import Task, Transport
 from nnlo.errors import PeerLost, TrainingError
 from nnlo.logs import LOG
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome
@@ -73,7 +73,9 @@ class TrialDispatcher:
     async def run(self) -> None:
         """Search until there is nothing left to do. Raises TrainingError if all blocks are lost."""
         while await self._assign_trials() or self._assignments or self._proposal_task:
-            ready = await self._transport.wait(self._waitables(), self._transport.clock() + POLL_SECONDS)
+            tasks = [self._proposal_task] if self._proposal_task is not None else []
+            sources = [*(channel.listen() for channel in self._channels.values()), *tasks]
+            ready = await self._transport.wait(sources, self._transport.clock() + POLL_SECONDS)
             self._collect_proposal()
             for block in [block for block, channel in self._channels.items() if channel.listen() in ready]:
                 await self._receive(block)
@@ -84,10 +86,6 @@ class TrialDispatcher:
             self.search.finish()
         self._observer.on_search_end()
         await self._shut_down_blocks()
-
-    def _waitables(self) -> list[Waitable]:
-        tasks = [self._proposal_task] if self._proposal_task is not None else []
-        return [*(channel.listen() for channel in self._channels.values()), *tasks]
 
     # Assigning trials.
 

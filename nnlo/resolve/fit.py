@@ -75,16 +75,16 @@ def check_values(option_set: OptionSet, values: Values, origin: str = "") -> dic
     objects = {name: value for name, value in values.items() if name not in plain}
     if "class_weights" in plain:
         plain["class_weights"] = spell_class_weights(plain["class_weights"])
-    for name, optimizer in _pop_objects(plain, ("optimizer", "worker_optimizer")).items():
+    for name, optimizer in _select_objects(plain, ("optimizer", "worker_optimizer")).items():
+        del plain[name]
         objects[name] = check_optimizer(as_optimizer_function(optimizer))
     return option_set.checked(plain, origin) | objects
 
 
 def plain_options(values: Values) -> dict[str, Any]:
     """The options without those that are None, and without the objects that `Algo` and `MPIManager` take as such."""
-    options = {name: value for name, value in values.items() if value is not None and name not in OBJECT_KEYWORDS}
-    _pop_objects(options, (*_ALGO_OBJECTS, *_MANAGER_OBJECTS))
-    return options
+    objects = {*OBJECT_KEYWORDS, *_select_objects(values, (*_ALGO_OBJECTS, *_MANAGER_OBJECTS))}
+    return {name: value for name, value in values.items() if value is not None and name not in objects}
 
 
 def resolve_fit(option_set: OptionSet, options: Values, source: ModelSpec, is_compiled: bool) -> ResolvedConfig:
@@ -159,14 +159,9 @@ def _give_optimizer_to_workers(options: dict[str, Any]) -> None:
         options["worker_optimizer_params"] = settings | own_settings
 
 
-def _pop_objects(options: dict[str, Any], names: Collection[str]) -> dict[str, Any]:
-    """Remove and return those of the named options whose values a command line cannot express."""
-    return {name: options.pop(name) for name in names if name in options and not _is_plain(options[name])}
-
-
 def _select_objects(options: Values, names: Collection[str]) -> dict[str, Any]:
-    """The same without removing them, and without None."""
-    return {name: value for name, value in _pop_objects(dict(options), names).items() if value is not None}
+    """The named options whose values a command line cannot express, except for None."""
+    return {name: options[name] for name in names if options.get(name) is not None and not _is_plain(options[name])}
 
 
 def _is_plain(value: object) -> bool:

@@ -342,20 +342,14 @@ def build_manager(
         resolved = resolved or ResolvedConfig.of(option_set, user_options)
     layers = resolved.layers
     is_rank_zero = getattr(comm, "rank", 0) == 0
-    files = make_data(
-        build_options(DataArguments, *layers),
-        build_options(DataLoadingArguments, user_options),
-        resolved.source,
-        user_options,
-        is_rank_zero,
-    )
+    reading = build_options(DataLoadingArguments, user_options)
+    files = make_data(build_options(DataArguments, *layers), reading, resolved.source, user_options, is_rank_zero)
     arguments = {
         name: value for section in _RECORDED for name, value in build_options(section, *layers).recorded().items()
     }
     arguments |= {"features_name": files.features_name, "labels_name": files.labels_name}
     train_list = changes.pop("train_list", resolved.train_list)
     val_list = changes.pop("val_list", resolved.val_list)
-    reading = build_options(DataLoadingArguments, user_options)
     found = read_model_params(resolved.source, train_list or val_list, files.features_name, files.labels_name, reading)
     params = found | build_options(ModelArguments, *layers).model_params
     arguments["model_params"] = found | arguments["model_params"]

@@ -68,7 +68,7 @@ class Topology:
         check_counts(masters, processes)
         if servers > 1:
             return cls(masters, processes, tuple(_assign_sharded_roles(size, masters, processes, servers)), servers)
-        if not _is_valid_size(size, masters, processes):
+        if size < cls.least(masters, processes) or (size - masters) % _size_step(masters, processes):
             raise OptionsError(_invalid_size_message(size, masters, processes))
         return cls(masters, processes, tuple(_assign_roles(size, masters, processes)))
 
@@ -180,10 +180,6 @@ def check_counts(masters: object, processes: object) -> None:
 def _size_step(masters: int, processes: int) -> int:
     """The difference between two valid sizes: one more worker for every master that has workers."""
     return max(1, masters - 1) * processes
-
-
-def _is_valid_size(size: int, masters: int, processes: int) -> bool:
-    return size >= Topology.least(masters, processes) and (size - masters) % _size_step(masters, processes) == 0
 
 
 def _invalid_size_message(size: int, masters: int, processes: int) -> str:

@@ -210,7 +210,8 @@ class Scheduler:
         if isinstance(effect, Delay):
             process.cpu.run(effect.seconds, partial(self._resume, process, None))
         elif isinstance(effect, Rendezvous):
-            self._join_rendezvous(process, effect)
+            effect.group.contributions[process.id] = effect.data
+            self._complete_rendezvous(effect.group)
         elif isinstance(effect, Pause):
             self._paused.append(process)
         elif isinstance(effect, Wait):
@@ -263,10 +264,6 @@ class Scheduler:
         """The group with this key, created on first use."""
         return self.groups.setdefault(key, VirtualGroup(key, peers))
 
-    def _join_rendezvous(self, process: VirtualProcess, rendezvous: Rendezvous) -> None:
-        rendezvous.group.contributions[process.id] = rendezvous.data
-        self._complete_rendezvous(rendezvous.group)
-
     def _complete_rendezvous(self, group: VirtualGroup) -> None:
         """Once all ranks that are not lost have given their data, give each of them all of it."""
         if len(group.contributions) + len(self.lost) < len(group.peers):
@@ -282,9 +279,9 @@ class Scheduler:
 
     # Messages.
 
-    def charge(self, process: VirtualProcess, message: Tensor, times: int = 1) -> None:
-        """Add the core time for sending or receiving this message, `times` times over, to the rank's backlog."""
-        process.backlog.add(times * self.costs.handling_seconds(process.id, message))
+    def charge(self, process: VirtualProcess, message: Tensor) -> None:
+        """Add the core time for sending or receiving this message to the rank's backlog."""
+        process.backlog.add(self.costs.handling_seconds(process.id, message))
 
     def deliver(
         self, key: tuple[Any, ...], source: int, peer: int, message: Tensor, sent: Action, taken: Action

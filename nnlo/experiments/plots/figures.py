@@ -7,6 +7,7 @@ import textwrap
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from itertools import zip_longest
 from pathlib import Path
 
 import networkx as nx
@@ -79,8 +80,7 @@ def common_label(names: Sequence[str]) -> str:
 def _staleness_histogram(result: RunResult) -> list[int]:
     """The number of updates of each staleness, from 0, over the whole run."""
     histograms = [entry["staleness"]["histogram"] for entry in result.epochs]
-    longest = max(map(len, histograms), default=0)
-    return [sum(counts[steps] for counts in histograms if steps < len(counts)) for steps in range(longest)]
+    return [sum(counts) for counts in zip_longest(*histograms, fillvalue=0)]
 
 
 def _draw_levels(path: Path, title: str, results: Sequence[RunResult]) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar
@@ -252,8 +253,6 @@ def _list_batches(sample: ProbeBatch, module: nn.Module) -> list[Batch]:
 def _try_in_turn(attempt: Callable[[Batch], T], batches: list[Batch]) -> T:
     """The result for the first batch that works; raises the error of the last."""
     for batch in batches[:-1]:
-        try:
+        with suppress(Exception):
             return attempt(batch)
-        except Exception:
-            continue
     return attempt(batches[-1])

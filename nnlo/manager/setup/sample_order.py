@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 
@@ -20,7 +19,7 @@ from nnlo.data.buffer import KEPT_WINDOWS, can_keep_all, storage_dtype
 from nnlo.data.loader import IndexedLoader
 from nnlo.data.plan import FileSource, TrainingDataPlan
 from nnlo.data.shuffle import StratifiedShuffle, WindowShuffle
-from nnlo.data.stretches import MIXING_LEVELS, MixingLevel, stretch_edges
+from nnlo.data.stretches import MIXING_LEVELS, stretch_edges
 from nnlo.errors import DataError
 from nnlo.logs import LOG
 from nnlo.manager.data_setup import DATASET_ORDER, is_classification
@@ -97,7 +96,9 @@ async def _mix(transport: Transport, job: Job, context: RankContext, source: Fil
     chunk_rows = await _share_chunk_rows(transport, source)
     candidates = []
     for level in MIXING_LEVELS:
-        order = _stratify(source, chunk_rows, level, redraws=not stays_in_memory)
+        edges = stretch_edges(source.index, chunk_rows, source.order, level)
+        redraws = not stays_in_memory
+        order = StratifiedShuffle(edges, source.order.batch, source.order.buffer, source.order.seed, redraws)
         skew = await _measure_skew(transport, job, context, order)
         candidates.append((skew, level, order))
         if skew <= level.tolerance:
@@ -119,13 +120,6 @@ async def _mix(transport: Transport, job: Job, context: RankContext, source: Fil
 def _stored_bytes(source: FileSource, dtype: torch.dtype) -> int:
     """The size of a sample in a shuffle buffer."""
     return sum(array[:1].size * storage_dtype(array.dtype, dtype).itemsize for array in source.sample.arrays)
-
-
-def _stratify(
-    source: FileSource, chunk_rows: Mapping[str, int], level: MixingLevel, redraws: bool
-) -> StratifiedShuffle:
-    edges = stretch_edges(source.index, chunk_rows, source.order, level)
-    return StratifiedShuffle(edges, source.order.batch, source.order.buffer, source.order.seed, redraws)
 
 
 async def _share_chunk_rows(transport: Transport, source: FileSource) -> dict[str, int]:

@@ -140,9 +140,6 @@ class FoldTrainer(TrialTrainer):
     folder: Path | None
     only_pt: bool
 
-    def __post_init__(self) -> None:
-        self._weights = b""
-
     async def train(
         self, group: Transport, assignment: TrialAssignment, link: DispatcherLink | None
     ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:

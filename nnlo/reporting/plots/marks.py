@@ -115,10 +115,10 @@ def add_explanation(panel: Axes, text: str) -> None:
     panel.set_title(text, loc="right", fontsize=8, fontweight="normal", color="0.4")
 
 
-def start_at_zero(panel: Axes, at_least: float = 0.0) -> None:
+def start_at_zero(panel: Axes) -> None:
     """Start the vertical axis slightly below zero, so that a curve at zero is visible."""
     highest = float(panel.dataLim.y1)
-    top = max(at_least, highest if math.isfinite(highest) else 0.0) or 1.0
+    top = max(0.0, highest if math.isfinite(highest) else 0.0) or 1.0
     panel.set_ylim(-0.03 * top, 1.08 * top)
 
 

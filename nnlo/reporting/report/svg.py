@@ -119,7 +119,9 @@ def bar_chart(counts: Sequence[int], title: str, axis: str) -> Markup:
     for number, height in enumerate(heights):
         left = x_scale(number * width - 0.45)
         right = x_scale((number + 1) * width - 0.55)
-        name = _format_span(number * width, min((number + 1) * width, len(counts)) - 1)
+        first = number * width
+        last = min(first + width, len(counts)) - 1
+        name = f"{first}" if first == last else f"{first} to {last}"
         tooltip = f"{axis} {name}: {height:,} ({100 * height / total:.1f} %)"
         elements.append(_bar_element(left, max(right - left, 0.5), y_scale(100 * height / total), tooltip))
     return _svg_element(title, [*_axis_elements(x_scale, y_scale, " %"), _axis_title(axis), *elements])
@@ -128,10 +130,6 @@ def bar_chart(counts: Sequence[int], title: str, axis: str) -> Markup:
 def _bar_element(left: float, width: float, top: float, tooltip: str) -> Markup:
     template = '<rect class="bar" x="{:.1f}" y="{:.1f}" width="{:.1f}" height="{:.1f}"><title>{}</title></rect>'
     return Markup(template).format(left, top, width, _BOTTOM - top, tooltip)
-
-
-def _format_span(first: int, last: int) -> str:
-    return f"{first}" if first == last else f"{first} to {last}"
 
 
 def _curve_element(

@@ -367,7 +367,8 @@ class TrainingController:
         if state["groups"] or state["frozen"] or self._initial:
             groups = self.optimizer.param_groups
             for group, initial, saved in zip(groups, self._initial, state["groups"] or self._initial, strict=True):
-                group.update({name: saved.get(name, initial[name]) for name in {*saved, *_changed(group, initial)}})
+                changed = [name for name in initial if _plain(group[name]) != initial[name]]
+                group.update({name: saved.get(name, initial[name]) for name in {*saved, *changed}})
         for slot in self._context.layout.parameters:
             self._parameters[slot.name].requires_grad_(slot.name not in state["frozen"])
         self._watches_callbacks |= bool(state["frozen"])
@@ -386,10 +387,6 @@ class TrainingController:
                 f"--restore: a scheduler or a callback of its run has changed the learning rate, which began at "
                 f"{state['initial_lrs'][0]:g}: give the same --lr, or start from its weights with --weights"
             )
-
-
-def _changed(group: Mapping[str, Any], initial: Mapping[str, Any]) -> list[str]:
-    return [name for name in initial if _plain(group[name]) != initial[name]]
 
 
 def _plain(value: Any) -> Any:

@@ -46,21 +46,17 @@ _HISTORY_SCHEMA: dict[str, Any] = {
 
 def read_history(path: Path) -> dict[str, Any]:
     """The history in a file that a run wrote. Raises DataError, naming the file, if it is invalid or has no curves."""
-    history = _read_json(path)
+    try:
+        history = json.loads(path.read_text(encoding="utf-8"))
+    except OSError as error:
+        raise DataError(f"{path}: cannot read ({error.strerror}): name a file ...{_HISTORY_ENDING}") from None
+    except (ValueError, RecursionError):
+        raise DataError(f"{path}: not a JSON file: name a file ...{_HISTORY_ENDING}") from None
     if not _is_history(history):
         raise DataError(f"{path}: not the history of a run: name a file ...{_HISTORY_ENDING}")
     if not (history["epochs"] or history.get("steps")):
         raise DataError(f"{path}: the run ended before its first epoch did ({history.get('outcome', 'no outcome')})")
     return dict(history)
-
-
-def _read_json(path: Path) -> Any:
-    try:
-        return json.loads(path.read_text(encoding="utf-8"))
-    except OSError as error:
-        raise DataError(f"{path}: cannot read ({error.strerror}): name a file ...{_HISTORY_ENDING}") from None
-    except (ValueError, RecursionError):
-        raise DataError(f"{path}: not a JSON file: name a file ...{_HISTORY_ENDING}") from None
 
 
 def _is_history(document: Any) -> bool:
