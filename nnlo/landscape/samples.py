@@ -9,9 +9,7 @@ from itertools import count, islice, takewhile
 
 from torch import nn
 
-from nnlo.adapter import (
-    adapter_of,
-)
+from nnlo.adapter import adapter_of
 from nnlo.comm.base import Transport
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.loader import Batch, BatchLoader, GeneratorLoader

@@ -12,9 +12,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from nnlo.adapter import (
-    adapter_of,
-)
+from nnlo.adapter import adapter_of
 from nnlo.comm.agreement import raise_on_all, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
 from nnlo.data.plan import ProbeBatch, ValidationDataPlan

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from nnlo import compatibility as terms
-from nnlo.adapter import (
-    adapter_of,
-)
+from nnlo.adapter import adapter_of
 from nnlo.algos.allreduce import Allreduce
 from nnlo.algos.downpour import Downpour
 from nnlo.comm.base import World

@@ -9,9 +9,7 @@ from functools import partial
 import torch
 from torch import nn
 
-from nnlo.adapter import (
-    adapter_of,
-)
+from nnlo.adapter import adapter_of
 from nnlo.algos import Pattern
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import CollectiveTransport, Transport

@@ -12,9 +12,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from nnlo.adapter import (
-    adapter_of,
-)
+from nnlo.adapter import adapter_of
 from nnlo.errors import DataError
 from nnlo.logs import LOG
 from nnlo.model.local_state import LocalState

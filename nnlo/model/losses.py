@@ -18,9 +18,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from nnlo.adapter import (
-    is_keras,
-)
+from nnlo.adapter import is_keras
 from nnlo.errors import DataError, OptionsError
 from nnlo.model.batch_step import BatchWeight, Step, StepResult
 from nnlo.model.labels import ClassLabels, ElementLabels, LabelRule, ProbabilityLabels, Tensors, pair_outputs

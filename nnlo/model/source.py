@@ -10,11 +10,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from nnlo.adapter import (
-    KERAS_SUFFIXES,
-    keras_adapter,
-    select_backend,
-)
+from nnlo.adapter import KERAS_SUFFIXES, keras_adapter, select_backend
 from nnlo.errors import OptionsError
 from nnlo.model.spec import HOOKS, ModelSpec
 from nnlo.model.user_code import find_running_script, load_file, user_code

@@ -10,9 +10,7 @@ from typing import Any
 
 from torch import nn
 
-from nnlo.adapter import (
-    as_torch_module,
-)
+from nnlo.adapter import as_torch_module
 from nnlo.errors import OptionsError
 from nnlo.model.user_code import user_code
 from nnlo.registry import closest_names

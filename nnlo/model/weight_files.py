@@ -18,10 +18,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.torch_version import TorchVersion
 
-from nnlo.adapter import (
-    KERAS_SUFFIXES,
-    adapter_of,
-)
+from nnlo.adapter import KERAS_SUFFIXES, adapter_of
 from nnlo.errors import DataError, describe_error
 from nnlo.logs import LOG
 from nnlo.runtime.launcher import launched_rank

@@ -13,10 +13,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import UninitializedBuffer, is_lazy
 from torch.overrides import TorchFunctionMode
 
-from nnlo.adapter import (
-    adapter_of,
-    as_torch_module,
-)
+from nnlo.adapter import adapter_of, as_torch_module
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.plan import ProbeBatch

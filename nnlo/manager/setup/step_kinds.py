@@ -7,9 +7,7 @@ from dataclasses import replace
 import torch
 from torch import nn
 
-from nnlo.adapter import (
-    adapter_of,
-)
+from nnlo.adapter import adapter_of
 from nnlo.algos.allreduce import Allreduce, AllreduceOptions
 from nnlo.compatibility import MANUAL
 from nnlo.data.plan import TrainingDataPlan

@@ -14,12 +14,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.utils.data import DataLoader
 
-from nnlo.adapter import (
-    WrappedOptimizer,
-    adapter_of,
-    as_optimizer_function,
-    is_keras,
-)
+from nnlo.adapter import WrappedOptimizer, adapter_of, as_optimizer_function, is_keras
 from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG

@@ -5,9 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
-from nnlo.adapter import (
-    adapter_of,
-)
+from nnlo.adapter import adapter_of
 from nnlo.tensors.flat import Arena, FlatModel, Layout
 from nnlo.tensors.ownership import ModelTurn
 from nnlo.tensors.placement import device_of

@@ -10,9 +10,7 @@ from typing import Any, Protocol, TypeAlias
 
 from torch import Tensor
 
-from nnlo.adapter import (
-    adapter_of,
-)
+from nnlo.adapter import adapter_of
 from nnlo.comm.background import run_now
 from nnlo.comm.base import Task, Transport, Waitable
 from nnlo.comm.virtual.transport import VirtualTransport

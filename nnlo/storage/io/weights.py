@@ -15,9 +15,7 @@ from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
-from nnlo.adapter import (
-    adapter_of,
-)
+from nnlo.adapter import adapter_of
 from nnlo.errors import describe_error
 from nnlo.logs import LOG
 from nnlo.model.weight_files import PROVENANCE_KEY

@@ -6,9 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from nnlo.adapter import (
-    is_keras_class,
-)
+from nnlo.adapter import is_keras_class
 from nnlo.errors import OptionsError
 from nnlo.model.user_code import load_object, user_code
 from nnlo.options import Options, option

@@ -8,10 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from nnlo.adapter import (
-    is_keras,
-    keras_adapter,
-)
+from nnlo.adapter import is_keras, keras_adapter
 from nnlo.compatibility import FOLDER, Facts, check_rules
 from nnlo.data.fold import Fold
 from nnlo.data.partition import parse_classes
