@@ -28,7 +28,7 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.validation.scheduler import ValidationScheduler
 from nnlo.storage.checkpoint.contents import MASTER_FILE, RECORD_FILE, worker_file
 from nnlo.storage.checkpoint.history_log import HistoryLog
-from nnlo.storage.checkpoint.serialize import SerializedTree, Tree, serialize
+from nnlo.storage.checkpoint.serialize import SerializedTree, Tree, load_object_state, serialize
 from nnlo.storage.checkpoint.store import CheckpointDraft, CheckpointStore
 from nnlo.training.callbacks import Callback
 from nnlo.training.history import History
@@ -294,7 +294,7 @@ def load_callback_states(callbacks: Sequence[Callback], states: Sequence[Sequenc
         saved = next((entry for entry in unused if entry[0] == type(callback).__name__), None)
         if saved is not None:
             unused.remove(saved)
-            callback.load_state_dict(saved[1])
+            load_object_state(callback, saved[1])
 
 
 def preemption_error(signal: str, checkpoint: str | None) -> Preempted:

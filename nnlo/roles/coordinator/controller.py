@@ -6,7 +6,6 @@ loop. The outcome is a `Control`, which reaches all other ranks (see `nnlo.roles
 
 from __future__ import annotations
 
-import copy
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
@@ -31,7 +30,7 @@ from nnlo.roles.attributes import AttributeWatcher
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control
 from nnlo.roles.plan import Backend
-from nnlo.storage.checkpoint.serialize import Tree, serialize
+from nnlo.storage.checkpoint.serialize import Tree, load_object_state, serialize
 from nnlo.torch_compat import list_step_hooks, mark_stepped
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.job import Job
@@ -373,7 +372,7 @@ class TrainingController:
             self._parameters[slot.name].requires_grad_(slot.name not in state["frozen"])
         self._watches_callbacks |= bool(state["frozen"])
         if self.scheduler is not None and state["scheduler"] is not None:
-            self.scheduler.load_state_dict(copy.deepcopy(state["scheduler"]))
+            load_object_state(self.scheduler, state["scheduler"])
         self.applied_lr = state["applied_lr"]
         self.attributes.restore(state.get("attributes", {}))
         self.control = replace(self.control, number=self.control.number + 1, groups=tuple(state["groups"]))

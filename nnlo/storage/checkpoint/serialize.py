@@ -6,9 +6,11 @@ creates only these types, so a file can never execute code. The state of an algo
 
 from __future__ import annotations
 
+import copy
 import io
 import json
 from collections.abc import Collection, Iterator
+from contextlib import suppress
 from typing import Any, TypeAlias
 
 import torch
@@ -70,6 +72,30 @@ def load_algorithm_state(state: State, saved: State) -> None:
             state[name].copy_(value)
         else:
             state[name] = value
+
+
+def load_object_state(owner: Any, saved: Tree) -> None:
+    """Give a user's object a copy of its saved `state_dict`, with the classes of containers that it has now.
+
+    A tree has only plain dicts and tuples, where the object may need a Counter, a defaultdict or a named tuple.
+    """
+    current = None
+    with suppress(Exception):  # an object need not have a state before it is loaded
+        current = owner.state_dict()
+    owner.load_state_dict(_with_classes(copy.deepcopy(saved), current))
+
+
+def _with_classes(saved: Tree, current: Any) -> Any:
+    if isinstance(saved, dict) and isinstance(current, dict):
+        restored = copy.copy(current)
+        restored.clear()
+        for key, value in saved.items():
+            restored[key] = _with_classes(value, current.get(key))
+        return restored
+    if isinstance(saved, list | tuple) and isinstance(current, list | tuple) and len(saved) == len(current):
+        make = getattr(current, "_make", type(saved))
+        return make(map(_with_classes, saved, current))
+    return saved
 
 
 def split_replicated(saved: State, alike: Collection[str]) -> tuple[State, State]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Sequence
 from typing import Any
 
@@ -11,7 +10,7 @@ from torch.optim import Optimizer
 
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.checkpoint.serialize import Tree, load_object_state
 from nnlo.storage.provenance import find_changed_params, format_params, spell_value
 
 
@@ -98,5 +97,7 @@ class LoopObjects:
                     "objects, or train without --restore"
                 )
             for one, (_, saved) in zip(objects, state[kind], strict=True):
-                # A user's object may keep what it is given and change it, and `state` may be loaded again.
-                one.load_state_dict(copy.deepcopy(saved) if kind == "others" else saved)
+                if kind == "others":
+                    load_object_state(one, saved)
+                else:
+                    one.load_state_dict(saved)
