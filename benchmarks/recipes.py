@@ -5,7 +5,7 @@
 
 The data are the digits of scikit-learn. A cell has three validation accuracies: of `allreduce`, of the default with
 equal workers, and of the default with one worker 4 times as slow. The last row is the longest time of the default with
-that worker, relative to the time of `allreduce` with it. The whole table takes about ten minutes.
+that worker, relative to the time of `allreduce` with it. The whole table takes about 20 minutes.
 """
 
 from __future__ import annotations

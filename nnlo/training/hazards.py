@@ -1,4 +1,4 @@
-"""Warns before training of settings that are known to train badly; docs/scaling.md has the measurements."""
+"""Warns before training of settings that are known to train badly."""
 
 from __future__ import annotations
 

@@ -114,8 +114,9 @@ def test_the_rest_of_the_run_has_a_say() -> None:
         ("", Scale(8, 4, 1.0, SYNCHRONOUS)),
         ("--warmup 0", Scale(8, 4, 0.0, SYNCHRONOUS)),
         ("--no-synchronous", Scale(8, 1, 0.0, {"aggregate": 4})),
-        ("--lr 0.001", None),
-        ("--optimizer-params lr=0.001", None),
+        ("--lr 0.001", Scale(8, 1, 0.0, SYNCHRONOUS, is_for_recipe=True)),
+        ("--lr 0.001 --mode downpour", None),
+        ("--optimizer-params lr=0.001", Scale(8, 1, 0.0, SYNCHRONOUS, is_for_recipe=True)),
         ("--mode gem --gem-lr 0.01", None),
         ("--scale off", None),
     ],
@@ -322,8 +323,8 @@ def test_a_replay_has_the_scale_of_its_record(scale: str | None, tmp_path: Path)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("workers", "rate", "warnings"), [(8, 0.0, 1), (8, 0.05, 0), (2, 0.0, 0)])
-def test_many_workers_that_do_not_learn_are_told_once(
+@pytest.mark.parametrize(("workers", "rate", "warnings"), [(8, 0.0, 1), (8, 0.05, 0), (2, 0.0, 1)])
+def test_workers_that_do_not_learn_are_told_once(
     workers: int, rate: float, warnings: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     x, y = labelled(4)
@@ -332,7 +333,7 @@ def test_many_workers_that_do_not_learn_are_told_once(
     assert math.isfinite(run.last["loss"])
     said = [message for message in caplog.messages if "do not seem to learn" in message]
     assert len(said) == warnings
-    assert all("in epoch 2" in message and "--scale auto" in message for message in said)
+    assert all("in epoch 2" in message and "give --synchronous" in message for message in said)
 
 
 @pytest.mark.parametrize(("rate", "epochs", "warnings"), [(0.0, 5, 1), (0.01, 5, 0), (0.0, 2, 0)])
