@@ -11,9 +11,7 @@ from weakref import WeakKeyDictionary
 
 from torch import Tensor, nn
 
-from nnlo.adapter import (
-    adapter_of,
-)
+from nnlo.adapter import adapter_of
 from nnlo.comm import world_comm
 from nnlo.comm.agreement import run_everywhere, run_on_all
 from nnlo.comm.base import Transport
@@ -34,10 +32,7 @@ from nnlo.resolve.fit import build_fit_manager, check_keywords, check_model
 from nnlo.resolve.training import Values, training_options
 from nnlo.runtime.launcher import is_launched, launched_rank
 from nnlo.training.callbacks import Callback
-from nnlo.training.config.core import (
-    DataArguments,
-    OutputArguments,
-)
+from nnlo.training.config.core import DataArguments, OutputArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.history import History

@@ -9,9 +9,7 @@ from typing import Any
 
 from torch import nn
 
-from nnlo.adapter import (
-    as_torch_module,
-)
+from nnlo.adapter import as_torch_module
 from nnlo.comm import world_comm
 from nnlo.comm.agreement import run_everywhere
 from nnlo.data import as_data, names_files

@@ -17,9 +17,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from nnlo.adapter import (
-    is_keras,
-)
+from nnlo.adapter import is_keras
 from nnlo.algos import MODES, Pattern
 from nnlo.comm import world_comm
 from nnlo.comm.virtual.local import LocalWorld, has_virtual_clock

@@ -15,9 +15,7 @@ import torch
 from numpy.typing import NDArray
 from torch import nn
 
-from nnlo.adapter import (
-    adapter_of,
-)
+from nnlo.adapter import adapter_of
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_gather, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import Arrays, Data, count_rows

@@ -15,10 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from nnlo.comm.agreement import (
-    raise_on_all,
-    run_and_gather,
-)
+from nnlo.comm.agreement import raise_on_all, run_and_gather
 from nnlo.comm.base import Transport
 from nnlo.data.base import Data, count_batch, split_batch
 from nnlo.data.datasets.wrappers import DatasetData, rows_of

@@ -22,12 +22,7 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG, announce, announce_if_slow
 from nnlo.manager.check_data import check_job_data
 from nnlo.manager.data_cache import CachedFiles
-from nnlo.manager.devices import (
-    DeviceAssignment,
-    options_for_algorithm,
-    take_devices,
-    warn_of_unused_master_gpu,
-)
+from nnlo.manager.devices import DeviceAssignment, options_for_algorithm, take_devices, warn_of_unused_master_gpu
 from nnlo.manager.evaluate import measure_worker, run_evaluation
 from nnlo.manager.outputs import prepare_exports
 from nnlo.manager.preflight import prepare_rank

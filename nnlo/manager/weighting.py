@@ -11,9 +11,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from nnlo.adapter import (
-    adapter_of,
-)
+from nnlo.adapter import adapter_of
 from nnlo.comm.agreement import run_and_gather, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import Arrays, Data, as_list, count_batch, count_rows, split_batch

@@ -12,9 +12,7 @@ import torch
 from safetensors.torch import save
 from torch import Tensor, nn
 
-from nnlo.adapter import (
-    adapter_of,
-)
+from nnlo.adapter import adapter_of
 from nnlo.optimize.objective import LAST
 from nnlo.optimize.trial import Parameters, Status
 from nnlo.storage.checkpoint.serialize import deserialize, save_to_bytes, serialize

@@ -8,11 +8,7 @@ from typing import Any
 
 from torch import nn
 
-from nnlo.adapter import (
-    adapter_of,
-    as_optimizer_function,
-    as_torch_module,
-)
+from nnlo.adapter import adapter_of, as_optimizer_function, as_torch_module
 from nnlo.algos import MODES
 from nnlo.data.sample_weights import SampleWeights
 from nnlo.errors import OptionsError
@@ -23,12 +19,7 @@ from nnlo.optim.spec import MODEL_OPTIMIZER, check_optimizer
 from nnlo.options import build_options
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import ResolvedConfig, Values, build_manager
-from nnlo.training.config.core import (
-    OptimizerArguments,
-    TrainingArguments,
-    optimizer_settings,
-    option_names,
-)
+from nnlo.training.config.core import OptimizerArguments, TrainingArguments, optimizer_settings, option_names
 
 #: Options of TrainingDriver that name a model or data, or that make it do something other than train.
 _DRIVER_OPTIONS = ("model_params", "data", "evaluate", "predict", "dry_run", "check_data")

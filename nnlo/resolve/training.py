@@ -8,9 +8,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from nnlo.adapter import (
-    is_keras,
-)
+from nnlo.adapter import is_keras
 from nnlo.algos import MODES, SHARED
 from nnlo.algos.downpour import ASYNCHRONOUS_OPTIONS, DownpourOptions
 from nnlo.compatibility import FILES, TRAINING_FILES

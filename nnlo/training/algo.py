@@ -20,12 +20,7 @@ from nnlo.model.batch_step import StepFunction
 from nnlo.model.label_weights import Weighting
 from nnlo.model.losses import DEFAULT_LOSS
 from nnlo.optim import OPTIMIZERS, Clip, OptimizerSpec
-from nnlo.optim.spec import (
-    MODEL_OPTIMIZER,
-    GivenOptimizer,
-    check_optimizer,
-    optimizer_name,
-)
+from nnlo.optim.spec import MODEL_OPTIMIZER, GivenOptimizer, check_optimizer, optimizer_name
 from nnlo.options import Options, fields_of, flag_of
 from nnlo.training.config.core import OptimizerArguments, ScheduleArguments, TrainingArguments
 from nnlo.training.legacy_algo import read_legacy_arguments

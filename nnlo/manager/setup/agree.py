@@ -8,12 +8,7 @@ from functools import partial
 
 from torch import nn
 
-from nnlo.comm.agreement import (
-    all_gather_object,
-    raise_on_all,
-    run_and_broadcast,
-    run_on_all,
-)
+from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_broadcast, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.compatibility import LOSES_MUTATION, MUTATION
 from nnlo.errors import OptionsError

@@ -14,12 +14,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from nnlo.comm.agreement import (
-    all_gather_object,
-    raise_on_all,
-    run_and_gather,
-    run_on_all,
-)
+from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_gather, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.balance import BalanceMonitor
 from nnlo.data.base import Data, count_batch, count_epoch_samples

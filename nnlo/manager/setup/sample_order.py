@@ -9,10 +9,7 @@ from functools import partial
 import numpy as np
 import torch
 
-from nnlo.comm.agreement import (
-    run_and_broadcast,
-    run_and_gather,
-)
+from nnlo.comm.agreement import run_and_broadcast, run_and_gather
 from nnlo.comm.base import Transport
 from nnlo.data.balance import HARMFUL_SKEW, has_simple_labels, label_skew, read_label_groups
 from nnlo.data.buffer import KEPT_WINDOWS, can_keep_all, storage_dtype

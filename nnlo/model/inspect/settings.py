@@ -17,11 +17,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
-from nnlo.adapter import (
-    WrappedModel,
-    is_keras,
-    keras_adapter,
-)
+from nnlo.adapter import WrappedModel, is_keras, keras_adapter
 from nnlo.model.inspect.walker import MOST_ELEMENTS, SCALARS, is_holder, is_users, list_members, refill
 from nnlo.tensors.hooks import list_users_hooks
 from nnlo.torch_compat import MODULE_INTERNALS, own_buffers, own_modules, own_parameters

@@ -14,17 +14,9 @@ from typing import Any
 
 import torch
 
-from nnlo.adapter import (
-    adapter_of,
-)
+from nnlo.adapter import adapter_of
 from nnlo.comm import excepthook
-from nnlo.comm.agreement import (
-    all_gather_object,
-    run_and_broadcast,
-    run_everywhere,
-    run_on_all,
-    run_on_rank_zero,
-)
+from nnlo.comm.agreement import all_gather_object, run_and_broadcast, run_everywhere, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG

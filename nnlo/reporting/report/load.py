@@ -8,13 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from nnlo.reporting.plots.series import (
-    Curve,
-    History,
-    XAxis,
-    rank_sort_key,
-    time_unit,
-)
+from nnlo.reporting.plots.series import Curve, History, XAxis, rank_sort_key, time_unit
 from nnlo.reporting.report import svg
 from nnlo.reporting.report.charts import Chart
 from nnlo.reporting.report.tables import host_of

@@ -27,11 +27,7 @@ from nnlo.roles.plan import Order, ReplyContent
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.shards.channel import ShardedChannel
 from nnlo.runtime.work_clock import WorkClock
-from nnlo.storage.checkpoint.serialize import (
-    algorithm_state_dict,
-    load_algorithm_state,
-    split_replicated,
-)
+from nnlo.storage.checkpoint.serialize import algorithm_state_dict, load_algorithm_state, split_replicated
 from nnlo.tensors.flat import HEADER_BYTES, Arena, is_all_finite
 from nnlo.tensors.missing import mark_missing
 from nnlo.tensors.ops import divide_by_samples, flag_finite, samples_per_unit
