@@ -11,11 +11,11 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from nnlo.data.datasets.samplers import without_shards
-from nnlo.data.loader import iterate_isolated
+from nnlo.data.loader import iterate_isolated, mix_seed
 from nnlo.tensors.structure import to_device
 
-#: Gives this worker's number and the number of workers.
-Place = Callable[[], tuple[int, int]]
+#: Gives the worker's number, the number of workers, and the seed that they share.
+Place = Callable[[], tuple[int, int, int]]
 #: What a loader for a worker's share takes over from the user's.
 _KEPT_ARGUMENTS = (
     "num_workers",
@@ -38,9 +38,10 @@ class _Share:
         self._passes = 0
 
     def __iter__(self) -> Iterator[Any]:
-        worker, workers = self._place()
+        worker, workers, seed = self._place()
         self._passes += 1
-        return islice(iterate_isolated(self._sampler, self._passes), worker, None, workers)
+        pass_seed = mix_seed(seed, self._passes) if seed else self._passes  # seed 0 keeps its released order
+        return islice(iterate_isolated(self._sampler, pass_seed), worker, None, workers)
 
 
 class ShardedLoader:
@@ -72,7 +73,7 @@ class ShardedLoader:
         return len(without_shards(loader.sampler if loader.batch_sampler is None else loader.batch_sampler))
 
     def __len__(self) -> int:
-        worker, workers = self._place()
+        worker, workers, _ = self._place()
         return len(range(worker, self._count_all(), workers))
 
     @cached_property
@@ -89,8 +90,8 @@ class ShardedLoader:
         if not isinstance(self.loader.dataset, IterableDataset):
             batches = iter(self._own_loader)
         else:
-            worker, workers = self._place()
-            batches = islice(iterate_isolated(self.loader, 0), worker, None, workers)
+            worker, workers, seed = self._place()
+            batches = islice(iterate_isolated(self.loader, seed), worker, None, workers)
         try:
             for batch in batches:
                 self.current_batch = batch

@@ -265,9 +265,9 @@ class Run:
         self._steps.has_gathered = True
         return normalize(layer, x, self.samples > 0, add_up, add_up)
 
-    def _find_place(self) -> tuple[int, int]:
+    def _find_place(self) -> tuple[int, int, int]:
         self._passes.settle()
-        return max(0, self.worker), self.num_workers
+        return max(0, self.worker), self.num_workers, self._loop.seed
 
     def _count_pass(self) -> None:
         if self._driver.group and not self._passes.is_idling:

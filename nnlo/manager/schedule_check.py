@@ -13,6 +13,7 @@ from nnlo.algos import Pattern
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.logs import LOG
 from nnlo.optim.scheduler_length import SchedulerLength, find_length
+from nnlo.text.formatting import pluralize
 from nnlo.training.job import Job
 from nnlo.training.loop.handover import OPEN_END, Loop
 
@@ -25,6 +26,15 @@ def has_known_steps(job: Job) -> bool:
 def count_epoch_steps(job: Job, data: TrainingDataPlan) -> int:
     """The steps of an epoch that a scheduler can go by: a worker's batches in an own loop, else the counted steps."""
     return _divide_epoch(job, data, job.topology.workers if job.loop else job.round_batches)
+
+
+def describe_epoch_steps(job: Job, data: TrainingDataPlan) -> str:
+    """The steps of an epoch, for the log."""
+    counted = count_epoch_steps(job, data)
+    taken = _divide_epoch(job, data, job.step_batches) if job.counts_batches else counted
+    if counted != taken and job.config.scheduler_interval == "step":
+        return f"{counted} steps an epoch for the scheduler, {taken} for the optimizer"
+    return f"{pluralize(taken, 'step')} an epoch"
 
 
 def _divide_epoch(job: Job, data: TrainingDataPlan, step_batches: int) -> int:

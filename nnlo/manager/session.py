@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
@@ -33,8 +32,7 @@ from nnlo.manager.schedule_check import (
     check_loop_schedulers,
     check_optimizer_schedule,
     check_scheduler,
-    count_epoch_steps,
-    has_known_steps,
+    describe_epoch_steps,
 )
 from nnlo.manager.setup.loop import connect_loop
 from nnlo.manager.setup.own_model import collect_local_state
@@ -51,7 +49,6 @@ from nnlo.roles.replay import open_message_order
 from nnlo.runtime.threads import Placement, binding_warning, has_own_core, own_placement, set_threads
 from nnlo.storage.io.weights import select_saved_tensors
 from nnlo.tensors.flat import Layout
-from nnlo.text.formatting import pluralize
 from nnlo.topology import Role
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.history import History, begin_history, describe_file_list
@@ -300,13 +297,9 @@ class Session:
         samples = f"{context.train_data.samples:,} training samples"
         if context.val_data and context.val_data.samples:
             samples += f", {context.val_data.samples:,} to validate on"
-        steps = pluralize(count_epoch_steps(job, context.train_data), "step")
-        if not has_known_steps(job):
-            steps = f"at least {steps}"
-        summary = f"{job.builder.name}: {context.layout.numel:,} parameters, {samples}; {ranks}; {steps} an epoch"
-        if job.counts_batches:
-            summary += f" for a scheduler, {math.ceil(context.train_data.batches / job.step_batches)} for the optimizer"
-        announce(summary, job.config.verbose and (job.scheduler is not None or job.loop is not None))
+        steps = describe_epoch_steps(job, context.train_data)
+        summary = f"{job.builder.name}: {context.layout.numel:,} parameters, {samples}; {ranks}; {steps}"
+        announce(summary, job.config.verbose and bool(job.scheduler or job.loop or job.counts_batches))
         LOG.info("exchange: %s", context.plan)
         if assignment.description:
             LOG.info("GPUs: %s", assignment.description)

@@ -44,6 +44,7 @@ class ModelSource(ModelSpec):
             what,
             build,
             file=getattr(module, "__file__", None),
+            is_ready_made=module.__name__.startswith("nnlo.models."),
             get_params=getattr(build, "params_from_data", None),
             metrics=getattr(build, "metrics", None),
             draw=getattr(build, "draw", None),

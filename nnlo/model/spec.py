@@ -30,6 +30,7 @@ class ModelSpec:
         build: Returns the model, given its parameters. It may have the attributes `defaults`, `data_sets`,
             `parameter_range` and `figure_of_merit`.
         file: The Python file whose lines messages cite.
+        is_ready_made: Whether the model comes with nnlo, so that its default rate is not the user's.
         keywords: Names that count as parameters of `build` if it has **kwargs.
         get_params: Returns the arguments of `build` that suit the HDF5 datasets of features and labels.
         metrics: The model's own metrics, in any form that `Algo` takes.
@@ -44,6 +45,7 @@ class ModelSpec:
     build: Callable[..., Any]
     _: KW_ONLY
     file: str | None = None
+    is_ready_made: bool = False
     keywords: Sequence[str] = ()
     get_params: Callable[[Any, Any], Mapping[str, Any]] | None = None
     metrics: Any = None

@@ -376,8 +376,8 @@ def build_manager(
     facts = {TRAINING_FILES: reads_training_files, FILES: reads_training_files or resolved.val_list is not None}
     config = replace(config, facts=config.facts | facts)
     algo = resolved.algo()
-    if keeps_mode:
-        algo.recipe_defaults = None
+    if not keeps_mode and _leaves_steps_open(algo, layers):
+        algo.recipe_defaults = {} if resolved.source.is_ready_made else layers[-1]
     return MPIManager.from_config(config, comm, data, algo, builder, train_list, val_list, val_data)
 
 
@@ -408,8 +408,6 @@ def make_algo(
     )
     algo.chosen = layers[0]
     algo.is_optimizer_chosen = bool({"optimizer", "worker_optimizer"} & {*layers[0], *layers[-1]})
-    if _leaves_steps_open(algo, layers):
-        algo.recipe_defaults = layers[-1]
     return algo
 
 

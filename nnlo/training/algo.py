@@ -105,7 +105,7 @@ class Algo:
         self._scale = ScheduleArguments(scale=scale).scale
         #: The settings that the user has chosen, by name, as opposed to the defaults of a mode or a model.
         self.chosen: Mapping[str, Any] = {**_changed_options(mode_options), **options}
-        #: The default options of the model; None unless nnlo may make the steps synchronous for a recipe.
+        #: The defaults in the user's model file; None unless nnlo may make the steps synchronous for a recipe.
         self.recipe_defaults: Mapping[str, Any] | None = None
         is_unset = optimizer is DEFAULT_OPTIMIZER or optimizer is None
         self._has_default_optimizer = is_unset and "worker_optimizer" not in options
@@ -218,9 +218,8 @@ class Algo:
         gives_rate = has_rate(self.chosen) or has_scheduler or brings_rate(name)
         is_for_recipe = False
         if self.recipe_defaults is not None:
-            has_momentum = _is_sgd_with_momentum(self.optimizer)
-            is_for_recipe = gives_rate or has_momentum
-            gives_rate |= has_momentum and has_rate(self.recipe_defaults)
+            gives_rate |= has_rate(self.recipe_defaults)
+            is_for_recipe = gives_rate or _is_sgd_with_momentum(self.optimizer)
         keeps_rate = gives_rate and not self._scale
         if self._scale == "off" or (keeps_rate and not is_for_recipe):
             return None

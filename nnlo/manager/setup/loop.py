@@ -41,6 +41,7 @@ async def connect_loop(transport: Transport, job: Job, loop: Loop, context: Rank
         Finished: On every rank, if the run to resume has nothing left to train; the loops have its state then.
         OptionsError: On every rank, if its checkpoint does not fit the loop.
     """
+    loop.seed = job.seed
     if transport.rank == 0:
         workers = [transport.peers[rank] for rank in job.topology.leads]
         announcer = EpochAnnouncer(transport, workers, loop, context.layout)

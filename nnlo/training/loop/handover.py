@@ -104,6 +104,7 @@ class Loop:
         shares_weights: Whether all workers have the same weights between epochs, without a server.
         optimizer: Stands for the user's optimizers, unless gradients are sent.
         settings: Reads those of the first optimizer.
+        seed: The seed of the run; 0 until training begins.
         stage: Where the worker has paused.
         epoch: The current epoch, from 0.
         is_resumed: Whether the loop has been restored from a checkpoint.
@@ -131,6 +132,7 @@ class Loop:
     turn: Turn
     step_optimizer: Callable[[], object]
     collectives: Any
+    seed = 0
 
     def __init__(self, algorithm: Algorithm) -> None:
         self.objects = LoopObjects()

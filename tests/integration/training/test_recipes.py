@@ -112,13 +112,14 @@ def test_an_experiment_stays_asynchronous():
     assert not manager.job.scaled(None).algorithm.synchronous
 
 
-def test_momentum_keeps_the_rate_of_its_model_file(tmp_path):
+@pytest.mark.parametrize("defaults", [MOMENTUM, {"optimizer": "adam", "lr": 0.05}])
+def test_the_rate_of_a_model_file_is_the_users(defaults, tmp_path):
     path = tmp_path / "net.py"
     path.write_text(
         "import torch\n"
         "def get_model(): return torch.nn.Linear(2, 2)\n"
         "def get_datasets(): return (torch.randn(16, 2), torch.arange(16) % 2), None\n"
-        f"get_model.defaults = {MOMENTUM}\n"
+        f"get_model.defaults = {defaults}\n"
     )
     line = command()
     options = line.parse(["--model", str(path), "--batch", "2", "--epochs", "2"])
