@@ -146,7 +146,7 @@ class ShuffleBuffer:
                 evicted = self._cache.pop(
                     next((cached for cached in evictable if cached not in self._expected), evictable[0])
                 )
-            self._cache[window] = self.submit(partial(self._read_reusing, window, evicted))
+            self._cache[window] = self.submit(partial(self._read, window, evicted))
         self._cache.move_to_end(window)
         return self._cache[window]
 
@@ -165,14 +165,11 @@ class ShuffleBuffer:
         if last is not None:
             self._cache.move_to_end(last)
 
-    def _read_reusing(self, window: int, evicted: PendingWindow | None) -> WindowMemory:
+    def _read(self, window: int, evicted: PendingWindow | None) -> WindowMemory:
         try:
             memory = evicted.result() if evicted else None
         except Exception:  # reading the replaced window has failed, so it has no memory
             memory = None
-        return self._read(window, memory)
-
-    def _read(self, window: int, memory: WindowMemory | None) -> WindowMemory:
         begin, end = self._order.bounds(window)
         offset = 0
         unreadable = np.zeros(end - begin, np.bool_)

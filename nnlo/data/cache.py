@@ -5,11 +5,12 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import re
 import shlex
 import shutil
 import socket
 import subprocess
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -53,7 +54,7 @@ class CopyCommand:
     def words(self, source: str, destination: str) -> list[str]:
         """The command line that copies `source` to `destination`."""
         names = iter((source, destination))
-        return [_fill_placeholders(word, names) for word in shlex.split(self.template)]
+        return [re.sub(r"\{\}", lambda _: next(names), word) for word in shlex.split(self.template)]
 
     def __call__(self, source: str, destination: str) -> None:
         """Copy a file. Raises DataError with the last line that the command wrote to stderr."""
@@ -65,12 +66,6 @@ class CopyCommand:
             raise DataError(f"{source}: `{shlex.join(words)}` failed with {process.returncode} ({last}): {_COPY_FIX}")
         if not os.path.isfile(destination):
             raise DataError(f"{source}: `{shlex.join(words)}` left no file there ({last}): {_COPY_FIX}")
-
-
-def _fill_placeholders(word: str, names: Iterator[str]) -> str:
-    """A word of the command with each {} replaced by the next name."""
-    first, *others = word.split("{}")
-    return first + "".join(next(names) + text for text in others)
 
 
 def _copy_file(source: str, destination: str) -> None:

@@ -64,10 +64,10 @@ class ArrayStats:
                 self.first_bad = first_row + int(np.nonzero(~finite)[0][0])
             array = array[finite]
         if array.size and array.dtype.kind != "c":
-            lows = [array.min().item()]
-            highs = [array.max().item()]
-            self.low = min(lows if self.low is None else [self.low, *lows])
-            self.high = max(highs if self.high is None else [self.high, *highs])
+            low = array.min().item()
+            high = array.max().item()
+            self.low = low if self.low is None else min(self.low, low)
+            self.high = high if self.high is None else max(self.high, high)
 
     def __str__(self) -> str:
         text = self.name if self.low is None else f"{self.name} {self.low:.6g} .. {self.high:.6g}"

@@ -30,15 +30,8 @@ _FIX = "give an HDF5 file, a folder, a glob or a file with one path a line"
 def read_list_lines(path: str | Path) -> list[str]:
     """The paths in a list file, as written there; blank lines and lines that begin with # are skipped.
 
-    Raises OSError, and ValueError if it is not a text file.
+    Raises TextError.
     """
-    try:
-        return _read_lines(path)
-    except TextError as error:
-        raise error.__cause__ or ValueError(str(error)) from None
-
-
-def _read_lines(path: str | Path) -> list[str]:
     lines = [line.strip() for line in read_text(path, MAX_LIST_BYTES).split("\n")]
     return [line for line in lines if line and not line.startswith("#")]
 
@@ -129,7 +122,7 @@ def _match(pattern: str, folder: Path) -> list[str]:
 
 
 def _read_list_file(path: str) -> list[str]:
-    files = [file for line in _read_lines(path) for file in _resolve_line(line, Path(path))]
+    files = [file for line in read_list_lines(path) for file in _resolve_line(line, Path(path))]
     if not files:
         raise OptionsError("the list is empty: write one path a line")
     return files

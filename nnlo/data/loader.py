@@ -161,12 +161,11 @@ class IndexedLoader(BatchLoader):
         windows = [piece.window for piece in pieces]
         keep = {*windows, *chain.from_iterable(self._pending_windows.values())}
         reads = [self._buffer.start_reading(window, keep) for window in windows]
-        started = [reading for reading in reads if reading is not None]
-        if len(started) < len(windows):
+        if None in reads:
             return None
         self._pending_windows[epoch, k] = windows
         self.preload(upcoming, keep)
-        return PendingBatch(started, partial(self._take, (epoch, k), pieces))
+        return PendingBatch(reads, partial(self._take, (epoch, k), pieces))
 
     def _take(self, key: tuple[int, int], pieces: Sequence[WindowSlice]) -> Batch:
         self._pending_windows.pop(key, None)

@@ -155,8 +155,7 @@ class WindowShuffle(SampleOrder):
         while start < stop:
             window = order[i]
             end = ends[i]
-            low, high = self.bounds(window)
-            begin = end - (high - low)
+            begin = ends[i - 1] if i else 0
             until = min(stop, end)
             pieces.append(WindowSlice(window, self._sample_order(epoch, window), start - begin, until - begin))
             start = until

@@ -154,12 +154,8 @@ def _describe_compiled_loss(job: Job, model: Any) -> tuple[Loss, Any]:
     first = keras.tree.flatten(first)[0]
     name = str(first if isinstance(first, str) else getattr(first, "name", None) or getattr(first, "__name__", ""))
     known = [key for key in _LINKS if key.replace("_", "") == name.replace("_", "").replace("focal", "").lower()]
-    if known:
-        loss = LOSSES[known[0]]
-    elif name in LOSSES:
-        loss = LOSSES[name]
-    else:
-        loss = LOSSES["mse"]
+    name = known[0] if known else name
+    loss = LOSSES[name if name in LOSSES else "mse"]
     if not known or find_ignored_class(first) is not None:
         return loss, None
     return loss, keras.metrics.MeanMetricWrapper(_accuracy, threshold=0.0 if getattr(first, "from_logits", 0) else 0.5)

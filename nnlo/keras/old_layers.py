@@ -95,14 +95,12 @@ def _upgrade_value(keras: Any, key: str, value: Any) -> Any:
         return keras.layers.Pipeline([keras.layers.Rescaling(0.2, 0.5), keras.layers.ReLU(max_value=1.0)])
     if key.endswith("_initializer") and isinstance(value, str):
         return _INITIALIZERS.get(value, value)
-    if isinstance(value, dict):
+    if isinstance(value, dict) and value.get("class_name") != "__tuple__":
         return _upgrade_object(keras, key, value)
     return _as_tuples(value)
 
 
 def _upgrade_object(keras: Any, key: str, value: Config) -> Any:
-    if value.get("class_name") == "__tuple__":
-        return _as_tuples(value)
     if value.get("type") == "ndarray":
         return value["value"]
     if "class_name" in value:

@@ -144,18 +144,14 @@ def _input_error(x: Any, error: Exception) -> OptionsError:
     cause = describe_with_location(error)
     if isinstance(x, Tensor) or (type(x) is list and x and all(isinstance(item, Tensor) for item in x)):
         dtype = str(first_tensor(x).dtype).removeprefix("torch.")
-        advice = _input_advice(first_tensor(x))
+        if first_tensor(x).is_floating_point():
+            advice = "change the model's parameters or the features (--features-name)"
+        else:
+            advice = "store the features as float32, or convert them in the model's forward()"
         return OptionsError(f"the model cannot take input {format_shapes(x)} {dtype} ({cause}): {advice}")
     return OptionsError(
         f"the model cannot take a batch of type {type(x).__name__} ({cause}): give a step(model, batch) that calls it"
     )
-
-
-def _input_advice(x: Tensor) -> str:
-    """The advice for an input x that the model cannot take."""
-    if x.is_floating_point():
-        return "change the model's parameters or the features (--features-name)"
-    return "store the features as float32, or convert them in the model's forward()"
 
 
 def _check_labels(subject: str, rule: LabelRule | None, output: Tensors, y: Tensors, fix: str) -> None:

@@ -208,10 +208,11 @@ class LabelForm:
         Args:
             target: the labels as they are stored.
             samples: the weights of the samples, shape (N,), or None.
-            class_weights: the weights of the classes, shape (K,) and of `dtype`, or None.
+            class_weights: the weights of the classes, shape (K,), or None.
             dtype: the floating-point type of the result.
         """
         labels = self._aligned(target)
+        class_weights = None if class_weights is None else class_weights.to(target.device, dtype)
         if self.kind is LabelKind.ONE_HOT:
             weights = self._one_hot_weights(labels.to(dtype), class_weights)
         elif self.kind is LabelKind.VECTOR:

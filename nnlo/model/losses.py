@@ -328,6 +328,11 @@ def _from_function(name: str, function: Callable[..., Tensor]) -> Loss:
     """A user's function, which gets output and labels unchanged; one of torch's own can only mean the logits."""
     if is_keras(function, "Loss") or str(getattr(function, "__module__", "")).startswith("keras."):
         return Loss(name, _KerasLoss(function), None)
+    if isinstance(function, nn.Module) and any(parameter.requires_grad for parameter in function.parameters()):
+        raise OptionsError(
+            f"loss '{name}' has parameters, and only the model's are trained: move them into the model, or call"
+            " requires_grad_(False) on them"
+        )
     kind = next((kind for kind, cls in torch_losses().items() if isinstance(function, cls)), None)
     if kind:
         threshold = _from_torch(kind).threshold
@@ -336,7 +341,7 @@ def _from_function(name: str, function: Callable[..., Tensor]) -> Loss:
     else:
         threshold = 0.0
     step = Step(takes_logits=str(getattr(function, "__module__", "")).startswith("torch.nn."))
-    return Loss(name, _require_no_parameters(name, function), None, threshold=threshold, step=step)
+    return Loss(name, function, None, threshold=threshold, step=step)
 
 
 def name_torch_loss(loss: Loss) -> Loss:
@@ -350,21 +355,9 @@ def name_torch_loss(loss: Loss) -> Loss:
     assert isinstance(function, nn.Module)
     default = type(function)()
     settings = [name for name in vars(default) if not name.startswith("_") and name != "training"]
-    if any(True for _ in function.buffers()) or any(
-        getattr(function, key) != getattr(default, key) for key in settings
-    ):
+    if list(function.buffers()) or any(getattr(function, key) != getattr(default, key) for key in settings):
         return loss
     return _from_torch(kind).with_step(loss.step)
-
-
-def _require_no_parameters(spec: str, function: Callable[..., Tensor]) -> Callable[..., Tensor]:
-    """Return the user's function. Raises OptionsError if it has parameters to train."""
-    if isinstance(function, nn.Module) and any(parameter.requires_grad for parameter in function.parameters()):
-        raise OptionsError(
-            f"loss '{spec}' has parameters, and only the model's are trained: move them into the model, or call"
-            " requires_grad_(False) on them"
-        )
-    return function
 
 
 def _unknown_loss_error(spec: str) -> OptionsError:

@@ -116,9 +116,7 @@ class LabelWeightedLoss(WeightedLoss):
         (stored, *_), samples = self.weighting.split(target)
         form = self.forms(output, target)[0]
         class_weights = self._scale(0, form).class_weights
-        dtype = sum_dtype(stored.device)
-        class_weights = None if class_weights is None else class_weights.to(stored.device, dtype)
-        return form.valid_labels(stored), form.weights(stored, samples, class_weights, dtype)
+        return form.valid_labels(stored), form.weights(stored, samples, class_weights, sum_dtype(stored.device))
 
     def measure(self, output: Tensors, target: Tensors, metrics: Sequence[Metric]) -> tuple[Tensor, Tensor]:
         assert self.labels is not None
@@ -132,9 +130,7 @@ class LabelWeightedLoss(WeightedLoss):
             losses = self.unweighted.unreduced(logits, self.labels.prepare(logits, labels))
             dtype = torch.promote_types(logits.dtype, torch.float32)
             class_weights, mean_weight = self._scale(position, form)
-            weights = form.weights(
-                stored, samples, None if class_weights is None else class_weights.to(logits.device, dtype), dtype
-            )
+            weights = form.weights(stored, samples, class_weights, dtype)
             total, weight = _weighted_term(losses, weights)
             values.append((total / (len(logits) * mean_weight)).to(dtype))
             terms.append((total, weight))

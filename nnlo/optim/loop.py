@@ -123,13 +123,7 @@ class GroupSettings:
 
     def __init__(self, optimizer: Optimizer) -> None:
         self._optimizer = optimizer
-        known = {
-            "lr",
-            "momentum",
-            "weight_decay",
-            "betas",
-            *optimizer.defaults,
-        }  # a server may have no scheduler's keys
+        known = {"betas", *optimizer.defaults}  # a server may have no scheduler's keys
         self._keys = [
             [(key, len(value) if isinstance(value, tuple | list) else None) for key, value in _numbers(group, known)]
             for group in optimizer.param_groups
@@ -176,6 +170,6 @@ def _numbers(group: Mapping[str, Any], known: set[str]) -> Iterator[tuple[str, A
         if key in ("lr", "momentum", "weight_decay"):
             is_number = isinstance(value, Real | Tensor)
         else:
-            is_number = bool(parts) and all(isinstance(part, float) for part in parts)
-        if is_number and key in known:
+            is_number = key in known and bool(parts) and all(isinstance(part, float) for part in parts)
+        if is_number:
             yield key, value

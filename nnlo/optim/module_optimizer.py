@@ -107,8 +107,7 @@ class ModuleOptimizer(FlatOptimizer):
         self._put_aside: list[tuple[Tensor, Tensor | None]] = []
         self._given_attributes = dict(vars(optimizer))
         self._given_groups = [dict(group) for group in optimizer.param_groups]
-        created: torch.optim.Optimizer = optimizer
-        return created
+        return optimizer
 
     def _choose_module(self) -> nn.Module:
         def convert(tensor: Tensor) -> Tensor:

@@ -63,8 +63,12 @@ class Muon(torch.optim.Optimizer):
                 loss = closure()
         for group in self.param_groups:
             parameters = [parameter for parameter in group["params"] if parameter.grad is not None]
-            self._step_matrices([parameter for parameter in parameters if self._is_matrix(parameter)], group)
-            self._step_others([parameter for parameter in parameters if not self._is_matrix(parameter)], group)
+            if matrices := [parameter for parameter in parameters if self._is_matrix(parameter)]:
+                self._step_matrices(matrices, group)
+            if others := [parameter for parameter in parameters if not self._is_matrix(parameter)]:
+                adamw = _make_adamw(others, group)
+                adamw.state = self.state
+                adamw.step()
         return loss
 
     def _is_matrix(self, parameter: Tensor) -> bool:
@@ -72,8 +76,6 @@ class Muon(torch.optim.Optimizer):
         return has_shape and not parameter.is_complex() and parameter not in self.embeddings
 
     def _step_matrices(self, parameters: list[Any], group: Mapping[str, Any]) -> None:
-        if not parameters:
-            return
         matrices = [parameter.detach().flatten(1) for parameter in parameters]
         optimizer = _make_muon(matrices, group)
         for parameter, matrix in zip(parameters, matrices, strict=True):
@@ -83,13 +85,6 @@ class Muon(torch.optim.Optimizer):
         for parameter, matrix in zip(parameters, matrices, strict=True):
             if matrix.data_ptr() != parameter.data_ptr():  # flattening has copied it, as for channels last
                 parameter.detach().copy_(matrix.view_as(parameter))
-
-    def _step_others(self, parameters: list[Any], group: Mapping[str, Any]) -> None:
-        if not parameters:
-            return
-        optimizer = _make_adamw(parameters, group)
-        optimizer.state = self.state
-        optimizer.step()
 
 
 def _make_muon(matrices: list[Tensor], group: Mapping[str, Any]) -> torch.optim.Optimizer:

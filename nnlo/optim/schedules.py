@@ -88,7 +88,10 @@ class Schedule(Options):
             raise OptionsError(f"--warmup {self.warmup:g} is longer than --epochs {epochs:g}: warm up for less")
         for point in range(_CHECKED_POINTS):  # the last step is taken before the end
             epoch = epochs * point / _CHECKED_POINTS
-            factor = self._factor_or_inf(epoch, epochs)
+            try:
+                factor = float(self.factor(epoch, epochs))
+            except OverflowError:
+                factor = math.inf
             if not (math.isfinite(factor) and factor >= 0):
                 raise OptionsError(
                     f"--schedule: in epoch {epoch:.3g} the learning rate would be multiplied by {factor:g}: "
@@ -99,12 +102,6 @@ class Schedule(Options):
     def recorded(self) -> dict[str, Any]:
         names = [name for name in SCHEDULES if SCHEDULES[name] is type(self)]
         return {"name": names[0] if names else type(self).__name__, **super().recorded()}
-
-    def _factor_or_inf(self, epoch: float, epochs: float) -> float:
-        try:
-            return float(self.factor(epoch, epochs))
-        except OverflowError:
-            return math.inf
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -279,15 +279,14 @@ class OptimizerSpec:
         function = self.source or model.get_optimizer
         if function is None:
             raise OptionsError("the model has no get_optimizer(model): define it, or name another optimizer")
-        optimizer = function(module)
+        optimizer: torch.optim.Optimizer = function(module)
         if isinstance(optimizer, list | tuple):
             raise OptionsError(
                 f"optimizer '{self.name}' returns a {type(optimizer).__name__}: several optimizers need a step that "
                 "calls them, training_step(model, batch, optimizers)"
             )
         self._configure([optimizer])
-        created: torch.optim.Optimizer = optimizer
-        return created
+        return optimizer
 
     def create_for_step(self, get_optimizer: Callable[[nn.Module], Any] | None, module: nn.Module) -> Any:
         """The third argument of a manual step: the model's optimizers, with the class or the settings of this one.
@@ -413,11 +412,7 @@ def _make_param_groups(
             ParameterSlice(torch.nn.Parameter(vector[start:stop]), index, start, stop, stop - start == len(vector))
             for start, stop in group.runs
         ]
-        param_groups.append(
-            {
-                "params": [part.parameter for part in group_slices],
-                **_normalize_settings(name, OPTIMIZERS[name], group.settings),
-            }
-        )
+        settings = _normalize_settings(name, OPTIMIZERS[name], group.settings)
+        param_groups.append({"params": [part.parameter for part in group_slices], **settings})
         parts += group_slices
     return parts, param_groups

@@ -64,13 +64,11 @@ class SampledEpochs:
 
     def count_batches(self, epoch: int) -> int:
         """The number of batches in an epoch."""
-        epoch = self._reach(epoch)
-        return self._counts[epoch]
+        return self._counts[self._reach(epoch)]
 
     def digest(self, epoch: int) -> int:
         """A number that differs if the batches of an epoch do."""
-        epoch = self._reach(epoch)
-        return self._digests[epoch]
+        return self._digests[self._reach(epoch)]
 
     def count_samples_before(self, epoch: int) -> int:
         """The number of samples in all epochs before this one."""

@@ -18,7 +18,6 @@ from nnlo.errors import DataError
 LISTED_NAMES = 20
 #: A dataset's filter as HDF5 describes it: number, flags, settings and name.
 Filter = tuple[int, int, tuple[int, ...], bytes]
-_INSTALL_PLUGINS = "pip install hdf5plugin"
 _NOT_FOUND = "is not there or cannot be read (--cache-data copies only the files of the list)"
 
 
@@ -33,10 +32,14 @@ def find_missing_filter(dataset: h5py.Dataset) -> tuple[str, str] | None:
     for code, _, _, name in list_filters(dataset):
         if h5py.h5z.filter_avail(code):
             continue
-        loaded = _load_plugins()
+        try:
+            importlib.import_module("hdf5plugin")  # registers its filters with HDF5, and takes a moment
+            fix = "name the folder of its plugin in HDF5_PLUGIN_PATH"
+        except ImportError:
+            fix = "pip install hdf5plugin"
         if not h5py.h5z.filter_avail(code):
             what = f"'{dataset.name.lstrip('/')}' needs the HDF5 filter {code} ({name.decode(errors='replace')})"
-            return what, "name the folder of its plugin in HDF5_PLUGIN_PATH" if loaded else _INSTALL_PLUGINS
+            return what, fix
     return None
 
 
@@ -122,15 +125,6 @@ def list_filters(dataset: h5py.Dataset) -> list[Filter]:
     """The filters of a dataset, such as its compression."""
     properties = dataset.id.get_create_plist()
     return [properties.get_filter(i) for i in range(properties.get_nfilters())]
-
-
-def _load_plugins() -> bool:
-    """Import hdf5plugin, which registers its filters with HDF5 and takes a moment; False if it is not installed."""
-    try:
-        importlib.import_module("hdf5plugin")
-    except ImportError:
-        return False
-    return True
 
 
 def open_file(file: str) -> h5py.File:

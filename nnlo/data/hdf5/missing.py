@@ -39,14 +39,10 @@ def common_missing_error(files: Sequence[str], absent: Sequence[Sequence[str]], 
     name, contents, name_flag = absent[0]
     rest = len(files) - 1
     more = ""
+    subject = "it has"
     if rest:
         noun = "files" if rest > 1 else "file"
         more = f" and {rest} more {noun}"
-    are_alike = len({other for _, other, _ in absent}) == 1
-    if not rest:
-        subject = "it has"
-    elif are_alike:
-        subject = "they have"
-    else:
-        subject = "the first has"
+        are_alike = len({other for _, other, _ in absent}) == 1
+        subject = "they have" if are_alike else "the first has"
     return DataError(f"no {name} in {files[0]}{more}: {subject} {contents}: correct {name_flag}, or the list ({flag})")

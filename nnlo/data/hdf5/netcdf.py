@@ -67,13 +67,9 @@ def read_packing(file: str, dataset: h5py.Dataset, not_missing: int | None = Non
     unsigned = dtype.kind == "i" and read_text(dataset, "_Unsigned").lower() == "true"
     if not (scale or offset or missing or unsigned):
         return None
-    if scale:
-        factor = scale[0]
-    elif offset:
-        factor = 1.0
-    else:
-        factor = None
-    return Packing(factor, offset[0] if offset else 0.0, tuple(missing), unsigned)
+    if not (scale or offset):
+        return Packing(None, 0.0, tuple(missing), unsigned)
+    return Packing(scale[0] if scale else 1.0, offset[0] if offset else 0.0, tuple(missing), unsigned)
 
 
 def read_text(node: h5py.HLObject, attribute: str) -> str:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from nnlo.data.lists import read_list_lines
 from nnlo.errors import DataError
+from nnlo.text.decoding import TextError
 
 
 def data_home() -> Path:
@@ -32,9 +33,9 @@ def listed_files(path: Path) -> list[Path]:
     """
     try:
         return [path.parent / name for name in read_list_lines(path)]
-    except OSError as error:
-        raise DataError(f"{path}: cannot be read ({error.strerror})") from None
-    except ValueError:
+    except TextError as error:
+        if isinstance(error.__cause__, OSError):
+            raise DataError(f"{path}: cannot be read ({error.__cause__.strerror})") from None
         return []
 
 
