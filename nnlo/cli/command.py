@@ -209,7 +209,8 @@ class Command(OptionSet):
             if content is None:
                 return {}
             if not isinstance(content, dict):
-                raise OptionsError(f"expected lines of the form 'option: value', not one {_describe_content(content)}")
+                found = "list" if isinstance(content, list) else f"value {str(content)[:40]!r}"
+                raise OptionsError(f"expected lines of the form 'option: value', not one {found}")
             pairs = [(key.replace("-", "_"), value) for key, value in content.items()]
             return self.checked(unique_dict([(self._aliases.get(name, name), value) for name, value in pairs]))
         except TextError as error:
@@ -283,11 +284,6 @@ def format_default(default: Any) -> str:
     if isinstance(default, tuple):
         return ",".join(default)
     return f"{default:g}" if isinstance(default, float) else str(default)
-
-
-def _describe_content(content: Any) -> str:
-    """Describe the content of a YAML file in an error message."""
-    return "list" if isinstance(content, list) else f"value {str(content)[:40]!r}"
 
 
 def run(prog: str, main: Callable[[], int | None]) -> NoReturn:

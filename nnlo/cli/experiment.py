@@ -136,18 +136,12 @@ def run_experiment(arguments: ExperimentArguments) -> None:
     if arguments.virtual:
         check_single_process()
     configure_logging("warning", None, launched_rank())
-    on_all_ranks: Callable[[Any], Any]
     if arguments.virtual:
-        on_all_ranks = operator.call
+        planner = load_planner(arguments)
     else:
-        on_all_ranks = partial(run_on_all_sync, undo=lambda _: None)
-    planner = on_all_ranks(lambda: load_planner(arguments))
-    train_all_runs(
-        planner,
-        operator.call if arguments.virtual else broadcast_result,
-        partial(train_run_by_name, arguments),
-        arguments.processes,
-    )
+        planner = run_on_all_sync(partial(load_planner, arguments), undo=lambda _: None)
+    broadcast: Callable[[Any], Any] = operator.call if arguments.virtual else broadcast_result
+    train_all_runs(planner, broadcast, partial(train_run_by_name, arguments), arguments.processes)
 
 
 @cache

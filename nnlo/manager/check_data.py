@@ -134,11 +134,9 @@ async def _check_generators(
     own_report = await run_on_all(transport, check)
     in_turn = own_report is not None and not data.reads_files and not data.shards_itself
     own_fields = dataclasses.asdict(own_report) if own_report else None
-    by_rank = await all_gather_object(transport, [own_fields, in_turn])
-    by_worker = [by_rank[lead] for lead in topology.leads]
-    if by_worker[0][1]:  # the workers take turns
-        by_worker = by_worker[:1]
-    return [_report_from_dict(fields) for fields, _ in by_worker]
+    reports, takes_turns = zip(*await all_gather_object(transport, [own_fields, in_turn]), strict=True)
+    leads = topology.leads[:1] if takes_turns[topology.leads[0]] else topology.leads
+    return [_report_from_dict(reports[lead]) for lead in leads]
 
 
 def _report_from_dict(fields: dict[str, Any]) -> CheckReport:

@@ -55,17 +55,14 @@ def check_split(train_split: float | Fold | None, val_list: FileList, val_data: 
 
 def make_topology(world: World, algo: Algo, ranks: RanksArguments) -> Topology:
     """Assign roles to the ranks of `world`. Raises OptionsError if their number or `algo` does not allow it."""
-    if isinstance(world, LocalWorld) and (ranks.n_masters, ranks.n_processes) != (1, 1):
-        least = Topology.least(ranks.n_masters, ranks.n_processes)
-        flags = f"--n-masters {ranks.n_masters} --n-processes {ranks.n_processes}"
+    is_tree = (ranks.n_masters, ranks.n_processes) != (1, 1)
+    if isinstance(world, LocalWorld) and (is_tree or ranks.n_servers > 1):
+        least = Topology.least(ranks.n_masters, ranks.n_processes, 1 if is_tree else ranks.n_servers)
+        flags = f"--n-servers {ranks.n_servers}"
+        if is_tree:
+            flags = f"--n-masters {ranks.n_masters} --n-processes {ranks.n_processes}"
         raise OptionsError(
             f"{flags}: needs {least} or more ranks, but this is one process: start mpirun -np {least} ..."
-        )
-    if isinstance(world, LocalWorld) and ranks.n_servers > 1:
-        least = Topology.least(1, ranks.n_processes, ranks.n_servers)
-        raise OptionsError(
-            f"--n-servers {ranks.n_servers}: needs {least} or more ranks, but this is one process: start mpirun -np "
-            f"{least} ..."
         )
     topology = Topology.of(world.size, ranks.n_masters, ranks.n_processes, ranks.n_servers)
     if ranks.n_masters > 1:

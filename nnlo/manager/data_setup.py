@@ -92,9 +92,8 @@ def _start_dataset(job: Job, data: DatasetData) -> None:
     """Bring the dataset and its sampler to the first epoch. Raises OptionsError."""
     with user_code(f"set_epoch() of {type(data.dataset).__name__}"):
         data.set_epoch(0)
-    if data.sampler is None:
-        return
-    data.sampler.start(derive_seed(job.seed, SeedPurpose.SHUFFLE), job.epochs)
+    if data.sampler is not None:
+        data.sampler.start(derive_seed(job.seed, SeedPurpose.SHUFFLE), job.epochs)
 
 
 def _scatter_split(job: Job, index: SampleIndex, held_out: SampleIndex) -> tuple[SampleIndex, SampleIndex]:

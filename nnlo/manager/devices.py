@@ -39,10 +39,6 @@ class DeviceAssignment(NamedTuple):
     devices: list[str]
     description: str
 
-    @classmethod
-    def none(cls, ranks: int) -> DeviceAssignment:
-        return cls([CPU] * ranks, "")
-
 
 def options_for_algorithm(options: DeviceArguments, algorithm: Algorithm, warns: bool) -> DeviceArguments:
     """The device options for this algorithm: "auto" means the CPU if its workers compute in shared memory."""
@@ -80,7 +76,7 @@ async def assign_devices(
     visible_by_rank = [VisibleDevices(*fields) for fields in await all_gather_object(transport, VisibleDevices.own())]
     required = await all_gather_object(transport, options.requires_gpu)
     if not any(required) and not any(visible.gpus for visible in visible_by_rank):
-        return DeviceAssignment.none(transport.size)
+        return DeviceAssignment([CPU] * transport.size, "")
     rank = transport.rank
     if transport.shares_process and 1 in gpu_ranks:  # a process has one current device
         rank = 1
@@ -104,8 +100,10 @@ async def _warn_of_shared_gpus(transport: Transport, device: str) -> None:
         warn_once(f"{problem}: start one worker for each GPU of a host")
 
 
-def warn_of_unused_master_gpu(options: DeviceArguments, assignment: DeviceAssignment) -> None:
-    if options.master_gpu and not assignment.description:
+def log_assignment(options: DeviceArguments, assignment: DeviceAssignment) -> None:
+    if assignment.description:
+        LOG.info("GPUs: %s", assignment.description)
+    elif options.master_gpu:
         LOG.warning("--master-gpu: there is no GPU, so the master computes on the CPU, like the workers")
 
 
@@ -152,7 +150,11 @@ def _check_all_have_gpus(
     without_gpu = [rank for rank in gpu_ranks if rank not in with_gpu]
     if not without_gpu:
         return
-    flag_text = next(flag for flag, is_set in _gpu_flags(options) if is_set)
+    flag_text = f"--device {options.device}"
+    if options.device == AUTO and options.max_gpus is not None:
+        flag_text = f"--max-gpus {options.max_gpus}"
+    elif options.device == AUTO and options.master_gpu:
+        flag_text = "--master-gpu"
     host = visible_by_rank[without_gpu[0]].host
     problem = f"rank {without_gpu[0]} on {host} sees no GPU"
     fix = "start the job where there are GPUs"
@@ -160,16 +162,6 @@ def _check_all_have_gpus(
         problem += f", and rank {next(iter(with_gpu))} does"
         fix = "ask the launcher for GPUs on every host"
     raise OptionsError(f"{flag_text}: {problem}: {fix}, or give --device cpu alone")
-
-
-def _gpu_flags(options: DeviceArguments) -> list[tuple[str, bool]]:
-    """The options that ask for GPUs, and whether each was given, the most specific first."""
-    return [
-        (f"--device {options.device}", options.device != AUTO),
-        (f"--max-gpus {options.max_gpus}", options.max_gpus is not None),
-        ("--master-gpu", options.master_gpu),
-        (f"--device {AUTO}", True),
-    ]
 
 
 def _find_fault(options: DeviceArguments, visible: VisibleDevices) -> str | None:

@@ -50,16 +50,15 @@ class ResultWriter:
     def write_other_files(self, history: History, spans: Sequence[RankSpans], failed: bool) -> list[WriteError | None]:
         """Write all other files, even if one of them cannot be written; returns the errors."""
         files = self._files
-        exports = self._exports
         writers: list[Callable[[], object]]
         if failed:
             writers = [partial(_write_partial_history, files, history)]
         else:
             writers = files.writers(history)
-        if exports and not failed:
-            writers.append(lambda: files.mark_written(*exports.write(self._model)))
-        if files.selection.samples and not failed:
-            writers.append(self._write_samples)
+            if exports := self._exports:
+                writers.append(lambda: files.mark_written(*exports.write(self._model)))
+            if files.selection.samples:
+                writers.append(self._write_samples)
         if spans:
             writers.append(lambda: files.mark_written(write_timeline(files.timeline, spans)))
         return [try_overwrite(write) for write in writers]

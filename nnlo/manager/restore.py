@@ -46,12 +46,10 @@ def earlier_fingerprint(job: Job) -> dict[str, Any] | None:
     """
     source = job.config.checkpoints.source
     folders = []
-    if source is not None:
-        is_single = SavedCheckpoint.is_checkpoint(source)
-        if is_single:
-            folders = [source]
-        else:
-            folders = [source / name for name in CheckpointStore(source).list_names()]
+    if source is not None and SavedCheckpoint.is_checkpoint(source):
+        folders = [source]
+    elif source is not None:
+        folders = [source / name for name in CheckpointStore(source).list_names()]
     for folder in reversed(folders):
         with suppress(DataError, KeyError, TypeError, ValueError):
             return dict(SavedCheckpoint(folder).manifest["job"])

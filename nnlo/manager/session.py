@@ -21,7 +21,7 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG, announce, announce_if_slow
 from nnlo.manager.check_data import check_job_data
 from nnlo.manager.data_cache import CachedFiles
-from nnlo.manager.devices import DeviceAssignment, options_for_algorithm, take_devices, warn_of_unused_master_gpu
+from nnlo.manager.devices import DeviceAssignment, log_assignment, options_for_algorithm, take_devices
 from nnlo.manager.evaluate import measure_worker, run_evaluation
 from nnlo.manager.outputs import prepare_exports
 from nnlo.manager.preflight import prepare_rank
@@ -301,9 +301,7 @@ class Session:
         summary = f"{job.builder.name}: {context.layout.numel:,} parameters, {samples}; {ranks}; {steps}"
         announce(summary, job.config.verbose and bool(job.scheduler or job.loop or job.counts_batches))
         LOG.info("exchange: %s", context.plan)
-        if assignment.description:
-            LOG.info("GPUs: %s", assignment.description)
-        warn_of_unused_master_gpu(self.job.config.devices, assignment)
+        log_assignment(self.job.config.devices, assignment)
 
     def _begin_history(
         self,

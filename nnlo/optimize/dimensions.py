@@ -132,6 +132,10 @@ class NumericRange(Dimension):
         if self.step and not math.isclose(steps, round(steps), abs_tol=1e-8):
             raise OptionsError(f"{self.name} must be {self.low} plus a multiple of {self.step}, not {value!r}")
 
+    def to_unit(self, value: Any) -> float:
+        margin = 0.0 if self.size is None else (self.step or 1) / 2
+        return position_of(value, self.low - margin, self.high + margin, self.log)
+
     def _from_unit_by_step(self, position: float) -> float:
         size = round(self._steps_to(self.high)) + 1
         return self._at_step(min(int(position * size), size - 1))
@@ -164,10 +168,6 @@ class Real(NumericRange):
         if self.step:
             return self._from_unit_by_step(position)
         return min(max(_interpolate(position, self.low, self.high, self.log), self.low), self.high)
-
-    def to_unit(self, value: Any) -> float:
-        margin = (self.step or 0) / 2
-        return position_of(value, self.low - margin, self.high + margin, self.log)
 
     def grid(self, points: int) -> Sequence[Value]:
         if self.step:
@@ -203,10 +203,6 @@ class Integer(NumericRange):
         if self.step:
             return int(self._from_unit_by_step(position))
         return self._nearest(_interpolate(position, self.low - 0.5, self.high + 0.5, self.log))
-
-    def to_unit(self, value: Any) -> float:
-        margin = (self.step or 1) / 2
-        return position_of(value, self.low - margin, self.high + margin, self.log)
 
     def grid(self, points: int) -> Sequence[Value]:
         if self.step:

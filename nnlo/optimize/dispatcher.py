@@ -194,14 +194,10 @@ class TrialDispatcher:
         After a signal or too many failures, interrupt them instead, so that they can be resumed.
         """
         self.signal_name = self.signal_name or self._signals.caught
-        if self.halt_decision is None and self.signal_name is not None:
-            await self._halt(EpochDecision.INTERRUPT, self.signal_name)
-        elif self.halt_decision is None and self.search.halts:
-            await self._halt(
-                EpochDecision.INTERRUPT if self.search.gave_up else EpochDecision.STOP, self.search.closing
-            )
-
-    async def _halt(self, decision: EpochDecision, reason: str | None) -> None:
+        if self.halt_decision is not None or not (self.signal_name or self.search.halts):
+            return
+        decision = EpochDecision.INTERRUPT if self.signal_name or self.search.gave_up else EpochDecision.STOP
+        reason = self.signal_name or self.search.closing
         self.halt_decision = decision
         for block in list(self._assignments):
             await self._send(block, {"verdict": astuple(EpochVerdict(decision, reason=reason))})

@@ -14,9 +14,8 @@ from nnlo.comm.base import World
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.data.fold import Fold
 from nnlo.errors import OptionsError
-from nnlo.logs import LOG
 from nnlo.manager import MPIManager
-from nnlo.manager.devices import assign_devices, warn_of_unused_master_gpu
+from nnlo.manager.devices import assign_devices, log_assignment
 from nnlo.optimize.plan import SearchPlan, run_search
 from nnlo.optimize.search import Search
 from nnlo.optimize.space import Space
@@ -118,10 +117,8 @@ def assign_device(comm: Any, blocks: Blocks, options: DeviceArguments, servers: 
     workers = [rank for rank in range(1, comm.size) if rank - blocks.head(blocks.block(rank)) >= servers]
     world = search_world(comm)
     assignment = run_everywhere(world, lambda transport: assign_devices(transport, options, workers, masters))
-    if comm.rank == 0 and assignment.description:
-        LOG.info("GPUs: %s", assignment.description)
     if comm.rank == 0:
-        warn_of_unused_master_gpu(options, assignment)
+        log_assignment(options, assignment)
     device = assignment.devices[comm.rank]
     return {
         "device": device,

@@ -196,9 +196,7 @@ def _find_data_lists(data: DataArguments, source: ModelSpec, splits: bool, evalu
     candidates = source.data_sets if data.data is None else [data.data]
     name = ready(candidates)
     if name is None:
-        if data.data is None:
-            raise _no_data_error(source)
-        raise OptionsError(_describe_missing(f"--data {data.data}", [data.data]))
+        raise _no_data_error(source, data.data)
     lists = prepare(name)
     if launched_rank() == 0:
         why = "no --train-data: " if data.data is None else ""
@@ -224,18 +222,15 @@ def _find_datasets(data: DataArguments, source: ModelSpec, seed: int) -> tuple[A
     return train, data.val_data or val
 
 
-def _no_data_error(source: ModelSpec) -> OptionsError:
-    """The error if no training data were given and none are at hand for the model."""
-    names = source.data_sets
+def _no_data_error(source: ModelSpec, chosen: str | None) -> OptionsError:
+    """The error if the data set of --data, `chosen`, is not at hand or, without that flag, none of the model's is."""
+    names = source.data_sets if chosen is None else [chosen]
     if not names:
         return OptionsError(f"model '{source.name}' comes without data: name a list of HDF5 files (--train-data)")
-    return OptionsError(
-        f"no --train-data, and {_describe_missing(' or '.join(names), names)}, or name a list of HDF5 files"
-    )
-
-
-def _describe_missing(subject: str, names: Sequence[str]) -> str:
-    return f"{subject} is not there: make it with GetData {names[0]} --source FOLDER"
+    missing = f"{' or '.join(names)} is not there: make it with GetData {names[0]} --source FOLDER"
+    if chosen is None:
+        return OptionsError(f"no --train-data, and {missing}, or name a list of HDF5 files")
+    return OptionsError(f"--data {missing}")
 
 
 @dataclass(frozen=True)

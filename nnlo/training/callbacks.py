@@ -117,18 +117,26 @@ class CallbackList:
     def __init__(self, callbacks: Iterable[Callback] = ()) -> None:
         self.callbacks = list(callbacks)
         check_callbacks(self.callbacks)
-        self._train_begin = self._find_overrides("on_train_begin")
-        self._train_end = self._find_overrides("on_train_end")
-        self._epoch_begin = self._find_overrides("on_epoch_begin")
-        self._epoch_end = self._find_overrides("on_epoch_end")
-        self._train_batch_end = self._find_overrides("on_train_batch_end")
-        self._steps_logged = self._find_overrides("on_steps_logged")
-        self._test_begin = self._find_overrides("on_test_begin")
-        self._test_end = self._find_overrides("on_test_end")
+        self.on_train_begin: Callable[[Logs], None] = self._chain("on_train_begin")
+        self.on_train_end: Callable[[Logs], None] = self._chain("on_train_end")
+        self.on_epoch_begin: Callable[[int, Logs], None] = self._chain("on_epoch_begin")
+        self.on_epoch_end: Callable[[int, Logs], None] = self._chain("on_epoch_end")
+        self.on_train_batch_end: Callable[[int, Logs], None] = self._chain("on_train_batch_end")
+        self.on_steps_logged: Callable[[Logs], None] = self._chain("on_steps_logged")
+        self.on_test_begin: Callable[[Logs], None] = self._chain("on_test_begin")
+        self.on_test_end: Callable[[Logs], None] = self._chain("on_test_end")
+        #: Whether any callback overrides `on_train_batch_end`; if not, its logs need not be computed.
+        self.has_batch_hooks = any(_has_hook(callback, "on_train_batch_end") for callback in self.callbacks)
 
-    def _find_overrides(self, hook: str) -> tuple[Callable[..., None], ...]:
-        """The hooks of that name that callbacks override, in order."""
-        return tuple(_wrap_hook(callback, hook) for callback in self.callbacks if _has_hook(callback, hook))
+    def _chain(self, name: str) -> Callable[..., None]:
+        """A function that calls the hook `name` of each callback that overrides it, in order."""
+        hooks = [_wrap_hook(callback, name) for callback in self.callbacks if _has_hook(callback, name)]
+
+        def call_hooks(*args: Any) -> None:
+            for hook in hooks:
+                hook(*args)
+
+        return call_hooks
 
     @property
     def may_change_training(self) -> bool:
@@ -146,11 +154,6 @@ class CallbackList:
         """Whether any callback may change the optimizer or the model after each update."""
         changing = filter(_may_change_training, self.callbacks)
         return any(_has_hook(callback, "on_train_batch_end") for callback in changing)
-
-    @property
-    def has_batch_hooks(self) -> bool:
-        """Whether any callback overrides `on_train_batch_end`; if not, its logs need not be computed."""
-        return bool(self._train_batch_end)
 
     def set_manager(self, manager: Any) -> None:
         for callback in self.callbacks:
@@ -180,38 +183,6 @@ class CallbackList:
                 self.on_test_end(entry)
             else:
                 self.on_epoch_end(entry["epoch"] - 1, entry)
-
-    def on_train_begin(self, logs: Logs) -> None:
-        for hook in self._train_begin:
-            hook(logs)
-
-    def on_train_end(self, logs: Logs) -> None:
-        for hook in self._train_end:
-            hook(logs)
-
-    def on_epoch_begin(self, epoch: int, logs: Logs) -> None:
-        for hook in self._epoch_begin:
-            hook(epoch, logs)
-
-    def on_epoch_end(self, epoch: int, logs: Logs) -> None:
-        for hook in self._epoch_end:
-            hook(epoch, logs)
-
-    def on_train_batch_end(self, batch: int, logs: Logs) -> None:
-        for hook in self._train_batch_end:
-            hook(batch, logs)
-
-    def on_steps_logged(self, logs: Logs) -> None:
-        for hook in self._steps_logged:
-            hook(logs)
-
-    def on_test_begin(self, logs: Logs) -> None:
-        for hook in self._test_begin:
-            hook(logs)
-
-    def on_test_end(self, logs: Logs) -> None:
-        for hook in self._test_end:
-            hook(logs)
 
 
 def _has_hook(callback: Callback, hook: str) -> bool:

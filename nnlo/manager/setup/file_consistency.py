@@ -20,12 +20,11 @@ async def check_same_files(transport: Transport, files: Sequence[str], flag: str
     """
     names = [os.path.basename(file) for file in files]
     by_rank = await all_gather_object(transport, [len(files), _digest(names), socket.gethostname()])
+    counts, _, hosts = zip(*by_rank, strict=True)
     odd_rank = next((rank for rank, entry in enumerate(by_rank) if entry[:2] != by_rank[0][:2]), None)
     if odd_rank is not None:
-        counts = [count for count, _, _ in by_rank]
         fault = f"rank {odd_rank} has a list of {counts[odd_rank]} files, and not that of rank 0, which has {counts[0]}"
         await raise_on_all(transport, DataError(f"{flag}: {fault}: give all hosts the same files in the same order"))
-    hosts = [host for _, _, host in by_rank]
     if len(set(hosts)) > 1:
         await check_same_sizes(transport, hosts, files, flag)
 
@@ -40,14 +39,12 @@ async def check_same_sizes(transport: Transport, hosts: Sequence[str], files: Se
     local_rank = hosts[: transport.rank].count(host)
     own_files = files[local_rank::shares] if local_rank < shares else []
     sizes = [_file_size(file) for file in own_files]
-    by_rank = await all_gather_object(transport, [local_rank, _digest(sizes)])
-    first = {local_rank: rank for rank, (local_rank, _) in reversed(list(enumerate(by_rank)))}
-    odd_rank = next(
-        (rank for rank, (local_rank, digest) in enumerate(by_rank) if digest != by_rank[first[local_rank]][1]), None
-    )
+    local_ranks, digests = zip(*await all_gather_object(transport, [local_rank, _digest(sizes)]), strict=True)
+    first = [local_ranks.index(number) for number in local_ranks]
+    odd_rank = next((rank for rank, digest in enumerate(digests) if digest != digests[first[rank]]), None)
     if odd_rank is None:
         return
-    other = first[by_rank[odd_rank][0]]
+    other = first[odd_rank]
     other_sizes = (await all_gather_object(transport, sizes if transport.rank == other else None))[other]
     fault = None
     if transport.rank == odd_rank:

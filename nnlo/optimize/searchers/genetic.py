@@ -9,6 +9,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Mapping, Sequence
 from itertools import islice
+from operator import itemgetter
 from typing import ClassVar
 
 import numpy as np
@@ -63,7 +64,7 @@ class GeneticSearcher(Searcher):
     def members(self, ended: Sequence[Observation]) -> list[Member]:
         """The population: the best trials so far, then those that ended last; none that failed."""
         scored = successful_trials(ended)
-        elite = heapq.nsmallest(max(1, self.population // 5), scored, key=_member_cost)
+        elite = heapq.nsmallest(max(1, self.population // 5), scored, key=itemgetter(0))
         recent = (member for member in reversed(scored) if member not in elite)
         return [*elite, *islice(recent, self.population - len(elite))]
 
@@ -100,14 +101,10 @@ def select_parents(rng: np.random.Generator, members: Sequence[Member]) -> list[
     """Two different members, the better one first, each the winner of a tournament."""
     first = _tournament(rng, members)
     second = _tournament(rng, [member for member in members if member is not first])
-    return sorted((first, second), key=_member_cost)
+    return sorted((first, second), key=itemgetter(0))
 
 
 def _tournament(rng: np.random.Generator, members: Sequence[Member]) -> Member:
     """The better of two different members drawn at random, or the only one."""
     drawn = rng.choice(len(members), size=min(2, len(members)), replace=False)
-    return min((members[int(index)] for index in drawn), key=_member_cost)
-
-
-def _member_cost(member: Member) -> float:
-    return member[0]
+    return min((members[int(index)] for index in drawn), key=itemgetter(0))

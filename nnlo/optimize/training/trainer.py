@@ -131,7 +131,11 @@ class ManagerTrainer(TrialTrainer):
                 manager.callbacks += [callback] if callback else []
                 self._runner.train(manager)
         except Finished:  # an earlier job was killed between the end of this training and its line in the journal
-            return await self._train_from_scratch(group, assignment, link, checkpoints)
+            # The weights of the finished training are not available, so the trial begins again.
+            if link and checkpoints is not None:
+                shutil.rmtree(checkpoints, ignore_errors=True)
+            await all_gather_object(group, None)
+            return await self.train(group, assignment, link)
         except PeerLost as lost:  # its peer is a rank within the block, not within the search
             raise PeerLost(group.peers[0], f"a block cannot do without its master ({lost.reason})") from lost
         except Preempted:
@@ -143,15 +147,6 @@ class ManagerTrainer(TrialTrainer):
         if link is None or callback is None:
             return None, None
         return _conclude(manager, callback, link.verdict, objective, self._only_pt)
-
-    async def _train_from_scratch(
-        self, group: Transport, assignment: TrialAssignment, link: DispatcherLink | None, checkpoints: Path | None
-    ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
-        """Train the trial again from the beginning, since the weights of the finished training are not available."""
-        if link and checkpoints is not None:
-            shutil.rmtree(checkpoints, ignore_errors=True)
-        await all_gather_object(group, None)
-        return await self.train(group, assignment, link)
 
     async def drop_lost_ranks(self, group: Transport) -> None:
         self._runner.shrink_to(len(await all_gather_object(group, None)))
