@@ -83,18 +83,10 @@ def _distinct_runs(
     differing = [
         key for key in keys if any(conditions.get(key) != condition_sets[0].get(key) for conditions in condition_sets)
     ]
-    names = [
-        " ".join(
-            [name, *(f"{key}={format_value(conditions[key])}" for key in differing if conditions.get(key) is not None)]
-        )
-        for conditions in condition_sets
-    ]
-    return [
-        Run(
-            full_name,
-            {**{key: run_options[key] for key in run_options if key != "workers"}, **mode},
-            run.place,
-            run_options["workers"],
-        )
-        for full_name, (run, run_options) in zip(names, first_runs, strict=True)
-    ]
+    baselines = []
+    for conditions, (run, run_options) in zip(condition_sets, first_runs, strict=True):
+        words = [f"{key}={format_value(conditions[key])}" for key in differing if conditions.get(key) is not None]
+        own = {**run_options, **mode}
+        workers = own.pop("workers")
+        baselines.append(Run(" ".join([name, *words]), own, run.place, workers))
+    return baselines

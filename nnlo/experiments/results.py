@@ -15,6 +15,7 @@ from nnlo.algos import Pattern
 from nnlo.errors import DataError
 from nnlo.experiments.runs import Run
 from nnlo.storage.io.atomic import atomic_write
+from nnlo.storage.io.strict_json import to_json_value
 from nnlo.topology import Topology
 from nnlo.training.job import Job
 
@@ -109,7 +110,7 @@ class RunResult:
         fields = {name: value for name, value in vars(self).items() if value or name not in _OPTIONAL_FIELDS}
         del fields["files"]
         with atomic_write(path) as scratch:
-            scratch.write_text(json.dumps(_to_strict_json(fields), indent=1) + "\n", encoding="utf-8")
+            scratch.write_text(json.dumps(to_json_value(fields), indent=1) + "\n", encoding="utf-8")
 
 
 def default_axes(results: Sequence[RunResult]) -> list[str]:
@@ -215,12 +216,3 @@ def metric_value(point: Mapping[str, Any], metric: str) -> float:
 
 def _is_number(value: Any) -> bool:
     return isinstance(value, (int, float)) and not isinstance(value, bool)
-
-
-def _to_strict_json(value: Any) -> Any:
-    """`value` in types that JSON supports, with None for inf and nan."""
-    if isinstance(value, float) and not math.isfinite(value):
-        return None
-    if isinstance(value, Mapping):
-        return {str(name): _to_strict_json(item) for name, item in value.items()}
-    return [_to_strict_json(item) for item in value] if isinstance(value, (list, tuple)) else value

@@ -74,10 +74,7 @@ def format_table(results: Sequence[RunResult], show: Sequence[str] = ()) -> str:
     columns = [index for index, name in enumerate(header) if name in shown]
     cells = [[header[index] for index in columns], *([_format_cell(row[index]) for index in columns] for row in body)]
     widths = [max(len(row[column]) for row in cells) for column in range(len(columns))]
-    lines = (
-        "  ".join(text.ljust(width) if not column else text.rjust(width) for column, (text, width) in enumerate(pairs))
-        for pairs in (list(zip(row, widths, strict=True)) for row in cells)
-    )
+    lines = ("  ".join([name.ljust(widths[0]), *map(str.rjust, values, widths[1:])]) for name, *values in cells)
     return "\n".join(line.rstrip() for line in lines)
 
 

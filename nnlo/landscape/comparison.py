@@ -10,7 +10,8 @@ from typing import TypeAlias
 
 import numpy as np
 
-from nnlo.landscape.plots import Results, open_picture, plot_density, plot_slice
+from nnlo.landscape.plots import Results, plot_density, plot_slice
+from nnlo.reporting.plots.curves import open_picture
 from nnlo.reporting.plots.style import COLORS, try_drawing, wrap_label
 
 #: By the name of a setting, the results of its runs, which differ in their seeds.

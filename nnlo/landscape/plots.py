@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import cycle
 from pathlib import Path
@@ -12,9 +11,8 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 
-from nnlo.reporting.plots.curves import add_heading
-from nnlo.reporting.plots.style import COLORS, open_figure, try_drawing, wrap_label
-from nnlo.storage.io.atomic import atomic_write
+from nnlo.reporting.plots.curves import open_picture
+from nnlo.reporting.plots.style import COLORS, try_drawing, wrap_label
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -39,14 +37,6 @@ def draw(results: Results, folder: str | os.PathLike[str], prefix: str = "landsc
     painters = (_draw_spectrum, _draw_slice, _draw_surface, _draw_paths, _draw_plane)
     paths = [Path(folder) / f"{prefix}_{name}.png" for name in PICTURES]
     return [path for path, paint in zip(paths, painters, strict=True) if try_drawing(path, partial(paint, results))]
-
-
-@contextmanager
-def open_picture(path: Path, inches: tuple[float, float], title: str, details: str) -> Iterator[Figure]:
-    """Yield an empty figure, and write it with its heading at the end."""
-    with atomic_write(path) as scratch, open_figure(scratch, inches) as figure:
-        yield figure
-        add_heading(figure, title, details)
 
 
 def plot_density(panel: Axes, minimum: Results, **style: Any) -> None:

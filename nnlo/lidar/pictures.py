@@ -10,8 +10,8 @@ import numpy as np
 
 from nnlo.lidar.floor_plan import SOLID, FloorPlan
 from nnlo.lidar.survey import Survey
-from nnlo.reporting.plots.curves import add_heading
-from nnlo.reporting.plots.style import COLORS, open_figure, wrap_label
+from nnlo.reporting.plots.curves import open_picture
+from nnlo.reporting.plots.style import COLORS, wrap_label
 from nnlo.storage.io.atomic import atomic_write
 
 if TYPE_CHECKING:
@@ -37,7 +37,8 @@ class LossCurve(NamedTuple):
 def draw_plan(path: Path, title: str, survey: Survey) -> None:
     """Draw the plan with each robot's path, its first scan, and the walls that it has hit."""
     width, height = survey.plan.size
-    with atomic_write(path) as scratch, open_figure(scratch, (7.0, 1.1 + 6.7 * height / width)) as figure:
+    details = "each robot's path, the samples of its first scan, and all its hits"
+    with open_picture(path, (7.0, 1.1 + 6.7 * height / width), f"{title}: the plan", details) as figure:
         panel = figure.subplots()
         _show(panel, survey.plan, 0.25 * survey.plan.pixels)
         for robot, scans in enumerate(survey.robots):
@@ -51,14 +52,14 @@ def draw_plan(path: Path, title: str, survey: Survey) -> None:
             panel.scatter(hits[:, 0], hits[:, 1], s=1, color=color, linewidths=0)
             panel.scatter(first[:, 0], first[:, 1], s=4, color=color, alpha=0.6, linewidths=0)
         figure.legend(loc="outside lower center", ncols=min(len(survey.robots), 7))
-        add_heading(figure, f"{title}: the plan", "each robot's path, the samples of its first scan, and all its hits")
 
 
 def draw_maps(path: Path, title: str, plan: FloorPlan, maps: Mapping[str, Any]) -> None:
     """Draw a row for each run, with the truth and its `maps`, bytes of shape (models, rows, columns)."""
     columns = 1 + max(map(len, maps.values()))
     inches = (_PANEL_INCHES * columns, 0.6 + (0.4 + _PANEL_INCHES * plan.size[1] / plan.size[0]) * len(maps))
-    with atomic_write(path) as scratch, open_figure(scratch, inches) as figure:
+    details = "the probability of a wall at the end, from white to black"
+    with open_picture(path, inches, f"{title}: the maps", details) as figure:
         for row, (name, own) in zip(figure.subplots(len(maps), columns, squeeze=False), maps.items(), strict=True):
             _show(row[0], plan, plan.pixels)
             row[0].set_title("truth")
@@ -68,12 +69,12 @@ def draw_maps(path: Path, title: str, plan: FloorPlan, maps: Mapping[str, Any]) 
                 panel.set_title(f"robot {robot + 1}" if len(own) > 1 else "one model")
             for panel in row[1 + len(own) :]:
                 panel.set_axis_off()
-        add_heading(figure, f"{title}: the maps", "the probability of a wall at the end, from white to black")
 
 
 def draw_losses(path: Path, title: str, curves: Mapping[str, LossCurve], constant: float) -> None:
     """Draw the validation loss of each run, and that of the best constant map."""
-    with atomic_write(path) as scratch, open_figure(scratch, (7.5, 4.4)) as figure:
+    details = "lines are means over the robots; bands reach from the best robot to the worst"
+    with open_picture(path, (7.5, 4.4), f"{title}: validation loss", details) as figure:
         panel = figure.subplots()
         for number, (name, (epochs, losses)) in enumerate(curves.items()):
             low, mean, high = ([reduce(own) for own in losses] for reduce in (np.min, np.mean, np.max))
@@ -83,8 +84,6 @@ def draw_losses(path: Path, title: str, curves: Mapping[str, LossCurve], constan
         panel.axhline(constant, color="0.3", linestyle=":", label="the best constant")
         panel.set(yscale="log", xlabel="epochs: samples processed, over those of all robots", ylabel="val_loss")
         panel.legend(loc="upper left", bbox_to_anchor=(1, 1))
-        details = "lines are means over the robots; bands reach from the best robot to the worst"
-        add_heading(figure, f"{title}: validation loss", details)
 
 
 def draw_animation(path: Path, title: str, plan: FloorPlan, frames: Sequence[Frame]) -> None:

@@ -7,7 +7,6 @@ import textwrap
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from itertools import zip_longest
 from pathlib import Path
 
 import networkx as nx
@@ -16,9 +15,9 @@ from nnlo.experiments.file_names import METRIC_CHARACTERS, file_stems
 from nnlo.experiments.plots.comparison import draw_metric
 from nnlo.experiments.plots.lines import has_metric
 from nnlo.experiments.results import ALL_AXES, RunResult, default_axes
-from nnlo.reporting.plots.curves import add_heading
-from nnlo.reporting.plots.style import COLORS, open_figure, try_drawing
-from nnlo.storage.io.atomic import atomic_write
+from nnlo.reporting.plots.curves import open_picture
+from nnlo.reporting.plots.series import total_staleness_histogram
+from nnlo.reporting.plots.style import COLORS, try_drawing
 
 Counts = Mapping[int, int]
 
@@ -28,13 +27,12 @@ PAGE_RUNS = 96
 
 def _draw_staleness(path: Path, title: str, results: Sequence[RunResult]) -> bool:
     """Plot the staleness of updates in each run in which some were stale; returns False if there is none."""
-    stale = [(result, _staleness_histogram(result)) for result in results]
-    stale = [(result, counts) for result, counts in stale if len(counts) > 1]
-    if stale:
-        bars = [(result.name, dict(enumerate(counts))) for result, counts in stale]
+    histograms = [(result.name, total_staleness_histogram(result.epochs)) for result in results]
+    bars = [(name, dict(enumerate(counts))) for name, counts in histograms if len(counts) > 1]
+    if bars:
         subtitle = "the share of all updates that were so many steps late; logarithmic"
         _draw_shares(path, f"{title}: staleness", subtitle, bars, "steps late")
-    return bool(stale)
+    return bool(bars)
 
 
 def _draw_shares(path: Path, title: str, subtitle: str, bars: Sequence[tuple[str, Counts]], x_label: str) -> None:
@@ -42,7 +40,7 @@ def _draw_shares(path: Path, title: str, subtitle: str, bars: Sequence[tuple[str
     bars = _merge_equal_counts(bars)
     columns = min(3, len(bars))
     rows = -(-len(bars) // columns)
-    with atomic_write(path) as scratch, open_figure(scratch, (3.3 * columns, 0.9 + 2.1 * rows)) as figure:
+    with open_picture(path, (3.3 * columns, 0.9 + 2.1 * rows), title, subtitle) as figure:
         panels = list(figure.subplots(rows, columns, squeeze=False).flat)
         for panel, (name, counts) in zip(panels, bars, strict=False):
             total = sum(counts.values())
@@ -55,7 +53,6 @@ def _draw_shares(path: Path, title: str, subtitle: str, bars: Sequence[tuple[str
             panel.xaxis.get_major_locator().set_params(integer=True)
         for panel in panels[len(bars) :]:
             panel.set_axis_off()
-        add_heading(figure, title, subtitle)
 
 
 def _merge_equal_counts(bars: Sequence[tuple[str, Counts]]) -> list[tuple[str, Counts]]:
@@ -77,19 +74,9 @@ def common_label(names: Sequence[str]) -> str:
     return " ".join(words)
 
 
-def _staleness_histogram(result: RunResult) -> list[int]:
-    """The number of updates of each staleness, from 0, over the whole run."""
-    histograms = [entry["staleness"]["histogram"] for entry in result.epochs]
-    return [sum(counts) for counts in zip_longest(*histograms, fillvalue=0)]
-
-
 def _draw_levels(path: Path, title: str, results: Sequence[RunResult]) -> bool:
     """Plot the outcomes of votes in each run that counted them; returns False if there is none."""
-    counted = [
-        (result.name, _level_counts(result))
-        for result in results
-        if any(entry.get("usages") for entry in result.epochs)
-    ]
+    counted = [(result.name, counts) for result in results if (counts := _level_counts(result))]
     if counted:
         subtitle = "the share of all votes, over the whole run; logarithmic"
         _draw_shares(path, f"{title}: levels voted", subtitle, counted, "level")
@@ -106,15 +93,14 @@ def _level_counts(result: RunResult) -> Counts:
 
 def draw_graph(path: Path, title: str, graph: nx.Graph, gap: float) -> None:
     """Plot a graph on a circle, with the node numbers of its file. gap: the spectral gap of the mixing weights."""
-    with atomic_write(path) as scratch, open_figure(scratch, (4.6, 4.6)) as figure:
+    size = f"{len(graph)} nodes, {graph.number_of_edges()} edges, spectral gap {gap:.3g}"
+    with open_picture(path, (4.6, 4.6), title, f"{size}; node 0 is worker 1") as figure:
         panel = figure.subplots()
         positions = nx.circular_layout(graph)
         nx.draw_networkx(
             graph, positions, ax=panel, node_color=COLORS[0], font_color="white", font_size=8, edge_color="0.6"
         )
         panel.set_axis_off()
-        size = f"{len(graph)} nodes, {graph.number_of_edges()} edges, spectral gap {gap:.3g}"
-        add_heading(figure, title, f"{size}; node 0 is worker 1")
 
 
 def draw_all(

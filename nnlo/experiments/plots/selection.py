@@ -36,11 +36,6 @@ class PlotResultsOptions(Options):
     overwrite: bool = option(False, help="replace an existing file")
 
     @property
-    def axes(self) -> list[str]:
-        """The quantities on the horizontal axes, by their names in a result."""
-        return [name for name, label in ALL_AXES.items() if (label in self.x if self.x else name in AXES)]
-
-    @property
     def plot_path(self) -> Path:
         """The file to write."""
         return self.output or Path(f"{file_stems([self.metric], METRIC_CHARACTERS)[self.metric]}.png")
@@ -103,7 +98,7 @@ def plot_selection(options: PlotResultsOptions) -> None:
     title = ", ".join(options.folder_names())
     results = _read_selected(options)
     has_mixed_clocks = len({result.virtual for result in results}) > 1
-    chosen = options.axes if options.x else default_axes(results)
+    chosen = [name for name, label in ALL_AXES.items() if label in options.x] or default_axes(results)
     axes = [name for name in chosen if name != "seconds" or not has_mixed_clocks]
     try:
         draw_metric(options.plot_path, title, results, options.metric, axes)

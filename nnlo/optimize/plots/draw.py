@@ -9,9 +9,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from nnlo.optimize.plots import best, blocks, dependence, parallel
 from nnlo.optimize.plots.view import View
-from nnlo.reporting.plots.curves import add_heading
-from nnlo.reporting.plots.style import open_figure, try_drawing
-from nnlo.storage.io.atomic import atomic_write
+from nnlo.reporting.plots.curves import open_picture
+from nnlo.reporting.plots.style import try_drawing
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -46,7 +45,6 @@ def _write_plot(name: str, view: View, path: Path) -> bool:
     if not view.tried or (name == "blocks.png" and not view.stretches):
         return False
     plot = PLOTS[name]
-    with atomic_write(path) as scratch, open_figure(scratch, plot.inches(view)) as figure:
+    with open_picture(path, plot.inches(view), f"{view.name}: {plot.title(view)}", view.summary()) as figure:
         plot.draw(figure, view)
-        add_heading(figure, f"{view.name}: {plot.title(view)}", view.summary())
     return True

@@ -65,11 +65,9 @@ class View:
     @cached_property
     def end_times(self) -> dict[int, float]:
         """{number: seconds from the start of the search until the trial had its result}."""
-        estimates = {trial.number: trial.began + trial.seconds for trial in self.tried}
-        last = {
-            interval.trial: interval.ended for interval in sorted(self.stretches, key=lambda interval: interval.ended)
-        }
-        return {number: last.get(number, end) for number, end in estimates.items()}
+        in_order = sorted(self.stretches, key=lambda interval: interval.ended)
+        last = {interval.trial: interval.ended for interval in in_order}
+        return {trial.number: last.get(trial.number, trial.began + trial.seconds) for trial in self.tried}
 
     @cached_property
     def seconds(self) -> float:

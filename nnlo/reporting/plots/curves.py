@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +18,7 @@ from nnlo.reporting.plots.panels import (
 )
 from nnlo.reporting.plots.series import History, choose_x_axis, metric_names, step_curve, train_val_curves, vote_shares
 from nnlo.reporting.plots.style import has_matplotlib, measure_width, open_figure
+from nnlo.storage.io.atomic import atomic_write
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -67,6 +70,14 @@ def draw_curves(
             panel.tick_params(labelbottom=panel in lowest)
         add_heading(figure, name or _run_title(history), _run_details(history))
     return True
+
+
+@contextmanager
+def open_picture(path: Path, inches: tuple[float, float], title: str, details: str) -> Iterator[Figure]:
+    """Yield an empty figure, and write it with its heading at the end."""
+    with atomic_write(path) as scratch, open_figure(scratch, inches) as figure:
+        yield figure
+        add_heading(figure, title, details)
 
 
 def add_heading(figure: Figure, name: str, details: str) -> None:

@@ -12,7 +12,6 @@ from nnlo.reporting.plots.style import COLORS
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
-    from matplotlib.ticker import Locator
 
 #: Curves with at most this many points have markers.
 FEW_POINTS = 30
@@ -85,12 +84,6 @@ def _column_edges(positions: Sequence[float]) -> list[float]:
     if not middles:
         return [positions[0] - 0.2, positions[0] + 0.2]
     return [2 * positions[0] - middles[0], *middles, 2 * positions[-1] - middles[-1]]
-
-
-def integer_locator() -> Locator:
-    from matplotlib.ticker import MaxNLocator
-
-    return MaxNLocator(integer=True, min_n_ticks=1, steps=(1, 2, 5, 10))
 
 
 def _marker_for(curve: Curve) -> str | None:

@@ -15,7 +15,6 @@ from nnlo.reporting.plots.marks import (
     draw_stacked_bands,
     draw_step_curve,
     draw_thin_curve,
-    integer_locator,
     start_at_zero,
 )
 from nnlo.reporting.plots.series import (
@@ -117,15 +116,8 @@ def _draw_metric_curves(panel: Axes, curves: tuple[Curve, Curve, Curve], color: 
     train_curve, val_curve, train_set_curve = curves
     values = " / ".join(_format_last_value(line) for line in curves if line.finite_values)
     draw_curve(panel, train_curve, color, label=f"{wrap_label(train_curve.name)}  {values}")
-    draw_curve(
-        panel,
-        val_curve,
-        color,
-        "--",
-        label=None if train_curve.finite_values else f"{wrap_label(val_curve.name)}  {values}",
-    )
-    if train_curve.finite_values and val_curve.finite_values:
-        panel.lines[-1].set_label("_" + val_curve.name)
+    label = "_" + val_curve.name if train_curve.finite_values else f"{wrap_label(val_curve.name)}  {values}"
+    draw_curve(panel, val_curve, color, "--", label=label)
     draw_curve(panel, train_set_curve, color, ":", label="_" + train_set_curve.name)
 
 
@@ -139,7 +131,7 @@ def draw_learning_rate(panel: Axes, history: History, axis: XAxis) -> None:
 
 def draw_staleness(panel: Axes, history: History, axis: XAxis) -> None:
     """Draw each epoch's mean staleness over a heat map of its distribution; darker means more updates."""
-    mean = epoch_curve(history, "mean", lambda entry: entry["staleness"]["mean"], axis)
+    mean = epoch_curve(history, "mean", ["staleness", "mean"], axis)
     positions, shares = staleness_heat_map(history, axis)
     add_explanation(panel, "steps of the master while an update was computed")
     if not mean.finite_values:
@@ -150,7 +142,7 @@ def draw_staleness(panel: Axes, history: History, axis: XAxis) -> None:
         draw_heat_map(panel, positions, shares)
     label = f"mean {mean_staleness(total_staleness_histogram(history['epochs'])):.3g}, largest {len(shares) - 1}"
     draw_curve(panel, mean, COLORS[1], label=label if len(shares) > 1 else "_mean")
-    panel.yaxis.set_major_locator(integer_locator())
+    panel.locator_params("y", nbins=10, integer=True, min_n_ticks=1, steps=(1, 2, 5, 10))
     panel.set_ylim(-0.5, max(1.5, 1.35 * len(shares) - 0.5))
     add_title_and_legend(panel, "Staleness")
 
@@ -163,7 +155,7 @@ def draw_speed(panel: Axes, history: History, axis: XAxis) -> None:
     if 1 < len(workers) <= _MAX_WORKER_CURVES:
         for line in workers:
             draw_thin_curve(panel, line, "each worker" if line is workers[0] else None)
-    total = epoch_curve(history, "all", lambda entry: entry["samples_per_second"], axis)
+    total = epoch_curve(history, "all", ["samples_per_second"], axis)
     prefix = f"all {len(workers)} workers: " if len(workers) > 1 else ""
     draw_curve(panel, total, COLORS[2], label=f"{prefix}mean {overall_rate(history):,.0f}")
     panel.yaxis.set_major_formatter(EngFormatter(sep=""))

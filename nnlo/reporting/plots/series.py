@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from functools import reduce
+from operator import getitem
 from typing import Any, NamedTuple
 
 from nnlo.text.formatting import is_finite_number
@@ -13,7 +15,6 @@ from nnlo.training.recorder import split_metrics
 
 History = Mapping[str, Any]
 Entry = Mapping[str, Any]
-EntryReader = Callable[[Entry], Any]
 
 #: The choices for the horizontal axis.
 X_QUANTITIES = ("epochs", "seconds", "samples")
@@ -72,27 +73,29 @@ def metric_title(name: str) -> str:
     return _TITLES.get(name, name)
 
 
-def read_number(entry: Entry, read: EntryReader) -> float:
-    """What `read` returns for an entry; NaN unless that is a finite number."""
+def read_number(entry: Entry, *keys: str) -> float:
+    """The value under these nested keys of an entry; NaN unless the value is a finite number."""
     try:
-        value = read(entry)
-    except (KeyError, TypeError, AttributeError):
+        value: Any = reduce(getitem, keys, entry)
+    except (KeyError, TypeError):
         return math.nan
     return float(value) if is_finite_number(value) else math.nan
 
 
+def read_numbers(entries: Sequence[Entry], key: str) -> list[float]:
+    """The finite numbers that the entries have under `key`."""
+    return [value for entry in entries if math.isfinite(value := read_number(entry, key))]
+
+
 def choose_x_axis(histories: Sequence[History], quantity: str) -> XAxis:
-    """The horizontal axis for all these histories; `quantity` is one of ALONG."""
+    """The horizontal axis for all these histories; `quantity` is one of X_QUANTITIES."""
     if quantity == "epochs":
         return EPOCHS
     if quantity == "samples":
         return XAxis("samples", 1.0, "samples trained")
     kinds = ("epochs", "validations", "steps")
     entries = [entry for history in histories for kind in kinds for entry in history.get(kind) or ()]
-    longest = max(
-        (value for entry in entries if (value := _position_of(entry, XAxis(quantity, 1.0, ""))) == value), default=0.0
-    )
-    unit, name = time_unit(longest)
+    unit, name = time_unit(max(read_numbers(entries, quantity), default=0.0))
     return XAxis(quantity, unit, f"{name} of training")
 
 
@@ -108,22 +111,22 @@ def time_unit(longest: float) -> tuple[float, str]:
 
 def _position_of(entry: Entry, axis: XAxis) -> float:
     """The position of an epoch's entry or of a validation on the horizontal axis."""
-    return read_number(entry, lambda entry: entry[axis.key]) / axis.unit
+    return read_number(entry, axis.key) / axis.unit
 
 
-def epoch_curve(history: History, name: str, read: EntryReader, axis: XAxis = EPOCHS) -> Curve:
-    """The curve of what `read` returns for each epoch's entry."""
-    return _read_curve(history["epochs"], name, read, axis)
+def epoch_curve(history: History, name: str, keys: Sequence[str], axis: XAxis = EPOCHS) -> Curve:
+    """The curve of the values under these nested keys of each epoch's entry."""
+    return _read_curve(history["epochs"], name, keys, axis)
 
 
-def _read_curve(entries: Sequence[Entry], name: str, read: EntryReader, axis: XAxis) -> Curve:
+def _read_curve(entries: Sequence[Entry], name: str, keys: Sequence[str], axis: XAxis) -> Curve:
     positions = [_position_of(entry, axis) for entry in entries]
-    return Curve(name, positions, [read_number(entry, read) for entry in entries])
+    return Curve(name, positions, [read_number(entry, *keys) for entry in entries])
 
 
 def metric_curve(history: History, name: str, axis: XAxis = EPOCHS) -> Curve:
     """The curve of a loss or metric, by its name in the entries."""
-    return epoch_curve(history, name, lambda entry: entry[name], axis)
+    return epoch_curve(history, name, [name], axis)
 
 
 def train_val_curves(history: History, name: str, axis: XAxis = EPOCHS) -> tuple[Curve, Curve]:
@@ -133,14 +136,13 @@ def train_val_curves(history: History, name: str, axis: XAxis = EPOCHS) -> tuple
     key = f"val_{name}"
     points = history.get("validations") or ()
     if len(points) <= len(history["epochs"]):
-        return train_curve, metric_curve(history, key, axis)._replace(mode=mode)
-    values = [read_number(point, lambda point: point[key]) for point in points]
-    return train_curve, Curve(key, [_position_of(point, axis) for point in points], values, mode)
+        points = history["epochs"]
+    return train_curve, _read_curve(points, key, [key], axis)._replace(mode=mode)
 
 
 def step_curve(history: History, name: str, axis: XAxis = EPOCHS) -> Curve:
     """A loss, a metric or the learning rate within the epochs; empty without --log-every."""
-    return _read_curve(history.get("steps") or (), f"{name} by step", lambda entry: entry[name], axis)
+    return _read_curve(history.get("steps") or (), f"{name} by step", [name], axis)
 
 
 def finest_curve(history: History, name: str, axis: XAxis = EPOCHS) -> Curve:
@@ -155,7 +157,7 @@ def training_set_curve(history: History, name: str, axis: XAxis = EPOCHS) -> Cur
     measured = [point for point in history.get("validations") or () if point.get("training_set")]
     entries = [*history["epochs"], *(point for point in measured if point.get("samples") not in ends)]
     entries.sort(key=lambda entry: entry["epoch"])
-    return _read_curve(entries, f"training set {name}", lambda entry: entry["training_set"][name], axis)
+    return _read_curve(entries, f"training set {name}", ["training_set", name], axis)
 
 
 def metric_names(history: History) -> list[str]:
@@ -179,7 +181,8 @@ def find_best_point(curve: Curve) -> tuple[float, float] | None:
 def worker_rates(history: History, axis: XAxis = EPOCHS) -> list[Curve]:
     """Samples per second of each worker, in the order of their numbers."""
     ranks = {rank for entry in history["epochs"] for rank in (entry.get("ranks") or ())}
-    return [epoch_curve(history, rank, _rate_reader(rank), axis) for rank in sorted(ranks, key=rank_sort_key)]
+    ordered = sorted(ranks, key=rank_sort_key)
+    return [epoch_curve(history, rank, ["ranks", rank, "samples_per_second"], axis) for rank in ordered]
 
 
 def training_seconds(history: History) -> float:
@@ -190,13 +193,8 @@ def training_seconds(history: History) -> float:
 def overall_rate(history: History) -> float:
     """The mean samples per second that went into the weights, until the end of the last epoch."""
     ranks = [rank for entry in history["epochs"] for rank in (entry.get("ranks") or {}).values()]
-    samples = [read_number(rank, lambda rank: rank["samples"]) for rank in ranks]
-    counts = [count for count in samples if math.isfinite(count)]
+    counts = read_numbers(ranks, "samples")
     return sum(counts) / training_seconds(history) if counts and training_seconds(history) > 0 else math.nan
-
-
-def _rate_reader(rank: str) -> EntryReader:
-    return lambda entry: entry["ranks"][rank]["samples_per_second"]
 
 
 def rank_sort_key(name: str) -> tuple[int, str]:

@@ -29,11 +29,9 @@ Legend = Sequence[tuple[str, str]]
 
 _LINE_NAMES = {"thin": "training, by step", "training": "training", "validation": "validation"}
 #: The names of the lines of a loss or metric, by CSS class, if the whole training set was measured too.
-_LINE_NAMES_WITH_TRAINING_SET = {
-    "thin": "training, by step",
+_LINE_NAMES_WITH_TRAINING_SET = _LINE_NAMES | {
     "training": "training, mean over the epoch",
     "whole": "training set, measured at the epoch's end",
-    "validation": "validation",
 }
 
 
@@ -69,7 +67,7 @@ def _metric_chart(history: History, name: str) -> Chart:
 
 
 def speed_chart(history: History) -> Chart:
-    total = epoch_curve(history, "all workers", lambda entry: entry["samples_per_second"])
+    total = epoch_curve(history, "all workers", ["samples_per_second"])
     workers = [worker._replace(name=f"worker {worker.name}") for worker in worker_rates(history)]
     few = workers if 1 < len(workers) <= _MAX_WORKER_CURVES else []
     markup = svg.line_chart(
@@ -83,8 +81,8 @@ def staleness_charts(history: History) -> list[Chart]:
     counts = total_staleness_histogram(history["epochs"])
     if len(counts) < 2:
         return []
-    mean = epoch_curve(history, "mean", lambda entry: entry["staleness"]["mean"])
-    largest = epoch_curve(history, "largest", lambda entry: entry["staleness"]["max"])
+    mean = epoch_curve(history, "mean", ["staleness", "mean"])
+    largest = epoch_curve(history, "largest", ["staleness", "max"])
     markup = svg.line_chart([(largest, "thin"), (mean, "training")], "Staleness over epochs", True)
     return [
         Chart("Share of the updates by staleness", svg.bar_chart(counts, "Updates by staleness", "staleness")),

@@ -9,13 +9,13 @@ from nnlo.reporting.plots.curves import describe_mode
 from nnlo.reporting.plots.series import (
     Curve,
     History,
-    epoch_curve,
     find_best_point,
     mean_staleness,
     metric_names,
     metric_title,
     overall_rate,
     read_number,
+    read_numbers,
     total_staleness_histogram,
     train_val_curves,
     training_seconds,
@@ -83,8 +83,6 @@ def _format_start_time(history: History) -> str:
 def summary_tiles(history: History) -> list[Tile]:
     names = ["loss", *metric_names(history)]
     by_metric = [tile for name in names for tile in _metric_tiles(history, name)]
-    refused = sum(epoch_curve(history, "refused", lambda entry: entry["refused"]).finite_values)
-    late = sum(epoch_curve(history, "late", lambda entry: entry["late"]).finite_values)
     all_tiles = [
         *(tile for tile in by_metric if tile.name.startswith("Validation")),
         *(tile for tile in by_metric if not tile.name.startswith("Validation")),
@@ -92,11 +90,11 @@ def summary_tiles(history: History) -> list[Tile]:
         _time_tile(history),
         _staleness_tile(history),
     ]
-    if refused:
+    if refused := sum(read_numbers(history["epochs"], "refused")):
         all_tiles.append(Tile("Refused updates", format_count(refused), "they held values that were not finite"))
-    if late:
+    if late := sum(read_numbers(history["epochs"], "late")):
         all_tiles.append(Tile("Late updates", format_count(late), "they came too late and were not applied"))
-    if skipped := sum(epoch_curve(history, "skipped", lambda entry: entry.get("skipped", 0)).finite_values):
+    if skipped := sum(read_numbers(history["epochs"], "skipped")):
         all_tiles.append(Tile("Skipped batches", format_count(skipped), "they could not be read"))
     if lost := history.get("lost"):
         losses = ", ".join(f"rank {event.get('rank')} after {format_duration(event.get('seconds'))}" for event in lost)
@@ -150,7 +148,7 @@ def _speed_tile(history: History) -> Tile:
 def _time_tile(history: History) -> Tile:
     """The time until the last epoch ended, and beside it the total, which includes the last validation."""
     epochs = training_seconds(history)
-    total = read_number(history, lambda history: history["seconds"])
+    total = read_number(history, "seconds")
     parts = [pluralize(len(history["epochs"]), "epoch")]
     parts += [f"{format_duration(total)} in all"] if is_finite_number(total) else []
     return Tile("Time", format_duration(epochs), "; ".join(parts))

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from functools import reduce
-from operator import getitem
 from typing import NamedTuple
 
 from nnlo.reporting.plots.series import (
@@ -15,6 +13,7 @@ from nnlo.reporting.plots.series import (
     metric_names,
     rank_sort_key,
     read_number,
+    read_numbers,
     training_seconds,
     training_set_curve,
 )
@@ -97,7 +96,7 @@ def host_of(history: History, rank: str) -> str:
 
 
 def recorded_peak_memory(history: History, rank: str) -> float:
-    return read_number(history, lambda history: history["peak_memory_bytes"][rank])
+    return read_number(history, "peak_memory_bytes", rank)
 
 
 def worker_table(history: History) -> ReportTable:
@@ -108,34 +107,24 @@ def worker_table(history: History) -> ReportTable:
     totals = _summarize_workers(history)
     refused = [name for name in _UNAPPLIED_KEYS if any(row.sums[name] > 0 for row in totals)]
     columns = ["rank", "-host", "samples", "samples/s", "updates", *refused, "-computing", ""]
-    rows = [
-        [*_cells_before_bar(row, refused), format_percent(row.busy, row.elapsed), *_cells_after_bar(row)]
-        for row in totals
-    ]
+    rows = [_worker_cells(row, refused) for row in totals]
     return ReportTable(
         [*columns, "", "not computing", "up", "down", "peak memory"], rows, [row.share for row in totals]
     )
 
 
-def _cells_before_bar(totals: WorkerSummary, refused: Sequence[str]) -> list[str]:
+def _worker_cells(totals: WorkerSummary, refused: Sequence[str]) -> list[str]:
     speed = format_rate(totals.sums["samples"] / totals.elapsed if totals.elapsed > 0 else math.nan)
     counts = [format_count(totals.sums[key]) for key in ("updates", *refused)]
-    return [totals.name, totals.host, format_count(totals.sums["samples"]), speed, *counts, BAR_CELL]
-
-
-def _cells_after_bar(totals: WorkerSummary) -> list[str]:
-    busy = [format_duration(totals.busy), format_duration(totals.elapsed - totals.busy)]
-    return [
-        *busy,
-        format_size(totals.sums["bytes_up"]),
-        format_size(totals.sums["bytes_down"]),
-        format_size(totals.memory),
-    ]
+    before_bar = [totals.name, totals.host, format_count(totals.sums["samples"]), speed, *counts]
+    times = map(format_duration, (totals.busy, totals.elapsed - totals.busy))
+    sizes = map(format_size, (totals.sums["bytes_up"], totals.sums["bytes_down"], totals.memory))
+    return [*before_bar, BAR_CELL, format_percent(totals.busy, totals.elapsed), *times, *sizes]
 
 
 def _sum_over(entries: Sequence[Entry], key: str) -> float:
     """The sum of the values under `key`; NaN if no entry has one."""
-    values = [value for entry in entries if (value := read_number(entry, lambda entry: entry[key])) == value]
+    values = read_numbers(entries, key)
     return sum(values) if values else math.nan
 
 
@@ -211,9 +200,9 @@ def _speed_columns() -> list[Column]:
 
 def _cell_formatter(formatter: Callable[[float], str], *keys: str) -> Callable[[Entry], str]:
     """A function that formats, with `formatter`, the number under these nested keys of an entry."""
-    return lambda entry: formatter(read_number(entry, lambda entry: reduce(getitem, keys, entry)))
+    return lambda entry: formatter(read_number(entry, *keys))
 
 
 def _format_staleness(entry: Entry) -> str:
-    mean, largest = (read_number(entry, lambda entry, key=key: entry["staleness"][key]) for key in ("mean", "max"))  # type: ignore[misc]
+    mean, largest = (read_number(entry, "staleness", key) for key in ("mean", "max"))
     return f"{mean:.2f} ({largest:.0f})" if is_finite_number(mean) and is_finite_number(largest) else DASH
