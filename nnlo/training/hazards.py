@@ -20,7 +20,7 @@ _BOLD_ADAM_MOVE = 0.025
 #: A rate that is divided by the staleness bears so many times the lag.
 _DIVISOR_GAIN = 8
 #: From this outer momentum on, local SGD does not bear the errors of the coarsest codecs.
-_HIGH_OUTER_MOMENTUM = 0.6
+_HIGH_OUTER_MOMENTUM = 0.8
 
 
 def estimate_staleness(job: Job) -> float:

@@ -63,6 +63,7 @@ def test_a_resumed_run_is_told_again_only_if_it_has_grown(workers, lines, tmp_pa
         ({**DILOCO, "compress": "bins:bits=1"}, 1),
         ({**DILOCO, "compress": "bins:bits=4"}, 0),
         ({"mode": "local", "compress": "topk:ratio=0.3"}, 0),
+        ({**DILOCO, "compress": "topk:ratio=0.3", "outer_momentum": 0.6}, 0),
     ],
 )
 def test_diloco_with_a_coarse_codec_gets_one_line(options, lines, caplog):
