@@ -64,8 +64,11 @@ class StatusFile:
         text = json.dumps(status, indent=1)
         try:
             temporary.write_text(text, encoding="utf-8")
-            with temporary.open("rb") as file:
-                os.fsync(file.fileno())
+            descriptor = os.open(temporary, os.O_RDONLY)
+            try:
+                os.fsync(descriptor)
+            finally:
+                os.close(descriptor)
             os.replace(temporary, path)
         except OSError:
             with suppress(OSError):

@@ -23,7 +23,6 @@ from tests.support.manual_steps import X, assert_same, fit, get_optimizers, make
 
 @pytest.mark.slow
 def test_a_loss_that_does_not_fall_is_no_fault(monkeypatch: pytest.MonkeyPatch, caplog: Any) -> None:
-    monkeypatch.setattr(learning_check, "MANY_WORKERS", 2)
     monkeypatch.setattr(learning_check, "_GRACE_BATCHES", 1)
     fit(2, mode="allreduce", lr=1e-9)
     assert "do not seem to learn" not in caplog.text
