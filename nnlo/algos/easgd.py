@@ -91,6 +91,8 @@ class EasgdOptions(ServerOptions, WorkerOptimizerOptions, CompressOptions):
             if name in flags:
                 raise OptionsError(f"--worker-optimizer-params: {name} and {flags[name]} set the same: drop one")
         super().check()
+        if self.elastic_momentum and not self.worker_spec.is_flat:
+            raise OptionsError("--elastic-momentum takes its own steps, and would not use your optimizer: drop one")
 
     @property
     def worker_settings(self) -> dict[str, Any]:

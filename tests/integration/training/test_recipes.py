@@ -13,6 +13,7 @@ from nnlo.cli.experiment import TrainingRunFactory
 from nnlo.cli.training import command
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
+from nnlo.errors import OptionsError
 from nnlo.resolve.training import build_manager
 from tests.support.jobs import on_one_host, same_bits
 from tests.support.recipes import MOMENTUM, cnn, fit_digits
@@ -103,6 +104,11 @@ def sgd(model):
 @pytest.mark.parametrize("optimizer", [sgd, partial(torch.optim.SGD, lr=0.02)], ids=["function", "partial"])
 def test_workers_keep_the_rate_of_a_users_sgd(mode, optimizer):
     assert fit(VirtualWorld(3), mode=mode, optimizer=optimizer)["epochs"][-1]["lr"] == 0.02
+
+
+def test_elastic_momentum_refuses_a_function_whatever_its_name():
+    with pytest.raises(OptionsError, match="would not use your optimizer"):
+        fit(VirtualWorld(3), mode="easgd", optimizer=sgd, elastic_momentum=0.9)
 
 
 def test_an_experiment_stays_asynchronous():
