@@ -132,6 +132,13 @@ def mark_stepped(optimizer: Optimizer) -> None:
     vars(optimizer)["_opt_called"] = True
 
 
+def detach_schedulers(optimizer: Optimizer) -> None:
+    """Remove the wrapper by which schedulers notice the optimizer's steps, unless it wraps another wrapper."""
+    step = vars(optimizer).get("step")
+    if hasattr(step, "_wrapped_by_lr_sched") and getattr(step, "__wrapped__", None) is type(optimizer).step:
+        del vars(optimizer)["step"]
+
+
 def collate(samples: list[Any], functions: Mapping[Any, Callable[..., Any]]) -> Any:
     """As torch's `default_collate`, with other `functions` for some types."""
     defaults = _read(_collation, "default_collate_fn_map")
@@ -144,6 +151,11 @@ def set_worker_info(dataset: Any, number: int, count: int, seed: int) -> None:
     _loader_worker._worker_info = info
     if torch.utils.data.get_worker_info() is not info:
         _refuse("_worker_info")
+
+
+def is_lost_by_fork(device_module: object) -> bool:
+    """Whether this process cannot use an accelerator, since it is a fork of a process that has used it."""
+    return bool(getattr(device_module, "_is_in_bad_fork", bool)())
 
 
 def is_compiler_imported() -> bool:

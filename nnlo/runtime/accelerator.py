@@ -10,6 +10,8 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
+from nnlo.torch_compat import is_lost_by_fork
+
 #: The variables by which launchers hide some of a host's devices from a process.
 _MASKS = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "ZE_AFFINITY_MASK")
 
@@ -106,6 +108,8 @@ def _device_generators() -> Sequence[RandomGenerator]:
     if kind is None:
         return ()
     module = torch.get_device_module(kind)
+    if is_lost_by_fork(module):
+        return ()
     if hasattr(module, "default_generators"):
         return tuple(module.default_generators)
     return [_ModuleGenerator(module)] if hasattr(module, "get_rng_state") else ()

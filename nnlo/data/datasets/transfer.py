@@ -5,8 +5,11 @@ from __future__ import annotations
 import io
 import os
 import pickle
+import sys
 from multiprocessing.connection import Connection
 from multiprocessing.reduction import recv_handle, send_handle
+from operator import attrgetter
+from types import FunctionType
 from typing import Any, NamedTuple
 
 import cloudpickle
@@ -30,6 +33,8 @@ class _TensorPickler(cloudpickle.Pickler):  # type: ignore[misc]
     """Hands the elements of a plain tensor to pickle as a buffer, as numpy does. torch would copy its whole storage."""
 
     def reducer_override(self, value: Any) -> Any:
+        if _is_in_script(value):  # the rank has it too, and cloudpickle would send a copy
+            return NotImplemented
         if not _is_plain_tensor(value):
             return super().reducer_override(value)
         dense = value.resolve_conj().resolve_neg()
@@ -38,6 +43,16 @@ class _TensorPickler(cloudpickle.Pickler):  # type: ignore[misc]
             dense = dense.clone()
         elements = dense.as_strided((dense.numel(),), (1,)).view(torch.uint8).numpy()
         return _rebuild_tensor, (pickle.PickleBuffer(elements), dense.dtype, tuple(dense.shape), dense.stride())
+
+
+def _is_in_script(value: Any) -> bool:
+    """Whether `value` is a class or a function that the user's script has under its name."""
+    try:
+        return (
+            isinstance(value, type | FunctionType) and attrgetter(value.__qualname__)(sys.modules["__main__"]) is value
+        )
+    except AttributeError:
+        return False
 
 
 def _is_plain_tensor(value: Any) -> bool:

@@ -281,7 +281,7 @@ def rows_of(spans: Sequence[Span]) -> Rows:
 def _make_processes(reader: Any, loader: DataLoader[Any] | None) -> LoaderProcesses:
     if loader is None:
         return LoaderProcesses(reader, 0, None)
-    return LoaderProcesses(reader, loader.num_workers, loader.worker_init_fn)
+    return LoaderProcesses(reader, loader.num_workers, loader.worker_init_fn, loader.multiprocessing_context)
 
 
 @dataclass

@@ -319,8 +319,8 @@ def test_what_cannot_be_followed_is_refused(source, said):
         as_data(source)
 
 
-@pytest.mark.slow
-def test_loader_processes_give_the_same_batches_and_end():
+@pytest.mark.parametrize("method", ["fork", pytest.param("spawn", marks=pytest.mark.slow)])
+def test_loader_processes_give_the_same_batches_and_end(method):
     class Local(Dataset):
         def __len__(self):
             return 10
@@ -329,10 +329,12 @@ def test_loader_processes_give_the_same_batches_and_end():
             return torch.rand(1) + row + np.random.rand(), getattr(self, "tag", -1)
 
     def set_tag(number):
-        torch_data.get_worker_info().dataset.tag = number + 10 * ("mpi4py.MPI" in sys.modules)
+        assert method == "fork" or not sys.modules.keys() & {"mpi4py.MPI", "pytest"}
+        torch_data.get_worker_info().dataset.tag = number
 
     before = psutil.Process().children()
-    batches = read_epoch(DataLoader(Local(), 4, shuffle=True, num_workers=2, worker_init_fn=set_tag))
+    loader = DataLoader(Local(), 4, shuffle=True, num_workers=2, worker_init_fn=set_tag, multiprocessing_context=method)
+    batches = read_epoch(loader)
     assert psutil.Process().children() == before
     assert [int(batch.y[0]) for batch in batches] == [0, 1, 0]
     own = read_epoch(DataLoader(Local(), 4, shuffle=True))
