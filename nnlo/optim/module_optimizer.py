@@ -16,7 +16,15 @@ from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.muon import Muon
 from nnlo.optim.user_function import call_with_model
 from nnlo.tensors.missing import MissingFinder
-from nnlo.tensors.named import as_bytes, as_real, copy_structure, named_tensors, with_data, without_values
+from nnlo.tensors.named import (
+    as_bytes,
+    as_real,
+    copy_structure,
+    find_parameter,
+    named_tensors,
+    with_data,
+    without_values,
+)
 from nnlo.tensors.structure import map_tensors
 from nnlo.torch_compat import list_step_hooks
 
@@ -100,7 +108,7 @@ class ModuleOptimizer(FlatOptimizer):
         self.borrows_parameters = self._model.gives_module and not is_torchs
         if self._model.gives_module and is_torchs:
             self._move_to_stand_ins(optimizer)
-        self._parameters = [(self._module.get_parameter(slot.name), slot) for slot in self._model.layout.parameters]
+        self._parameters = [(find_parameter(self._module, slot.name), slot) for slot in self._model.layout.parameters]
         if self._module is not self._model.module:  # each step brings the weights
             for parameter, _ in self._parameters:
                 parameter.data = without_values(parameter)
@@ -164,7 +172,7 @@ class ModuleOptimizer(FlatOptimizer):
         """The model's weights as a new flat vector."""
         vector = torch.zeros(self._model.layout.numel, dtype=self._model.layout.dtype, device=self._device)
         for slot in self._model.layout.parameters:
-            slot.view(vector).copy_(as_real(self._model.module.get_parameter(slot.name).detach()))
+            slot.view(vector).copy_(as_real(find_parameter(self._model.module, slot.name).detach()))
         return vector
 
     def _step_with(self, step: Callable[[], object], vector: Tensor, gradient: Tensor) -> None:

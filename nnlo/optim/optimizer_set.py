@@ -17,6 +17,7 @@ from nnlo.optim.flat_optimizer import FlatOptimizer
 from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.module_optimizer import ModuleOptimizer, explain_creation
 from nnlo.tensors.gradients import GradientVector
+from nnlo.tensors.named import find_parameter
 from nnlo.tensors.structure import map_tensors
 
 #: Given the number of an optimizer, its gradient, shape (k,), and the loss of its closure or None, replaces the
@@ -85,7 +86,7 @@ class OptimizerSet(FlatOptimizer):
         module = model.module
         self._name = name
         self._create = partial(create, module)
-        self._slots = {module.get_parameter(slot.name): slot for slot in model.layout.parameters}
+        self._slots = {find_parameter(module, slot.name): slot for slot in model.layout.parameters}
         self._untrained = {value: key for key, value in module.named_parameters() if value not in self._slots}
         self._average: tuple[Average, Tensor] | None = None
         self.given = self._create_hooked()

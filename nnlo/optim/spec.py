@@ -23,6 +23,7 @@ from nnlo.optim.muon import Muon, create_muon
 from nnlo.optim.optimizer_set import as_list
 from nnlo.options import flag_of, to_python_number
 from nnlo.registry import Registry
+from nnlo.tensors.named import find_parameter
 from nnlo.torch_compat import skip_compiler_import
 
 #: An optimizer as users give it: a name, a class, or a function from the model to an optimizer.
@@ -268,7 +269,7 @@ class OptimizerSpec:
         if (kind := self.kind) is not None:
             param_groups: list[dict[str, Any]] = [
                 {
-                    "params": [module.get_parameter(slot.name) for slot in group.select(model.layout.parameters)],
+                    "params": [find_parameter(module, slot.name) for slot in group.select(model.layout.parameters)],
                     **_normalize_settings(self.name, kind, group.settings),
                 }
                 for group in model.covering_groups

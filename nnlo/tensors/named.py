@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import copy
 import zlib
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator, MutableMapping
+from functools import reduce
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from nnlo.torch_compat import COMPILED_MODULE, own_buffers, own_parameters
+from nnlo.torch_compat import COMPILED_MODULE, own_buffers, own_modules, own_parameters
 
 #: In the metadata of a weights file: the checksums of the tensors that --save-trainable-only has left out, by name.
 OMITTED_KEY = "nnlo.omitted"
@@ -51,7 +51,10 @@ def _copy_part(value: Any, copies: dict[int, Any]) -> Any:
     if id(value) in copies:
         return copies[id(value)]
     if isinstance(value, torch.jit.ScriptModule):
-        return copy.deepcopy(value, copies)
+        plain = copies[id(value)] = nn.Module()
+        for members in (own_parameters, own_buffers, own_modules):  # TorchScript keeps them outside of Python
+            members(plain).update(_copy_part(dict(members(value).items()), copies))
+        return plain
     if isinstance(value, nn.Module):
         clone = copies[id(value)] = object.__new__(type(value))
         vars(clone).update(_copy_part(vars(value), copies))
@@ -65,7 +68,7 @@ def _copy_part(value: Any, copies: dict[int, Any]) -> Any:
 
 def with_data(tensor: Tensor, data: Tensor) -> Tensor:
     """`data` in the place of `tensor`: as a new parameter with the same attributes, if that is one."""
-    if not isinstance(tensor, nn.Parameter):
+    if not (isinstance(tensor, nn.Parameter) or tensor.requires_grad):  # torch.jit.load gives plain tensors
         return data
     parameter = nn.Parameter(data, tensor.requires_grad)
     vars(parameter).update(vars(tensor))
@@ -88,8 +91,15 @@ def parameter_dtype(module: nn.Module) -> torch.dtype:
 
 def find_owner(module: nn.Module, name: str) -> tuple[nn.Module, str]:
     """The submodule that holds a parameter or a buffer, and its name there."""
-    path, _, leaf = name.rpartition(".")
-    return module.get_submodule(path), leaf
+    *path, leaf = name.split(".")
+    return reduce(getattr, path, module), leaf
+
+
+def find_parameter(module: nn.Module, name: str) -> nn.Parameter:
+    """As `module.get_parameter(name)`, which TorchScript does not have."""
+    owner, leaf = find_owner(module, name)
+    parameter: nn.Parameter = getattr(owner, leaf)
+    return parameter
 
 
 def as_real(tensor: Tensor) -> Tensor:

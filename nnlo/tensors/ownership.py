@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from nnlo.tensors.flat import Layout
-from nnlo.tensors.named import find_owner, list_places
+from nnlo.tensors.named import find_owner, find_parameter, list_places
 from nnlo.tensors.placement import HOST, list_attribute_tensors, replace_attribute_tensors
 from nnlo.torch_compat import accumulation_hooks
 
@@ -117,7 +117,7 @@ class ModelTurn:
     def __init__(self, module: nn.Module, layout: Layout) -> None:
         self._modules = list(module.modules())
         self._modes = [owner.training for owner in self._modules]
-        self._parameters = [module.get_parameter(slot.name) for slot in layout.parameters]
+        self._parameters = [find_parameter(module, slot.name) for slot in layout.parameters]
         self._parameter_states = [
             (parameter.data, True, None, dict(accumulation_hooks(parameter) or {})) for parameter in self._parameters
         ]
