@@ -24,7 +24,7 @@ from nnlo.model.batch_step import Step, StepResult
 from nnlo.model.checks import run_step, with_input_names
 from nnlo.model.inspect.state import preserve_state
 from nnlo.model.label_weights import BALANCED, Weighting
-from nnlo.model.metrics import CustomMetric, ObjectMetric
+from nnlo.model.metrics import ClassificationMetric, CustomMetric, ObjectMetric
 from nnlo.model.replica import batch_on_device
 from nnlo.model.step import eval_mode
 from nnlo.optim.spec import MODEL_OPTIMIZER
@@ -181,7 +181,7 @@ def _order_labels(model: Any, sample: ProbeBatch) -> tuple[int, ...]:
 
 
 def _is_built_in(metric: Metric) -> bool:
-    return not isinstance(metric, (CustomMetric, ObjectMetric))
+    return not isinstance(metric, (CustomMetric, ClassificationMetric, ObjectMetric))
 
 
 def _on_probabilities(metric: Metric, link: str) -> Metric:

@@ -7,6 +7,7 @@ from nnlo.model.losses import LOSSES, Loss, get_loss
 from nnlo.model.metrics import METRICS, Metric, get_metric, get_metrics
 from nnlo.model.precision import AMP, ScaledStep, check_amp, get_amp
 from nnlo.model.replica import Replica, replica_of
+from nnlo.model.scores.whole_set import WholeSetMetric
 from nnlo.model.source import ModelSource, load_model, ready_made
 from nnlo.model.step import GradientStep, evaluate
 from nnlo.model.user_code import user_code
@@ -28,6 +29,7 @@ __all__ = [
     "RemoteGradient",
     "Replica",
     "ScaledStep",
+    "WholeSetMetric",
     "check_amp",
     "check_fit",
     "check_gradient",

@@ -5,8 +5,11 @@ Shapes: N samples, K classes, `*` any further dimensions, such as pixels or time
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Protocol
+import inspect
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -72,6 +75,18 @@ def pair_outputs(output: Tensors, target: Tensors) -> list[tuple[Tensor, Tensor]
     return list(zip(outputs, targets, strict=True))
 
 
+def with_output_first(function: Callable[..., Any]) -> Callable[..., Any]:
+    """A metric as a function of (output, labels), also if it begins with `y_true`, as in scikit-learn and Keras."""
+    with suppress(TypeError, ValueError):  # built-in functions have no signature
+        if list(inspect.signature(function).parameters)[:1] == ["y_true"]:
+            return partial(_call_with_labels_first, function)
+    return function
+
+
+def _call_with_labels_first(function: Callable[..., Any], output: Any, labels: Any) -> Any:
+    return function(labels, output)
+
+
 def format_shapes(tensors: Tensors) -> str:
     """The shape or shapes, for a message: "(2, 10)"."""
     if isinstance(tensors, Tensor):
@@ -105,7 +120,9 @@ class ClassLabels:
     def prepare(self, output: Tensor, target: Tensor) -> Tensor:
         if is_single_logit(output):
             raise _shape_error(
-                output, target, "expected one output for each class (for a single output, use binary_crossentropy)"
+                output,
+                target,
+                "expected one output for each class (for a single output, use binary_crossentropy or mse)",
             )
         if target.shape == output.shape:
             if self.as_indices and target.is_cpu and int(target.count_nonzero()) != target.numel() // target.shape[1]:
@@ -142,6 +159,32 @@ class ClassLabels:
         if bool(invalid.any()):
             value = target[invalid][0].item()
             raise LabelValueError(f"labels hold {value:g}, the model has the classes 0 to {classes - 1}")
+
+
+class DefaultLossLabels(ClassLabels):
+    """Labels for the cross entropy that nobody asked for, which would train nonsense on the targets of other tasks.
+
+    Each row of labels of the output's shape has to be a distribution, or all zeros for a sample of no class.
+    """
+
+    def prepare(self, output: Tensor, target: Tensor) -> Tensor:
+        prepared = super().prepare(output, target)
+        if target.shape == output.shape and target.is_cpu:
+            self.check_values(output, target)
+        return prepared
+
+    def check_values(self, output: Tensor, target: Tensor) -> None:
+        super().check_values(output, target)
+        if target.shape != output.shape:
+            return
+        rows = target.float()
+        axes = (1, -1)  # `check_class_axis` reports classes on the last axis
+        if bool((rows < 0).any()) or not any(_is_near(rows.sum(axis).nan_to_num(), 0, 1) for axis in axes):
+            raise OptionsError(
+                f"labels {format_shapes(target)} are neither classes nor probabilities that add up to 1, as the default"
+                " loss needs: give --loss mse for a regression, binary_crossentropy for several labels a sample, or"
+                " categorical_crossentropy if that is meant"
+            )
 
 
 class ElementLabels:
@@ -224,6 +267,9 @@ class LenientAccuracyLabels(AccuracyLabels):
         if target.shape == output.shape and not is_single_logit(output):
             return target.to(output.dtype).argmax(1)
         return super().prepare(output, target)
+
+    def check_values(self, output: Tensor, target: Tensor) -> None:
+        """Every value is valid that the loss accepts."""
 
 
 def check_class_axis(subject: str, output: Tensor, target: Tensor, axis: int, is_known: bool) -> None:

@@ -21,7 +21,15 @@ from torch import Tensor, nn
 from nnlo.adapter import is_keras
 from nnlo.errors import DataError, OptionsError
 from nnlo.model.batch_step import BatchWeight, Step, StepResult
-from nnlo.model.labels import ClassLabels, ElementLabels, LabelRule, ProbabilityLabels, Tensors, pair_outputs
+from nnlo.model.labels import (
+    ClassLabels,
+    DefaultLossLabels,
+    ElementLabels,
+    LabelRule,
+    ProbabilityLabels,
+    Tensors,
+    pair_outputs,
+)
 from nnlo.model.metric_sums import weighted_sum_names
 from nnlo.model.user_code import load_function, user_code
 from nnlo.registry import Registry, closest_names
@@ -95,6 +103,7 @@ class Loss:
 LOSSES: Registry[Loss] = Registry("loss", "--loss")
 _INDICES = ClassLabels(as_indices=True)
 _CLASSES = ClassLabels()
+_DEFAULT_CLASSES = DefaultLossLabels()
 _ELEMENTS = ElementLabels()
 _ROWS = ElementLabels(rows=True)
 
@@ -276,7 +285,7 @@ def get_loss(spec: str | Callable[..., Any] | None) -> Loss:
     if isinstance(spec, Loss):
         return spec
     if spec is None or isinstance(spec, _DefaultName):
-        return replace(LOSSES[DEFAULT_LOSS], step=Step(prefers_model_loss=True))
+        return replace(LOSSES[DEFAULT_LOSS], labels=_DEFAULT_CLASSES, step=Step(prefers_model_loss=True))
     if callable(spec):
         name = getattr(spec, "__name__", type(spec).__name__)
         with user_code(f"loss '{name}'"):

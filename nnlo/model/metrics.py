@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from nnlo.errors import OptionsError
 from nnlo.model.labels import (
     AccuracyLabels,
+    ClassLabels,
     ElementLabels,
     LabelRule,
     LabelsError,
@@ -26,9 +27,12 @@ from nnlo.model.labels import (
     TopKLabels,
     first_tensor,
     is_single_logit,
+    with_output_first,
 )
 from nnlo.model.losses import Loss
-from nnlo.model.scores.class_scores import F1, Auc
+from nnlo.model.scores import scikit_learn
+from nnlo.model.scores.class_scores import F1, Auc, ScoreByLabels
+from nnlo.model.scores.whole_set import WholeSetMetric
 from nnlo.model.user_code import check_name, load_object, user_code
 from nnlo.registry import Registry
 from nnlo.tensors.placement import copy_to
@@ -47,7 +51,7 @@ class Metric:
     If there are several outputs, it is that of the first. A sample with several positions, such as pixels, counts with
     their mean. A single output above `threshold`, which is 0 for logits, means the second of two classes;
     with `is_multilabel`, each of several outputs is such a decision. `mode` is "min" or "max" if it is known which is
-    better.
+    better. `validation_threshold` is set if the outputs of validation were observed, which may be of another kind.
     """
 
     name: str
@@ -56,6 +60,17 @@ class Metric:
     threshold: float = 0.0
     is_multilabel: bool = False
     mode: str | None = None
+    validation_threshold: float | None = None
+
+    def for_validation(self) -> Metric:
+        """The metric as a validation measures it."""
+        return self if self.validation_threshold is None else replace(self, threshold=self.validation_threshold)
+
+    def needs_threshold(self, output: Tensors) -> bool:
+        """Whether the value for an output of this shape depends on `threshold`."""
+        if self.function is _accuracy:
+            return is_single_logit(first_tensor(output))
+        return self.function is _binary_accuracy
 
     def __call__(self, output: Tensors, target: Tensors) -> Tensor:
         labels = first_tensor(target)
@@ -87,18 +102,37 @@ class CustomMetric(Metric):
         return mean * first_tensor(target).shape[0]
 
 
-class DatasetMetric(Metric):
-    """A metric that is no mean over samples, such as AUC. `function` is its subclass of `ClassScore`."""
+class RegressionMetric(CustomMetric):
+    """A metric of scikit-learn for regression. Training has its mean over batches, and validation its exact value."""
 
-    def make_accumulator(self, device: torch.device) -> Any:
+    def for_validation(self) -> Metric:
+        return ObjectMetric(self.name, WholeSetMetric(self.function), self.labels, mode=self.mode)
+
+
+class DatasetMetric(Metric):
+    """A metric that is no mean over samples, such as AUC. `function` makes its `ClassScore`."""
+
+    def needs_threshold(self, output: Tensors) -> bool:
+        return True
+
+    def make_accumulator(self, device: torch.device, loss: Loss) -> Any:
         """A new object with `update` and `compute`, for one pass over batches on this device."""
-        return self.function(self.threshold, self.is_multilabel)
+        make_score = partial(self.function, self.threshold)
+        is_exclusive = isinstance(loss.labels, ClassLabels) and not loss.step.function(validates=True)
+        return make_score(self.is_multilabel) if self.is_multilabel or is_exclusive else ScoreByLabels(make_score)
+
+
+class ClassificationMetric(DatasetMetric):
+    """A metric of scikit-learn for classification."""
 
 
 class ObjectMetric(DatasetMetric):
     """A user's object with `update(all outputs, all labels)`, `compute()` and `reset()`. Only copies are used."""
 
-    def make_accumulator(self, device: torch.device) -> Any:
+    def needs_threshold(self, output: Tensors) -> bool:
+        return False
+
+    def make_accumulator(self, device: torch.device, loss: Loss) -> Any:
         accumulator: Any = copy_to(self.function, device)
         if isinstance(accumulator, nn.Module):
             for module in accumulator.to(device).modules():
@@ -165,7 +199,7 @@ def get_metric(name: str, threshold: float = 0.0) -> Metric:
     """
     check_name("metrics", name)
     if ":" in name:
-        return _wrap(name, _load(name))
+        return replace(_wrap(name, _load(name)), threshold=threshold)
     return replace(METRICS[name], threshold=threshold)
 
 
@@ -194,12 +228,13 @@ def get_metrics(names: Iterable[Any] | Mapping[str, Any], loss: Loss) -> tuple[M
     metrics: dict[str, Metric] = {}
     entries = names.items() if isinstance(names, Mapping) else zip(repeat(None), names)
     for position, (name, spec) in enumerate(entries):
-        for metric in _expand(name, spec, position + 1, loss):
+        for metric in _expand(name, spec, position + 1):
             _check_metric_name(metric.name)
             is_loaded_again = ":" in metric.name and spec == metric.name
             if metrics.setdefault(metric.name, metric).function is not metric.function and not is_loaded_again:
                 raise OptionsError(f"two metrics are called '{metric.name}': give metrics as a dict, {{name: metric}}")
-    return tuple(metrics.values())
+    is_multilabel = _is_multilabel(loss)
+    return tuple(replace(metric, threshold=loss.threshold, is_multilabel=is_multilabel) for metric in metrics.values())
 
 
 def make_lenient(metric: Metric) -> Metric:
@@ -212,10 +247,10 @@ def batch_metrics(metrics: Iterable[Metric]) -> tuple[Metric, ...]:
     return tuple(metric for metric in metrics if not isinstance(metric, DatasetMetric))
 
 
-def _expand(name: str | None, spec: Any, position: int, loss: Loss) -> list[Metric]:
+def _expand(name: str | None, spec: Any, position: int) -> list[Metric]:
     """The metrics that one item stands for: several if it is a collection, such as torchmetrics' MetricCollection."""
     if isinstance(spec, str) and ":" not in spec:
-        metric = replace(get_metric(spec, loss.threshold), is_multilabel=_is_multilabel(loss))
+        metric = get_metric(spec)
         return [metric if name is None else replace(metric, name=name)]
     target = _load(spec) if isinstance(spec, str) else _instantiate(spec, f"metric {position}")
     if _is_accumulator(target) and hasattr(target, "items"):
@@ -266,13 +301,24 @@ def _instantiate(target: Any, what: str) -> Any:
 
 def _wrap(name: str, target: Any) -> Metric:
     """The metric that a user's function or object computes."""
+    if scikit_learn.is_from_sklearn(target):
+        return _wrap_sklearn(name, target)
     mode = {True: "max", False: "min", None: None}.get(getattr(target, "higher_is_better", None))
-    kind = ObjectMetric if _is_accumulator(target) else CustomMetric
-    return kind(name, target, _UncheckedLabels(), mode=mode)
+    if _is_accumulator(target):
+        return ObjectMetric(name, target, _UncheckedLabels(), mode=mode)
+    return CustomMetric(name, with_output_first(target), _UncheckedLabels(), mode=mode)
+
+
+def _wrap_sklearn(name: str, function: Callable[..., Any]) -> Metric:
+    mode = scikit_learn.read_mode(function)
+    if scikit_learn.is_for_regression(function):
+        return RegressionMetric(name, partial(scikit_learn.compare_values, function), _UncheckedLabels(), mode=mode)
+    return ClassificationMetric(name, partial(scikit_learn.SklearnScore, function), _UncheckedLabels(), mode=mode)
 
 
 def _default_name(target: Any, position: int) -> str:
     """A function's name, an object's class in snake case, or for a lambda "metric_" and its position."""
+    target = target.function if isinstance(target, WholeSetMetric) else target
     target = target.func if isinstance(target, partial) else target
     name = getattr(target, "__name__", None)
     if name is None:

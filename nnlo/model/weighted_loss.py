@@ -17,7 +17,7 @@ from nnlo.model.label_weights import LabelForm, Weighting
 from nnlo.model.labels import Tensors, first_tensor, pair_outputs
 from nnlo.model.losses import Loss, name_torch_loss
 from nnlo.model.metric_sums import weighted_sum_names
-from nnlo.model.metrics import METRICS, CustomMetric, Metric, ObjectMetric
+from nnlo.model.metrics import METRICS, ClassificationMetric, CustomMetric, Metric, ObjectMetric
 from nnlo.tensors.placement import read_on_host, sum_dtype
 
 #: A weighted sum and the total weight that divides it, both float64 scalars.
@@ -232,7 +232,7 @@ def apply_weighting(loss: Loss, metrics: Sequence[Metric], weighting: Weighting)
             "such as categorical_crossentropy or mse"
         )
     for metric in metrics:
-        if isinstance(metric, (CustomMetric, ObjectMetric)):
+        if isinstance(metric, (CustomMetric, ClassificationMetric, ObjectMetric)):
             raise OptionsError(
                 f"{weighting.flags}: metric '{metric.name}' gives a mean that cannot be weighted: choose --metrics "
                 f"from {', '.join(METRICS)}"

@@ -59,6 +59,13 @@ async def agree(transport: Transport, job: Job, plan: ExchangePlan, module: nn.M
             "nnlo cannot tell what the model's loss is the mean over, so batches may count wrongly in means of losses "
             "and gradients: give a step that returns 'loss' and 'samples', such as the number of tokens"
         )
+    if transport.rank == 0 and validation:
+        for name in validation[0].batch_dependent:
+            LOG.warning(
+                "metric '%s' is averaged over batches, but is no mean over samples: for its value on the whole "
+                "validation set, give nnlo.model.WholeSetMetric(function)",
+                name,
+            )
     plan = replace(plan, weight_index=job.weight_index)
     layout = await _agree_on_layout(transport, job, plan, module, facts.changes)
     unused = frozenset.intersection(*[frozenset(step.unused) for step in training] or [frozenset()])
@@ -78,6 +85,8 @@ def _adapt_to_all(job: Job, training: Sequence[StepFacts], validation: Sequence[
         job = adapt_job(job, replace(facts, fits_default_metrics=fits))
     if validation:
         job = replace(job, loss=job.loss.with_step(replace(job.loss.step, validation_names=tuple(validation[0].names))))
+        metrics = (replace(metric, validation_threshold=validation[0].threshold) for metric in job.metrics)
+        job = replace(job, metrics=tuple(metrics))
     return job
 
 

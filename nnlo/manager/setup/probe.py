@@ -14,17 +14,20 @@ from nnlo.data.loader import Batch
 from nnlo.data.plan import ProbeBatch
 from nnlo.errors import OptionsError
 from nnlo.manager.data_probe import SAMPLE_ROWS, add_data_hint
-from nnlo.model import GradientStep, Loss, check_amp
+from nnlo.model import GradientStep, Loss, Metric, check_amp
 from nnlo.model.batch_step import BatchWeight, Step, StepResult
 from nnlo.model.checks import check_result, require_gradient, run_step, trial_mode, with_input_names
 from nnlo.model.inspect.state import find_state_changes, preserve_state
 from nnlo.model.labels import ClassLabels
 from nnlo.model.losses import name_torch_loss
 from nnlo.model.manual.trial import TrialStep
-from nnlo.model.metrics import batch_metrics, make_lenient
+from nnlo.model.metrics import CustomMetric, batch_metrics, make_lenient
 from nnlo.model.own_loss import find_label_name, find_loss_weight
 from nnlo.model.replica import batch_on_device, try_on_device
-from nnlo.model.step import eval_mode
+from nnlo.model.scores.threshold import is_told_by_loss, observe_threshold
+from nnlo.model.scores.whole_set import depends_on_batches
+from nnlo.model.step import eval_mode, training_mode
+from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.flat import StateChanges
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.structure import is_array, list_arrays, map_leaves
@@ -42,6 +45,9 @@ class StepFacts:
         is_weight_known: False if `weight` may not be what the model's own loss is the mean over.
         fits_default_metrics: Whether the metrics that nobody asked for can be measured; otherwise they are left out.
         unused: The trainable parameters that got no gradient, if they were asked for.
+        needs_threshold: Whether a metric has to know what the output stands for, and the loss does not tell.
+        threshold: In that case, the observed `Metric.threshold`.
+        batch_dependent: The functions among the metrics that a batch of validation shows to be no means over samples.
     """
 
     input_names: Collection[str] = ()
@@ -52,6 +58,9 @@ class StepFacts:
     is_weight_known: bool = True
     fits_default_metrics: bool = False
     unused: Collection[str] = ()
+    needs_threshold: bool = False
+    threshold: float | None = None
+    batch_dependent: Collection[str] = ()
 
 
 @dataclass(frozen=True)
@@ -127,7 +136,8 @@ def _probe_training(job: Job, module: nn.Module, sample: ProbeBatch, finds_unuse
         with preserve_state(module):
             check_amp(GradientStep(module, loss, amp=job.amp), *batch_on_device(batch, module))
     unused = [name for name in found[0].unused if name in found[-1].unused]
-    return ModelFacts(replace(found[0], unused=unused), None, changes)
+    facts = _with_threshold(found[0], module, loss, batch, validates=False)
+    return ModelFacts(replace(facts, unused=unused), None, changes)
 
 
 def _try_training(
@@ -141,6 +151,7 @@ def _try_training(
     if loss.step.validation:
         metrics = batch_metrics(metrics)
     check_result(result, loss, metrics)
+    facts = replace(facts, needs_threshold=_needs_threshold(loss, metrics, result))
     if isinstance(loss.step.training, TrialStep):
         return facts
     value = require_gradient(result, loss) if needs_gradient else loss.of(result)
@@ -160,8 +171,11 @@ def probe_validation(job: Job, module: nn.Module, sample: ProbeBatch) -> StepFac
         with preserve_state(module), eval_mode(module):
             result = run_step(module, *batch_on_device(batch, module), loss, validates=True)
             facts = _read_result(job, module, loss, result, batch, validates=True)
-            check_result(result, loss, adapt_job(job, facts).metrics)
-        return facts
+            metrics = adapt_job(job, facts).metrics
+            check_result(result, loss, metrics)
+            facts = replace(facts, batch_dependent=_list_batch_dependent(metrics, result))
+        facts = replace(facts, needs_threshold=_needs_threshold(loss, metrics, result))
+        return _with_threshold(facts, module, loss, batch, validates=True)
 
     with add_data_hint(sample.schema):
         return try_on_device(module, lambda: _try_in_turn(try_batch, _list_batches(sample, module)))
@@ -180,7 +194,32 @@ def adapt_job(job: Job, facts: StepFacts) -> Job:
     if job.has_default_metrics:
         metrics = tuple(map(make_lenient, job.metrics)) if facts.fits_default_metrics else ()
         job = replace(job, metrics=metrics)
+    if facts.threshold is not None:
+        job = replace(job, metrics=tuple(replace(metric, threshold=facts.threshold) for metric in job.metrics))
     return replace(job, loss=job.loss.with_step(step))
+
+
+def _needs_threshold(loss: Loss, metrics: Collection[Metric], result: StepResult) -> bool:
+    return not is_told_by_loss(loss, result) and any(metric.needs_threshold(result.output) for metric in metrics)
+
+
+def _with_threshold(facts: StepFacts, module: nn.Module, loss: Loss, batch: Batch, validates: bool) -> StepFacts:
+    """The facts with the threshold, if a metric needs it. A model may apply its sigmoid only in eval mode."""
+
+    def run() -> StepResult:
+        with isolated_rng(0):
+            if not validates:
+                with suppress(OptionsError), training_mode(module):  # in which BatchNorm may need more samples
+                    return run_step(module, *batch_on_device(batch, module), loss)
+            with preserve_state(module), eval_mode(module):
+                return run_step(module, *batch_on_device(batch, module), loss, validates)
+
+    return replace(facts, threshold=observe_threshold(module, loss, run)) if facts.needs_threshold else facts
+
+
+def _list_batch_dependent(metrics: Collection[Metric], result: StepResult) -> list[str]:
+    averaged = [metric for metric in metrics if isinstance(metric.for_validation(), CustomMetric)]
+    return [metric.name for metric in averaged if depends_on_batches(metric.function, result.output, result.labels)]
 
 
 def _unadapted_loss(job: Job, module: nn.Module, sample: ProbeBatch) -> Loss:

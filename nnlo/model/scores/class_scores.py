@@ -8,25 +8,31 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from nnlo.model.labels import AccuracyLabels, ElementLabels, is_single_logit
+from nnlo.errors import OptionsError
+from nnlo.model.labels import AccuracyLabels, LabelsError, ProbabilityLabels, is_single_logit
 
 
 class ClassScore(ABC):
     """Collects the batches of one pass. Of two classes that exclude each other, only the second is scored.
 
     Args:
-        threshold: A single output above it means that the class is present; 0 if the outputs are logits.
+        threshold: A single output above it means that the class is present. It is 0 for logits, above 0 for
+            probabilities, and below 0 for their logarithms.
         is_multilabel: Whether each of several outputs is a decision of its own.
     """
 
     def __init__(self, threshold: float, is_multilabel: bool) -> None:
         self._threshold = threshold
         self._is_multilabel = is_multilabel
-        self._labels = ElementLabels() if is_multilabel else AccuracyLabels()
+        self._labels = ProbabilityLabels("a metric for classes") if is_multilabel else AccuracyLabels()
+        self._has_probabilities = threshold > 0
 
     def update(self, output: Tensor, target: Tensor, weights: Tensor | None = None) -> None:
         """Add a batch: an output (N, K, *) or (N,), its labels, and weights that broadcast to the output.
@@ -47,21 +53,63 @@ class ClassScore(ABC):
             classes = torch.arange(output.shape[1], device=output.device).reshape(-1, *[1] * (output.dim() - 2))
             truth = labels.unsqueeze(1) == classes
             predicted = scores.argmax(1, keepdim=True) == classes
-            scores = scores if self._threshold else scores.softmax(1)
+            scores = scores if self._threshold > 0 else scores.softmax(1)
+            self._has_probabilities = True
             first_class = int(len(classes) == 2)
         self._add(*(_as_columns(tensor)[:, first_class:] for tensor in (scores, predicted, truth, weights)))
 
-    def compute(self) -> float:
+    @abstractmethod
+    def compute(self) -> Any:
         """The score of all batches; NaN if no class has one."""
-        return self._by_class().nanmean().item()
+
+    def check(self) -> Any:
+        """A trial value after a first small batch. Raises OptionsError if `compute` would fail for any data set."""
+        return self.compute()
 
     @abstractmethod
     def _add(self, scores: Tensor, predicted: Tensor, truth: Tensor, weights: Tensor) -> None:
         """Add a batch, as tensors (M, C) on the CPU."""
 
-    @abstractmethod
-    def _by_class(self) -> Tensor:
-        """The score of each class, or NaN."""
+    def _as_probabilities(self, scores: Tensor) -> Tensor:
+        """The probabilities for the scores that `_add` has got."""
+        if self._has_probabilities:
+            return scores
+        return scores.exp() if self._threshold else scores.sigmoid()
+
+
+class ScoreByLabels:
+    """A score for which the labels tell whether classes exclude each other: they do if all rows are one-hot or soft.
+
+    Args:
+        make_score: Makes the score, given `is_multilabel`.
+    """
+
+    def __init__(self, make_score: Callable[[bool], ClassScore]) -> None:
+        self._candidates = [make_score(False), make_score(True)]
+
+    def update(self, output: Tensor, target: Tensor, weights: Tensor | None = None) -> None:
+        """Add a batch to each candidate that its labels fit. Raises LabelsError if they fit none."""
+        errors = []
+        if is_single_logit(output):
+            del self._candidates[1:]
+        for score in list(self._candidates):
+            try:
+                score.update(output, target, weights)
+            except LabelsError as error:
+                errors.append(error)
+                self._candidates.remove(score)
+        if not self._candidates:
+            raise errors[0]
+
+    def compute(self) -> Any:
+        """See `ClassScore.compute`."""
+        return self._candidates[0].compute()
+
+    def check(self) -> Any:
+        """See `ClassScore.check`; one candidate has to pass."""
+        with suppress(OptionsError):
+            return self._candidates[-1].check()
+        return self._candidates[0].check()
 
 
 class Auc(ClassScore):
@@ -74,11 +122,12 @@ class Auc(ClassScore):
     def _add(self, scores: Tensor, predicted: Tensor, truth: Tensor, weights: Tensor) -> None:
         self._batches.append((scores.clone(), truth, weights))  # a model may reuse the memory of its output
 
-    def _by_class(self) -> Tensor:
+    def compute(self) -> float:
         scores, truth, weights = (torch.cat(parts) for parts in zip(*self._batches, strict=True))
         if scores[weights != 0].isnan().any():
-            return torch.tensor([math.nan])
-        return torch.stack([_area(*columns) for columns in zip(scores.T, truth.T, weights.T, strict=True)])
+            return math.nan
+        areas = [_area(*columns) for columns in zip(scores.T, truth.T, weights.T, strict=True)]
+        return torch.stack(areas).nanmean().item()
 
 
 class F1(ClassScore):
@@ -91,8 +140,8 @@ class F1(ClassScore):
         self._hits += (weights * (predicted & truth)).sum(0)
         self._predicted_and_true += (weights * predicted + weights * truth).sum(0)
 
-    def _by_class(self) -> Tensor:
-        return torch.as_tensor(2 * self._hits / self._predicted_and_true)
+    def compute(self) -> float:
+        return torch.as_tensor(2 * self._hits / self._predicted_and_true).nanmean().item()
 
 
 def _as_columns(tensor: Tensor) -> Tensor:

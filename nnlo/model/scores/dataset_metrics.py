@@ -39,7 +39,7 @@ class MetricAccumulators:
         for metric in self._metrics:
             with user_code(f"metric '{metric.name}'"):
                 if metric.name not in self._accumulators:
-                    self._accumulators[metric.name] = metric.make_accumulator(_device_of(output))
+                    self._accumulators[metric.name] = metric.make_accumulator(_device_of(output), self._loss)
                 self._update(metric, output, target)
         if self._pending_bytes > _MAX_PENDING_BYTES:
             self._add_pending()
@@ -93,11 +93,15 @@ class MetricAccumulators:
         """Try the metrics on a small batch. Raises OptionsError if one cannot take it, or does not give one number."""
         self.update(output, target)
         self._add_pending()
-        for name, accumulator in self._accumulators.items():
+        for metric in self._metrics:
+            accumulator = self._accumulators[metric.name]
             value = 0.0
-            with suppress(Exception), warnings.catch_warnings(action="ignore"):  # the samples may be too few
-                value = accumulator.compute()
-            _as_number(name, value)
+            if isinstance(metric, ObjectMetric):
+                with suppress(Exception), warnings.catch_warnings(action="ignore"):  # the samples may be too few
+                    value = accumulator.compute()
+            else:
+                value = accumulator.check()
+            _as_number(metric.name, value)
 
 
 @contextmanager

@@ -53,7 +53,7 @@ def pack_score(score: BatchScore, metrics: Sequence[Metric]) -> Tree:
         TypeError: If the outputs or labels cannot be sent unchanged.
     """
     result = score.result
-    needs_output = any(isinstance(metric, DatasetMetric) for metric in metrics)
+    needs_output = any(isinstance(metric.for_validation(), DatasetMetric) for metric in metrics)
     output = labels = None
     if needs_output:
         output, labels = _copy_plain([result.output, result.labels])

@@ -1,0 +1,108 @@
+"""Observes whether a model gives logits, probabilities or their logarithms, where its loss does not tell."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from nnlo.errors import OptionsError
+from nnlo.model.batch_step import StepResult
+from nnlo.model.labels import first_tensor
+from nnlo.model.losses import Loss, torch_losses
+from nnlo.tensors.structure import map_tensors
+
+#: So many sets of random weights are tried, unless the output has shown both signs before.
+_TRIALS = 16
+_ROUNDING = 1e-3
+
+
+def is_told_by_loss(loss: Loss, result: StepResult) -> bool:
+    """Whether the output goes into a named loss or a class of torch, which define what it stands for."""
+    return result.loss is None and (loss.labels is not None or type(loss.function) in torch_losses().values())
+
+
+def observe_threshold(module: nn.Module, loss: Loss, run_step: Callable[[], StepResult]) -> float:
+    """The value above which an output means that its class is present.
+
+    That is 0.5 for probabilities and for values that are fitted to the labels 0 and 1, log(0.5) for logarithms of
+    probabilities, and else the threshold of `loss`.
+
+    Args:
+        module: The model, whose weights stay as they are.
+        loss: The job's loss.
+        run_step: Runs the step on a first batch, always with the same random numbers and without a trace.
+    """
+    result = run_step()
+    output = first_tensor(result.output)
+    labels = first_tensor(result.labels)
+    lowest, highest = _find_range(module, output, run_step)
+    has_label_for_each = output.numel() == labels.numel()
+    if lowest >= 0 and highest <= 1 + _ROUNDING:
+        return 0.5
+    if highest <= 0:
+        return math.log(0.5)
+    if has_label_for_each and bool((labels >= 0).all()) and _fits_labels(module, loss, labels, run_step):
+        return 0.5
+    return loss.threshold
+
+
+def _find_range(module: nn.Module, output: Tensor, run_step: Callable[[], StepResult]) -> tuple[float, float]:
+    """The range of 0, of `output` and of the outputs with other weights: a few logits may well lie from 0 to 1."""
+    generator = torch.Generator().manual_seed(0)
+    lowest = 0.0
+    highest = 0.0
+    for trial in range(_TRIALS + 1):
+        if trial:
+            with _random_weights(module, generator, keeps_signs=trial % 2 == 0), suppress(OptionsError):
+                output = first_tensor(run_step().output)
+        values = output.detach().float().nan_to_num()
+        lowest = min(lowest, float(values.min()))
+        highest = max(highest, float(values.max()))
+        if lowest < 0 < highest:
+            break
+    return lowest, highest
+
+
+@contextmanager
+def _random_weights(module: nn.Module, generator: torch.Generator, keeps_signs: bool) -> Iterator[None]:
+    """Other weights, with large biases. `keeps_signs` is for scalars and vectors that may have to be positive."""
+    parameters = {name: weights for name, weights in module.named_parameters() if weights.is_floating_point()}
+    originals = {name: weights.data for name, weights in parameters.items()}
+    try:
+        for name, original in originals.items():
+            values = torch.randn(original.shape, generator=generator, device="cpu").to(original)
+            if name.endswith("bias"):
+                values *= 3
+            elif original.dim() > 1:
+                values /= math.sqrt(original.shape[1:].numel())
+            elif keeps_signs:
+                values = values.copysign(original)
+            parameters[name].data = values
+        yield
+    finally:
+        for name, original in originals.items():
+            parameters[name].data = original
+
+
+def _fits_labels(module: nn.Module, loss: Loss, labels: Tensor, run_step: Callable[[], StepResult]) -> bool:
+    """Whether the loss is lower for the labels as output than for -1 and 2, which as logits would be more certain."""
+
+    def compute_loss(values: Tensor) -> float:
+        def substitute(output: Tensor) -> Tensor:
+            return values.reshape(output.shape).to(output, copy=True) if output.numel() == values.numel() else output
+
+        def hook(owner: nn.Module, inputs: Any, output: Any) -> Any:
+            return map_tensors(output, substitute)
+
+        with nn.Module.register_forward_hook(module, hook):  # TorchScript hides this method
+            return float(loss.of(run_step()).detach())
+
+    classes = (labels > 0.5).float()
+    with suppress(Exception):  # a loss may differentiate the output, or refuse these values
+        return compute_loss(classes) < compute_loss(3 * classes - 1)
+    return False

@@ -1,0 +1,150 @@
+"""Metrics read outputs and labels as what they are, whatever the loss; scikit-learn is the reference."""
+
+from functools import partial
+
+import pytest
+import torch
+import torch.nn.functional as F
+from sklearn import metrics as sk
+from torch import nn
+
+import nnlo
+from nnlo.comm.virtual import VirtualWorld
+from nnlo.errors import OptionsError
+from nnlo.model import WholeSetMetric
+
+GENERATOR = torch.Generator().manual_seed(0)
+X = torch.randn(60, 3, generator=GENERATOR)
+X[:2] = 0.4  # the logits of the first samples look like probabilities
+VALUES = X + torch.randn(60, 3, generator=GENERATOR)
+CLASSES = VALUES.argmax(1)
+TAGS = (VALUES > 0).float()
+TAGS[:20] = torch.eye(3)[CLASSES[:20]]  # and the first batch looks one-hot
+BINARY = TAGS[:, :1]
+
+
+def make_model(outputs, *ending):
+    """A model that passes on the first columns of its input."""
+    layer = nn.Linear(3, outputs)
+    nn.init.eye_(layer.weight)
+    nn.init.zeros_(layer.bias)
+    return nn.Sequential(layer, *ending)
+
+
+def measure(model, labels, lr=1e-12, **options):
+    return nnlo.fit(model, (X, labels), (X, labels), lr=lr, batch=16, epochs=1, verbose=False, **options)["epochs"][0]
+
+
+def dice(output, labels):
+    return 1 - 2 * (output * labels).sum() / (output + labels).sum()
+
+
+class SigmoidInEval(nn.Module):
+    def forward(self, x):
+        return x if self.training else x.sigmoid()
+
+
+@pytest.mark.parametrize("in_step", [False, True])
+@pytest.mark.parametrize(
+    ("ending", "loss", "boundary"),
+    [
+        (nn.Sigmoid(), dice, 0),
+        (nn.Identity(), lambda output, labels: dice(output.sigmoid(), labels), 0),
+        (nn.LogSigmoid(), lambda output, labels: dice(output.exp(), labels), 0),
+        (SigmoidInEval(), F.binary_cross_entropy_with_logits, 0),
+        (nn.Identity(), F.mse_loss, 0.5),
+    ],
+    ids=["probabilities", "logits", "logarithms", "by mode", "fitted values"],
+)
+def test_two_classes_with_an_own_loss(ending, loss, boundary, in_step):
+    def step(model, batch):
+        output = model(batch[0])
+        return {"loss": loss(output, batch[1]), "output": output.detach(), "labels": batch[1]}
+
+    options = {"step": step} if in_step else {"loss": loss}
+    entry = measure(make_model(1, ending), BINARY, metrics=["acc", "f1", sk.recall_score], **options)
+    predicted = X[:, 0] > boundary
+    assert [entry["acc"], entry["val_acc"]] == pytest.approx([sk.accuracy_score(BINARY, predicted)] * 2)
+    assert entry["val_f1"] == pytest.approx(sk.f1_score(BINARY, predicted))
+    assert entry["val_recall_score"] == pytest.approx(sk.recall_score(BINARY, predicted))
+
+
+def test_observing_the_output_does_not_change_the_training():
+    states = []
+    for metrics in (["mae"], ["acc"]):
+        model = make_model(1, nn.BatchNorm1d(1), nn.Dropout(), nn.Sigmoid())
+        measure(model, BINARY, lr=0.1, loss=dice, metrics=metrics, seed=1)
+        states.append(model.state_dict())
+    torch.testing.assert_close(*states, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("ending", [nn.Identity(), nn.Softmax(1), nn.LogSoftmax(1)], ids=str)
+@pytest.mark.filterwarnings("ignore:The y_pr.* values do not sum to one")
+def test_several_classes_with_an_own_loss(ending):
+    metrics = ["auc", sk.log_loss, sk.cohen_kappa_score, partial(sk.precision_score, average="macro")]
+    entry = measure(make_model(3, ending), CLASSES, loss=F.multi_margin_loss, metrics=metrics)
+    chances = X.double().softmax(1)
+    assert entry["val_auc"] == pytest.approx(sk.roc_auc_score(CLASSES, chances, multi_class="ovr"))
+    assert entry["val_log_loss"] == pytest.approx(sk.log_loss(CLASSES, chances))
+    assert entry["val_cohen_kappa_score"] == pytest.approx(sk.cohen_kappa_score(CLASSES, X.argmax(1)))
+    assert entry["val_precision_score"] == pytest.approx(sk.precision_score(CLASSES, X.argmax(1), average="macro"))
+
+
+def test_several_labels_a_sample_on_several_ranks():
+    metrics = ["binary_acc", "f1", sk.roc_auc_score, sk.r2_score]
+    entry = measure(make_model(3, nn.Sigmoid()), TAGS, loss=dice, metrics=metrics, comm=VirtualWorld(3))
+    assert entry["binary_acc"] == pytest.approx(1 - sk.hamming_loss(TAGS, X > 0))
+    assert entry["val_f1"] == pytest.approx(sk.f1_score(TAGS, X > 0, average="macro"))
+    assert entry["val_roc_auc_score"] == pytest.approx(sk.roc_auc_score(TAGS, X))
+    assert entry["val_r2_score"] == pytest.approx(sk.r2_score(TAGS, X.sigmoid()), abs=1e-6)
+
+
+def test_scikit_learn_does_not_get_ignored_labels():
+    kept = torch.arange(60) % 4 > 0
+    entry = measure(make_model(3), CLASSES.where(kept, -100), loss=nn.CrossEntropyLoss(), metrics=[sk.accuracy_score])
+    assert entry["val_accuracy_score"] == pytest.approx(sk.accuracy_score(CLASSES[kept], X[kept].argmax(1)))
+
+
+def test_functions_for_a_regression_of_integers():
+    counts = VALUES.round().long()
+    metrics = {
+        "pinball": partial(sk.mean_pinball_loss, alpha=0.9),
+        "bias": lambda y_true, y_pred: (y_pred - y_true).mean(),
+        "r2": WholeSetMetric(lambda output, labels: sk.r2_score(labels, output)),
+    }
+    entry = measure(make_model(3), counts, loss="mse", metrics=metrics)
+    assert [entry["pinball"], entry["val_pinball"]] == pytest.approx([sk.mean_pinball_loss(counts, X, alpha=0.9)] * 2)
+    assert entry["val_bias"] == pytest.approx(float((X - counts).mean()), abs=1e-6)
+    assert entry["val_r2"] == pytest.approx(sk.r2_score(counts, X))
+
+
+def test_only_a_function_that_is_no_mean_gets_a_warning(caplog):
+    metrics = {"r2": lambda output, labels: sk.r2_score(labels, output), "l1": F.l1_loss, "exact": sk.r2_score}
+    measure(make_model(3), VALUES, loss="mse", metrics=metrics)
+    assert [text.split()[1] for text in caplog.messages if "WholeSetMetric" in text] == ["'r2'"]
+
+
+@pytest.mark.parametrize(
+    ("metric", "message"),
+    [
+        (sk.f1_score, r"fails with 3 classes .* functools.partial\(f1_score, ...\)"),
+        (sk.confusion_matrix, "not one number"),
+        (sk.hinge_loss, "takes neither classes nor probabilities"),
+    ],
+)
+def test_a_function_of_scikit_learn_that_cannot_work_is_refused_before_training(metric, message):
+    model = make_model(3)
+    with pytest.raises(OptionsError, match=message):
+        measure(model, CLASSES, lr=1.0, metrics=[metric])
+    assert torch.equal(model(X), X)
+
+
+@pytest.mark.parametrize("labels", [VALUES, VALUES.sigmoid(), VALUES.exp().long(), TAGS])
+def test_the_default_loss_refuses_the_targets_of_other_tasks(labels):
+    with pytest.raises(OptionsError, match=r"neither classes nor probabilities .* --loss mse"):
+        measure(make_model(3), labels)
+
+
+@pytest.mark.parametrize(("labels", "loss"), [(VALUES.softmax(1) * BINARY, None), (TAGS, "categorical_crossentropy")])
+def test_cross_entropy_takes_soft_and_empty_rows_and_by_name_any(labels, loss):
+    assert measure(make_model(3), labels, loss=loss)["loss"] == pytest.approx(float(F.cross_entropy(X, labels)))
