@@ -143,7 +143,7 @@ class Evaluation:
 
     def __init__(self, loss: Loss, metrics: Sequence[Metric] = ()) -> None:
         self._loss = get_loss(loss)
-        metrics = [metric.for_validation() for metric in metrics]
+        metrics = [metric.for_validation() if isinstance(metric, Metric) else metric for metric in metrics]
         self._accumulators = MetricAccumulators(metrics, self._loss)
         self._metrics = batch_metrics(metrics)
         self._names = ("loss", *(metric.name for metric in self._metrics))
