@@ -294,6 +294,8 @@ class MPIManager:
         facts = config.facts | algo.facts() | describe_world(self.world) | describe_data(data)
         facts["--preload-data"] |= config.data_loading.preload_data > 0
         facts[SCHEDULER] = bool(config.scheduler or model_builder.get_scheduler or isinstance(config.schedule, Plateau))
+        if optimizer := algo.algorithm.worker_optimizer or algo.optimizer:
+            facts[SCHEDULER] |= optimizer.kind is None  # set-up sees whether the function returns a scheduler
         config = replace(config, facts=facts)  # which checks them
         topology = make_topology(self.world, algo, config.ranks)
         config = replace(config, devices=resolve_devices(self.world, config.devices))

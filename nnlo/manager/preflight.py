@@ -33,6 +33,7 @@ from nnlo.manager.setup.probe import (
     refuse_unused_methods,
 )
 from nnlo.manager.setup.scale import fit_scale, warn_of_few_batches
+from nnlo.manager.setup.schedulers import adopt_schedulers
 from nnlo.manager.setup.step_kinds import plan_norms, plan_steps
 from nnlo.manager.weighting import resolve_weights
 from nnlo.model import user_code
@@ -92,6 +93,7 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
         if job.loop is None:
             await run_on_all(transport, partial(refuse_unused_methods, job, module))
         await run_on_all(transport, partial(shape_and_place, job, module, train_data.sample, place))
+    job = await run_on_all(transport, partial(adopt_schedulers, job, module))
     job = await run_on_all(transport, partial(fit_scale, job, train_data, module))
     with report_if_slow("counting the labels"):
         job = await resolve_weights(transport, job, module)

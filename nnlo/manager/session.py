@@ -336,10 +336,13 @@ class Session:
 
 
 def _try_scheduler(job: Job, context: RankContext) -> SchedulerLength | None:
-    """Build the job's scheduler, if it has one; returns the length that it states. Raises OptionsError."""
+    """Build the job's schedulers; returns the length of the first that steps at each interval. Raises OptionsError."""
     controller = TrainingController(job, context, CallbackList(), lambda: 0)
     controller.publish()
-    return find_length(controller.scheduler)
+    for config in controller.schedulers:
+        if config.interval == job.config.scheduler_interval and config.frequency == 1:
+            return find_length(config.scheduler)
+    return None
 
 
 async def _follow_earlier_run(transport: Transport, job: Job) -> Job:

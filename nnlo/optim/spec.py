@@ -21,6 +21,7 @@ from nnlo.optim.groups import GROUPS_SOURCE, OptimizedModel, ParameterGroup
 from nnlo.optim.module_optimizer import ModuleOptimizer
 from nnlo.optim.muon import Muon, create_muon
 from nnlo.optim.optimizer_set import as_list
+from nnlo.optim.scheduler_config import drop_schedulers
 from nnlo.options import flag_of, to_python_number
 from nnlo.registry import Registry
 from nnlo.tensors.named import find_parameter
@@ -280,14 +281,14 @@ class OptimizerSpec:
         function = self.source or model.get_optimizer
         if function is None:
             raise OptionsError("the model has no get_optimizer(model): define it, or name another optimizer")
-        optimizer: torch.optim.Optimizer = function(module)
-        if isinstance(optimizer, list | tuple):
+        optimizers: list[torch.optim.Optimizer] = as_list(drop_schedulers(self.name, function(module)))
+        if len(optimizers) > 1:
             raise OptionsError(
-                f"optimizer '{self.name}' returns a {type(optimizer).__name__}: several optimizers need a step that "
-                "calls them, training_step(model, batch, optimizers)"
+                f"optimizer '{self.name}' returns a list: several optimizers need a step that calls them, "
+                "training_step(model, batch, optimizers)"
             )
-        self._configure([optimizer])
-        return optimizer
+        self._configure(optimizers)
+        return optimizers[0]
 
     def create_for_step(self, get_optimizer: Callable[[nn.Module], Any] | None, module: nn.Module) -> Any:
         """The third argument of a manual step: the model's optimizers, with the class or the settings of this one.
@@ -302,7 +303,7 @@ class OptimizerSpec:
                 "a step(model, batch, optimizers) needs a function that returns these: define get_optimizer(model), "
                 "or give it to fit() as optimizer="
             )
-        returned = function(module)
+        returned = drop_schedulers(self.name, function(module))
         optimizers = as_list(returned)
         self._configure(optimizers)
         if kind:

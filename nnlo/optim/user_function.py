@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from torch import nn
@@ -10,6 +11,26 @@ from torch.optim import Optimizer
 
 from nnlo.errors import OptionsError
 from nnlo.tensors.hooks import list_hook_tables
+
+
+@contextmanager
+def undo_changes(module: nn.Module) -> Iterator[None]:
+    """Afterwards, the same parameters are frozen as before, and the module has no new hooks."""
+    was_trainable = {parameter: parameter.requires_grad for parameter in module.parameters()}
+    old_hooks = _list_hook_ids(module)
+    try:
+        yield
+    finally:
+        for parameter, is_trainable in was_trainable.items():
+            if parameter.requires_grad != is_trainable:
+                parameter.requires_grad = is_trainable
+        for table in list_hook_tables(module):
+            for hook_id in table.keys() - old_hooks:
+                del table[hook_id]
+
+
+def _list_hook_ids(module: nn.Module) -> set[int]:
+    return {key for table in list_hook_tables(module) for key in table}
 
 
 def call_with_model(name: str, create: Callable[[nn.Module], Any], module: nn.Module) -> tuple[Optimizer, set[str]]:
@@ -28,18 +49,12 @@ def call_with_model(name: str, create: Callable[[nn.Module], Any], module: nn.Mo
     """
     parameters = dict(module.named_parameters())
     was_trainable = {key: parameter.requires_grad for key, parameter in parameters.items()}
-    old_hooks = {key for table in list_hook_tables(module) for key in table}
-    try:
+    old_hooks = _list_hook_ids(module)
+    with undo_changes(module):
         optimizer = create(module)
         is_reused = create(module) is optimizer
         changed = {key for key, parameter in parameters.items() if parameter.requires_grad != was_trainable[key]}
-    finally:
-        for key, parameter in parameters.items():
-            if parameter.requires_grad != was_trainable[key]:
-                parameter.requires_grad = was_trainable[key]
-        new_hooks = [(table, key) for table in list_hook_tables(module) for key in table.keys() - old_hooks]
-        for table, hook_id in new_hooks:
-            del table[hook_id]
+        new_hooks = _list_hook_ids(module) - old_hooks
     if is_reused:
         raise OptionsError(f"optimizer '{name}' returns the same object each time: create a new one in that function")
     if unfrozen := [key for key in changed if not was_trainable[key]]:

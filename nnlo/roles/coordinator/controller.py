@@ -18,13 +18,13 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from nnlo.errors import OptionsError, TrainingError, describe_error
 from nnlo.logs import LOG
 from nnlo.model.inspect.fingerprint import ModelFingerprint
 from nnlo.model.user_code import user_code
 from nnlo.optim.loop import Groups
+from nnlo.optim.scheduler_config import SchedulerConfig
 from nnlo.optim.schedules import Plateau
 from nnlo.roles.attributes import AttributeWatcher
 from nnlo.roles.context import RankContext
@@ -78,7 +78,7 @@ class TrainingController:
     Attributes:
         control: The settings of the next step.
         attributes: Follows what callbacks set in the model, the loss and the step.
-        scheduler: The learning rate scheduler; None if the job has none.
+        schedulers: The learning rate schedulers; only an optimizer function can give several.
         is_stepwise: Whether rank 0 has to see each step before the next is taken.
         awaits_validation: Whether training has to wait for each validation, whose result may change it.
         applied_lr: The first group's learning rate in the last step; None if only the schedule has changed it.
@@ -97,16 +97,15 @@ class TrainingController:
         self._watches_callbacks = callbacks.may_change_training
         self._fingerprint: ModelFingerprint | None = None
         self.attributes = AttributeWatcher(job, context)
-        self.scheduler = self._build_scheduler()
-        self._monitor = self._find_monitor()
-        self._steps_scheduler = self.scheduler is not None and job.config.scheduler_interval == "step"
+        self.schedulers = self._build_schedulers()
         self.is_stepwise = (
-            self._steps_scheduler
+            any(config.interval == "step" for config in self.schedulers)
             or job.config.schedule.is_user_code
             or job.config.ema is not None
             or callbacks.may_change_steps
         )
-        self.awaits_validation = self._monitor is not None or callbacks.may_change_epochs or callbacks.may_change_steps
+        has_plateau = any(config.is_plateau for config in self.schedulers)
+        self.awaits_validation = has_plateau or callbacks.may_change_epochs or callbacks.may_change_steps
         self.applied_lr: float | None = None
         self._loop_groups: Groups = ()
         self.control = Control()
@@ -147,39 +146,51 @@ class TrainingController:
                 group.update(settings)
             self.publish()
 
-    def _build_scheduler(self) -> Any:
+    def _build_schedulers(self) -> list[SchedulerConfig]:
         if self._job.scheduler is None:
-            return None
+            return []
         with user_code("scheduler"):
-            scheduler = self._job.scheduler(self.optimizer)
-        if getattr(scheduler, "optimizer", None) is not self.optimizer or not hasattr(scheduler, "step"):
+            built = self._job.scheduler(self.optimizer)
+        if isinstance(built, list) and built and isinstance(built[0], SchedulerConfig):
+            configs = built
+        elif getattr(built, "optimizer", None) is self.optimizer and hasattr(built, "step"):
+            configs = [SchedulerConfig(built, self._job.config.scheduler_interval)]
+        else:
             raise OptionsError("scheduler: the function must return an lr_scheduler for the optimizer that it is given")
-        if self._job.config.checkpoints.checkpoint:
-            with user_code("scheduler, state_dict"):
-                serialize(scheduler.state_dict())
-        return scheduler
+        for config in configs:
+            config.monitor = self._find_monitor(config) if config.is_plateau else None
+            if self._job.config.checkpoints.checkpoint:
+                with user_code("scheduler, state_dict"):
+                    serialize(config.scheduler.state_dict())
+        return configs
 
-    def _find_monitor(self) -> str | None:
-        """What a plateau scheduler follows: the loss or, in its mode "max", the first metric that is no error."""
-        if not isinstance(self.scheduler, ReduceLROnPlateau):
-            return None
-        if self._job.config.scheduler_interval == "step":
-            raise OptionsError("a plateau scheduler is stepped by epoch: drop --scheduler-interval step")
+    def _find_monitor(self, config: SchedulerConfig) -> str:
+        """What a plateau scheduler follows: by default the loss or, in mode "max", the first score."""
+        if config.interval == "step":
+            raise OptionsError("a plateau scheduler is stepped by epoch: drop the scheduler interval 'step'")
+        if config.monitor is not None:
+            known = list(self._job.metric_names)
+            if self._context.val_data:
+                known += [f"val_{name}" for name in self._job.validation_names]
+            if config.monitor not in known:
+                raise OptionsError(f"the scheduler's monitor is '{config.monitor}': choose one of {', '.join(known)}")
+            return config.monitor
+        maximizes = getattr(config.scheduler, "mode", None) == "max"
         measured = MeasuredNames(self._job.metrics, False, self._job.loss.step)
         names = self._job.validation_names if self._context.val_data else self._job.metric_names
         scores = [name for name in names if known_mode(name, measured) != "min"]
-        if self.scheduler.mode == "max" and not scores:
+        if maximizes and not scores:
             raise OptionsError("scheduler: ReduceLROnPlateau(mode='max') has no metric to follow: give one, as acc")
-        name = scores[0] if self.scheduler.mode == "max" else "loss"
+        name = scores[0] if maximizes else "loss"
         if self._context.val_data:
             name = f"val_{name}"
         if not isinstance(self._job.config.schedule, Plateau):
             LOG.info("ReduceLROnPlateau follows %s", name)
         return name
 
-    def _step_scheduler(self, *value: float) -> None:
+    def _step_scheduler(self, config: SchedulerConfig, *value: float) -> None:
         try:
-            self.scheduler.step(*value)
+            config.end_interval(*value)
         except Exception as error:
             raise TrainingError(f"scheduler, step: {describe_error(error)}") from error
 
@@ -195,22 +206,25 @@ class TrainingController:
 
     def end_step(self, rounds: int) -> None:
         """Prepare for the next step of a stepwise training; the last one counts as so many `rounds`, perhaps 0."""
-        if self._steps_scheduler:
-            for _ in range(rounds):
-                self._step_scheduler()
+        for _ in range(rounds):
+            for config in self.schedulers:
+                if config.interval == "step":
+                    self._step_scheduler(config)
         self.publish()
 
     def end_epoch(self) -> None:
-        """Step a scheduler that goes by epochs and needs no validation."""
-        if self.scheduler is not None and not (self._steps_scheduler or self._monitor):
-            self._step_scheduler()
-            self.publish()
+        """Step the schedulers that go by epochs and need no validation."""
+        for config in self.schedulers:
+            if config.interval == "epoch" and config.monitor is None:
+                self._step_scheduler(config)
+                self.publish()
 
     def report_epoch(self, entry: Mapping[str, Any]) -> None:
-        """Step a plateau scheduler with an epoch's entry in the history."""
-        if self._monitor is not None and self._monitor in entry:
-            self._step_scheduler(entry[self._monitor])
-            self.publish()
+        """Step the plateau schedulers with an epoch's entry in the history."""
+        for config in self.schedulers:
+            if config.monitor is not None and config.monitor in entry:
+                self._step_scheduler(config, entry[config.monitor])
+                self.publish()
 
     @contextmanager
     def follow_callbacks(self) -> Iterator[None]:
@@ -352,11 +366,14 @@ class TrainingController:
     def state_dict(self) -> Tree:
         """The controller's part of a checkpoint. The keys are part of the file format."""
         names = [slot.name for slot in self._context.layout.parameters]
+        schedulers = [config.scheduler.state_dict() for config in self.schedulers]
         return {
             "groups": list(self.control.groups),
             "initial_lrs": [group.get("lr") for group in self._initial],
             "frozen": [name for name in names if not self._parameters[name].requires_grad],
-            "scheduler": None if self.scheduler is None else self.scheduler.state_dict(),
+            "scheduler": schedulers[0] if schedulers else None,
+            "further_schedulers": schedulers[1:],
+            "schedulers_waited": [config.waited for config in self.schedulers],
             "applied_lr": self.applied_lr,
             "attributes": dict(self.attributes.changes),
         }
@@ -371,15 +388,18 @@ class TrainingController:
         for slot in self._context.layout.parameters:
             self._parameters[slot.name].requires_grad_(slot.name not in state["frozen"])
         self._watches_callbacks |= bool(state["frozen"])
-        if self.scheduler is not None and state["scheduler"] is not None:
-            load_object_state(self.scheduler, state["scheduler"])
+        schedulers = [] if state["scheduler"] is None else [state["scheduler"], *state.get("further_schedulers", ())]
+        for config, saved in zip(self.schedulers, schedulers, strict=False):
+            load_object_state(config.scheduler, saved)
+        for config, waited in zip(self.schedulers, state.get("schedulers_waited", ()), strict=False):
+            config.waited = waited
         self.applied_lr = state["applied_lr"]
         self.attributes.restore(state.get("attributes", {}))
         self.control = replace(self.control, number=self.control.number + 1, groups=tuple(state["groups"]))
 
     def check_restored(self, state: Tree) -> None:
         """Raises OptionsError if a saved state would override what this job asks for."""
-        if self.scheduler is not None and state["scheduler"] is None:
+        if self.schedulers and state["scheduler"] is None:
             LOG.warning("--restore: its run had no scheduler, so this one starts from its beginning")
         if state["groups"] and state["initial_lrs"] != [group["lr"] for group in self._initial]:
             raise OptionsError(

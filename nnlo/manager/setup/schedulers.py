@@ -1,0 +1,73 @@
+"""Makes the schedulers that an optimizer function returns those of the job."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from itertools import islice
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+
+from nnlo.adapter import adapter_of
+from nnlo.compatibility import SCHEDULER
+from nnlo.errors import OptionsError
+from nnlo.manager.facts import check_facts
+from nnlo.optim import OptimizerSpec
+from nnlo.optim.module_optimizer import explain_creation
+from nnlo.optim.optimizer_set import as_list
+from nnlo.optim.scheduler_config import SchedulerConfig, split_schedulers
+from nnlo.optim.user_function import undo_changes
+from nnlo.runtime.rng import isolated_rng
+from nnlo.torch_compat import mark_stepped
+from nnlo.training.job import Job
+
+
+def adopt_schedulers(job: Job, module: nn.Module) -> Job:
+    """The job with the schedulers that its optimizer function returns, if it returns any.
+
+    Raises:
+        OptionsError: If the function fails, or the job has another scheduler or rate.
+    """
+    spec = job.torch_optimizer
+    if spec is None or spec.kind is not None:
+        return job
+    _, configs = _call_function(job, spec, module)
+    check_facts(job, {SCHEDULER: bool(configs or job.scheduler)})
+    if not configs:
+        return job
+    if job.scheduler is not None:
+        raise OptionsError(f"optimizer '{spec.name}' returns a scheduler, and the run has another: drop one of them")
+    if "lr" in spec.settings:
+        raise OptionsError(f"optimizer '{spec.name}' returns a scheduler: drop --lr, and set the rate in that function")
+    interval = "step" if any(config.interval == "step" for config in configs) else "epoch"
+    if job.config.scheduler_interval == "step" and interval != "step":
+        raise OptionsError(f"optimizer '{spec.name}' returns the interval 'epoch': drop --scheduler-interval step")
+    scheduler = partial(_create_schedulers, job, spec, module)
+    return replace(job, scheduler=scheduler, config=replace(job.config, scheduler_interval=interval))
+
+
+def _call_function(job: Job, spec: OptimizerSpec, module: nn.Module) -> tuple[list[Any], list[SchedulerConfig]]:
+    function = spec.source or job.builder.get_optimizer
+    if function is None or job.loop or adapter_of(module).is_keras:
+        return [], []
+    with explain_creation(spec.name), undo_changes(module), isolated_rng(job.seed):
+        optimizers, configs = split_schedulers(spec.name, function(module))
+    for config in configs:
+        config.interval = config.interval or job.config.scheduler_interval
+    return as_list(optimizers), configs
+
+
+def _create_schedulers(job: Job, spec: OptimizerSpec, module: nn.Module, target: Optimizer) -> list[SchedulerConfig]:
+    """New schedulers that act on `target`, since their own optimizers get its parameter groups."""
+    optimizers, configs = _call_function(job, spec, module)
+    remaining = iter(target.param_groups)
+    for optimizer in optimizers:
+        shared = list(islice(remaining, len(optimizer.param_groups)))
+        for group, own in zip(shared, optimizer.param_groups, strict=True):
+            group.update({key: value for key, value in own.items() if key == "lr" or key not in group})
+        optimizer.param_groups = shared
+        optimizer.state.clear()
+        mark_stepped(optimizer)
+    return configs
