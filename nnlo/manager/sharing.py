@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 from collections.abc import Iterator
 from functools import partial
+from pickle import PicklingError
 from typing import Any, TypeGuard
 
 import torch
@@ -46,20 +47,33 @@ async def broadcast_model(transport: Transport, source: nn.Module | None, target
     if transport.rank != root:
         own = _view_model_state(target)
         memory = {name: _find_room(outline[name], own.get(name)) for name in dict.fromkeys(names.values())}
-        state = outline | {name: memory[first] for name, first in names.items()}
+        extra = {name: value for name, value in own.items() if not isinstance(value, Tensor)}
+        state = extra | outline | {name: memory[first] for name, first in names.items()}
     await _broadcast_tensors(transport, [state[name] for name in dict.fromkeys(names.values())], root)
     await run_on_all(transport, partial(set_model_state, target, state))
 
 
 def _outline_state(state: dict[str, Any]) -> tuple[dict[str, str], dict[str, Any]]:
-    """For each dense tensor, the first name that it has; and the state with these tensors on the meta device."""
+    """For each dense tensor, the first name that it has; and the state with these tensors on the meta device.
+
+    An entry that cannot be pickled, as with a lambda in it, is left out: each rank keeps its own.
+    """
     first_names: dict[tuple[object, ...], str] = {}
     names = {}
     for name, value in state.items():
         if _is_dense(value):
             identity = (value.device, value.data_ptr(), value.dtype, value.shape, value.stride())
             names[name] = first_names.setdefault(identity, name)
-    return names, state | {name: torch.empty_like(state[name], device="meta") for name in names}
+    sent = {name: value for name, value in state.items() if isinstance(value, Tensor) or _can_pickle(value)}
+    return names, sent | {name: torch.empty_like(state[name], device="meta") for name in names}
+
+
+def _can_pickle(value: object) -> bool:
+    try:
+        save_to_bytes(value)
+    except (PicklingError, AttributeError, TypeError):
+        return False
+    return True
 
 
 def _is_dense(value: object) -> TypeGuard[Tensor]:

@@ -22,6 +22,7 @@ from nnlo.adapter import KERAS_SUFFIXES, adapter_of
 from nnlo.errors import DataError, describe_error
 from nnlo.logs import LOG
 from nnlo.runtime.launcher import launched_rank
+from nnlo.tensors.extra_state import EXTRA_KEY, Decoder
 from nnlo.tensors.named import OMITTED_KEY, compute_checksum, join_from_safetensors, memory_key, saved_name
 from nnlo.torch_compat import get_metadata, set_metadata
 
@@ -63,6 +64,7 @@ def load_stored_state(model: nn.Module, stored: Mapping[str, Any], path: Path) -
             join_from_safetensors(state, name, model_state[name])
     except RuntimeError as error:
         raise DataError(f"weights file '{path}' does not fit the model at {name}: {_MISMATCH_ADVICE}") from error
+    state.update(_restore_extra_state(model_state, state, metadata.get(EXTRA_KEY, {}), path))
     state.update(_omitted_tensors(model_state, metadata.get(OMITTED_KEY, {}), path))
     state.update(_missing_tied_tensors(model_state, state))
     if mismatches := _list_mismatches(model_state, state):
@@ -94,6 +96,28 @@ def read_provenance(path: Path) -> dict[str, Any]:
         return {}
 
 
+def _restore_extra_state(
+    model_state: Mapping[str, Any], state: Mapping[str, Any], extra: Mapping[str, Any], path: Path
+) -> dict[str, Any]:
+    """The entries that are no tensors, unless `state` has them as they were. Raises DataError."""
+    restored = {}
+    try:
+        for name, node in json.loads(extra.get("json", "{}")).items():
+            if name not in state or name in extra["converted"]:
+                restored[name] = Decoder(extra["tensors"]).decode(node, model_state.get(name))
+    except Exception as error:
+        raise DataError(
+            f"weights file '{path}' has extra state that does not fit the model ({describe_error(error)}): build the "
+            "model with objects of the same classes in its state_dict"
+        ) from error
+    for name, value in model_state.items():
+        if not (isinstance(value, Tensor) or name in state or name in restored):
+            restored[name] = value
+            if launched_rank() == 0:
+                LOG.warning("weights file '%s' lacks %s, which is no tensor: the model keeps its own", path, name)
+    return restored
+
+
 def _omitted_tensors(model_state: Mapping[str, Any], checksums: Mapping[str, int], path: Path) -> dict[str, Tensor]:
     """The model's own tensors for those that the file leaves out. Raises DataError if they have other values."""
     tensors = {name: model_state[name] for name in checksums if name in model_state}
@@ -123,10 +147,13 @@ def _read_state_dict(path: Path) -> MutableMapping[str, Any]:
 
 
 def _read_safetensors(path: Path) -> MutableMapping[str, Any]:
-    """The tensors of a file, with its list of omitted ones where torch keeps the metadata of a state_dict."""
+    """The tensors of a file, with its omitted ones and extra state where torch keeps the metadata of a state_dict."""
     state = OrderedDict(load_file(path))
     with safe_open(path, "pt") as file:
-        set_metadata(state, {OMITTED_KEY: json.loads((file.metadata() or {}).get(OMITTED_KEY, "{}"))})
+        header = file.metadata() or {}
+    tensors = {name: state.pop(name) for name in list(state) if name.startswith(f"{EXTRA_KEY}.")}
+    extra = {"json": header.get(EXTRA_KEY, "{}"), "tensors": tensors, "converted": ()}
+    set_metadata(state, {OMITTED_KEY: json.loads(header.get(OMITTED_KEY, "{}")), EXTRA_KEY: extra})
     return state
 
 
@@ -167,9 +194,13 @@ def _list_mismatches(model_state: Mapping[str, Any], state: Mapping[str, Any]) -
         *(
             f"{name} is {_format_shape(state[name])} there, {_format_shape(value)} in the model"
             for name, value in model_state.items()
-            if name in state and not is_lazy(value) and _format_shape(state[name]) != _format_shape(value)
+            if name in state and _has_fixed_shape(name, value) and _format_shape(state[name]) != _format_shape(value)
         ),
     ]
+
+
+def _has_fixed_shape(name: str, value: Any) -> bool:
+    return isinstance(value, Tensor) and not is_lazy(value) and not name.endswith("_extra_state")
 
 
 def _format_shape(value: Any) -> str:

@@ -6,6 +6,8 @@ import json
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from copy import deepcopy
+from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
@@ -20,7 +22,9 @@ from nnlo.errors import describe_error
 from nnlo.logs import LOG
 from nnlo.model.weight_files import PROVENANCE_KEY
 from nnlo.storage.io.atomic import atomic_write, merge_write_errors, try_write
+from nnlo.tensors.extra_state import EXTRA_KEY, Decoder, Encoder, is_plain
 from nnlo.tensors.named import OMITTED_KEY, compute_checksum, memory_key, saved_name, split_for_safetensors, view_bytes
+from nnlo.tensors.structure import map_tensors
 from nnlo.torch_compat import get_metadata, set_metadata
 
 #: Smaller tensors are always copied before they are saved.
@@ -125,6 +129,7 @@ def copy_state_dict(module: nn.Module, borrows: bool = False) -> dict[str, Any]:
 
     Parameters that are views of one large tensor would otherwise each be saved with all of it. Names are those of the
     model without torch.compile. The checksums of tensors that `select_saved_tensors` leaves out are in the metadata.
+    Entries that are no tensors become what `weights_only=True` reads, and the metadata has them encoded.
     With `borrows`, large tensors only seem to have memory of their own, and change with the module's.
     """
     original = module.state_dict()
@@ -148,10 +153,36 @@ def copy_state_dict(module: nn.Module, borrows: bool = False) -> dict[str, Any]:
         else:
             state[name] = value
     metadata = OrderedDict((saved_name(name), entry) for name, entry in get_metadata(original).items())
+    if extra := _encode_extra_state(state):
+        metadata[EXTRA_KEY] = extra
     if module in _PROVENANCE:
         metadata[PROVENANCE_KEY] = {"json": _PROVENANCE[module]}
     set_metadata(state, metadata | ({OMITTED_KEY: omitted} if omitted else {}))
     return state
+
+
+def _encode_extra_state(state: dict[str, Any]) -> dict[str, Any]:
+    """Replace the entries that are no tensors by plain copies; returns the metadata from which they are restored."""
+    encoder = Encoder()
+    nodes = {name: encoder.encode(value) for name, value in state.items() if not isinstance(value, Tensor)}
+    converted = [name for name in nodes if not is_plain(state[name])]
+    for name, node in nodes.items():
+        if name in converted:
+            state[name] = Decoder(encoder.tensors, gives_plain=True).decode(node)
+        else:
+            state[name] = deepcopy(map_tensors(state[name], lambda tensor: tensor.detach().to("cpu", copy=True)))
+    for kind in sorted(encoder.omitted):
+        _warn_of_omitted(kind)
+    return {"json": json.dumps(nodes), "tensors": encoder.tensors, "converted": converted} if nodes else {}
+
+
+@cache
+def _warn_of_omitted(kind: str) -> None:
+    LOG.warning(
+        "not all files of weights can hold the %s in the model's state_dict, so a model that loads them keeps its own: "
+        "to save it, convert it to dense tensors, arrays or plain values",
+        kind,
+    )
 
 
 def _can_borrow(value: Tensor) -> bool:
@@ -166,15 +197,20 @@ def safetensors_metadata(state: Mapping[str, Any]) -> dict[str, str]:
     metadata = {"format": "pt"}
     if OMITTED_KEY in entries:
         metadata[OMITTED_KEY] = json.dumps(entries[OMITTED_KEY])
-    if PROVENANCE_KEY in entries:
-        metadata[PROVENANCE_KEY] = entries[PROVENANCE_KEY]["json"]
+    for key in (PROVENANCE_KEY, EXTRA_KEY):
+        if key in entries:
+            metadata[key] = entries[key]["json"]
     return metadata
 
 
 def drop_tied_tensors(state: Mapping[str, Any]) -> dict[str, Tensor]:
-    """Each tensor once, under the first of its names in alphabetical order, as in safetensors; without other values."""
+    """Each tensor once, under the first of its names in alphabetical order, as in safetensors.
+
+    Of other entries, only the tensors that the metadata refers to are included.
+    """
     names: dict[int, str] = {}
     for name in sorted(state):
         if isinstance(state[name], Tensor):
             names.setdefault(id(state[name]), name)
-    return {key: part for name in names.values() for key, part in split_for_safetensors(name, state[name]).items()}
+    tensors = {key: part for name in names.values() for key, part in split_for_safetensors(name, state[name]).items()}
+    return {**tensors, **get_metadata(state).get(EXTRA_KEY, {}).get("tensors", {})}

@@ -1,0 +1,94 @@
+"""Entries of a state_dict that are no tensors come back from both files of weights."""
+
+from argparse import Namespace
+from collections import Counter, namedtuple
+from dataclasses import dataclass
+from enum import Enum
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from safetensors.torch import save_file
+from sklearn.preprocessing import StandardScaler
+
+from nnlo.errors import DataError
+from nnlo.model.weight_files import load_weights
+from nnlo.storage.io.weights import WeightFiles, write_weights
+
+Unit = Enum("Unit", "EV HARTREE")
+Range = namedtuple("Range", "low high")
+FUNCTIONS = [torch.nn.functional.gelu, lambda x: x, torch.nn.Conv2d, torch.nn.Tanh()]
+
+
+@dataclass(frozen=True)
+class Settings:
+    cutoff: float
+    unit: Unit
+
+
+class Model(torch.nn.Linear):
+    def __init__(self, extra):
+        super().__init__(2, 2)
+        self.extra = extra
+
+    def get_extra_state(self):
+        return self.extra
+
+    def set_extra_state(self, extra):
+        self.extra = extra
+
+
+@pytest.fixture
+def files(tmp_path):
+    return WeightFiles(tmp_path / "w.safetensors", tmp_path / "w.pt")
+
+
+@pytest.mark.parametrize("kind", WeightFiles._fields)
+@pytest.mark.parametrize(
+    ("saved", "initial"),
+    [
+        ({1: (2.5, None), "å": [float("inf"), b"x", 1j, {3}, torch.float16, torch.device("cpu")]}, None),
+        ({"mean": torch.arange(6.0).view(2, 3).T, "count": torch.tensor(3), "none": torch.zeros(0, 2)}, {}),
+        (torch.ones(3), torch.ones(0)),
+        ([np.arange(4, dtype="f4")[::-1], np.float64(2), np.array(["H", "He"]), Path("a")], None),
+        ({"layers": FUNCTIONS, "modes": 8}, {"layers": FUNCTIONS, "modes": 4}),
+        (Namespace(settings=Settings(5.0, Unit.EV)), Namespace(settings=Settings(1.0, Unit.HARTREE))),
+        ({Unit.EV: Range(1, 2), "seen": Counter("aab")}, {Unit.EV: Range(0, 0), "seen": Counter()}),
+    ],
+    ids=["plain", "tensors", "resized", "numpy", "functions", "objects", "containers"],
+)
+def test_extra_state_is_restored(files, kind, saved, initial):
+    trained = Model(saved)
+    write_weights(files, trained)
+    assert torch.load(files.pt, weights_only=True).keys() == trained.state_dict().keys()
+    model = Model(initial)
+    load_weights(model, getattr(files, kind))
+    assert repr(model.extra) == repr(saved)
+    assert torch.equal(model.weight, trained.weight)
+
+
+def test_a_scaler_comes_back_fitted(files):
+    write_weights(files, Model(StandardScaler().fit([[1.0], [5.0]])))
+    model = Model(StandardScaler())
+    load_weights(model, files.safetensors)
+    assert model.extra.transform([[7.0]]) == 2
+
+
+def test_no_class_is_taken_from_the_file(files):
+    write_weights(files, Model(Settings(5.0, Unit.EV)))
+    with pytest.raises(DataError, match="the file has Settings, the model NoneType"):
+        load_weights(Model(None), files.pt)
+
+
+def test_an_object_that_cannot_be_saved_is_named(files, caplog):
+    write_weights(files, Model(np.random.default_rng()))
+    assert "the Generator in the model's state_dict" in caplog.text
+
+
+def test_a_file_with_tensors_alone_leaves_the_extra_state(files, caplog):
+    save_file(torch.nn.Linear(2, 2).state_dict(), files.safetensors)
+    model = Model({"modes": 4})
+    load_weights(model, files.safetensors)
+    assert model.extra == {"modes": 4}
+    assert "lacks _extra_state" in caplog.text
