@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from importlib import import_module
 from pathlib import Path
 from typing import Any, TypeVar
@@ -29,6 +29,7 @@ class ModelAdapter:
     """What depends on the framework of a model. This class answers for torch, and `KerasAdapter` for Keras.
 
     Attributes:
+        name: The name of the class of the user's model.
         compiled: The "optimizer" and the "loss" of `compile()`, which may be None; empty for a torch model.
     """
 
@@ -36,6 +37,7 @@ class ModelAdapter:
 
     def __init__(self, module: nn.Module) -> None:
         self.module = module
+        self.name = type(module).__name__
         self.compiled: Mapping[str, Any] = {}
 
     def unwrap(self) -> Any:
@@ -64,6 +66,13 @@ class ModelAdapter:
     def find_schedule_length(self, job: Any) -> Any:
         """The `SchedulerLength` of a schedule that is a part of the job's optimizer; None if there is none."""
         return None
+
+    def find_rate_schedule(self, job: Any) -> Callable[[int], float] | None:
+        """The rate by the optimizer's earlier steps in this run, if a schedule is a part of the job's optimizer."""
+        return None
+
+    def keep_history(self, history: Mapping[str, Any]) -> None:
+        """Leave the history of a training in the model, if the framework's own training does."""
 
     async def share_optimizer_state(self, transport: Any, job: Any, has_trained: bool) -> None:
         """Make the user's optimizer object the same on all ranks, for a later training. All ranks call this."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -25,6 +25,7 @@ from nnlo.model.inspect.walker import is_users
 from nnlo.optim.scheduler_length import SchedulerLength
 from nnlo.storage.checkpoint.serialize import deserialize, serialize
 from nnlo.training.job import Job
+from nnlo.training.recorder import split_metrics
 
 #: The key of a model's build configuration in the metadata of a file of weights.
 _BUILD_KEY = "nnlo.keras_build"
@@ -43,6 +44,7 @@ class KerasAdapter(ModelAdapter):
 
     def __init__(self, module: KerasModule) -> None:
         super().__init__(module)
+        self.name = type(module.shared_model).__name__
         self.compiled = {name: getattr(module.shared_model, name, None) for name in ("optimizer", "loss")}
 
     def unwrap(self) -> Any:
@@ -72,6 +74,20 @@ class KerasAdapter(ModelAdapter):
     def find_schedule_length(self, job: Job) -> SchedulerLength | None:
         compiled = find_compiled_optimizer(job)
         return compiled.find_schedule_length() if compiled else None
+
+    def find_rate_schedule(self, job: Job) -> Callable[[int], float] | None:
+        compiled = find_compiled_optimizer(job)
+        return compiled.find_rate_schedule() if compiled else None
+
+    def keep_history(self, history: Mapping[str, Any]) -> None:
+        callback = import_keras().callbacks.History()
+        callback.set_model(self.module.shared_model)
+        steps = history["epochs"][0]["updates"] if history["epochs"] else None
+        callback.set_params({"verbose": 0, "epochs": history["arguments"].get("epochs"), "steps": steps})
+        callback.on_train_begin()
+        for epoch, entry in enumerate(history["epochs"]):
+            train_metrics, val_metrics = split_metrics(entry, history.get("metric_aliases", ()))
+            callback.on_epoch_end(epoch, train_metrics | val_metrics)  # which sets `model.history`
 
     async def share_optimizer_state(self, transport: Transport, job: Job, has_trained: bool) -> None:
         """Give the object rank 0's settings, and the variables of the rank that has taken most steps."""

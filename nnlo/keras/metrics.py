@@ -33,7 +33,8 @@ class KerasMetrics(MetricTracker):
         """Find the metrics, and those whose variables double if `validate_batch` is called a second time."""
         self.reset()
         validate_batch()
-        self._metrics = {name: metric for name, metric in self._name_metrics().items() if name not in excluded}
+        own = self._list_own_metrics()
+        self._metrics = {name: metric for name, metric in self._add_short_names(own).items() if name not in excluded}
         self.accuracy = self.accuracy if self._metrics.get("acc") is self.accuracy else None
         once = {name: [v.value.clone() for v in metric.variables] for name, metric in self._metrics.items()}
         validate_batch()
@@ -45,17 +46,26 @@ class KerasMetrics(MetricTracker):
         self.size = sum(variable.value.numel() for variable in self._variables)
         self.names = tuple(_read_results(self._additive))
         self.validation_names = tuple(_read_results(self._metrics))
+        repeated = {name: m for name, m in self._metrics.items() if name not in own and m is not self.accuracy}
+        own_results = _read_results(own)
+        self.aliases = tuple(name for name in _read_results(repeated) if name not in own_results)
         self.modes = {name: _find_mode(name, metric) for name, metric in self._metrics.items()}
         self.reset()
 
-    def _name_metrics(self) -> dict[str, Any]:
-        """The objects by Keras' names; those of the first output also by nnlo's."""
+    def _list_own_metrics(self) -> dict[str, Any]:
+        """The objects by Keras' names."""
         model = self._module.shared_model
         metrics: dict[str, Any] = {}
         for metric in model.metrics:
             is_compiled = is_keras(metric, "CompileMetrics")
             metrics.update(zip(metric.result(), metric.metrics, strict=True) if is_compiled else {metric.name: metric})
-        for name, metric in list(metrics.items()):
+        return metrics
+
+    def _add_short_names(self, own: Mapping[str, Any]) -> dict[str, Any]:
+        """The model's metrics and `accuracy`; the metrics of the first output also by nnlo's names."""
+        model = self._module.shared_model
+        metrics = dict(own)
+        for name, metric in own.items():
             kind = name.removeprefix(f"{name_outputs(model)[0]}_").lower()
             if (kind := _SHORT_NAMES.get(kind, kind)) in METRICS and getattr(metric, "k", 5) == 5:
                 metrics.setdefault(METRICS.canonical(kind), metric)

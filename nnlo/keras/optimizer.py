@@ -51,6 +51,14 @@ class CompiledOptimizer(WrappedOptimizer):
         taken = int(self.optimizer.variables[0].numpy())  # unlike `iterations`, with those that only accumulate
         return SchedulerLength(type(rate).__name__, "decay_steps", int(rate.decay_steps), start, taken)
 
+    def find_rate_schedule(self) -> Callable[[int], float] | None:
+        """The rate after a number of further steps; None if the rate is a number."""
+        rate = read_settings(self.optimizer)["lr"]
+        if not is_keras(rate, "LearningRateSchedule"):
+            return (lambda steps: float(rate())) if callable(rate) else None
+        taken = self.optimizer.variables[0].value.detach().clone()
+        return lambda steps: float(rate(taken + steps))
+
     def __call__(self, module: nn.Module) -> KerasOptimizer:
         if not isinstance(module, KerasModule):
             raise OptionsError("an optimizer of Keras needs a Keras model: give one of torch.optim")

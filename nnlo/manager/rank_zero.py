@@ -107,7 +107,8 @@ async def _train(
 ) -> None:
     files = reporting.files
     log = RunLogger(job, history)
-    progress = [ProgressLogger(job.epochs, context.train_data.samples)] if job.config.verbose else []
+    aliases = history.get("metric_aliases", ())
+    progress = [ProgressLogger(job.epochs, context.train_data.samples, aliases=aliases)] if job.config.verbose else []
     _warn_of_hazards(job, context, history)
     check = LearningCheck(job, is_resumed=context.restored is not None)
     callbacks = CallbackList([*reporting.callbacks, log, check, *progress])

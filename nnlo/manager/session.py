@@ -23,6 +23,7 @@ from nnlo.manager.check_data import check_job_data
 from nnlo.manager.data_cache import CachedFiles
 from nnlo.manager.devices import DeviceAssignment, log_assignment, options_for_algorithm, take_devices
 from nnlo.manager.evaluate import measure_worker, run_evaluation
+from nnlo.manager.measured import record_measured
 from nnlo.manager.outputs import prepare_exports
 from nnlo.manager.preflight import prepare_rank
 from nnlo.manager.provenance import with_provenance
@@ -166,6 +167,9 @@ class Session:
                 check_scheduler(job, context.train_data, scheduler_length)
                 check_optimizer_schedule(job, context.train_data, adapter_of(context.module).find_schedule_length(job))
             history = self._begin_history(job.seeds, transport.peers, context, places, threads, assignment.devices)
+            record_measured(history, job, context.module)
+            if self.world.hosts_coordinator:
+                history["processes"] = 1 if isinstance(self.world, LocalWorld) else len(places) - 1
             if attempts := self.state.guard.list_attempts():
                 history["attempts"] = attempts
             if job.scale:

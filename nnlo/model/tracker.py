@@ -18,12 +18,14 @@ class MetricTracker(ABC):
         names: The metrics that a state tells.
         validation_names: Those that a validation measures.
         modes: For each of them, whether "min" or "max" is better; None if that is not known.
+        aliases: The names that only repeat a metric under nnlo's name for it, and so are not displayed.
     """
 
     size = 0
     names: tuple[str, ...] = ()
     validation_names: tuple[str, ...] = ()
     modes: Mapping[str, str | None] = {}
+    aliases: tuple[str, ...] = ()
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
         return self

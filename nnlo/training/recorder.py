@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -284,10 +284,12 @@ def _ratio(part: float, total: float) -> float:
     return part / total if total > 0 else math.nan
 
 
-def split_metrics(entry: Mapping[str, Any]) -> tuple[dict[str, float], dict[str, float]]:
-    """The loss and metrics of a history entry, as (training, validation); the latter have the prefix val_."""
+def split_metrics(entry: Mapping[str, Any], aliases: Collection[str] = ()) -> tuple[dict[str, float], dict[str, float]]:
+    """The loss and metrics of a history entry, without `aliases`, as (training, validation with the prefix val_)."""
     metrics = {
-        name: value for name, value in entry.items() if isinstance(value, (int, float)) and name not in NON_METRIC_KEYS
+        name: value
+        for name, value in entry.items()
+        if isinstance(value, (int, float)) and name not in NON_METRIC_KEYS and name.removeprefix("val_") not in aliases
     }
     train_metrics = {name: value for name, value in metrics.items() if not name.startswith("val_")}
     return train_metrics, {name: value for name, value in metrics.items() if name not in train_metrics}

@@ -41,6 +41,7 @@ class ProgressLogger(Callback):
         samples_per_epoch: The length of an epoch.
         stream: Where to write; by default stderr.
         clock: Returns the time in seconds.
+        aliases: Second names of metrics, which are not shown.
     """
 
     may_stop = False
@@ -51,11 +52,13 @@ class ProgressLogger(Callback):
         samples_per_epoch: int,
         stream: TextIO | None = None,
         clock: Callable[[], float] = time.perf_counter,
+        aliases: Sequence[str] = (),
     ) -> None:
         self.epochs = epochs
         self.samples_per_epoch = max(1, samples_per_epoch)
         self.stream = sys.stderr if stream is None else stream
         self._clock = clock
+        self._aliases = aliases
         self._bar: ProgressBar | None = None
         self._first_unreported = 0  # the first epoch whose end has not been shown; 0 before the first line
         self._interval = LINE_SECONDS
@@ -86,7 +89,8 @@ class ProgressLogger(Callback):
         self._speed.add_reading(now, samples)
         epoch = min(self.epochs, max(1, -(-samples // self.samples_per_epoch)))
         fraction = min(1.0, samples / self.samples_per_epoch - (epoch - 1))
-        metrics, staleness = self._recent.pop_means()
+        means, staleness = self._recent.pop_means()
+        metrics, _ = split_metrics(means, self._aliases)
         rate = self._speed.rate
         self._first_unreported = self._first_unreported or epoch
         if self._bar is None and epoch > self._first_unreported:
@@ -101,7 +105,7 @@ class ProgressLogger(Callback):
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
         now = self._clock()
         self._next_display = now + self._interval
-        train_metrics, val_metrics = split_metrics(logs)
+        train_metrics, val_metrics = split_metrics(logs, self._aliases)
         rate = logs["samples_per_second"]
         parts = progress_parts(train_metrics, logs["staleness"]["mean"], rate)
         if epoch + 1 < self.epochs:

@@ -44,7 +44,7 @@ class RunLogger(Callback):
         LOG.debug("validation ends: %s", "  ".join(metric_parts(split_metrics(logs)[1])))
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
-        train_metrics, val_metrics = split_metrics(logs)
+        train_metrics, val_metrics = split_metrics(logs, self._history.get("metric_aliases", ()))
         parts = [
             *progress_parts(train_metrics, logs["staleness"]["mean"], logs["samples_per_second"]),
             *metric_parts(val_metrics),

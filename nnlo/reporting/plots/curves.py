@@ -103,8 +103,10 @@ def _run_title(history: History) -> str:
 def _run_details(history: History) -> str:
     """One line: what was trained, how, on what, and how long it took."""
     parts = [describe_mode(history.get("arguments") or {})]
-    units = {"parameters": "parameters", "train_samples": "samples", "ranks": "ranks"}
+    units = {"parameters": "parameters", "train_samples": "samples"}
     parts += [f"{history[key]:,} {unit}" for key, unit in units.items() if history.get(key) is not None]
+    if ranks := history.get("processes") or history.get("ranks"):
+        parts.append("one process" if ranks == 1 else f"{ranks:,} ranks")
     if history.get("seconds") is not None:
         parts.append(f"{history['seconds']:,.1f} s")
     return "   ·   ".join(filter(None, parts))

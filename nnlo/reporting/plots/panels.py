@@ -21,6 +21,7 @@ from nnlo.reporting.plots.series import (
     Curve,
     History,
     XAxis,
+    distinct_metric_names,
     epoch_curve,
     find_best_point,
     finest_curve,
@@ -86,7 +87,7 @@ def draw_metrics(panel: Axes, history: History, axis: XAxis, only: str | None = 
 
     If some metrics exceed 1 and others do not, the larger ones have an axis of their own on the right.
     """
-    names = [name for name in metric_names(history) if only in (None, name)]
+    names = [name for name in metric_names(history) if name == only] if only else distinct_metric_names(history)
     if len(names) == 1:
         draw_single_metric(panel, history, names[0], axis)
         return
@@ -133,7 +134,7 @@ def draw_staleness(panel: Axes, history: History, axis: XAxis) -> None:
     """Draw each epoch's mean staleness over a heat map of its distribution; darker means more updates."""
     mean = epoch_curve(history, "mean", ["staleness", "mean"], axis)
     positions, shares = staleness_heat_map(history, axis)
-    add_explanation(panel, "steps of the master while an update was computed")
+    add_explanation(panel, "steps missed by an update")
     if not mean.finite_values:
         add_note(panel, "no update was applied")
     elif max(mean.finite_values) == 0:

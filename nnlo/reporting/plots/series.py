@@ -25,6 +25,7 @@ _TIME_UNITS = ((7200.0, 3600.0, "hours"), (300.0, 60.0, "minutes"), (0.0, 1.0, "
 _TITLES = {
     "loss": "Loss",
     "acc": "Accuracy",
+    "accuracy": "Accuracy",
     "binary_acc": "Binary accuracy",
     "top5": "Top-5 accuracy",
     "mae": "Mean absolute error",
@@ -169,9 +170,17 @@ def metric_names(history: History) -> list[str]:
     return [name for name in dict.fromkeys(names) if name != "loss"]
 
 
+def distinct_metric_names(history: History) -> list[str]:
+    """The `metric_names` without second names of the same metric."""
+    return [name for name in metric_names(history) if name not in (history.get("metric_aliases") or ())]
+
+
 def find_best_point(curve: Curve) -> tuple[float, float] | None:
-    """The position and the value at which a curve is best, for unknown metrics the lowest; None if it has no values."""
-    sign = -1 if (curve.mode or known_mode(curve.name)) == "max" else 1
+    """The position and the value at which a curve is best; None if it has no values, or no known direction."""
+    mode = curve.mode or known_mode(curve.name)
+    if mode is None:
+        return None
+    sign = -1 if mode == "max" else 1
     candidates = [
         (sign * value, x, value) for x, value in zip(curve.positions, curve.values, strict=True) if value == value
     ]

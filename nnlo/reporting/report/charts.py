@@ -10,9 +10,9 @@ from markupsafe import Markup
 from nnlo.reporting.plots.series import (
     Curve,
     History,
+    distinct_metric_names,
     epoch_curve,
     finest_curve,
-    metric_names,
     metric_title,
     step_curve,
     total_staleness_histogram,
@@ -45,7 +45,7 @@ class Chart(NamedTuple):
 
 def learning_charts(history: History) -> list[Chart]:
     """One chart for the loss and for each metric, and one for the learning rate if it changed."""
-    charts = [_metric_chart(history, name) for name in ("loss", *metric_names(history))]
+    charts = [_metric_chart(history, name) for name in ("loss", *distinct_metric_names(history))]
     rate = finest_curve(history, "lr")
     if len(set(rate.finite_values)) > 1:
         markup = svg.line_chart([(rate, "training")], "Learning rate over epochs", zero=True)

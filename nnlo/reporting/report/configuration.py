@@ -64,6 +64,7 @@ _SHOWN_ELSEWHERE = (
     "lost",
     "restored",
     "monitor",
+    "metric_aliases",
     "nnlo",
     "versions",
     "hosts",
@@ -89,7 +90,7 @@ def option_lists(history: History) -> tuple[Pairs, Pairs]:
     pairs = [
         (default_values.get(name, False) == value, (flag_of(str(name)), _format_value(value, name)))
         for name, value in recorded.items()
-        if value not in (None, {}, [], "")
+        if value not in (None, {}, [], "") and name != "metric_modes"
     ]
     return [pair for same, pair in pairs if not same], [pair for same, pair in pairs if same]
 
@@ -118,6 +119,9 @@ def seed_list(history: History) -> Pairs:
 
 def environment_list(history: History) -> list[tuple[str, str]]:
     """Data, machine and versions, and every other entry of the history that is not shown elsewhere."""
+    if processes := history.get("processes"):  # rank 0 has no process of its own
+        by_process = {key: history[key][-processes:] for key in ("hosts", "threads", "devices") if key in history}
+        history = {**history, **by_process, "ranks": None}
     hosts = history.get("hosts") or ()
     versions = history.get("versions") or {}
     rest = [(str(key), value) for key, value in history.items() if key not in _SHOWN_ELSEWHERE]

@@ -9,9 +9,9 @@ from nnlo.reporting.plots.curves import describe_mode
 from nnlo.reporting.plots.series import (
     Curve,
     History,
+    distinct_metric_names,
     find_best_point,
     mean_staleness,
-    metric_names,
     metric_title,
     overall_rate,
     read_number,
@@ -60,6 +60,8 @@ def headline(history: History) -> dict[str, str]:
 
 
 def _describe_workers(history: History) -> str:
+    if history.get("processes") == 1:
+        return "one process"
     ranks = history.get("ranks")
     if not isinstance(ranks, int) or ranks < 2:
         return ""
@@ -81,7 +83,7 @@ def _format_start_time(history: History) -> str:
 
 
 def summary_tiles(history: History) -> list[Tile]:
-    names = ["loss", *metric_names(history)]
+    names = ["loss", *distinct_metric_names(history)]
     by_metric = [tile for name in names for tile in _metric_tiles(history, name)]
     all_tiles = [
         *(tile for tile in by_metric if tile.name.startswith("Validation")),

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import weakref
 from abc import ABC, abstractmethod
 from typing import Any, NamedTuple
 
+from nnlo.adapter import adapter_of
 from nnlo.comm.base import Transport
 from nnlo.errors import NnloError
 from nnlo.roles.context import RankContext
@@ -82,6 +84,7 @@ class Coordinator(ABC):
         self._history = history
         self._message_order = context.message_order
         self._epoch_samples = context.train_data.samples
+        self._rate_schedule = adapter_of(context.module).find_rate_schedule(job)
 
         self._stopwatch = Stopwatch(transport)
         seconds = self._stopwatch.seconds
@@ -121,9 +124,19 @@ class Coordinator(ABC):
         """Whether all epochs, or all steps of --rounds, are done."""
 
     @property
-    @abstractmethod
     def learning_rate(self) -> float:
         """The learning rate of the last step."""
+        if self._rate_schedule:
+            steps = self.recorder.total_steps
+            if self.job.algorithm.worker_optimizer is not None:
+                steps = math.ceil(self.batches_done / self.job.topology.workers)
+            return self._rate_schedule(max(0, steps - 1))
+        applied = self.controller.applied_lr
+        return self._scheduled_rate() if applied is None else applied
+
+    @abstractmethod
+    def _scheduled_rate(self) -> float:
+        """The learning rate of the last step, if only --schedule has changed it."""
 
     @abstractmethod
     def algorithm_report(self) -> dict[str, Any]:

@@ -72,10 +72,8 @@ class PeerCoordinator(Coordinator):
     def finished(self) -> bool:
         return self._finished
 
-    @property
-    def learning_rate(self) -> float:
-        applied = self.controller.applied_lr
-        return self._learning_rate if applied is None else applied
+    def _scheduled_rate(self) -> float:
+        return self._learning_rate
 
     def _lr_samples(self) -> int:
         return self.job.schedule_clock(self.samples_done, self._steps, self._epoch_samples)

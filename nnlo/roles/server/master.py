@@ -156,10 +156,8 @@ class Master(Coordinator):
             return self.job.rounds * self.plan.sync_every - self._applied_batches
         return NEVER
 
-    @property
-    def learning_rate(self) -> float:
-        applied = self.controller.applied_lr
-        return self._store.learning_rate / self._rate_ratio if applied is None else applied
+    def _scheduled_rate(self) -> float:
+        return self._store.learning_rate / self._rate_ratio
 
     def algorithm_report(self) -> dict[str, Any]:
         return self.job.algorithm.report(self._store.state)

@@ -148,7 +148,7 @@ def late(array, value):
 @pytest.mark.parametrize(
     ("x", "y", "make", "message"),
     [
-        (X, late(np.eye(4)[Y], 0), LINEAR, "row 29: labels (2, 4) are not one-hot"),
+        (X, late(np.eye(4)[Y], 1), LINEAR, "row 29: labels (2, 4) are neither classes nor probabilities"),
         (late(Y, 4), Y, partial(nn.Embedding, 4, 4), "row 29: the model cannot take input"),
         (late(X.astype("f8"), 1e300), Y, LINEAR, "8 inf in float32, the first in row 29"),
     ],
@@ -169,6 +169,11 @@ def test_the_check_knows_weights_and_ignored_labels(class_weights, capsys):
         with pytest.raises(DataError, match="1 of 1"):
             manager([write(features=X, labels=y, w=late(np.ones(40), weight))], data=data).check_data()
         assert message in capsys.readouterr().out
+
+
+def test_the_check_accepts_a_sample_of_no_class_as_a_training_does():
+    made = manager([write(features=X, labels=late(np.eye(4)[Y], 0))])
+    assert made.check_data() and made.train()["outcome"] == "done"
 
 
 def test_the_check_refuses_a_split_as_a_training_does():

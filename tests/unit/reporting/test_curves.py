@@ -135,7 +135,7 @@ def test_a_plot_says_what_it_shows(tmp_path: Path) -> None:
     text = svg_of(tmp_path, lambda path: draw_curves(run, path))
     for part in ("m  t", "adam lr 0.5", "batch 50", "training  0.3333", "mean 1, largest 2", "all 2 workers: mean 100"):
         assert part in text
-    assert "steps of the master while an update was computed" in text
+    assert "steps missed by an update" in text
     assert "epoch" in text and "of training" not in text
     assert "another" in svg_of(tmp_path, lambda path: draw_curves(run, path, "seconds", "acc", "another"))
 

@@ -1,0 +1,25 @@
+"""Records in a history what the run measures, which only the set-up has found out."""
+
+from __future__ import annotations
+
+from torch import nn
+
+from nnlo.adapter import adapter_of
+from nnlo.training.history import History
+from nnlo.training.job import Job
+from nnlo.training.metric_monitor import MeasuredNames, known_mode
+
+
+def record_measured(history: History, job: Job, module: nn.Module) -> None:
+    """Drop a default loss and default metrics that the adapted `job` does not use, and describe its step's numbers."""
+    arguments = history["arguments"]
+    step = job.loss.step
+    if job.loop or step.training or step.label_name or adapter_of(module).computes_loss(job):
+        arguments["loss"] = None
+    arguments["metrics"] = [metric.name for metric in job.metrics]
+    measured = MeasuredNames(job.metrics, True, step)
+    if names := [*step.list_measured(validates=False), *step.list_measured(validates=True)]:
+        modes = {name: known_mode(name, measured) for name in names}
+        arguments["metric_modes"] = arguments.get("metric_modes", {}) | modes
+    if step.tracker and step.tracker.aliases:
+        history["metric_aliases"] = list(step.tracker.aliases)
